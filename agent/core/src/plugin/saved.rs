@@ -118,12 +118,22 @@ pub struct SavedState {
     pub rejection: Option<Rejection>,
     /// Whether the plugin was removed from the servers. The active version then runs only until the agent restarts.
     pub is_removed: bool,
+    /// The version that was active before [`SavedState::active`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Digest>,
 }
 
 impl SavedState {
     /// The state of a plugin that has never run.
     pub fn new(origin: &str) -> SavedState {
-        SavedState { format: FORMAT, origin: origin.to_owned(), active: None, rejection: None, is_removed: false }
+        SavedState {
+            format: FORMAT,
+            origin: origin.to_owned(),
+            active: None,
+            rejection: None,
+            is_removed: false,
+            previous: None,
+        }
     }
 
     /// Decodes a state file.

@@ -161,7 +161,7 @@ impl Loop {
     async fn activate_candidate(&mut self) {
         let loaded = self.candidate.take().expect("a plugin version is loaded before its activation");
         let offer = self.offered.take().expect("the files of a candidate are held until its activation");
-        self.saved.active = Some(offer.version.clone());
+        self.saved.previous = self.saved.active.replace(offer.version.clone()).map(|version| version.digest);
         self.save(Some(&offer)).await;
         self.publish_status();
         self.activate(loaded).await;

@@ -50,7 +50,7 @@ pub enum Origin {
     Hub {
         /// The version.
         digest: Digest,
-        /// Whether the hub has returned to an earlier revision. The version then skips its trials.
+        /// Whether the hub has returned to an earlier revision. The previously active version then skips its trials.
         is_undo: bool,
     },
 }

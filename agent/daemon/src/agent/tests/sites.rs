@@ -6,12 +6,17 @@ use std::time::Duration;
 use agent_cluster::wan::exchange::{read, taken, write};
 use agent_core::ca::invitation::Invitation;
 use agent_core::fleet::admission::Rejection;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::delivery::{ChunkId, FetchReply, Position, Update};
+use agent_core::fleet::desired::{Assignment, Bundle, Item, ItemKind, Revision, Tier};
 use agent_core::fleet::wire::{Call, Caller, Credential, Hello, Operation, ServerInfo, SiteRequest, Verdict};
 use agent_core::plugin::digest::Digest;
 use agent_http::message::Request;
 use agent_tls::AgentTlsSettings;
 use agent_tls::test_files::Files;
 use agent_uplink::{HubDialOptions, Quic, Transport, Uplink};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use hyper::{HeaderMap, Method};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -257,6 +262,46 @@ async fn large_responses_are_limited_in_both_directions() {
         .await
         .unwrap();
     assert!(site.http("dc1", "GET", "/v1/kv/?recurse", &Value::Null).await.1.contains("exceeds 16 MiB"));
+}
+
+#[tokio::test]
+async fn a_site_gets_only_the_content_of_its_own_bundle() {
+    let (hub, invitation) = hub(false).await;
+    let site = RawSite::join(&hub, &invitation, "shop").await;
+    let [own, other] = [b'a', b'b'].map(|byte| vec![byte; 5000]);
+    let block = |name: &str, content: &[u8]| {
+        let item = |kind, name: &str, content| Item { kind, name: name.to_owned(), content: BlobRef::of(content) };
+        let items = vec![item(ItemKind::Prefix, "a/", &[]), item(ItemKind::Key, "a/b", content)];
+        Assignment { name: name.to_owned(), tier: Tier::Site, items, ..Assignment::default() }
+    };
+    let revision = Revision::new(1, vec![block("shop", &own), block("depot", &other)]);
+    let blobs = [&own, &other, &Vec::new(), &revision.manifest()].map(|content| STANDARD.encode(content));
+    let manifest = BlobRef::of(&revision.manifest());
+    for (path, body) in [
+        ("/v1/fleet/blobs", json!(blobs)),
+        ("/v1/fleet/revision", json!({"Manifest": manifest, "Base": 0})),
+        ("/v1/fleet/rollout", json!({"Revision": 1, "Base": 0})),
+    ] {
+        assert_eq!(hub.call("", Method::PUT, path, body).await.err(), None, "{path}");
+    }
+    let exchange = async |request: SiteRequest| {
+        let mut stream = site.uplink.open().await.unwrap();
+        write(&mut stream, &request, &[]).await.unwrap();
+        read(&mut stream).await.unwrap()
+    };
+    let mut bundle = Bundle::default();
+    let update: Update = taken(&exchange(SiteRequest::Follow(Position::of(&bundle))).await).unwrap().0;
+    update.apply_to(&mut bundle).unwrap();
+    assert_eq!(bundle, revision.bundle("shop", &Default::default()));
+    let chunk = |digest| ChunkId { digest, number: 0 };
+    for (chunks, expected) in [
+        (vec![chunk(Digest::of(&own))], (FetchReply::Chunks, own.clone().into())),
+        (vec![chunk(Digest::of(&own)), chunk(Digest::of(&other))], (FetchReply::Denied, Default::default())),
+        (vec![chunk(manifest.digest)], (FetchReply::Denied, Default::default())),
+        (vec![chunk(Digest::of(&own)); 31], (FetchReply::Denied, Default::default())),
+    ] {
+        assert_eq!(taken(&exchange(SiteRequest::Fetch(chunks)).await).unwrap(), expected);
+    }
 }
 
 #[tokio::test]

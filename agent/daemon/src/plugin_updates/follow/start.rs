@@ -31,9 +31,9 @@ impl Loop {
         // A bundled plugin that runs only because the servers were unreachable is not saved, and is no baseline for trials.
         let active = this.slot.serving().filter(|_| this.saved.active.is_some()).map(|active| active.digest());
         let rejection = this.saved.rejection.clone().map(|rejection| (rejection.version, rejection.reason));
-        // The version that is undone is no standard for the earlier one.
-        let forced =
-            if let Origin::Hub { digest, is_undo: true } = this.slot.settings.origin { Some(digest) } else { None };
+        // An undo must not fail because the version that it removes reports better results.
+        let is_undo_to = |digest: &Digest| this.slot.settings.origin == Origin::Hub { digest: *digest, is_undo: true };
+        let forced = this.saved.previous.filter(is_undo_to);
         this.rollout = Rollout::new(active, this.slot.settings.trials).with_rejection(rejection).with_forced(forced);
         this.step(None).await;
         this

@@ -12,6 +12,7 @@ use agent_core::fleet::blob::{self, BlobRef};
 use agent_core::fleet::delivery::ChunkId;
 use agent_core::fleet::desired::{Bundle, ItemKind, check_bundle};
 use agent_core::fleet::report::RejectedRevision;
+use agent_core::level::ROLLOUTS;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::Collection;
 use agent_core::state::{Command, Refusal, Reply, State};
@@ -21,6 +22,7 @@ use tokio::time::sleep;
 use super::compute;
 use super::receive::Offer;
 use crate::ServerError;
+use crate::leader::levels::OutdatedAgents;
 use crate::wan::fleet::Fleet;
 
 /// The first and the longest wait after a failure.
@@ -37,6 +39,9 @@ enum ApplyError {
     /// Lasts until the bundle or the site's configuration changes.
     #[error("{0}")]
     Rejected(String),
+    /// Lasts until the site's agents are upgraded.
+    #[error(transparent)]
+    Outdated(#[from] OutdatedAgents),
     #[error("the hub's target has changed")]
     Superseded,
     #[error("could not transfer the content: {0}")]
@@ -129,6 +134,10 @@ impl Fleet {
                     self.set_rejected(Some(RejectedRevision { revision, error }));
                     return self.revert_local_changes(limits).await;
                 }
+                Err(ApplyError::Outdated(agents)) => {
+                    self.set_rejected(Some(RejectedRevision { revision, error: agents.to_string() }));
+                    return Err(agents.into());
+                }
                 Err(error) => return Err(error),
             }
             return Ok(());
@@ -151,6 +160,9 @@ impl Fleet {
     async fn accept(&self, offer: &Arc<Offer>, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
         let bundle = &offer.bundle;
         check_bundle(&bundle.items).map_err(ApplyError::Rejected)?;
+        if !self.deps.levels.reached(ROLLOUTS) {
+            self.deps.levels.reach(ROLLOUTS).await?;
+        }
         self.sweep(bundle).await?;
         let validated = bundle.items.iter().filter(|((kind, _), _)| is_validated(*kind));
         let first = validated.map(|(_, content)| *content);
