@@ -1,5 +1,7 @@
 //! Compromised sites: they speak the wire protocol directly, and skip every check that an honest site makes.
 
+mod reports;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -1,0 +1,83 @@
+//! The reports and agent endpoints of a site that skips the checks of an honest one.
+
+use agent_cluster::wan::RefreshError;
+use agent_core::fleet::report::{Delta, Problem, ProblemKind, Report, ReportUpdate};
+use agent_runtime::env::Stream;
+
+use super::*;
+
+fn failing(detail: &str) -> Report {
+    let (node, service, name) = ("box".to_owned(), String::new(), "disk".to_owned());
+    let problem = Problem { kind: ProblemKind::Check, node, service, name, detail: detail.to_owned() };
+    Report { problems: vec![problem], ..Report::default() }
+}
+
+async fn open_reports(site: &RawSite) -> Box<dyn Stream> {
+    let mut stream = site.uplink.open().await.unwrap();
+    write(&mut stream, &SiteRequest::Reports, &[]).await.unwrap();
+    stream
+}
+
+async fn send(stream: &mut Box<dyn Stream>, request: u64, old: &Report, new: &Report) {
+    write(stream, &ReportUpdate { request, delta: Delta::between(old, new) }, &[]).await.unwrap();
+}
+
+#[tokio::test]
+async fn reports_are_cleaned_throttled_and_limited() {
+    let ((hub, invitation), empty) = (hub(false).await, Report::default());
+    let (site, fleet) = (RawSite::join(&hub, &invitation, "shop").await, &hub.api().fleet);
+    let (mut stream, mut changes) = (open_reports(&site).await, fleet.site_changes());
+    let started = tokio::time::Instant::now();
+    for applied in 1..=31 {
+        send(&mut stream, applied, &empty, &Report { applied, ..failing("a\x1b[2J") }).await;
+    }
+    changes.wait_for(|_| fleet.report("shop").is_some_and(|stored| stored.report.applied == 31)).await.unwrap();
+    assert!(started.elapsed() >= Duration::from_secs(4), "a burst of 30, then one in 5 seconds");
+    let expected = Report { applied: 31, problem_count: 1, ..failing("a [2J") };
+    assert_eq!(*fleet.report("shop").unwrap().report, expected);
+
+    let respond = async {
+        let request = taken(&read(&mut stream).await.unwrap()).unwrap().0;
+        send(&mut stream, request, &expected, &empty).await;
+    };
+    assert_eq!(tokio::join!(fleet.refresh_report("shop"), respond).0, Ok(Arc::new(empty.clone())));
+    assert_eq!(fleet.refresh_report("nowhere").await, Err(RefreshError::Offline));
+
+    for (name, old, new) in [
+        ("a", &empty, &failing(&"x".repeat(5_000))),
+        ("b", &empty, &failing(&"x".repeat(50_000))),
+        ("c", &failing(""), &failing("")),
+    ] {
+        let site = RawSite::join(&hub, &invitation, name).await;
+        let mut stream = open_reports(&site).await;
+        send(&mut stream, 0, old, new).await;
+        assert!(site.uplink.closed().await.contains("the site's report"), "{name}");
+        assert_eq!(fleet.report(name), None);
+    }
+}
+
+#[tokio::test]
+async fn a_site_log_is_plain_text_and_ends_at_its_limit() {
+    let (hub, invitation) = hub(false).await;
+    let site = RawSite::join(&hub, &invitation, "shop").await;
+    let endless = async {
+        let mut stream = site.uplink.next().await.unwrap();
+        let headers = vec![("content-type".to_owned(), "text/html".to_owned())];
+        write::<ReplyStart>(&mut stream, &(0, 200, headers, None), &[]).await.unwrap();
+        while stream.write_all(&[0x1b; 1 << 16]).await.is_ok() {}
+    };
+    let reading = async {
+        let uri = "/v1/site/shop/agent/monitor".parse().unwrap();
+        let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).unwrap();
+        let response = agent_endpoints::respond_to_agent(Arc::clone(hub.api()), request).await;
+        assert_eq!(response.headers["content-type"], "text/plain; charset=utf-8");
+        let agent_http::Content::Stream(mut chunks) = response.body else { panic!("the log is not streamed") };
+        let mut length = 0;
+        while let Some(chunk) = chunks.recv().await {
+            assert!(!chunk.contains(&0x1b));
+            length += chunk.len();
+        }
+        length
+    };
+    assert_eq!(tokio::join!(reading, endless).0, 16 << 20);
+}
