@@ -10,7 +10,6 @@ use std::time::Duration;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, Revision, RevisionId, Tier};
 use agent_core::fleet::rollout::Phase;
-use agent_runtime::env::Random;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
@@ -147,7 +146,8 @@ impl Fleet {
         let body = json!({ "id": "till", "name": "till", "ttl": "1h" });
         let check = serde_json::to_vec(&Definition { body, ..Definition::default() }).expect("JSON");
         let item = |kind, name: &str, content: &[u8]| Item { kind, name: name.into(), content: BlobRef::of(content) };
-        let items = ledger::KEYS.map(|key| item(ItemKind::Key, key, &value)).to_vec();
+        let keys = ledger::KEYS.map(|key| item(ItemKind::Key, key, &value));
+        let items = [item(ItemKind::Prefix, "config/", b"")].into_iter().chain(keys).collect();
         let mut assignments = vec![Assignment { name: "all".into(), items, ..Assignment::default() }];
         assignments.extend(broken_site.map(|site| Assignment {
             name: site_name(site),
@@ -156,7 +156,7 @@ impl Fleet {
             ..Assignment::default()
         }));
         let manifest = Revision::new(id, assignments).manifest();
-        let blobs = [&value, &check, &manifest].map(|content| STANDARD.encode(content));
+        let blobs = [&Vec::new(), &value, &check, &manifest].map(|content| STANDARD.encode(content));
         self.manage("PUT fleet/blobs", json!(blobs).to_string())?;
         self.manage("PUT fleet/revision", json!({ "Manifest": BlobRef::of(&manifest), "Base": id - 1 }).to_string())
             .map(drop)

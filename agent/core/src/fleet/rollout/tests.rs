@@ -162,7 +162,7 @@ fn each_stage_waits_for_the_previous_one_and_offline_sites_get_only_the_result()
     let mut hub = Hub::new(20);
     hub.site("s19").is_offline = true;
     hub.start(1, "ring=0,50%", QUICK);
-    for (seconds, reached) in [(11, 2), (12, 10), (12, 19)] {
+    for (seconds, reached) in [(11, 2), (11, 10), (11, 19)] {
         hub.run(seconds);
         assert_eq!((hub.rollout().phase, hub.reached(1)), (Phase::Running, reached));
     }
