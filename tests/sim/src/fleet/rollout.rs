@@ -143,7 +143,7 @@ impl Fleet {
     /// Both keys hold the number of the revision.
     fn store_revision(&mut self, id: RevisionId, broken_site: Option<usize>) -> Result<(), String> {
         let value = id.to_string().into_bytes();
-        let body = json!({ "id": "till", "name": "till", "ttl": "1h" });
+        let body = json!({ "id": "till", "name": "till", "ttl": "1s" });
         let check = serde_json::to_vec(&Definition { body, ..Definition::default() }).expect("JSON");
         let item = |kind, name: &str, content: &[u8]| Item { kind, name: name.into(), content: BlobRef::of(content) };
         let keys = ledger::KEYS.map(|key| item(ItemKind::Key, key, &value));
