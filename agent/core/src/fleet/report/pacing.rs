@@ -95,7 +95,8 @@ impl Pacer {
         let (earliest, paced) = (self.sent_at + INTERVAL_MIN, self.sent_at + self.interval());
         let is_exception = is_prompt || has_new_problem && now >= earliest;
         if now >= paced || is_exception && self.exceptions.try_take(EXCEPTIONS, now) {
-            if !is_prompt {
+            // The exceptions limit early prompt reports. Only the debt limits the others.
+            if !is_prompt || now >= paced {
                 self.debt = (self.debt_at(now) + COST).min(COST * DEBT_REPORTS_MAX);
                 self.sent_at = now;
             }
