@@ -121,8 +121,10 @@ fn cost(server: &Subject, mut operation: impl FnMut() -> io::Result<()>) -> io::
 fn through_client(options: &Options, server: &Subject, writer: &mut Writer) -> io::Result<Vec<(Line, Metric, f64)>> {
     let mut client = start_client(options, server)?;
     client.wait_for_leadership()?;
-    server.settle()?;
     let resolver = Resolver::new(client.dns())?;
+    // The client agent forwards queries until it has subscribed to the service.
+    cost(server, || resolver.resolve())?;
+    server.settle()?;
     let mut found = vec![(CLIENT_DNS, CPU, cost(server, || resolver.resolve())?)];
     let paths: [(Line, fn(usize) -> String); 2] = [
         (WATCHERS, |_| "/v1/health/service/big?stale".to_owned()),
