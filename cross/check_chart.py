@@ -12,6 +12,7 @@ import yaml
 
 # What Kubernetes would put in: a UUID, and a key of 32 bytes.
 SECRETS = {"$(CONSUL_HTTP_TOKEN)": "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10", "$(GOSSIP_KEY)": "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="}
+SECRETS["$(DNS_TOKEN)"] = "7f1d3c0e-55aa-4c1b-8d52-0c9b6f3e4a21"
 
 
 def objects(chart: str, *flags: str) -> list[dict]:
@@ -30,11 +31,23 @@ def judge(lictor: str, kind: str, container: dict) -> None:
         subprocess.run([lictor, "validate", folder], check=True, stdout=subprocess.DEVNULL)
 
 
+def check_settings(chart: str) -> None:
+    """Checks the agent settings that the chart derives from its values."""
+    for limit, mebibytes in {"256Mi": 224, "1Gi": 992, "1.5Gi": 1504, "1G": 921, "268435456": 224}.items():
+        found = objects(chart, "-f", f"{chart}/hardened.yaml", "--set", f"server.resources.limits.memory={limit}")
+        server = next(one for one in found if one["kind"] == "StatefulSet")["spec"]["template"]["spec"]["containers"][0]
+        assert f'-hcl=limits {{ memory = "{mebibytes}MiB" }}' in server["args"], (limit, server["args"])
+    variables = {one["name"]: one.get("value") for one in server["env"]}
+    config = json.loads(variables["CONSUL_LOCAL_CONFIG"])
+    assert config["auto_reload_config"] and config["acl"]["tokens"]["dns"] == "$(DNS_TOKEN)" and "DNS_TOKEN" in variables
+
+
 def main(lictor: str, chart: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run(["tar", "-xzf", chart, "-C", folder], check=True)
         chart = f"{folder}/lictor"
         subprocess.run(["helm", "lint", "--quiet", chart], check=True)
+        check_settings(chart)
         for name, flags in {"default": [], "hardened": ["-f", f"{chart}/hardened.yaml"]}.items():
             found = objects(chart, *flags)
             for one in found:

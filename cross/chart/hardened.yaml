@@ -2,7 +2,10 @@
 global:
   gossipEncryption: { secretName: lictor-gossip, secretKey: key }
   tls: { enabled: true, caCert: { secretName: lictor-ca } }
-  acls: { manageSystemACLs: true, bootstrapToken: { secretName: lictor-token, secretKey: token } }
+  acls:
+    manageSystemACLs: true
+    bootstrapToken: { secretName: lictor-token, secretKey: token }
+    dnsToken: { secretName: lictor-dns-token, secretKey: token }
 server:
   serverCert: { secretName: lictor-server }
 client:

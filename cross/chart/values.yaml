@@ -23,6 +23,9 @@ global:
     manageSystemACLs: false
     # The first token, which may do everything, from a secret: a UUID.
     bootstrapToken: { secretName: "", secretKey: "" }
+    # The token for DNS queries, from a secret: a UUID. Without it, DNS finds no services. After the installation, run
+    # `lictor acl token create -templated-policy=builtin/dns -secret=UUID`.
+    dnsToken: { secretName: "", secretKey: "" }
 
 server:
   replicas: 3

@@ -17,8 +17,11 @@ release: {{ .Release.Name }}
 {{/* Below the container's limit: the agent turns requests away before the kernel kills it. */}}
 {{- define "lictor.memory" -}}
 {{- $limit := dig "limits" "memory" "" .resources | toString -}}
-{{- if hasSuffix "Mi" $limit -}}
-{{- $mebibytes := trimSuffix "Mi" $limit | int -}}
+{{- if $limit -}}
+{{- $units := dict "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "" 1 -}}
+{{- $unit := regexFind "[A-Za-z]*$" $limit -}}
+{{- if not (hasKey $units $unit) -}}{{- fail (printf "the memory limit %s has an unknown unit: use Mi or Gi" $limit) -}}{{- end -}}
+{{- $mebibytes := divf (mulf (trimSuffix $unit $limit) (get $units $unit)) 1048576 | int -}}
 - '-hcl=limits { memory = "{{ max (sub $mebibytes 32) (div (mul $mebibytes 3) 4) }}MiB" }'
 {{- end -}}
 {{- end -}}
@@ -30,12 +33,14 @@ release: {{ .Release.Name }}
 {{- if $global.gossipEncryption.secretName -}}{{- $_ := set $config "encrypt" "$(GOSSIP_KEY)" -}}{{- end -}}
 {{- if $global.acls.manageSystemACLs -}}
 {{- $tokens := dict "agent" "$(CONSUL_HTTP_TOKEN)" -}}
+{{- if $global.acls.dnsToken.secretName -}}{{- $_ := set $tokens "dns" "$(DNS_TOKEN)" -}}{{- end -}}
 {{- if .isServer -}}{{- $_ := set $tokens "initial_management" "$(CONSUL_HTTP_TOKEN)" -}}{{- end -}}
 {{- $_ := set $config "acl" (dict "enabled" true "default_policy" "deny" "tokens" $tokens) -}}
 {{- end -}}
 {{- if $global.tls.enabled -}}
 {{- $files := dict "ca_file" (printf "/consul/tls/ca/%s" $global.tls.caCert.secretKey) "cert_file" "/consul/tls/own/tls.crt" "key_file" "/consul/tls/own/tls.key" "verify_outgoing" true -}}
 {{- $_ := set $config "tls" (dict "defaults" $files "internal_rpc" (dict "verify_incoming" true "verify_server_hostname" true)) -}}
+{{- $_ := set $config "auto_reload_config" true -}}
 {{- $_ := set $config "ports" (dict "https" 8501 "http" (ternary -1 8500 $global.tls.httpsOnly)) -}}
 {{- end -}}
 {{- if not .isServer -}}{{- $_ := set $config "leave_on_terminate" true -}}{{- end -}}
@@ -55,6 +60,12 @@ release: {{ .Release.Name }}
 {{- end }}
 {{- end }}
 {{- if $global.acls.manageSystemACLs }}
+{{- with $global.acls.dnsToken }}
+{{- if .secretName }}
+- name: DNS_TOKEN
+  valueFrom: { secretKeyRef: { name: {{ .secretName }}, key: {{ required "global.acls.dnsToken.secretKey names the key within its secret" .secretKey }} } }
+{{- end }}
+{{- end }}
 {{- $from := ternary "global.acls.bootstrapToken" "client.agentToken" .isServer }}
 {{- with ternary $global.acls.bootstrapToken .root.Values.client.agentToken .isServer }}
 # The agent's, and that of commands that run in the pod.
