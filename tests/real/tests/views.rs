@@ -71,7 +71,9 @@ fn watchers_on_a_client_share_one_small_delta() {
     let (_agents, [root, local]) = cluster(directory.path());
     (0..100).for_each(|number| register(&root, number, "passing"));
     let before = index(&local.call("GET health/service/web?cached"));
-    let (received, forwarded) = (metric(&local, "view_received_bytes"), metric(&local, "client_rpc"));
+    eventually("subscription", || metric(&local, LIVE) == 1);
+    let [received, forwarded, hits] =
+        ["view_received_bytes", "client_rpc", "view_hits"].map(|name| metric(&local, name));
     let queries = ["passing", "tag=v1", "stale", "filter=Node.Node!=n3", "pretty"];
     let queries = queries.map(|query| format!("health/service/web?{query}"));
     let watchers: Vec<_> = queries.iter().cycle().take(10).map(|query| (query, watch(&local, query, before))).collect();
@@ -83,7 +85,7 @@ fn watchers_on_a_client_share_one_small_delta() {
     }
     assert!(metric(&local, "view_received_bytes") - received < 1024);
     assert!(metric(&local, "client_rpc") - forwarded < 10);
-    assert_eq!([LIVE, "view_snapshots", "view_hits"].map(|series| metric(&local, series)), [1, 1, 11]);
+    assert_eq!([LIVE, "view_snapshots", "view_hits"].map(|series| metric(&local, series)), [1, 1, hits + 10]);
     assert_same(&local.call("GET health/connect/web?index=1"), &root.call("GET health/connect/web"));
     for invalid in ["passing=maybe&index=1", "filter=(&cached", "cached&consistent", "ns=other&cached"] {
         let line = format!("GET health/service/web?{invalid}");
@@ -143,9 +145,9 @@ fn cached_responses_are_refreshed_and_report_their_age_while_the_server_is_froze
     let ([server, _client], [root, local]) = cluster(directory.path());
     let lines = ["GET health/service/web?cached", "GET catalog/service/web?cached"];
     let status = |response: Response| ["x-cache", "age"].map(|name| response.header(name).unwrap_or("").to_owned());
-    for line in lines {
-        assert_eq!([(); 2].map(|()| status(local.call(line))), [["MISS", "0"], ["HIT", "0"]], "{line}");
-    }
+    assert_eq!(lines.map(|line| status(local.call(line))), [["MISS", "0"]; 2]);
+    eventually("subscriptions", || metric(&local, LIVE) == 2);
+    assert_eq!(lines.map(|line| status(local.call(line))), [["HIT", "0"]; 2]);
     register(&root, 1, "passing");
     eventually("refresh", || lines.iter().all(|line| local.call(line).text().contains("10.0.0.1")));
 
@@ -187,8 +189,7 @@ fn cache_control_applies_to_prepared_queries() {
 fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
     let directory = tempfile::tempdir().unwrap();
     let (_agents, [root, local]) = cluster(directory.path());
-    let denied = root.token("denied", READ_ALL);
-    let denied = Api { address: local.address, ..denied };
+    let denied = Api { address: local.address, ..root.token("denied", READ_ALL) };
     // A watcher that arrives after the change shares nothing, so this repeats until some have arrived in time.
     eventually("a shared response", || {
         root.ok("PUT kv/a old");
@@ -219,6 +220,7 @@ fn remote(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
 fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
     (0..100).for_each(|number| register(root, number, "passing"));
     let snapshot = remote.call("GET health/service/web?dc=dc1&cached");
+    eventually("subscription", || metric(remote, LIVE) == 1);
     let received = metric(remote, "view_received_bytes");
     assert!(received > 0 && received * 20 < snapshot.body.len() as u64, "{received}");
     let watcher = watch(remote, "health/service/web?dc=dc1&passing", index(&snapshot));

@@ -80,12 +80,14 @@ impl World {
         self.run_until(LIMIT, |_| workload.observations().changes >= fault_after);
         self.replace_leader();
         if !self.run_until(LIMIT, |_| operator.is_finished()) {
-            return Err("views: the operator's changes did not finish".to_owned());
+            let observations = workload.observations();
+            return Err(format!(
+                "views: after {} changes, a watcher lags: {:?}",
+                observations.changes,
+                observations.lagging()
+            ));
         }
         self.people.block_on(operator).expect("the operator does not panic");
-        if !self.run_until(LIMIT, |_| workload.observations().lagging().is_none()) {
-            return Err(format!("views: a watcher never saw the final state: {:?}", workload.observations().lagging()));
-        }
         let metrics =
             self.hosts[SERVERS].life.as_ref().and_then(|life| life.look(|agent| agent.metrics().prometheus(&[])));
         let is_used = |line: &str| line.strip_prefix("consul_view_hits ").is_some_and(|count| count != "0");
@@ -211,6 +213,11 @@ impl Workload {
             }
             self.read_directly().await;
             self.observations().changes += 1;
+        }
+        // A write whose request timed out may still arrive, so the final state is read again.
+        while self.observations().lagging().is_some() {
+            self.scene.pause(100, 200).await;
+            self.read_directly().await;
         }
     }
 
