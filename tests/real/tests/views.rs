@@ -33,8 +33,10 @@ fn register(root: &Api, number: usize, status: &str) {
 
 fn metric(root: &Api, series: &str) -> u64 {
     let text = root.call("GET agent/metrics?format=prometheus").text();
-    let value = text.lines().find_map(|line| line.strip_prefix("consul_")?.strip_prefix(series)?.strip_prefix(' '));
-    value.map_or(0, |value| value.parse().expect("a whole number"))
+    // The names of gauges include the host name.
+    let mut samples = text.lines().filter_map(|line| line.split_once(' '));
+    let value = samples.find(|(name, _)| name.ends_with(&format!("_{series}")));
+    value.map_or(0, |(_, value)| value.parse().expect("a whole number"))
 }
 
 const LIVE: &str = r#"view_count{state="live"}"#;
@@ -168,7 +170,7 @@ fn cached_responses_are_refreshed_and_report_their_age_while_the_server_is_froze
 fn cache_control_applies_to_prepared_queries() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, _client], [root, local]) = cluster(directory.path());
-    root.ok(r#"PUT query {"Name": "q", "Service": {"Service": "web"}}"#);
+    root.ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
     let execute = |directives| {
         let response = with_cache_control(&local, "query/q/execute?cached", directives);
         (response.status, response.header("x-cache").unwrap_or("").to_owned(), response.text().contains("10.0.0.1"))
