@@ -163,7 +163,15 @@ async fn no_route_gives_a_site_the_data_of_its_hub_or_of_another_site() {
 
         for to in ["dc1", "other"] {
             let reached = try_every_route(&site, to).await;
-            let filtering = ["catalog/", "health/", "plugin", "connect/ca/roots", "internal/dns", "internal/query"];
+            let filtering = [
+                "catalog/",
+                "health/",
+                "plugin",
+                "connect/ca/roots",
+                "internal/dns",
+                "internal/query",
+                "internal/view",
+            ];
             assert!(reached.contains("/v1/health/service/"));
             assert!(
                 reached.iter().all(|route| filtering.iter().any(|open| route[4..].starts_with(open))),
