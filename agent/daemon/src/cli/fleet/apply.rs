@@ -9,6 +9,7 @@ use agent_cli::command::{Failure, Invocation};
 use agent_cli::rollout;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::desired::check::Sites;
 use agent_core::fleet::desired::plan::Plan;
 
 use super::directory::Directory;
@@ -18,6 +19,9 @@ use super::{load, rejection, warn};
 
 /// The exit code of `-detailed-exitcode` if there are changes.
 const HAS_CHANGES: u8 = 2;
+
+/// The number of blocks without a matching site that are named.
+const WARNINGS_MAX: usize = 20;
 
 /// `fleet plan`.
 pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
@@ -88,6 +92,17 @@ fn active_rollout(status: &RolloutStatus) -> Option<String> {
     ))
 }
 
+fn warn_of_unmatched(run: &mut Invocation, directory: &Directory, sites: &Sites) {
+    if sites.is_empty() {
+        return warn(run, "this datacenter has no sites: check that the agent belongs to the hub");
+    }
+    let unmatched = directory.unmatched(sites);
+    unmatched.iter().take(WARNINGS_MAX).for_each(|warning| warn(run, warning));
+    if unmatched.len() > WARNINGS_MAX {
+        warn(run, format!("{} blocks in total match no site", unmatched.len()));
+    }
+}
+
 /// Validates the directory against the hub's sites and prints the plan. Returns whether there are changes.
 fn compare(run: &mut Invocation, hub: &Hub, directory: &Directory, stable: RevisionId) -> Result<bool, Failure> {
     let (old, sites) = (hub.revision(stable)?, hub.sites()?);
@@ -95,10 +110,7 @@ fn compare(run: &mut Invocation, hub: &Hub, directory: &Directory, stable: Revis
     if !errors.is_empty() {
         return Err(rejection(&errors));
     }
-    match sites.is_empty() {
-        true => warn(run, "this datacenter has no sites: check that the agent belongs to the hub"),
-        false => directory.unmatched(&sites).into_iter().for_each(|warning| warn(run, warning)),
-    }
+    warn_of_unmatched(run, directory, &sites);
     if old.assignments == directory.revision.assignments {
         run.line(&format!("No changes. The directory matches revision {stable}."));
         return Ok(false);

@@ -38,7 +38,8 @@ impl<'a> Report<'a> {
                 run.line(&printable(&line));
             }
         }
-        for (change, audience) in &plan.changes {
+        let changes = self.relevant(plan);
+        for (change, audience) in &changes {
             let (sign, kind) = (sign(change), change.kind.name());
             run.line(&printable(&format!("{sign} {kind} {} ({})", change.name, describe(audience))));
             if shows_diffs {
@@ -46,13 +47,24 @@ impl<'a> Report<'a> {
             }
         }
         let [added, changed, removed] =
-            ['+', '~', '-'].map(|of| plan.changes.keys().filter(|it| sign(it) == of).count());
+            ['+', '~', '-'].map(|of| changes.iter().filter(|(it, _)| sign(it) == of).count());
         run.line(&format!(
             "\nPlan: {added} to add, {changed} to change, {removed} to remove, at {} of {}.",
             plan.sites,
             count(sites, "site")
         ));
         Ok(())
+    }
+
+    /// Omits a prefix that an override only repeats, if that changes nothing for any site.
+    fn relevant<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p Audience)> {
+        let [before, after]: [BTreeSet<&str>; 2] = [self.old, &self.directory.revision].map(|revision| {
+            revision.items().filter(|item| item.kind == ItemKind::Prefix).map(|item| item.name.as_str()).collect()
+        });
+        let is_repeated = |Change { kind, name, .. }: &Change| {
+            *kind == ItemKind::Prefix && before.contains(name.as_str()) && after.contains(name.as_str())
+        };
+        plan.changes.iter().filter(|(change, audience)| audience.count > 0 || !is_repeated(change)).collect()
     }
 
     fn is_sensitive(&self, Change { kind, name, .. }: &Change) -> bool {
