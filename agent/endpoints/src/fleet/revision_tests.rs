@@ -1,9 +1,13 @@
 //! Blob uploads and revisions, as a client that does not validate anything sends them.
 
+use std::sync::Arc;
+
 use agent_api::revision::{BLOBS_MISSING, MissingBlob};
+use agent_cluster::leader::propose::raise;
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::store::REVISIONS_MAX;
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision};
+use agent_core::level::ROLLOUTS;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
@@ -11,6 +15,14 @@ use serde_json::{Value, json};
 
 use crate::Api;
 use crate::tests::{send, synced_api};
+
+/// A server at the feature level of revisions. No leader task runs here that would raise it.
+async fn hub() -> Arc<Api> {
+    let api = synced_api().await;
+    let Api::Server(server) = &*api else { panic!("the API is a server's") };
+    raise(&server.consensus, &server.store, &server.metrics, ROLLOUTS).await.unwrap();
+    api
+}
 
 async fn call(api: &Api, method: Method, path: &str, body: &[u8]) -> (u16, String) {
     let response = send(api, method, &format!("/v1/fleet/{path}"), &[], body).await;
@@ -40,7 +52,7 @@ async fn submit_value(api: &Api, value: &[u8]) -> (u16, String) {
 
 #[tokio::test]
 async fn the_server_validates_every_item() {
-    let api = synced_api().await;
+    let api = hub().await;
     let script = br#"{"Body": {"id": "c", "args": ["sh", "-c", "true"], "interval": "1s"}}"#;
     let template = br#"{"Body": {"source": "/etc/hosts", "destination": "/tmp/t"}}"#;
     for (item, expected) in [
@@ -62,7 +74,7 @@ async fn the_server_validates_every_item() {
 
 #[tokio::test]
 async fn an_upload_resumes_and_a_damaged_one_starts_again() {
-    let api = synced_api().await;
+    let api = hub().await;
     let value: Vec<u8> = (0..3 * CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect();
     let blob = BlobRef::of(&value);
     let upload = async |offset: usize, data: &[u8]| {
@@ -89,7 +101,7 @@ async fn an_upload_resumes_and_a_damaged_one_starts_again() {
 
 #[tokio::test]
 async fn storing_a_revision_deletes_the_oldest_one_and_its_content() {
-    let api = synced_api().await;
+    let api = hub().await;
     for number in 1..=REVISIONS_MAX + 1 {
         assert_eq!(submit_value(&api, number.to_string().as_bytes()).await.0, 200);
     }
