@@ -112,6 +112,17 @@ fn contains(path: &Path, text: &str) -> bool {
 }
 
 #[test]
+fn a_hub_and_a_site_stop_without_waiting_for_a_timeout() {
+    let disks = Disks::new();
+    let hub = disks.start("hub", "hub", &["-log-level=debug"]);
+    for agent in [disks.site(&hub, "shop", &["-log-level=debug"]), hub] {
+        agent.signal(Signal::TERM);
+        let (_, log) = agent.wait();
+        assert!(log.contains("shutdown complete") && !log.contains("did not stop"), "{log}");
+    }
+}
+
+#[test]
 fn a_site_sees_only_what_a_policy_grants() {
     let disks = Disks::new();
     let hub = disks.start("hub", "hub", &[]);

@@ -135,7 +135,7 @@ impl Connector {
         links.peers.dial_with(quic.dialer(), Arc::clone(&tls));
         links.deps.fleet.dial_with(quic.dialer(), Arc::clone(&tls));
         // Only this function sets it.
-        let _ = wan.links.set(Arc::clone(&links));
+        let _ = wan.links.set(Arc::downgrade(&links));
         wan.opened.send_replace(Some(settings.bind.port()));
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&links).run_timers());

@@ -42,7 +42,7 @@ impl Wan {
     /// Whether this is an equal datacenter, even if it has been unreachable since this server started.
     pub(super) fn is_in_pool(&self, datacenter: &str) -> bool {
         let is_known = self.cache.relation(datacenter) == Some(Relation::Pool)
-            || self.links.get().is_some_and(|links| links.has_members_in(datacenter))
+            || self.open_links().is_some_and(|links| links.has_members_in(datacenter))
             || self.read_state(|state| state.datacenter_ca(datacenter)).is_some();
         is_known && self.exclusion(datacenter).is_none()
     }
@@ -63,7 +63,7 @@ impl Wan {
     pub fn datacenters(&self) -> Vec<(String, Option<Duration>)> {
         let stored = self.cache.datacenters(Relation::Pool);
         let mut nearest: BTreeMap<String, Option<Duration>> = stored.into_iter().map(|name| (name, None)).collect();
-        for (server, rtt) in self.links.get().map(|links| links.remote_members()).unwrap_or_default() {
+        for (server, rtt) in self.open_links().map(|links| links.remote_members()).unwrap_or_default() {
             let best = nearest.entry(server.datacenter.to_string()).or_default();
             *best = [*best, rtt].into_iter().flatten().min();
         }
@@ -74,7 +74,7 @@ impl Wan {
 
     /// Marks a server as left, and with `prune` removes it from all lists. Returns whether it is known.
     pub fn force_leave(&self, name: &str, prune: bool) -> bool {
-        match (self.links.get(), name.rsplit_once('.')) {
+        match (self.open_links(), name.rsplit_once('.')) {
             (Some(links), Some((_, datacenter))) if links.has_members_in(datacenter) => links.force_leave(name, prune),
             // After a restart, only the datacenter's name may be left.
             (_, Some((_, datacenter))) => prune && self.cache.remove_pool_datacenter(datacenter),

@@ -45,7 +45,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
@@ -161,7 +161,7 @@ pub struct Wan {
     settings: WanSettings,
     identity: Identity,
     /// Set when the port is open.
-    links: OnceLock<Arc<Links>>,
+    links: OnceLock<Weak<Links>>,
     /// Set before the server accepts requests.
     fleet: OnceLock<Arc<Fleet>>,
     is_wanted: watch::Sender<bool>,
@@ -201,6 +201,12 @@ pub struct Deps {
 }
 
 impl Wan {
+    /// `None` unless the WAN port is open. The connector owns the links: they refer to the handlers, which refer to this
+    /// value, and a cycle would keep the agent's other tasks from ending.
+    fn open_links(&self) -> Option<Arc<Links>> {
+        self.links.get()?.upgrade()
+    }
+
     /// Creates it with the port closed.
     pub fn new(env: Env, settings: WanSettings, identity: Identity) -> Arc<Wan> {
         let (joins, to_join) = mpsc::channel(JOINS_MAX);
@@ -334,7 +340,7 @@ impl Wan {
 
     /// The members of the WAN pool, this server first.
     pub fn members(&self) -> Vec<(Server, Status)> {
-        self.links.get().map_or_else(|| vec![(self.me(), Status::Alive)], |links| links.members())
+        self.open_links().map_or_else(|| vec![(self.me(), Status::Alive)], |links| links.members())
     }
 
     /// The node IDs of a datacenter's known servers, including failed ones. For a site or a hub, its cluster ID.
@@ -346,23 +352,23 @@ impl Wan {
 
     /// The reachable servers of other datacenters, each with its round-trip time.
     pub fn distances(&self) -> Vec<(Server, Duration)> {
-        let members = self.links.get().map(|links| links.remote_members()).unwrap_or_default();
+        let members = self.open_links().map(|links| links.remote_members()).unwrap_or_default();
         members.into_iter().filter_map(|(server, rtt)| Some((server, rtt?))).collect()
     }
 
     /// The open connections.
     pub fn links(&self) -> Vec<LinkView> {
-        self.links.get().map(|links| links.views()).unwrap_or_default()
+        self.open_links().map(|links| links.views()).unwrap_or_default()
     }
 
     /// The addresses whose last connection attempt failed.
     pub fn failures(&self) -> Vec<FailureView> {
-        self.links.get().map(|links| [links.deps.fleet.failures(), links.failure_views()].concat()).unwrap_or_default()
+        self.open_links().map(|links| [links.deps.fleet.failures(), links.failure_views()].concat()).unwrap_or_default()
     }
 
     /// Announces that this server leaves gracefully.
     pub async fn leave(&self) {
-        if let Some(links) = self.links.get() {
+        if let Some(links) = self.open_links() {
             links.leave().await;
         }
     }

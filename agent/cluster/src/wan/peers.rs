@@ -353,7 +353,7 @@ impl Wan {
         is_open
             .map_err(|_| format!("this server is not listening on WAN port {} yet: try again", self.port()))?
             .map_err(|_| "the agent is shutting down")?;
-        let links = self.links.get().ok_or("the WAN listener of this server has not started yet: try again")?;
+        let links = self.open_links().ok_or("the WAN listener of this server has not started yet: try again")?;
         let dialling = links.peers.dialling.borrow().clone();
         let (dialer, tls) = dialling.ok_or("this server has no certificate yet: try again")?;
         let mut failure = "the peering token contains no server address".to_owned();
@@ -366,7 +366,7 @@ impl Wan {
                 server_name: token.server_name.clone(),
                 address: address.clone(),
             };
-            match greet(links, &dialer, &tls, &target, &token.establishment_secret).await {
+            match greet(&links, &dialer, &tls, &target, &token.establishment_secret).await {
                 Ok((about, uplink)) => {
                     uplink.close(Disconnect::Introduced.to_wire());
                     return Ok(about);
@@ -379,14 +379,14 @@ impl Wan {
 
     /// The status of the connections to a peer.
     pub fn peer_links(&self, name: &str) -> PeerStatus {
-        let Some(links) = self.links.get() else { return PeerStatus::default() };
+        let Some(links) = self.open_links() else { return PeerStatus::default() };
         let failures = links.peers.failures.lock().unwrap_or_else(PoisonError::into_inner);
         PeerStatus { open: links.peers.paths(name).len(), failure: failures.get(name).cloned() }
     }
 
     /// Waits up to `longest` for a connection to a peer.
     pub async fn until_peer_connected(&self, name: &str, longest: Duration) {
-        let Some(links) = self.links.get() else { return };
+        let Some(links) = self.open_links() else { return };
         let mut changed = links.peers.changed.subscribe();
         let linked = async { while links.peers.paths(name).is_empty() && changed.changed().await.is_ok() {} };
         // Links go on to be opened after it.

@@ -128,7 +128,7 @@ impl Wan {
         let links = self.links_to(to)?;
         let head = head(to, request, &self.identity.node);
         let ask = |path: Path| http_by(path, &head, &request.body, limit.is_some());
-        try_servers(links, to, reads, limit, ask).await
+        try_servers(&links, to, reads, limit, ask).await
     }
 
     /// Sends a DNS query.
@@ -150,7 +150,7 @@ impl Wan {
             .links_to(to)
             .map_err(|error| if self.knows(datacenter) { RemoteError::NoResponse(no_route(to)) } else { error })?;
         let ask = |path: Path| self.dns_by(path, question, token);
-        try_servers(links, to, true, Some(DNS_TIMEOUT), ask).await
+        try_servers(&links, to, true, Some(DNS_TIMEOUT), ask).await
     }
 
     /// Opens a tunnel to a remote mesh proxy.
@@ -174,7 +174,7 @@ impl Wan {
                 )),
             }
         };
-        try_servers(links, target, true, Some(READ_TIMEOUT), ask).await
+        try_servers(&links, target, true, Some(READ_TIMEOUT), ask).await
     }
 
     /// Sends a DNS query with a token. It travels as an HTTP request, which 0.6 relays, or answers with 404: then the
@@ -215,12 +215,12 @@ impl Wan {
     }
 
     /// The connections to use for an equal datacenter or a peer.
-    fn links_to(&self, to: RemoteTarget<'_>) -> Result<&Arc<Links>, RemoteError> {
-        let links = self.links.get();
+    fn links_to(&self, to: RemoteTarget<'_>) -> Result<Arc<Links>, RemoteError> {
+        let links = self.open_links();
         let is_known = match to {
             RemoteTarget::Datacenter(name) => self.is_in_pool(name),
             RemoteTarget::Peer(name) => {
-                links.is_some_and(|links| links.deps.store.read(|state| state.peer(name).is_some()))
+                links.as_ref().is_some_and(|links| links.deps.store.read(|state| state.peer(name).is_some()))
             }
         };
         if is_known { links.ok_or_else(|| RemoteError::NoResponse(no_route(to))) } else { Err(RemoteError::NoPath) }

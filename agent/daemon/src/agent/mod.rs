@@ -361,8 +361,9 @@ impl Agent {
         drop(control);
         dns.shutdown().await;
         let ended = async { while tasks.join_next().await.is_some() {} };
-        // What doesn't end by itself is ended with the set.
-        let _ = tokio::time::timeout(STOP_TIMEOUT, ended).await;
+        if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err() {
+            tracing::debug!("canceling the tasks that did not stop within {STOP_TIMEOUT:?}");
+        }
         tasks.shutdown().await;
         if let Some(consensus) = consensus {
             consensus.shutdown().await;
