@@ -4,7 +4,10 @@ mod display;
 mod watch;
 
 use agent_api::rollout::{PolicyText, RevisionId, RolloutRequest, RolloutStatus};
+use agent_api::site::SiteView;
 use agent_compat::goflag::FlagSpec;
+use agent_core::fleet::rollout::Scope;
+use agent_core::fleet::rollout::operations::RolloutError;
 use serde_json::json;
 
 use crate::client::Call;
@@ -129,7 +132,7 @@ pub const COMMANDS: &[Command] = &[
 /// Reads and validates the rollout flags. Set `revision` and `base` before passing the result to [`start`].
 ///
 /// # Errors
-/// A flag is invalid.
+/// A flag is invalid, or a stage matches no site.
 pub fn options(run: &Invocation) -> Result<RolloutRequest, Failure> {
     let text = |flag: &str| run.flags.last(flag).unwrap_or_default().to_owned();
     let options = RolloutRequest {
@@ -140,7 +143,15 @@ pub fn options(run: &Invocation) -> Result<RolloutRequest, Failure> {
         on_failure: text("on-failure"),
         ..RolloutRequest::default()
     };
-    PolicyText::from(&options).parse().map_err(|error| Failure::new(format!("Invalid rollout options: {error}")))?;
+    let invalid = |error: String| Failure::new(format!("Invalid rollout options: {error}"));
+    for scope in PolicyText::from(&options).parse().map_err(invalid)?.0 {
+        let Scope::Labels(selector) = &scope else { continue };
+        let label = |call: Call, (key, value)| call.with("label", format!("{key}={value}"));
+        let call = selector.iter().fold(Call::get("/v1/sites").with("limit", "1"), label);
+        if request::<Vec<SiteView>>(run, "listing sites", call)?.is_empty() {
+            return Err(invalid(RolloutError::EmptyStage(scope).to_string()));
+        }
+    }
     Ok(options)
 }
 

@@ -57,7 +57,12 @@ pub(super) fn until_end(run: &mut Invocation, mut status: RolloutStatus) -> Resu
         };
         let has_ended = !matches!(rollout.phase, Phase::Running | Phase::Paused);
         let text = match !rollout.stages.is_empty() && (screen.is_terminal || has_ended) {
-            true => format!("{}\n{}", display::stages(rollout).trim_end(), display::headline(&status)),
+            // The headline is split, because a terminal cuts off long lines here.
+            true => format!(
+                "{}\n{}",
+                display::stages(rollout).trim_end(),
+                display::headline(&status).replace("): ", "):\n  ")
+            ),
             false => display::headline(&status),
         };
         screen.show(run, text);

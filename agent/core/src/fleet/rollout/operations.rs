@@ -189,7 +189,9 @@ pub fn change(
         (_, phase) => return Err(RolloutError::WrongPhase { action: action.name(), to: rollout.to, phase }),
     };
     rollout.attempt += u32::from((action, rollout.phase) == (Action::Resume, Phase::Halted));
-    rollout.enter(phase, wall_ms);
+    if rollout.phase != phase {
+        rollout.enter(phase, wall_ms);
+    }
     rollout.failure = None;
     head.stable = rollout.from;
     Ok(if action == Action::Undo { head.store_targets() } else { head.store() })
