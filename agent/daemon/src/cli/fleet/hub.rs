@@ -138,5 +138,6 @@ impl Hub {
 }
 
 fn failure(action: &str, error: &Error) -> Failure {
-    Failure::new(format!("Error {action}: {error}"))
+    let permissions = "\nA plan needs operator = \"read\" and acl = \"read\". An apply needs \"write\" on both.";
+    Failure::new(format!("Error {action}: {error}{}", if error.status() == Some(403) { permissions } else { "" }))
 }

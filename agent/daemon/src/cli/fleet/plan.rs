@@ -42,6 +42,11 @@ impl<'a> Report<'a> {
         for (change, audience) in &changes {
             let (sign, kind) = (sign(change), change.kind.name());
             run.line(&printable(&format!("{sign} {kind} {} ({})", change.name, describe(audience))));
+            if (change.kind, sign) == (ItemKind::Prefix, '+') {
+                run.line(
+                    "    Warning: the sites delete their own keys below this prefix. An undo cannot restore them.",
+                );
+            }
             if shows_diffs {
                 self.details(change)?.iter().for_each(|line| run.line(&printable(&format!("    {line}"))));
             }
