@@ -8,6 +8,7 @@ the navigation until the first frame that shows the page's data.
 """
 import contextlib
 import pathlib
+import signal
 import statistics
 import subprocess
 import sys
@@ -63,8 +64,13 @@ def check_paging(hub: Site, browser: Browser) -> None:
         until(lambda: browser.text(".sites b").split() == names[50:])
 
 
-def wait_for_sites(hub: Site, count: int, revision: int) -> None:
-    until(lambda: time.sleep(1) or hub.api("GET", "/v1/sites/summary")["Revisions"].get(str(revision)) == count, 600)
+def wait_for_sites(hub: Site, simulated: subprocess.Popen, count: int, revision: int) -> None:
+    def have_applied() -> bool:
+        time.sleep(1)
+        assert simulated.poll() is None, "`bench serve-sites` has exited"
+        return hub.api("GET", "/v1/sites/summary")["Revisions"].get(str(revision)) == count
+
+    until(have_applied, 600)
 
 
 def keys(value: int) -> str:
@@ -73,6 +79,7 @@ def keys(value: int) -> str:
 
 def main() -> None:
     lictor, bench, count = sys.argv[1], sys.argv[2], int(sys.argv[3]) if len(sys.argv) > 3 else 5000
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         hub = Site(lictor, folder, flags=["-datacenter=hub", "-log-level=warn"])
@@ -82,8 +89,8 @@ def main() -> None:
         revision = sites.apply(keys(1))
         simulated = stack.enter_context(subprocess.Popen([bench, "serve-sites", invitation, str(count)]))
         stack.callback(simulated.terminate)
-        wait_for_sites(hub, count, revision)
-        wait_for_sites(hub, (count + 9) // 10, sites.apply(keys(2), "-stages=10%,50%", "-wait=1h"))
+        wait_for_sites(hub, simulated, count, revision)
+        wait_for_sites(hub, simulated, (count + 9) // 10, sites.apply(keys(2), "-stages=10%,50%", "-wait=1h"))
 
         browser = Browser(folder)
         stack.callback(browser.end)
