@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use agent_api::template_state::TemplateState;
 use agent_core::fleet::report::{NodeProgress, Problem, ProblemKind};
 use agent_core::local::{Input, LocalView, Source};
 use agent_core::plugin::digest::Digest;
@@ -72,26 +73,41 @@ impl<'a> Attempt<'a> {
         let rest = async {
             self.start_templates(templates).await;
             self.until_rendered().await;
-            // Sending fails only while the agent shuts down.
-            let _ = self.api.local.send(Input::Recheck(self.plan.hub_plugins.clone())).await;
-            let mut template_changes = self.api.hub_templates.changes();
             loop {
-                let view = self.api.local.view();
-                self.publish(view.hub.is_settled, self.problems(&outcomes, &view));
-                if view.hub.is_settled && self.plan.is_empty() {
-                    return pending().await;
-                }
-                tokio::select! {
-                    biased;
-                    _ = self.api.local.changed(view.version) => {}
-                    Ok(()) = template_changes.changed() => {}
-                }
+                self.run_checks(&outcomes).await;
+                self.publish(false, Vec::new());
             }
         };
         tokio::select! {
             biased;
             _ = self.plugins_where(|now| *now != outcomes) => {}
             () = rest => {}
+        }
+    }
+
+    /// Runs the checks again, and publishes their progress. Returns when the templates that were waiting for data have
+    /// been rendered, because the results then predate their files.
+    async fn run_checks(&self, outcomes: &PluginOutcomes) {
+        let mut template_changes = self.api.hub_templates.changes();
+        let are_rendered = || self.api.hub_templates.all().iter().all(TemplateState::is_settled);
+        let were_rendered = are_rendered();
+        // Sending fails only while the agent shuts down.
+        let _ = self.api.local.send(Input::Recheck(self.plan.hub_plugins.clone())).await;
+        loop {
+            let view = self.api.local.view();
+            let problems = self.problems(outcomes, &view);
+            if !were_rendered && are_rendered() {
+                return;
+            }
+            self.publish(view.hub.is_settled, problems);
+            if view.hub.is_settled && self.plan.is_empty() {
+                return pending().await;
+            }
+            tokio::select! {
+                biased;
+                _ = self.api.local.changed(view.version) => {}
+                Ok(()) = template_changes.changed() => {}
+            }
         }
     }
 
