@@ -36,11 +36,9 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let snapshot =
         |state: &State| QueryResult { index: state.applied_index(), value: state.applied().map(|_| state.clone()) };
     let mut found = read(api, &options, || vec![applied::topic()], snapshot).await?;
-    let mut received = NodeDefinitions::default();
-    if let Some(state) = found.value.take() {
-        request.require(Access::Write, Resource::Node(node))?;
-        received = decode(Arc::new(state)).await;
-        received.definitions.retain(|named| named.may_select(node));
-    }
+    let Some(state) = found.value.take() else { return Ok(found.json(api, request, &serde_json::Map::new())) };
+    request.require(Access::Write, Resource::Node(node))?;
+    let mut received = decode(Arc::new(state)).await;
+    received.definitions.retain(|named| named.may_select(node));
     Ok(found.json(api, request, &received))
 }
