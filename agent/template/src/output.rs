@@ -7,8 +7,9 @@ use agent_runtime::telemetry::Level;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::group::{Groups, Replacement, called};
-use super::product::{Product, check_staged, shown, stage_own, write, write_others};
+use super::product::{Product, check_file, check_staged, shown, stage_own, write, write_others};
 use super::program;
+use super::receipts;
 use super::runner::Runner;
 use super::settings::TemplateSettings;
 
@@ -106,6 +107,10 @@ impl<'a> Output<'a> {
     async fn write(&mut self, made: BTreeMap<usize, Product>) -> Result<bool, String> {
         let mut changed = Vec::new();
         let mut writing: JoinSet<(usize, Result<bool, String>)> = JoinSet::new();
+        let templates = &self.runner.settings.templates;
+        let owed =
+            made.iter().filter_map(|(place, product)| Some((*place, receipts::owed(&templates[*place], product)?)));
+        let owed: BTreeMap<_, _> = owed.collect();
         let mut waiting = made.into_iter();
         loop {
             while writing.len() < WRITES_MAX
@@ -115,7 +120,8 @@ impl<'a> Output<'a> {
                 match self.runner.is_dry {
                     true => product.print(),
                     false if template.check.is_some() => {
-                        writing.spawn(async move { (place, checked(template, product).await) });
+                        let is_owed = owed.contains_key(&place);
+                        writing.spawn(async move { (place, checked(template, product, is_owed).await) });
                         continue;
                     }
                     false => _ = writing.spawn_blocking(move || (place, write(&template, &product))),
@@ -127,7 +133,7 @@ impl<'a> Output<'a> {
             match written {
                 Ok(is_changed) => {
                     self.done[place] = true;
-                    match is_changed {
+                    match is_changed || owed.contains_key(&place) {
                         true => changed.push(place),
                         false => self.note_written(place, None),
                     }
@@ -141,6 +147,12 @@ impl<'a> Output<'a> {
         // In the order of the configuration, whichever was written first.
         changed.sort();
         self.run_commands(&changed).await?;
+        for (place, receipt) in owed.into_iter().filter(|(place, _)| changed.contains(place)) {
+            let states = self.runner.states.as_ref();
+            if states.is_some_and(|states| states.all().get(place).is_some_and(|state| state.error.is_empty())) {
+                receipts::issue(&self.runner.settings.templates[place], receipt);
+            }
+        }
         Ok(!changed.is_empty())
     }
 
@@ -212,11 +224,15 @@ fn now() -> String {
 }
 
 /// Replaces the file of a template once its check agrees. Returns whether one has changed.
-async fn checked(template: TemplateSettings, product: Product) -> Result<bool, String> {
-    let check = template.check.clone().unwrap_or_default();
+/// If it `is_owed`, the check also runs on an unchanged file.
+async fn checked(template: TemplateSettings, product: Product, is_owed: bool) -> Result<bool, String> {
+    let (check, destination) = (template.check.clone().unwrap_or_default(), template.destination.clone());
     let staged =
         spawn_blocking(move || Ok::<_, String>((write_others(&template, &product)?, stage_own(&template, &product)?)));
     let (mut changed, staged) = staged.await.map_err(|error| error.to_string())??;
+    if is_owed && staged.is_empty() {
+        check_file(&check, &destination, &destination).await?;
+    }
     for file in staged {
         check_staged(&check, &file).await?;
         spawn_blocking(move || file.install()).await.map_err(|error| error.to_string())??;

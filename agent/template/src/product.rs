@@ -63,6 +63,14 @@ impl Product {
         }
     }
 
+    /// Identifies the paths and contents of all files.
+    pub fn digest(&self) -> Digest {
+        let others = self.files.iter().map(|file| (&file.path, &file.text));
+        let files = self.own.iter().map(|(path, text)| (path, text)).chain(others);
+        let digests: Vec<Digest> = files.flat_map(|(path, text)| [path.as_bytes(), text].map(Digest::of)).collect();
+        Digest::of_chunks(digests.iter().map(|digest| &digest.as_bytes()[..]))
+    }
+
     /// The files of its own that have a path: without one, a template is there for the other files.
     fn own(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
         self.own.iter().filter(|(path, _)| !path.is_empty())
@@ -149,7 +157,15 @@ pub fn stage_own(template: &TemplateSettings, product: &Product) -> Result<Vec<S
 /// What the check says against it.
 pub async fn check_staged(check: &str, staged: &StagedFile) -> Result<(), String> {
     let (new, path) = (staged.staged_path().display().to_string(), staged.path().display().to_string());
-    let command = filled(check, &new, &path)?;
+    check_file(check, &new, &path).await
+}
+
+/// Runs a template's check on the file `new`, which is meant for `path`.
+///
+/// # Errors
+/// The check has failed.
+pub async fn check_file(check: &str, new: &str, path: &str) -> Result<(), String> {
+    let command = filled(check, new, path)?;
     let done = run_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
     done.map_err(|reason| format!("check command {} failed for {path}: {reason}", quote(check)))
 }

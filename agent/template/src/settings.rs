@@ -107,6 +107,8 @@ pub struct TemplateSettings {
     pub options: Options,
     /// Whether the destination must also stay in the sandbox. Templates from a hub set it.
     pub is_confined: bool,
+    /// Makes the commands also run for an unchanged file, until they have succeeded. Templates from a hub set it.
+    pub receipts: Option<crate::Receipts>,
     /// How long changes are collected.
     pub wait: Option<Wait>,
 }
@@ -381,6 +383,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
             sandbox: text(block.text("sandbox_path")?),
         },
         is_confined: false,
+        receipts: None,
         wait: if own_wait { wait(&mut block)? } else { defaults.wait },
     };
     let (source, contents) = (block.name("source"), block.name("contents"));

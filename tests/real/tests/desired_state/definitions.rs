@@ -158,3 +158,34 @@ fn a_command_that_a_new_value_breaks_is_reported_with_the_revision() {
         assert_eq!(problems.contains("failed to execute command"), currency == "broken", "{problems}");
     }
 }
+
+#[test]
+fn a_failing_command_is_reported_even_if_its_file_is_current() {
+    let lab = Lab::new();
+    let hub = lab.hub("hub", "");
+    let commands = r#"{ good = "echo >> $LAB/good", bad = "echo >> $LAB/bad; false" }"#;
+    let limits = format!(r#"fleet {{ template_directories = ["$LAB/out"] commands = {commands} }}"#);
+    let (config, address) = (site_config(&[&hub], 1) + &limits, own_address());
+    let site = lab.start("site", address, &[], &config);
+    let template =
+        |name: &str, more: &str| format!(r#"template {{ contents = "a" destination = "$LAB/out/{name}" {more} }}"#);
+    let (good, bad) = (r#"command = "good""#, r#"command = "bad""#);
+    let steps =
+        [Some(bad), None, Some(bad), Some(""), Some(r#"check = "bad""#), Some(r#"check = "bad" backup = true"#)];
+    for (revision, step) in (1..).zip(steps) {
+        let changing = step.map(|more| template("changing", more)).unwrap_or_default();
+        lab.apply(&hub, &format!(r#"assignment "all" {{ {} {changing} }}"#, template("steady", good)));
+        let report = until_converged(&hub, revision);
+        assert_eq!(report["ProblemCount"], u32::from(step.is_some_and(|more| more.contains("bad"))), "{report}");
+    }
+    lab.apply(&hub, &format!(r#"assignment "all" {{ {} {} }}"#, template("steady", good), template("changing", bad)));
+    assert_eq!(until_converged(&hub, 7)["ProblemCount"], 1);
+
+    let receipts = || fs::read_to_string(lab.path("site/hub-template-receipts.json")).ok();
+    until(PATIENCE, "stored receipt", || receipts().filter(|text| text.contains("steady")));
+    site.kill();
+    let mut site = lab.start("site", address, &[], &config);
+    site.wait_for_line("failed to execute command");
+    until_json(&site, "/v1/agent/templates", |all| all[1]["Rendered"].as_str().is_some_and(|time| !time.is_empty()));
+    assert_eq!(fs::read_to_string(lab.path("good")).expect("it ran"), "\n", "a successful command is not repeated");
+}

@@ -157,6 +157,7 @@ fn template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<Temp
         delimiters,
         options,
         is_confined,
+        receipts: _,
         config: _,
         create_dest_dirs: _,
         backup: _,

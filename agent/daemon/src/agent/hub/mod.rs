@@ -99,7 +99,13 @@ pub(super) struct HubDefinitions {
 impl HubDefinitions {
     /// Follows the applied revision for as long as it is polled.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(source::follow(&self), progress::run(&self.api, self.plan.subscribe()));
+        let has_templates = !self.plan.borrow().templates.is_empty();
+        let receipts = source::load_receipts(self.data_dir.as_deref().filter(|_| has_templates)).await;
+        tokio::join!(
+            source::store_receipts(self.data_dir.as_deref(), receipts.0.subscribe()),
+            source::follow(&self),
+            progress::run(&self.api, self.plan.subscribe(), &receipts)
+        );
     }
 
     /// Changes the node's own configuration.

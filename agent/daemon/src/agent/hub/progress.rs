@@ -17,8 +17,8 @@ use agent_endpoints::Api;
 use agent_endpoints::fleet::restrictions::COMMAND_TIMEOUT_MAX;
 use agent_endpoints::own_api::OwnApi;
 use agent_local::plugin::Slot;
-use agent_template::Settings;
-use agent_template::settings::of_agent;
+use agent_template::settings::{TemplateSettings, of_agent};
+use agent_template::{Receipts, Settings};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -34,11 +34,11 @@ const BLOCKED: &str = "ACLs deny the registration: grant write on it to acl.toke
 /// The result of each plugin's wanted version. `None` while it is being loaded or tested.
 type PluginOutcomes = BTreeMap<String, Option<Result<Digest, String>>>;
 
-pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>) {
+pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>, receipts: &Receipts) {
     let (mut templates, mut was_empty) = (None::<Templates>, true);
     loop {
         let plan = plans.borrow_and_update().clone();
-        let attempt = Attempt::new(api, &plan);
+        let attempt = Attempt::new(api, &plan, receipts);
         let is_idle = std::mem::replace(&mut was_empty, plan.is_empty()) && plan.is_empty();
         attempt.publish(is_idle, Vec::new());
         if let Some(running) = templates.take() {
@@ -56,15 +56,16 @@ pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>) {
 struct Attempt<'a> {
     api: &'a Arc<Api>,
     plan: &'a Plan,
+    receipts: &'a Receipts,
     slots: Vec<Arc<Slot>>,
 }
 
 impl<'a> Attempt<'a> {
-    fn new(api: &'a Arc<Api>, plan: &'a Plan) -> Attempt<'a> {
+    fn new(api: &'a Arc<Api>, plan: &'a Plan, receipts: &'a Receipts) -> Attempt<'a> {
         let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
         let renderers = plan.templates.iter().map(|template| &template.renderer);
         let slots = plan.hub_plugins.iter().chain(renderers).filter_map(|name| slots.get(name).cloned()).collect();
-        Attempt { api, plan, slots }
+        Attempt { api, plan, receipts, slots }
     }
 
     /// Publishes the progress until the outcome of a plugin changes, which makes the other results outdated.
@@ -129,12 +130,18 @@ impl<'a> Attempt<'a> {
     /// A new runner reads the keys of this revision. It does not touch files that are unchanged.
     async fn start_templates(&self, templates: &mut Option<Templates>) {
         let states = &self.api.hub_templates;
+        let is_removed = |destination: &String| self.plan.templates.iter().all(|kept| kept.destination != *destination);
+        self.receipts
+            .0
+            .send_if_modified(|all| all.extract_if(.., |destination, _| is_removed(destination)).count() > 0);
         if self.plan.templates.is_empty() {
             return states.replace(Vec::new());
         }
         states.unsettle();
         let defaults = of_agent(serde_json::Map::new()).expect("an empty configuration is valid");
-        let settings = Settings { templates: self.plan.templates.clone(), max_stale: Duration::ZERO, ..defaults };
+        let with_receipts = |template| TemplateSettings { receipts: Some(self.receipts.clone()), ..template };
+        let assigned = self.plan.templates.iter().cloned().map(with_receipts).collect();
+        let settings = Settings { templates: assigned, max_stale: Duration::ZERO, ..defaults };
         *templates = Some(Templates::start(settings, OwnApi::new(Arc::clone(self.api)), Arc::clone(states)).await);
     }
 

@@ -1,5 +1,6 @@
 //! Gets the applied definitions from the servers, and keeps a copy for starts without a server.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,9 +9,12 @@ use std::time::Duration;
 use agent_api::{Call, Error};
 use agent_compat::go::escape_path;
 use agent_core::fleet::applied::{self, NodeDefinitions};
+use agent_core::plugin::digest::Digest;
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::{Api, ServerApi};
 use agent_runtime::durable_file;
+use agent_template::Receipts;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -21,6 +25,8 @@ const WAIT: Duration = Duration::from_secs(600);
 
 /// How often a server asks for a leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+const RECEIPTS_FILE: &str = "hub-template-receipts.json";
 
 fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("hub-definitions.json")
@@ -48,6 +54,28 @@ pub(super) async fn store(data_dir: Option<&Path>, definitions: &NodeDefinitions
     };
     if let Err(error) = spawn_blocking(write).await.map_err(io::Error::other).flatten() {
         tracing::warn!(%error, "could not store the definitions from the hub: a restart will need a server to run them");
+    }
+}
+
+/// Without a readable file, every template runs its commands once more.
+pub(super) async fn load_receipts(data_dir: Option<&Path>) -> Receipts {
+    let Some(path) = data_dir.map(|directory| directory.join(RECEIPTS_FILE)) else { return Receipts::default() };
+    let read = spawn_blocking(move || serde_json::from_slice(&std::fs::read(path).ok()?).ok()).await;
+    Receipts(watch::Sender::new(read.ok().flatten().unwrap_or_default()))
+}
+
+/// Stores the receipts after each change, so that a restart repeats only the commands that have not succeeded.
+pub(super) async fn store_receipts(data_dir: Option<&Path>, mut receipts: watch::Receiver<BTreeMap<String, Digest>>) {
+    let Some(directory) = data_dir else { return };
+    while receipts.changed().await.is_ok() {
+        let (path, current) = (directory.join(RECEIPTS_FILE), receipts.borrow_and_update().clone());
+        let write = move || {
+            let written = durable_file::replace_secret(&path, &serde_json::to_vec(&current)?);
+            written.inspect_err(|_| _ = durable_file::remove(&path))
+        };
+        if let Err(error) = spawn_blocking(write).await.map_err(io::Error::other).flatten() {
+            tracing::warn!(%error, "could not record the commands of the hub's templates: a restart will run them again");
+        }
     }
 }
 

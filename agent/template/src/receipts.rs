@@ -1,0 +1,43 @@
+//! Records which templates have run their commands successfully, with which definition and content.
+//!
+//! Ordinarily a command runs only when its file changes. A template with receipts also runs it whenever no receipt
+//! matches: after its definition has changed, or after the command failed or was interrupted.
+
+use std::collections::BTreeMap;
+
+use agent_core::plugin::digest::Digest;
+use tokio::sync::watch;
+
+use super::product::Product;
+use super::settings::TemplateSettings;
+
+/// The digest of each template's last successful run, by destination. Clones share their content.
+#[derive(Clone, Debug, Default)]
+pub struct Receipts(pub watch::Sender<BTreeMap<String, Digest>>);
+
+impl PartialEq for Receipts {
+    fn eq(&self, other: &Receipts) -> bool {
+        self.0.same_channel(&other.0)
+    }
+}
+
+/// Returns the receipt that a product still has to earn, and withdraws the template's previous one.
+pub(crate) fn owed(template: &TemplateSettings, product: &Product) -> Option<Digest> {
+    let TemplateSettings { renderer, config, contents, perms, check, exec, destination, .. } = template;
+    let receipts = template.receipts.as_ref().filter(|_| check.is_some() || exec.is_some())?;
+    let command = exec.as_ref().map(|exec| (&exec.command, exec.timeout));
+    let run = serde_json::json!([renderer, config, contents, perms, check, command, product.digest().hex()]);
+    let receipt = Digest::of(run.to_string().as_bytes());
+    if receipts.0.borrow().get(destination) == Some(&receipt) {
+        return None;
+    }
+    receipts.0.send_if_modified(|all| all.remove(destination).is_some());
+    Some(receipt)
+}
+
+/// Records that a template's commands have succeeded.
+pub(crate) fn issue(template: &TemplateSettings, receipt: Digest) {
+    if let Some(receipts) = &template.receipts {
+        receipts.0.send_modify(|all| _ = all.insert(template.destination.clone(), receipt));
+    }
+}
