@@ -24,7 +24,7 @@ impl PartialEq for Receipts {
 /// Returns the receipt that a product still has to earn, and withdraws the template's previous one.
 pub(crate) fn owed(template: &TemplateSettings, product: &Product) -> Option<Digest> {
     let TemplateSettings { renderer, config, contents, perms, check, exec, destination, .. } = template;
-    let receipts = template.receipts.as_ref().filter(|_| check.is_some() || exec.is_some())?;
+    let receipts = template.receipts.as_ref()?;
     let command = exec.as_ref().map(|exec| (&exec.command, exec.timeout));
     let run = serde_json::json!([renderer, config, contents, perms, check, command, product.digest().hex()]);
     let receipt = Digest::of(run.to_string().as_bytes());
