@@ -52,7 +52,11 @@ fn json_of(response: &Response) -> Value {
 fn set(agent: &Agent, service: &str, status: &str, output: &str) {
     let check = json!({"CheckID": service, "Name": service, "ServiceID": service, "Status": status, "Output": output});
     let body = json!({"Node": "counter", "Address": "192.0.2.1", "Service": {"Service": service}, "Check": check});
-    assert_eq!(request(agent.address, "PUT", "/v1/catalog/register", body.to_string().as_bytes()).status, 200);
+    assert_eq!(
+        request(agent.address, "PUT", &format!("/v1/catalog/register?token={ROOT}"), body.to_string().as_bytes())
+            .status,
+        200
+    );
 }
 
 fn report_until(hub: &Agent, site: &str, condition: impl Fn(&Value) -> bool) -> Value {
@@ -127,24 +131,29 @@ fn the_hub_answers_fleet_queries_from_reports() {
 fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
     let directory = tempfile::tempdir().unwrap();
     let hub = server(directory.path(), "hub", &[]);
-    let shop = site(directory.path(), &hub, "shop", &[&acls()]);
+    let mutual_tls = "-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true";
+    let shop = site(directory.path(), &hub, "shop", &[&acls(), mutual_tls]);
     let file = directory.path().join("till.conf");
     let template = format!(r#"-hcl=template {{ contents = "a" destination = {file:?} command = "exit 3" }}"#);
     let arguments = ["-datacenter=shop", "-retry-join", &invite(&shop, &[]), &template];
-    let mut client = Agent::start_member(directory.path(), "till-1", own_address(), &[], &arguments);
+    let _client = Agent::start_member(directory.path(), "till-1", own_address(), &[], &arguments);
 
     let report = report_until(&hub, "shop", |report| report["Problems"][0]["Kind"] == "template");
 
     let problem = &report["Problems"][0];
     assert_eq!((&problem["Node"], &problem["Name"]), (&json!("till-1"), &json!(file)));
     assert!(problem["Detail"].as_str().unwrap().contains("exit 3"), "{problem}");
-    // The runner has restarted and found the file unchanged, and a new leader has started without any status.
-    client.wait_for_line("could not render templates; retrying");
+    // A new leader starts without any status, and must not report a recovery.
     let address = shop.address;
     shop.kill();
-    let arguments = ["-server", "-bootstrap", "-datacenter=shop", &acls()];
-    let _shop = Agent::start_member(directory.path(), "shop", address, &[], &arguments);
-    report_until(&hub, "shop", |next| next["Received"] != report["Received"] && next["Problems"] == report["Problems"]);
+    let arguments = ["-server", "-bootstrap", "-datacenter=shop", &acls(), mutual_tls];
+    let mut shop = Agent::start_member(directory.path(), "shop", address, &[], &arguments);
+    shop.wait_for_leadership();
+    set(&shop, "till", "passing", "");
+    report_until(&hub, "shop", |next| {
+        assert_eq!(next["Problems"], report["Problems"]);
+        next["ServiceCount"] == 1
+    });
 }
 
 #[test]

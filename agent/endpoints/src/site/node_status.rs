@@ -27,8 +27,8 @@ const MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// Changes within this time share one message.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 
-/// The longest backoff after a failure, in seconds.
-const BACKOFF_SECONDS_MAX: u64 = 30;
+/// The longest backoff. It is below the time for which a new leader waits for the statuses of its nodes.
+const BACKOFF_MS_MAX: u64 = 8_000;
 
 /// Why the leader does not have a node's status. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -114,7 +114,7 @@ async fn deliver(api: &Api, message: &NodeMessage) {
             }
         }
         // The delay spreads the requests of many nodes after an election.
-        let limit_ms = (250 << failures.min(8)).min(1000 * BACKOFF_SECONDS_MAX);
+        let limit_ms = (250 << failures.min(8)).min(BACKOFF_MS_MAX);
         let delay = sleep(Duration::from_millis(limit_ms / 2 + api.env.random.u64() % (limit_ms / 2)));
         match api {
             Api::Server(server) => {

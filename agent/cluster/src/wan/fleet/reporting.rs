@@ -1,7 +1,7 @@
 //! The site's side of reports: its leader collects the statuses of the nodes, and sends a report to each hub.
 
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Mutex;
@@ -14,7 +14,9 @@ use agent_core::fleet::report::{
 use agent_core::fleet::wire::SiteRequest;
 use agent_core::gossip::{Member, Status};
 use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS};
-use agent_core::state::tables::Collection;
+use agent_core::state::State;
+use agent_core::state::catalog::SERF_HEALTH;
+use agent_core::state::tables::{Collection, Status as CheckStatus, fold};
 use agent_core::watch::Topic;
 use agent_uplink::Uplink;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -76,6 +78,15 @@ pub fn handles_statuses(member: &Member) -> bool {
     member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) >= Some(ROLLOUTS)
 }
 
+/// The agents that are alive according to the catalog, but that gossip does not know, as after a restart of this server.
+fn unheard_agents(state: &State, roster: &Roster) -> Vec<String> {
+    let members: BTreeSet<String> = roster.members.iter().map(|member| fold(&member.profile.name)).collect();
+    let is_alive =
+        |node: &str| state.checks.find(node, SERF_HEALTH).is_some_and(|check| check.status == CheckStatus::Passing);
+    let unheard = state.nodes.iter().filter(|(folded, _)| !members.contains(*folded) && is_alive(folded));
+    unheard.map(|(_, node)| node.name.clone()).collect()
+}
+
 /// A report, and what else the sender needs to know.
 struct Snapshot {
     report: Report,
@@ -103,7 +114,7 @@ impl Fleet {
 
     /// The members that have not left, and whether their states may change with time alone.
     fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
-        let now = self.env.now();
+        let (now, unheard) = (self.env.now(), self.deps.store.read(|state| unheard_agents(state, roster)));
         self.statuses.in_term(self.deps.consensus.leadership().term, |table| {
             let state = |member: &Member| {
                 let state = match member.status {
@@ -114,7 +125,8 @@ impl Fleet {
                 };
                 Some((member.profile.name.to_string(), state))
             };
-            let nodes: BTreeMap<String, NodeState> = roster.members.iter().filter_map(state).collect();
+            let mut nodes: BTreeMap<String, NodeState> = roster.members.iter().filter_map(state).collect();
+            nodes.extend(unheard.into_iter().map(|node| (node.clone(), table.state(&node, now))));
             table.retain(|node| matches!(nodes.get(node), Some(NodeState::Silent(_) | NodeState::Reported(_))));
             (nodes, table.has_timers(now, SiteFacts::SILENCE_LIMIT))
         })
