@@ -247,12 +247,13 @@ impl FleetSource {
         let mut timers: Vec<Instant> = self.offline_since.values().map(|since| *since + self.offline_after).collect();
         let is_selected = [self.sources.offline_sites, self.sources.unhealthy_sites];
         for (alerts, is_selected) in self.alerts.iter_mut().zip(is_selected) {
-            let condition = |site: &SiteState| match (alerts.kind, self.offline_since.get(&site.name), site.health()) {
-                (Kind::Offline, Some(since), _) if now >= *since + self.offline_after => FAILING,
-                (_, Some(_), _) | (Kind::Unhealthy, None, Health::Unknown) => Condition::Silenced,
-                (Kind::Unhealthy, None, Health::Failing) => FAILING,
-                (_, None, _) => Condition::Clear,
-            };
+            let condition =
+                |site: &SiteState| match (alerts.kind, self.offline_since.get(&site.name), site.live_health()) {
+                    (Kind::Offline, Some(since), _) if now >= *since + self.offline_after => FAILING,
+                    (_, Some(_), _) | (Kind::Unhealthy, None, Health::Unknown) => Condition::Silenced,
+                    (Kind::Unhealthy, None, Health::Failing) => FAILING,
+                    (_, None, _) => Condition::Clear,
+                };
             let sites = self.sites.iter().filter(|site| is_selected && site.record.device.is_some());
             let sites = sites.map(|site| (site, condition(site))).collect();
             let grouped = alerts.observe_sites((now, queue), sites, &mut report);

@@ -100,6 +100,9 @@ pub struct Agent {
 /// How long a server that stops waits for another one to lead in its place.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a hub's leader may take to save the reports of its sites.
+const SAVE_REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// How long the loops of an agent may take to end; writes of other agents are finished in that time.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -343,6 +346,10 @@ impl Agent {
     /// Hands leadership over, lets running requests finish for a moment, stops every loop, then Raft. Returns when the
     /// disk is closed.
     pub async fn shutdown(self) {
+        if let Some(server) = self.server() {
+            // A report that is not saved in time is replaced when its site reconnects.
+            let _ = tokio::time::timeout(SAVE_REPORTS_TIMEOUT, server.fleet.save_reports()).await;
+        }
         let consensus = self.server().map(|server| server.consensus.clone());
         let Agent { control, http: _, https: _, dns, api, discovery, watches, templates, hub, prober: _, running } =
             self;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use agent_core::fleet::report::SavedReport;
 use agent_core::state::State;
 use serde_json::{Value, json};
 
@@ -92,7 +93,9 @@ impl Fleet {
         self.until_shown(0, &[("/Report/ServiceCount", json!(SERVICES))])?;
         let (net, hub) = (self.ground.net.clone(), self.hub()[0]);
         let bytes = || devices.each_ref().map(|device| net.uplink_bytes(device.servers[0].ip()));
-        let saved = |state: &State| state.report_documents().map(|(_, document)| document.modify_index).max();
+        let saved = |state: &State| {
+            [0, 1].map(|site| SavedReport::decode(&*state.report_document(&site_name(site))?).map(|saved| saved.streak))
+        };
         let (before, saved_before, started_us) = (bytes(), self.read_state(hub, saved), self.ground.clock.us());
         self.step_ms_max = METERED_STEP_MS;
         self.flap(&devices[1], PERIOD)?;
@@ -102,8 +105,9 @@ impl Fleet {
         if idle >= 20.0 || flapping >= 40.0 || flapping <= idle {
             return Err(format!("traffic: {idle:.1} MB per month idle, and {flapping:.1} MB with a flapping check"));
         }
-        if self.read_state(hub, saved) != saved_before {
-            return Err("writes: the hub saved the report of an online site twice within an hour".to_owned());
+        let streaks = self.read_state(hub, saved);
+        if streaks[0] != saved_before[0] || streaks[1].is_none_or(|writes| writes > 6) {
+            return Err(format!("writes: the hub saved the reports {streaks:?} times, after {saved_before:?}"));
         }
         self.set_service(&devices[1], "service-number-7", "warning")?;
         self.until_shown(1, &[("/Health", json!("warning"))])
@@ -120,7 +124,7 @@ impl Fleet {
         for site in 0..3 {
             self.until_shown(site, &[("/Health", json!("passing")), ("/Report/Converged", json!(true))])?;
         }
-        // The first reports are saved by now, so the next ones are saved only when their site goes offline.
+        // The first reports are saved by now, so the next ones must replace them.
         self.run_for(Duration::from_secs(30))?;
         for site in 0..3 {
             self.set_service(&self.device(site)?, "till", "critical")?;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use agent_core::fleet::registry::Site;
-use agent_core::fleet::report::{REPORT_BYTES_MAX, Report, ReportUpdate, SavedReport, StoredReport};
+use agent_core::fleet::report::{REPORT_BYTES_MAX, Report, ReportUpdate, SavedReport, SiteState, StoredReport};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp, Index, UnixMs};
 use agent_core::token_bucket::{Rate, TokenBucket};
@@ -278,7 +278,7 @@ impl Fleet {
             changes.mark_unchanged();
             let leadership = self.deps.consensus.leadership();
             self.evict_reports();
-            let (ops, mut delay) = if leadership.is_self { self.report_writes() } else { (Vec::new(), None) };
+            let (ops, mut delay) = if leadership.is_self { self.report_writes(false) } else { (Vec::new(), None) };
             for batch in ops.chunks(BATCH) {
                 if let Err(error) = self.server().write_documents(batch.to_vec()).await {
                     tracing::warn!(%error, "could not store the reports of the sites; retrying");
@@ -296,6 +296,18 @@ impl Fleet {
         }
     }
 
+    /// On the leader, writes every changed report, as before a shutdown.
+    pub async fn save_reports(&self) {
+        if !self.deps.consensus.leadership().is_self {
+            return;
+        }
+        for batch in self.report_writes(true).0.chunks(BATCH) {
+            if let Err(error) = self.server().write_documents(batch.to_vec()).await {
+                return tracing::warn!(%error, "could not store the reports of the sites before shutting down");
+            }
+        }
+    }
+
     fn evict_reports(&self) {
         let (state, mut table) = (self.deps.store.snapshot(), lock(&self.reports.0));
         table.streams.retain(|_, stream| stream.strong_count() > 0);
@@ -306,19 +318,25 @@ impl Fleet {
         table.received.retain(|name, stored| is_current(name, stored) || self.is_connected(name));
     }
 
-    /// The writes that are due, and the time until the next one.
-    fn report_writes(&self) -> (Vec<DocumentOp>, Option<Duration>) {
+    /// The writes that are due, and the time until the next one. With `is_final`, every change is due.
+    fn report_writes(&self, is_final: bool) -> (Vec<DocumentOp>, Option<Duration>) {
         let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
         let (mut ops, mut next_ms) = (Vec::new(), None::<UnixMs>);
-        for (name, site) in self.all_records() {
-            let (was_online, mut table) = (self.is_connected(&name), lock(&self.reports.0));
-            let Some(stored) = table.current(&state, &name, &site) else {
+        for SiteState { name, connection, desired, report, .. } in self.site_states() {
+            let Some(stored) = report else {
                 ops.extend(state.report_document(&name).map(|_| SavedReport::delete(&name)));
                 continue;
             };
-            match table.saved(&state, &name).map_or(Some(0), |saved| saved.replace_at(&stored, was_online, now_ms)) {
-                Some(due_ms) if due_ms > now_ms => next_ms = Some(next_ms.map_or(due_ms, |next| next.min(due_ms))),
-                Some(_) => ops.push(SavedReport { stored, written_ms: now_ms, was_online }.put(&name)),
+            let was_online = connection.is_some();
+            let (due_ms, streak) = lock(&self.reports.0).saved(&state, &name).map_or((Some(0), 0), |saved| {
+                let times = [saved.replace_at(&stored, was_online, now_ms), saved.correct_at(&stored, desired)];
+                (times.into_iter().flatten().min(), saved.next_streak(&stored, desired, now_ms))
+            });
+            match due_ms {
+                Some(due_ms) if due_ms > now_ms && !is_final => {
+                    next_ms = Some(next_ms.map_or(due_ms, |next| next.min(due_ms)));
+                }
+                Some(_) => ops.push(SavedReport { stored, written_ms: now_ms, was_online, streak }.put(&name)),
                 None => {}
             }
         }

@@ -97,6 +97,16 @@ fn a_site_alerts_once_and_its_alerts_survive_elections() {
 }
 
 #[test]
+fn a_report_from_an_earlier_connection_does_not_alert() {
+    let (mut world, mut sites) = (World::hub(1), sites(1, |_| Is::Unhealthy));
+    Arc::make_mut(sites[0].connection.as_mut().unwrap()).since_ms = 1;
+    world.notifier.set_sites(sites);
+    world.settle();
+    world.wait(3600);
+    assert_eq!(world.new_titles(), [""; 0]);
+}
+
+#[test]
 fn a_mass_outage_is_one_alert_and_hides_no_later_failure() {
     let mut world = World::hub(5000);
     for step in 1..=10 {

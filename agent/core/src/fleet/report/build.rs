@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Cause, NodeState, Problem, ProblemKind, RejectedRevision, Report, ServiceHealth};
+use super::{Cause, NodeState, NodeStatus, Problem, ProblemKind, RejectedRevision, Report, ServiceHealth};
 use crate::acl::{Access, Permissions, Resource};
 use crate::fleet::desired::RevisionId;
 use crate::leader::reconcile::SERVER_SERVICE;
@@ -39,11 +39,15 @@ impl SiteFacts<'_> {
         self.nodes.values().any(|node| matches!(node, NodeState::Silent(silence) if *silence < Self::STATUS_DELAY))
     }
 
+    fn is_settled(&self, status: &NodeStatus) -> bool {
+        status.revision == self.applied && status.settled
+    }
+
     fn is_converged(&self) -> bool {
         self.nodes.values().all(|node| match node {
             NodeState::Failed | NodeState::TooOld => true,
             NodeState::Silent(silence) => self.applied == 0 && *silence >= Self::STATUS_DELAY,
-            NodeState::Reported(status) => status.revision == self.applied && status.settled,
+            NodeState::Reported(status) => self.is_settled(status),
         })
     }
 
@@ -108,9 +112,18 @@ impl Findings {
     }
 
     /// A failed node is one problem, because the results of its checks are stale.
-    fn add_catalog_node(&mut self, state: &State, folded: &String, name: &str, has_failed_in_gossip: bool) {
+    fn add_catalog_node(&mut self, state: &State, facts: &SiteFacts<'_>, folded: &String, name: &str) {
+        let member = facts.nodes.get(name);
+        let has_failed_in_gossip = member == Some(&NodeState::Failed);
+        // A new check is critical, without output, until its first result.
+        let is_starting = matches!(member, Some(NodeState::Reported(status)) if !facts.is_settled(status));
+        let has_result = |check: &Check| !is_starting || check.status != Status::Critical || !check.output.is_empty();
+        let is_counted = |check: &Check| has_result(check) || check.id.starts_with(SERVICE_MAINTENANCE_PREFIX);
         let mut checks: BTreeMap<&str, Vec<&Check>> = BTreeMap::new();
-        state.checks_of(folded).for_each(|check| checks.entry(&check.service_id).or_default().push(check));
+        state
+            .checks_of(folded)
+            .filter(|check| is_counted(check))
+            .for_each(|check| checks.entry(&check.service_id).or_default().push(check));
         let of_node = checks.remove("").unwrap_or_default();
         let is_paused = is_in_maintenance(state, name);
         let has_failed = has_failed_in_gossip
@@ -171,7 +184,7 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
         found.add_member(facts, name, node);
     }
     for (folded, node) in &state.nodes {
-        found.add_catalog_node(state, folded, &node.name, facts.nodes.get(&node.name) == Some(&NodeState::Failed));
+        found.add_catalog_node(state, facts, folded, &node.name);
     }
     let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     let (problem_count, service_count) = (count(found.problems.len()), count(found.services.len()));

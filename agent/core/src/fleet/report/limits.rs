@@ -38,8 +38,11 @@ fn is_unsafe(character: char) -> bool {
 
 /// Shortens text, and makes it safe to print on one line. The result is never longer than the input.
 fn clean(text: &mut String, bytes_max: usize) {
-    if text.len() > bytes_max || text.contains(is_unsafe) {
-        *text = text[..text.floor_char_boundary(bytes_max)].replace(is_unsafe, " ").trim_end().to_owned();
+    if text.len() > bytes_max {
+        *text = format!("{}...", &text[..text.floor_char_boundary(bytes_max - 3)]);
+    }
+    if text.contains(is_unsafe) {
+        *text = text.replace(is_unsafe, " ").trim_end().to_owned();
     }
 }
 

@@ -100,6 +100,13 @@ impl SiteState {
         self.last_report().map_or(Health::Unknown, Report::health)
     }
 
+    /// The health according to a report from the current connection.
+    pub fn live_health(&self) -> Health {
+        let both = self.connection.as_ref().zip(self.report.as_ref());
+        let is_live = both.is_some_and(|(connection, stored)| stored.received_ms >= connection.since_ms);
+        if is_live { self.health() } else { Health::Unknown }
+    }
+
     /// Whether the site has not reported that it applied its desired revision.
     pub fn is_behind(&self) -> bool {
         self.desired.is_some_and(|desired| desired != self.last_report().map_or(0, |report| report.applied))

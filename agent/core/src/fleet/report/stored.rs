@@ -19,6 +19,10 @@ const ATTRIBUTION_MS: u64 = 10 * 60 * 1000;
 const ONLINE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 const OFFLINE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
+/// After this many prompt writes in a row, the next waits for `BACKOFF_MS`, which then doubles with each write.
+const PROMPT_WRITES: u32 = 3;
+const BACKOFF_MS: u64 = 4 * 60 * 1000;
+
 /// When a cause first appeared in the reports of a site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -92,6 +96,9 @@ pub struct SavedReport {
     pub written_ms: UnixMs,
     /// Whether the site was online then.
     pub was_online: bool,
+    /// The number of writes since the site applied a revision or was quiet for 2 hours.
+    #[serde(default)]
+    pub streak: u32,
 }
 
 impl SavedReport {
@@ -113,6 +120,29 @@ impl SavedReport {
         // A time in the future comes from a clock that was wrong.
         let due_ms = if self.written_ms > now_ms { 0 } else { self.written_ms + interval_ms };
         (self.stored.report != current.report).then_some(due_ms)
+    }
+
+    /// When to write `current` because its revision or health differs; `None` if neither does. A flapping site backs off
+    /// to one write in an hour.
+    pub fn correct_at(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
+        let (saved, report) = (&self.stored.report, &current.report);
+        let backoff_ms = match self.streak.checked_sub(PROMPT_WRITES) {
+            Some(excess) if !self.gains_revision(current, desired) => BACKOFF_MS << excess.min(4),
+            _ => 0,
+        };
+        (saved.applied != report.applied || saved.health() != report.health())
+            .then(|| self.written_ms + backoff_ms.min(ONLINE_INTERVAL_MS))
+    }
+
+    /// The streak after writing `current` in place of this report.
+    pub fn next_streak(&self, current: &StoredReport, desired: Option<RevisionId>, now_ms: UnixMs) -> u32 {
+        let was_quiet = now_ms.saturating_sub(self.written_ms) >= 2 * ONLINE_INTERVAL_MS;
+        if was_quiet || self.gains_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }
+    }
+
+    /// Only the desired revision counts, so that a site cannot cause writes by reporting arbitrary ones.
+    fn gains_revision(&self, current: &StoredReport, desired: Option<RevisionId>) -> bool {
+        desired == Some(current.report.applied) && desired != Some(self.stored.report.applied)
     }
 
     /// Writes the report of a site.

@@ -291,12 +291,34 @@ fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
 }
 
 #[test]
+fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
+    let at_hub = |applied, failing: &[&str]| stored(&[(0, report(applied, failing))]).unwrap();
+    let saved = |streak| SavedReport { stored: at_hub(1, &["till"]), written_ms: 0, was_online: true, streak };
+    assert_eq!(saved(0).correct_at(&at_hub(1, &["scale"]), Some(1)), None);
+    let minutes = [0, 2, 3, 4, 99].map(|streak| saved(streak).correct_at(&at_hub(1, &[]), Some(1)).unwrap() / 60_000);
+    assert_eq!(minutes, [0, 0, 4, 8, 60]);
+    let next = at_hub(2, &["till"]);
+    assert_eq!([2, 1].map(|desired| saved(99).correct_at(&next, Some(desired))), [Some(0), Some(3_600_000)]);
+    assert_eq!([2, 1].map(|desired| saved(99).next_streak(&next, Some(desired), 1)), [0, 100]);
+}
+
+#[test]
+fn a_check_without_a_result_is_no_problem_until_its_node_has_settled() {
+    let mut trial = Trial::new();
+    add(&mut trial, "n1", "till", Critical);
+    add_check(&mut trial, "n1", "new", "");
+    let [starting, settled] = [false, true].map(|settled| built(&trial, 7, &[reported(7, settled)], None));
+    assert_eq!((starting.problem_count, settled.problem_count), (1, 2));
+    assert!(starting.problems[0].detail.ends_with("x..."));
+}
+
+#[test]
 fn a_report_is_saved_seldom_and_only_when_it_has_changed() {
     let (old, same) = ([(0, report(1, &[]))], [(0, report(1, &[])), (9, report(1, &[]))]);
     let changed = stored(&[(0, report(1, &[])), (1, report(1, &["till"]))]).unwrap();
     let expected = BTreeMap::from([((true, true), 60), ((true, false), 0), ((false, false), 10), ((false, true), 60)]);
     for ((was_online, is_online), minutes) in expected {
-        let saved = SavedReport { stored: stored(&old).unwrap(), written_ms: 0, was_online };
+        let saved = SavedReport { stored: stored(&old).unwrap(), written_ms: 0, was_online, streak: 0 };
         assert_eq!(saved.replace_at(&stored(&same).unwrap(), is_online, 1), None);
         assert_eq!(saved.replace_at(&changed, is_online, 1), Some(minutes * 60_000));
     }
