@@ -133,19 +133,23 @@ pub(super) async fn blocking_at_server(
     route: &Route,
     handler: ServerHandler,
 ) -> Result<Response, ApiError> {
-    let before = fingerprint(&request.authorizer);
-    let result = tokio::select! {
+    let mut before = fingerprint(&request.authorizer);
+    let mut result = tokio::select! {
         biased;
         result = handler(api, request) => Some(result),
         () = permissions_changed(api, &request.authorizer) => None,
     };
-    Box::pin(identify(api, request, route)).await?;
-    if let Some(result) = result.filter(|_| fingerprint(&request.authorizer) == before) {
-        return result;
+    // The permissions can change again during the repeated read, because it waits for this server to catch up.
+    loop {
+        Box::pin(identify(api, request, route)).await?;
+        if let Some(result) = result.filter(|_| fingerprint(&request.authorizer) == before) {
+            return result;
+        }
+        before = fingerprint(&request.authorizer);
+        stop_blocking(request);
+        check(api, request, route)?;
+        result = Some(handler(api, request).await);
     }
-    stop_blocking(request);
-    check(api, request, route)?;
-    handler(api, request).await
 }
 
 /// Runs a blocking query of this agent's own state.
