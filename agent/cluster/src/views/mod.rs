@@ -8,6 +8,8 @@
 //! outage and make the next subscription cheap.
 
 mod poller;
+#[cfg(test)]
+mod tests;
 mod upstream;
 pub mod wire;
 

@@ -1,0 +1,60 @@
+//! The limits and the lifetime of views, on virtual time and without servers.
+
+use agent_core::subscription::cache_control::CACHE_TTL;
+use agent_runtime::telemetry::Naming;
+use tokio::time::sleep;
+
+use super::*;
+use crate::acl::AccessControl;
+use crate::client::Servers;
+use crate::rpc::{PeerIdentity, Pool};
+
+/// Views with room for this many, and a way to subscribe to a service.
+fn views(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option<Subscription>) {
+    let env = Env::real();
+    let identity =
+        PeerIdentity { datacenter: "dc1".into(), node: "c1".into(), cluster: Arc::new(|| None), tls: Arc::default() };
+    let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), &[]));
+    let (pool, access) = (Pool::new(env.clone(), identity), AccessControl::off(env.clone()));
+    let upstream = Upstream::Servers(Servers::new(env.clone(), pool, Arc::clone(&metrics), access, Duration::ZERO, 0));
+    let views = Views::new(env, metrics, "c1", count_max * BYTES_PER_VIEW);
+    (Arc::clone(&views), move |name: &str| {
+        let source = Source::Instances(Subject::Service(name.to_owned()));
+        views.subscribe(
+            ViewKey { datacenter: String::new(), source, token: String::new(), local_permissions: None },
+            &upstream,
+        )
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_unused_views_are_evicted_for_new_ones() {
+    let (views, subscribe) = views(2);
+    let (first, second) = (subscribe("a").unwrap(), subscribe("b").unwrap());
+    assert!(subscribe("c").is_none() && subscribe("a").is_some());
+    drop(second);
+    assert!(subscribe("c").is_some());
+    assert!(first.slot(|_| ()).is_some());
+    assert_eq!(views.table().slots.len(), 2);
+
+    views.close();
+    assert!(first.slot(|_| ()).is_none() && subscribe("a").is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unused_view_stops_polling_and_then_expires() {
+    let (views, subscribe) = views(2);
+    let polling_and_idle = || (views.stats().disconnected, views.stats().idle);
+    let past_linger = Duration::from_secs(11 * 60);
+    let subscription = subscribe("a");
+    sleep(past_linger).await;
+    assert_eq!(polling_and_idle(), (1, 0));
+    drop(subscription);
+    sleep(past_linger).await;
+    assert_eq!(polling_and_idle(), (0, 1));
+
+    drop(subscribe("a"));
+    assert_eq!(polling_and_idle(), (1, 0));
+    sleep(past_linger + CACHE_TTL).await;
+    assert!(views.table().slots.is_empty());
+}
