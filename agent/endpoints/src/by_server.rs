@@ -322,7 +322,7 @@ mod tests {
 
     fn options(consistency: Consistency, index: u64) -> ReadOptions {
         let wait = Duration::from_secs(300);
-        ReadOptions { consistency, index, index_min: 0, wait, node_meta: [].into(), filter: String::new() }
+        ReadOptions { consistency, ..ReadOptions::blocking(index, wait) }
     }
 
     fn answer(index: u64) -> Response {

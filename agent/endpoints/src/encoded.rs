@@ -18,7 +18,7 @@ const BYTES_MAX: usize = 1024 * 1024;
 const BODY_BYTES_MAX: usize = 256 * 1024;
 
 /// Parameters that decide when a query is answered, and from which state, but not what the answer is.
-const TIMING: [&str; 5] = ["index", "wait", "stale", "consistent", "cached"];
+const TIMING: [&str; 6] = ["index", "wait", "stale", "consistent", "cached", agent_cluster::views::wire::NEEDS_LEADER];
 
 /// Kept bodies. Shared; every call holds a lock for a lookup.
 #[derive(Debug, Default)]

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent_cluster::views::wire::NEEDS_LEADER;
 use agent_compat::duration;
 use agent_compat::go::parse_uint;
 use agent_core::state::tables::Index;
@@ -34,6 +35,9 @@ pub(super) const FROM_BEFORE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How often a query is rechecked while its index is ahead of this server.
 const AHEAD_PAUSE: Duration = Duration::from_secs(5);
+
+/// How often the query of a view checks that this server still has a leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a stale read waits for a restarted server to regain the state that it had.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,6 +68,8 @@ pub struct ReadOptions {
     pub node_meta: BTreeMap<String, String>,
     /// A filter expression; empty for none.
     pub filter: String,
+    /// Whether a blocking query fails once this server has lost its leader, instead of waiting with old data.
+    pub needs_leader: bool,
 }
 
 impl ReadOptions {
@@ -76,6 +82,7 @@ impl ReadOptions {
             wait,
             node_meta: BTreeMap::new(),
             filter: String::new(),
+            needs_leader: false,
         }
     }
 
@@ -100,7 +107,8 @@ impl ReadOptions {
         let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let filter = request.parameter("filter").unwrap_or_default().to_owned();
         let index_min = request.authorizer.resolved().map_or(0, |token| token.modify_index);
-        Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter })
+        let needs_leader = index > 0 && consistency != Consistency::Stale && request.has(NEEDS_LEADER);
+        Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter, needs_leader })
     }
 }
 
@@ -253,8 +261,19 @@ fn wait_past<'a, T>(
             tokio::select! {
                 biased;
                 () = &mut changed => {}
+                () = async { Box::pin(leader_lost(api)).await }, if options.needs_leader => {}
                 () = tokio::time::sleep_until(look_again) => if Instant::now() >= deadline { return Ok(answer) },
             }
+        }
+    }
+}
+
+/// Resolves some seconds after this server has lost its leader, and so receives no more changes.
+pub(crate) async fn leader_lost(api: &ServerApi) {
+    loop {
+        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        if !api.consensus.has_leader() {
+            return;
         }
     }
 }

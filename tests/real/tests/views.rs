@@ -263,3 +263,25 @@ fn a_site_subscribes_within_its_policy_and_its_own_tokens() {
     allow(r#"service "other" { policy = "read" }"#);
     assert_eq!(watcher.join().unwrap().text().trim(), "[]");
 }
+
+#[test]
+fn a_cached_response_reports_its_age_when_its_server_has_no_leader() {
+    let (directory, addresses) = (tempfile::tempdir().unwrap(), [own_address(), own_address()]);
+    let start = |name, address, flags: &[&str]| Agent::start_member(directory.path(), name, address, &addresses, flags);
+    let flags = ["-server", "-bootstrap-expect=2", r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];
+    let (first, second) = (start("s1", addresses[0], &flags), start("s2", addresses[1], &flags));
+    let mut client = start("c1", own_address(), &flags[2..]);
+    client.wait_for_line("Synced node info");
+    let get = |agent: &Agent, path: &str| real::http::request(agent.address, "GET", path, b"");
+    let cached = || get(&client, "/v1/catalog/services?cached");
+    eventually("a view", || cached().header("x-cache") == Some("HIT"));
+    let query = format!("GET /v1/kv/absent?index={}&needs-leader", index(&get(&first, "/v1/kv/absent")));
+    let mut waiting = Connection::open(first.address).unwrap();
+    waiting.send(format!("{query} HTTP/1.1\r\nHost: agent\r\n\r\n").as_bytes()).unwrap();
+
+    second.kill();
+
+    assert_eq!(waiting.response().unwrap().status, 500);
+    eventually("an outdated view", || cached().header("x-consul-knownleader") == Some("false"));
+    assert_ne!(cached().header("age"), Some("0"));
+}

@@ -216,7 +216,10 @@ impl Poller {
     ) -> Result<(StatusCode, HeaderMap, Bytes), PollError> {
         let separator = if target.contains('?') { '&' } else { '?' };
         let (target, wait) = match index {
-            Some(index) => (format!("{target}{separator}index={index}&wait={}s", WAIT.as_secs()), WAIT + WAIT / 16),
+            Some(index) => {
+                let query = format!("index={index}&wait={}s&{}", WAIT.as_secs(), wire::NEEDS_LEADER);
+                (format!("{target}{separator}{query}"), WAIT + WAIT / 16)
+            }
             None => (target.to_owned(), Duration::ZERO),
         };
         let uri = target.parse().map_err(PollError::unsupported)?;

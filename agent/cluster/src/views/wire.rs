@@ -10,6 +10,9 @@ use flate2::write::DeflateEncoder;
 /// The route that serves polls. The request body is a [`agent_core::subscription::Poll`].
 pub const PATH: &str = "/v1/internal/view";
 
+/// The query parameter that makes a blocking query fail when its server has lost the leader.
+pub const NEEDS_LEADER: &str = "needs-leader";
+
 /// The first byte of an update.
 const PLAIN: u8 = 0;
 const DEFLATE: u8 = 1;

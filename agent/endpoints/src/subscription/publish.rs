@@ -13,13 +13,10 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::ServerApi;
-use crate::read::{Consistency, ReadOptions, barrier};
+use crate::read::{Consistency, ReadOptions, barrier, leader_lost};
 use crate::routes::{Reach, Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/view" => poll).reaching(Reach::Here)];
-
-/// How often a blocked poll checks that this server still has a leader, and so still receives changes.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often old versions are evicted while there are subscribers.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -135,15 +132,11 @@ async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptio
         if position() != (index, topics) {
             continue;
         }
-        loop {
-            tokio::select! {
-                biased;
-                () = &mut changed => break,
-                () = sleep_until(deadline.min(Instant::now() + LEADER_CHECK_INTERVAL)) => {}
-            }
-            if Instant::now() >= deadline || !api.consensus.has_leader() {
-                return;
-            }
+        tokio::select! {
+            biased;
+            () = &mut changed => {}
+            () = sleep_until(deadline) => return,
+            () = leader_lost(api) => return,
         }
     }
 }
