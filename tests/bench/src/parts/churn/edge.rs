@@ -1,7 +1,7 @@
 //! DNS latency on the single thread of the `edge` profile, while a client lists the whole catalog in a loop.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::thread;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::{Resolver, Writer, load_catalog};
 use crate::histogram::Histogram;
 use crate::options::{Kind, Options};
 use crate::report::{Figure, Metric, P50, P99, WORST};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, Subject};
 
 /// The line of the DNS queries.
 pub const EDGE_DNS: &str = "profile edge: DNS while the catalog is listed";
@@ -19,6 +19,9 @@ pub const EDGE_DNS: &str = "profile edge: DNS while the catalog is listed";
 const LISTINGS: Metric = Metric { name: "listings of the catalog", unit: "/s" };
 
 const INTERVAL: Duration = Duration::from_millis(2);
+
+/// The clients take turns. A single client would fall ever further behind if an answer took longer than [`INTERVAL`].
+const CLIENTS: u32 = 8;
 
 /// Together, these list every node, service and check.
 const PATHS: [&str; 4] =
@@ -30,22 +33,13 @@ pub fn edge(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     server.configure(options, "profile = \"edge\"")?;
     load_catalog(&server, options.nodes)?;
     server.settle()?;
-    let (resolver, address, start) = (Resolver::new(server.dns())?, server.address, Instant::now());
+    let (dns, address, start) = (server.dns(), server.address, Instant::now());
     let end = start + 2 * options.length;
     let lister = thread::spawn(move || list_until(address, end));
+    let client = |number| thread::spawn(move || query_until(dns, start + INTERVAL * number, end));
     let mut latencies = Histogram::new();
-    for due in (0..).map(|number| start + INTERVAL * number).take_while(|due| *due < end) {
-        // A query that had to wait for the previous answer counts from its scheduled time. Otherwise, a long stall
-        // would be a single sample.
-        let wait = due - Instant::now();
-        let sent = if wait.is_zero() {
-            due
-        } else {
-            server.pause(wait);
-            Instant::now()
-        };
-        resolver.resolve()?;
-        latencies.record(sent.elapsed());
+    for client in (0..CLIENTS).map(client).collect::<Vec<_>>() {
+        latencies.add(&client.join().map_err(|_| io::Error::other("a DNS client thread panicked"))??);
     }
     let listings = lister.join().map_err(|_| io::Error::other("the listing thread panicked"))??;
     let figure = |metric, value| Figure { line: EDGE_DNS, metric, value };
@@ -55,6 +49,25 @@ pub fn edge(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         figure(WORST, latencies.longest().as_secs_f64() * 1e3),
         figure(LISTINGS, f64::from(listings) / start.elapsed().as_secs_f64()),
     ])
+}
+
+/// One client's share of the queries.
+fn query_until(dns: SocketAddr, start: Instant, end: Instant) -> io::Result<Histogram> {
+    let timer = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+    let (resolver, mut latencies) = (Resolver::new(dns)?, Histogram::new());
+    for due in (0..).map(|number| start + INTERVAL * CLIENTS * number).take_while(|due| *due < end) {
+        // A query that had to wait for the previous answer counts from its scheduled time. Otherwise, a long stall
+        // would be a single sample.
+        let sent = if due <= Instant::now() {
+            due
+        } else {
+            timer.block_on(async { tokio::time::sleep_until(due).await });
+            Instant::now()
+        };
+        resolver.resolve()?;
+        latencies.record(sent.elapsed());
+    }
+    Ok(latencies)
 }
 
 /// Changes the catalog before each listing, and returns the number of listings.
