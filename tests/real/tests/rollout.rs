@@ -31,17 +31,17 @@ fn server(root: &Path, name: &str, address: Ipv4Addr, more: &[&str]) -> Agent {
 
 impl Fleet {
     fn start(sites: usize) -> Fleet {
-        let root = tempfile::tempdir().unwrap();
+        let root = tempfile::tempdir().expect("a temporary directory");
         let mut hub = server(root.path(), "hub", own_address(), &[]);
         hub.wait_for_leadership();
         let (_, invitation) = hub.command(&["invite", "-site", &format!("-uses={sites}")]);
-        Fleet { root, hub, invitation: invitation.lines().next().unwrap().to_owned() }
+        Fleet { root, hub, invitation: invitation.lines().next().expect("an invitation").to_owned() }
     }
 
     /// All sites share a file system, so each has its own template directory.
     fn site(&self, number: usize, address: Ipv4Addr) -> Agent {
         let output = self.output(number);
-        fs::create_dir_all(&output).unwrap();
+        fs::create_dir_all(&output).expect("a writable directory");
         let limits = format!("-hcl=fleet {{ template_directories = [{output:?}] }}");
         server(self.root.path(), &format!("shop-{number}"), address, &["-retry-join-wan", &self.invitation, &limits])
     }
@@ -58,8 +58,8 @@ impl Fleet {
     /// Applies a plugin, a check that uses it, and a template. Returns the exit code and the output.
     fn apply(&self, version: &str, plugin: &[u8], sites: usize) -> (Option<i32>, String) {
         let directory = self.root.path().join("fleet");
-        fs::create_dir_all(directory.join("files")).unwrap();
-        fs::write(directory.join("files/probe.wasm"), plugin).unwrap();
+        fs::create_dir_all(directory.join("files")).expect("a writable directory");
+        fs::write(directory.join("files/probe.wasm"), plugin).expect("a writable directory");
         let mut text = format!(
             r#"assignment "all" {{
               keys "config/" {{ values = {{ version = "{version}" }} }}
@@ -74,13 +74,13 @@ impl Fleet {
                 "site \"shop-{site}\" {{ template {{ contents = \"{{{{ key `config/version` }}}}\" destination = {destination:?} }} }}\n"
             );
         }
-        fs::write(directory.join("fleet.hcl"), text).unwrap();
+        fs::write(directory.join("fleet.hcl"), text).expect("a writable directory");
         let output = Command::new(Binary::Lictor.path())
             .args(["fleet", "apply", "-stages=ring=0,30%", "-wait=1s"])
             .arg(directory)
             .env("CONSUL_HTTP_ADDR", format!("{}:8500", self.hub.address))
             .output()
-            .unwrap();
+            .expect("the binary starts");
         (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     }
 
@@ -103,7 +103,8 @@ impl Fleet {
 /// The revisions that a site has applied since it started, from its log.
 fn history(site: &mut Agent) -> Vec<u64> {
     let applied = site.said().iter().filter(|line| line.contains("applied the desired state"));
-    applied.map(|line| line.split("revision=").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap()).collect()
+    let revision = |line: &String| line.split("revision=").nth(1)?.split(' ').next()?.parse().ok();
+    applied.map(|line| revision(line).expect("a revision number")).collect()
 }
 
 #[test]

@@ -61,10 +61,10 @@ fn assert_same(actual: &Response, expected: &Response) {
 }
 
 fn with_cache_control(api: &Api, path: &str, directives: &str) -> Response {
-    let mut connection = Connection::open(api.address).unwrap();
+    let mut connection = Connection::open(api.address).expect("the agent listens");
     let headers = format!("Host: agent\r\nX-Consul-Token: {}\r\nCache-Control: {directives}", api.secret);
-    connection.send(format!("GET /v1/{path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).unwrap();
-    connection.response().unwrap()
+    connection.send(format!("GET /v1/{path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).expect("an open connection");
+    connection.response().expect("a response")
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
     assert!(received > 0 && received * 20 < snapshot.body.len() as u64, "{received}");
     let watcher = watch(remote, "health/service/web?dc=dc1&passing", index(&snapshot));
     register(root, 7, "critical");
-    let changed = watcher.join().unwrap();
+    let changed = watcher.join().expect("the watcher gets a response");
     assert_same(&changed, &remote.call("GET health/service/web?dc=dc1&passing"));
     assert!(metric(remote, "view_received_bytes") - received < 512);
     index(&changed)
