@@ -14,6 +14,11 @@ pub struct Streak {
 }
 
 impl Streak {
+    /// Whether the latest result was a failure.
+    pub fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
     /// Counts one result and returns the status the check has now, or `None` while it stays what it was.
     pub fn record(&mut self, spec: &CheckSpec, result: Status) -> Option<Status> {
         match result {

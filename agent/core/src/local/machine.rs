@@ -80,6 +80,8 @@ pub(super) struct Track {
     pub(super) note: String,
     /// The status that a probe of it was last logged with.
     pub(super) logged: Option<Status>,
+    /// Whether its status came from the catalog after a restart, and no probe has confirmed it yet.
+    pub(super) is_resumed: bool,
 }
 
 /// Everything this agent registered.
@@ -99,6 +101,8 @@ pub struct Local {
     pub(super) parting_checks: BTreeMap<CheckId, String>,
     /// The catalog had this node when it was last looked at.
     pub(super) was_there: bool,
+    /// Whether the catalog has been compared since the agent started.
+    pub(super) has_compared: bool,
     /// Alias checks.
     pub(super) aliases: BTreeSet<CheckId>,
     /// The catalog's records of nodes that alias checks mirror.
@@ -132,6 +136,7 @@ impl Local {
             parting_services: BTreeMap::new(),
             parting_checks: BTreeMap::new(),
             was_there: false,
+            has_compared: false,
             aliases: BTreeSet::new(),
             mirrored: BTreeMap::new(),
             watched: BTreeSet::new(),

@@ -16,6 +16,7 @@ mod machine;
 mod mirror;
 mod register;
 mod results;
+mod resume;
 mod settle;
 pub mod sidecar;
 #[cfg(test)]

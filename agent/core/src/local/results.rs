@@ -46,7 +46,9 @@ impl Local {
             return;
         }
         let (Some(local), Some(track)) = (self.view.checks.get(id), self.tracks.get_mut(id)) else { return };
-        if let Some(status) = track.streak.record(&local.spec, outcome.status) {
+        let status = track.streak.record(&local.spec, outcome.status);
+        let failed_at_once = std::mem::take(&mut track.is_resumed) && outcome.status == Status::Critical;
+        if let Some(status) = if failed_at_once { Some(Status::Critical) } else { status } {
             // A new check is already critical, so the cause of its first failure would be an output-only change.
             if track.logged.is_none()
                 && status != Status::Passing

@@ -80,6 +80,9 @@ impl Local {
         match remote {
             Ok(remote) => {
                 self.look_for_node(&remote);
+                if !std::mem::replace(&mut self.has_compared, true) {
+                    self.resume(now, &remote, &self.drift(&remote));
+                }
                 let drift = self.drift(&remote);
                 self.cadence.compared(now, random, drift.is_empty());
                 self.adopt(drift);

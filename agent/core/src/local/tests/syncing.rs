@@ -259,3 +259,27 @@ fn who_always_finds_its_records_changed_grows_slow_to_write_them() {
     let times = (world.writes.len() - before) / 2;
     assert!((8..=18).contains(&times), "{times} times in ten minutes");
 }
+
+#[test]
+fn a_restart_keeps_a_passing_check_in_the_catalog_until_its_first_probe() {
+    let start = |catalog: State| {
+        let mut world = World { catalog, ..World::new() };
+        let check =
+            CheckSpec { service_id: "web".into(), interval_ms: 600_000, failures_before_critical: 3, ..tcp("c") };
+        let web = ServiceSpec { service: service("web", &[]), checks: vec![check], token: String::new() };
+        let config = Definitions { services: vec![web], checks: Vec::new() };
+        world.step(Input::Load { config, persisted: PersistedState::default() });
+        world
+    };
+    let mut first = start(State::default());
+    first.pass(601 * SECOND);
+    assert_eq!(first.in_catalog("c"), Some((Critical, String::new())), "a new check is critical");
+    first.finish_run(Passing, "up");
+    for result in [Passing, Critical] {
+        let mut restarted = start(first.catalog.clone());
+        restarted.pass(3 * SECOND);
+        assert_eq!((restarted.check("c"), restarted.writes.len()), ((Passing, "up".into()), 0));
+        restarted.finish_run(result, "up");
+        assert_eq!(restarted.in_catalog("c"), Some((result, "up".into())), "no threshold delays the first probe");
+    }
+}
