@@ -37,6 +37,7 @@
 //! [`snapshot`] (the archive format).
 
 mod blocking;
+mod change_streams;
 mod client;
 pub mod definition;
 mod error;
@@ -51,6 +52,7 @@ mod transport;
 pub mod watch;
 
 pub use blocking::BlockingQuery;
+pub use change_streams::ChangeStreams;
 pub use client::{Client, agent, catalog, health, kv, session, status};
 pub use error::{Error, Rejection};
 pub use lock::{Lock, LockError};

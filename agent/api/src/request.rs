@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use agent_runtime::env::BoxFuture;
 
-use crate::{BlockingQuery, Call, Client, Error, RawResponse};
+use crate::{BlockingQuery, Call, ChangeStreams, Client, Error, RawResponse};
+
+/// How long a server may take to catch up with a change that a stream has signaled.
+const CATCH_UP: Duration = Duration::from_secs(1);
 
 type Decoder<T> = Arc<dyn Fn(RawResponse) -> Result<T, Error> + Send + Sync>;
 
@@ -82,6 +85,33 @@ impl<T> Request<T> {
         BlockingQuery::from_fn(move |index, wait| {
             let request = Arc::clone(&request);
             Box::pin(async move { request.send_blocking(index, wait).await })
+        })
+    }
+
+    /// As [`Request::watch`], but waits on a connection that it shares with other queries, if the agent supports that.
+    pub fn watch_over(self, streams: Arc<ChangeStreams>) -> BlockingQuery<T>
+    where
+        T: 'static,
+    {
+        let call = if self.max_stale.is_zero() { self.call.clone() } else { self.call.clone().with("stale", "") };
+        let shared = Arc::new((self, call, streams, tokio::sync::Mutex::new(None)));
+        BlockingQuery::from_fn(move |index, wait| {
+            let shared = Arc::clone(&shared);
+            Box::pin(async move {
+                let (request, call, streams, subscription) = &*shared;
+                // Dropped on failure, because one rejected query ends the stream for all.
+                let mut slot = subscription.lock().await;
+                let mut subscription = slot.take();
+                let started = tokio::time::Instant::now();
+                if index != 0 && !streams.wait_for_change(&mut subscription, call, index, wait).await {
+                    return request.send_blocking(index, wait).await;
+                }
+                let index = if started.elapsed() < wait && subscription.is_some() { index } else { 0 };
+                let _permit = streams.fetch_permit().await;
+                let response = request.send_blocking(index, CATCH_UP).await?;
+                *slot = subscription;
+                Ok(response)
+            })
         })
     }
 

@@ -19,8 +19,7 @@ pub struct TemplateState {
     pub waits_for: Vec<String>,
     /// Why the last rendering or the last command failed; empty if both succeeded.
     pub error: String,
-    /// Why the last command failed. The command does not run again until the file changes, so the error outlives
-    /// renderings that change nothing.
+    /// Why the last command failed. The error outlives renderings that change nothing, until a retry succeeds.
     #[serde(skip)]
     pub command_error: String,
     /// Whether the current runner has written the file and run its command, or has failed to.

@@ -85,7 +85,7 @@ fn read_token(file: &str) -> Result<String, String> {
 }
 
 /// The settings for HTTPS. An empty string means unset.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsConfig {
     /// A PEM file of CA certificates to trust instead of the system's.
     pub ca_file: String,

@@ -37,16 +37,31 @@ impl Events {
     /// # Errors
     /// The agent aborted the stream, or an event is too large.
     pub async fn next(&mut self) -> Result<Option<Event>, Error> {
+        while let Some(block) = self.next_block().await? {
+            if let Some(event) = event(&block).map_err(Error::Transport)? {
+                return Ok(Some(event));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Waits for the next event or keepalive of `/v1/stream`, and returns the index of each query. `None` when the
+    /// stream has ended or a query was rejected.
+    pub(crate) async fn next_indexes(&mut self) -> Result<Option<Vec<u64>>, Error> {
+        let block = self.next_block().await?.unwrap_or_default();
+        let id = block.lines().find_map(|line| line.strip_prefix("id: "));
+        Ok(id.and_then(|id| id.split(',').map(|index| index.parse().ok()).collect()))
+    }
+
+    /// The lines up to the next empty line.
+    async fn next_block(&mut self) -> Result<Option<String>, Error> {
         loop {
             let end = self.buffer[self.searched..].windows(2).position(|two| two == b"\n\n");
             if let Some(end) = end {
                 let rest = self.buffer.split_off(self.searched + end + 2);
                 self.searched = 0;
                 let whole = std::mem::replace(&mut self.buffer, rest);
-                match event(&String::from_utf8_lossy(&whole)).map_err(Error::Transport)? {
-                    Some(event) => return Ok(Some(event)),
-                    None => continue,
-                }
+                return Ok(Some(String::from_utf8_lossy(&whole).into_owned()));
             }
             self.searched = self.buffer.len().saturating_sub(1);
             // A connection that breaks ends it as well as the server does.

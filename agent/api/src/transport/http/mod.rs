@@ -19,7 +19,7 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Body, Frame, Incoming};
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT};
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::net::{TcpStream, UnixStream};
@@ -44,6 +44,7 @@ type RequestBody = UnsyncBoxBody<Bytes, io::Error>;
 pub struct HttpTransport {
     config: Config,
     tls: Option<Arc<ClientConfig>>,
+    headers: HeaderMap,
 }
 
 impl Transport for HttpTransport {
@@ -65,7 +66,19 @@ impl HttpTransport {
             true => Some(Arc::new(connector.config(&config.tls.options()).await.map_err(Error::Config)?)),
             false => None,
         };
-        Ok(HttpTransport { config, tls })
+        Ok(HttpTransport { config, tls, headers: HeaderMap::new() })
+    }
+
+    /// Sets a header in every request. `name` is in lowercase. The value appears in no message.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if a header cannot contain the value.
+    pub fn with_header(mut self, name: &'static str, value: &str) -> Result<Self, Error> {
+        let invalid = |_| Error::Config(format!("the value of the {name} header contains an invalid character"));
+        let mut value = HeaderValue::from_str(value).map_err(invalid)?;
+        value.set_sensitive(true);
+        self.headers.insert(name, value);
+        Ok(self)
     }
 
     /// Sends a request whose response is read in chunks, such as a snapshot or the log.
@@ -108,13 +121,19 @@ impl HttpTransport {
         self.open_with(call, body, None).await
     }
 
-    async fn open_with(&self, mut call: Call, body: RequestBody, length: Option<u64>) -> Result<ResponseStream, Error> {
+    /// Adds the configured datacenter and consistency mode, unless the call has its own.
+    pub(crate) fn with_defaults(&self, mut call: Call) -> Call {
         if !self.config.datacenter.is_empty() && !call.has("dc") {
             call = call.with("dc", &self.config.datacenter);
         }
         if self.config.stale && !call.has("stale") && !call.has("consistent") {
             call = call.with("stale", "");
         }
+        call
+    }
+
+    async fn open_with(&self, call: Call, body: RequestBody, length: Option<u64>) -> Result<ResponseStream, Error> {
+        let call = self.with_defaults(call);
         let url = format!("{}{}", self.config.address.url_root(), call.target());
         let context = format!("{} \"{url}\"", title_case(call.method));
         let request = self.head(&call, length).body(body);
@@ -141,6 +160,9 @@ impl HttpTransport {
         }
         if let Some(length) = length {
             head = head.header(CONTENT_LENGTH, length);
+        }
+        if let Some(headers) = head.headers_mut() {
+            headers.extend(self.headers.clone());
         }
         head
     }

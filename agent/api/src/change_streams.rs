@@ -1,0 +1,194 @@
+//! Lets many blocking queries wait on a few connections.
+//!
+//! A blocking query holds a connection, and an agent limits the connections per client address. Here, up to 64 queries
+//! share one `/v1/stream`. The stream only signals that an index has changed. The query then fetches its result with an
+//! ordinary request, so results and errors are the same as without a stream.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use agent_compat::go::{encode_query, unescape_path};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::{Call, Error, HttpTransport};
+
+/// The agent's limit on the queries of one stream.
+const QUERIES_MAX: usize = 64;
+
+/// The longest query string of a stream. Reverse proxies commonly accept request lines of 8 KiB.
+const QUERY_BYTES_MAX: usize = 7_000;
+
+/// The limit on concurrent requests for results.
+const FETCHES_MAX: usize = 8;
+
+/// How long new queries are collected before their stream is reopened.
+const REOPEN_DELAY: Duration = Duration::from_millis(100);
+
+/// The delay between the failure of a stream and the requests that find its cause.
+const FAILURE_DELAY: Duration = Duration::from_secs(1);
+
+/// A stream without events for this long is dead: the agent sends a keepalive every 25 seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// The streams to one agent. See [`crate::Request::watch_over`].
+pub struct ChangeStreams {
+    transport: HttpTransport,
+    /// Set once the agent turns out to have no `/v1/stream`, like Consul.
+    is_unsupported: AtomicBool,
+    /// The members of each stream. A stream ends with its last subscription.
+    streams: Mutex<Vec<Weak<watch::Sender<Members>>>>,
+    next_id: AtomicU64,
+    fetches: Semaphore,
+}
+
+type Members = BTreeMap<u64, Member>;
+
+/// A query in a stream.
+#[derive(Clone)]
+struct Member {
+    /// The value of its `q` parameter.
+    query: String,
+    /// The size of that parameter in the URL.
+    bytes: usize,
+    /// Its latest index.
+    index: watch::Sender<u64>,
+}
+
+/// Keeps a query in its stream.
+pub(crate) struct Subscription {
+    id: u64,
+    members: Arc<watch::Sender<Members>>,
+    index: watch::Receiver<u64>,
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.members.send_if_modified(|members| members.remove(&self.id).is_some());
+    }
+}
+
+impl ChangeStreams {
+    /// Opens no connection yet.
+    pub fn new(transport: HttpTransport) -> Arc<ChangeStreams> {
+        Arc::new(ChangeStreams {
+            transport,
+            is_unsupported: AtomicBool::new(false),
+            streams: Mutex::default(),
+            next_id: AtomicU64::new(0),
+            fetches: Semaphore::new(FETCHES_MAX),
+        })
+    }
+
+    /// Waits until the result of `call` may have changed since `index`, for at most `wait`. Returns false at once if
+    /// the call cannot be streamed. `subscription` keeps the query in its stream between calls.
+    pub(crate) async fn wait_for_change(
+        self: &Arc<Self>,
+        subscription: &mut Option<Subscription>,
+        call: &Call,
+        index: u64,
+        wait: Duration,
+    ) -> bool {
+        if subscription.is_none() {
+            *subscription = self.subscribe(call, index);
+        }
+        let Some(current) = subscription else { return false };
+        let changed = async {
+            while current.index.changed().await.is_ok() {
+                if *current.index.borrow_and_update() != index {
+                    return true;
+                }
+            }
+            false
+        };
+        if timeout(wait, changed).await == Ok(false) {
+            *subscription = None;
+        }
+        !self.is_unsupported.load(Ordering::Relaxed)
+    }
+
+    /// Limits the connections that fetch results.
+    pub(crate) async fn fetch_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.fetches.acquire().await.ok()
+    }
+
+    fn subscribe(self: &Arc<Self>, call: &Call, index: u64) -> Option<Subscription> {
+        if self.is_unsupported.load(Ordering::Relaxed) {
+            return None;
+        }
+        let query = stream_query(&self.transport.with_defaults(call.clone()))?;
+        let bytes = encode_query(&[("q".to_owned(), query.clone())]).len() + 1;
+        let has_capacity = |members: &Members| {
+            let used: usize = members.values().map(|member| member.bytes).sum();
+            members.len() < QUERIES_MAX && used + bytes <= QUERY_BYTES_MAX
+        };
+        if !has_capacity(&Members::new()) {
+            return None;
+        }
+        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        streams.retain(|stream| stream.strong_count() > 0);
+        let open = streams.iter().filter_map(Weak::upgrade).find(|members| has_capacity(&members.borrow()));
+        let members = open.unwrap_or_else(|| {
+            let members = Arc::new(watch::Sender::new(Members::new()));
+            streams.push(Arc::downgrade(&members));
+            tokio::spawn(Arc::clone(self).maintain(Arc::downgrade(&members), members.subscribe()));
+            members
+        });
+        let (id, (tx, rx)) = (self.next_id.fetch_add(1, Ordering::Relaxed), watch::channel(index));
+        members.send_modify(|members| _ = members.insert(id, Member { query, bytes, index: tx }));
+        Some(Subscription { id, members, index: rx })
+    }
+
+    /// Keeps one stream open for its current members, until the last subscription is dropped.
+    async fn maintain(self: Arc<Self>, tx: Weak<watch::Sender<Members>>, mut rx: watch::Receiver<Members>) {
+        while rx.wait_for(|members| !members.is_empty()).await.is_ok() {
+            let members = rx.borrow_and_update().clone();
+            let outdated = async {
+                if rx.changed().await.is_ok() {
+                    sleep(REOPEN_DELAY).await;
+                }
+            };
+            let result = tokio::select! {
+                biased;
+                result = self.stream(&members) => result,
+                () = outdated => continue,
+            };
+            match result {
+                Err(Error::Status { status: ..=428 | 430..500, .. }) | Ok(false) => {
+                    self.is_unsupported.store(true, Ordering::Relaxed);
+                }
+                Ok(true) | Err(_) => sleep(FAILURE_DELAY).await,
+            }
+            // Dropping the senders wakes the queries. Those that still succeed subscribe again.
+            if let Some(tx) = tx.upgrade() {
+                tx.send_modify(|current| current.retain(|id, _| !members.contains_key(id)));
+            }
+        }
+    }
+
+    /// Publishes indexes until the stream ends. Returns whether the agent responded with a stream.
+    async fn stream(&self, members: &Members) -> Result<bool, Error> {
+        let silent = |_| Error::Transport("timed out waiting for an event".to_owned());
+        let call = members.values().fold(Call::get("/v1/stream"), |call, member| call.with("q", &member.query));
+        let indexes: Vec<String> = members.values().map(|member| member.index.borrow().to_string()).collect();
+        let transport = self.transport.clone().with_header("last-event-id", &indexes.join(","))?;
+        let Some(mut events) = timeout(SILENCE_MAX, transport.events(call)).await.map_err(silent)?? else {
+            return Ok(false);
+        };
+        while let Some(indexes) = timeout(SILENCE_MAX, events.next_indexes()).await.map_err(silent)?? {
+            for (member, index) in members.values().zip(indexes) {
+                member.index.send_if_modified(|known| std::mem::replace(known, index) != index);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// The `q` parameter for a call. Its path is not escaped, so some paths cannot be expressed.
+fn stream_query(call: &Call) -> Option<String> {
+    let path = unescape_path(&call.path)?;
+    let is_plain = !path.contains(|letter: char| letter == '?' || letter.is_control());
+    is_plain.then(|| format!("{path}?{}", encode_query(&call.query)))
+}
