@@ -180,6 +180,13 @@ real *ARGS:
     cargo build --workspace --all-targets --quiet
     cargo nextest run --workspace -E 'package(real)' {{ARGS}}
 
+# Test templates against a real Vault, which micromamba installs from conda-forge. Not part of CI.
+ecosystem:
+    cargo build --workspace --all-targets --quiet
+    prefix="${LICTOR_TOOLS:-$HOME/.cache/lictor/tools}/vault-2.0.1"; \
+        [ -x "$prefix/bin/vault" ] || micromamba create -y -p "$prefix" -c conda-forge vault=2.0.1; \
+        VAULT="$prefix/bin/vault" cargo nextest run --workspace --run-ignored only -E 'test(real_vault::)'
+
 # Run a real cluster under load for MINUTES, with a fault every 20 seconds. SEED selects the faults. Needs root.
 faults MINUTES="30" SEED="1" CLIENTS="2":
     cargo build --release --quiet

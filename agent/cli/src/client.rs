@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use agent_api::Call;
-use agent_api::{Config, Error, Events, HttpTransport, RawResponse, Transport};
+use agent_api::{ChangeStreams, Config, Error, Events, HttpTransport, RawResponse, Transport};
 use agent_compat::go;
 use agent_runtime::env::BoxFuture;
+use agent_template::RemoteSource;
 use bytes::Bytes;
 use serde_json::Value;
 
@@ -67,6 +68,11 @@ impl Client {
     /// The typed client. Pass its requests to [`Client::wait_for`].
     pub fn api(&self) -> &agent_api::Client {
         &self.api
+    }
+
+    /// The agent as the data source of templates.
+    pub fn template_source(&self) -> Arc<RemoteSource> {
+        Arc::new(RemoteSource { client: self.api.clone(), streams: ChangeStreams::new(self.http.clone()) })
     }
 
     /// Blocks until a request or any other future completes.

@@ -111,7 +111,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     let log = CommandLog::open(&options).map_err(|error| Failure::new(error.to_string()))?;
     let confd = Confd {
         settings,
-        data: Arc::new(client.api().clone()),
+        data: client.template_source(),
         host: SystemHost { addresses: host_addresses },
         report: Arc::new(move |level, message: &str| log.write(level, "confd", message)),
     };

@@ -3,6 +3,8 @@
 //! Names and meanings are Consul's. Memory and tasks use the names of Go's heap and goroutine metrics, so existing
 //! dashboards keep working.
 
+use std::collections::BTreeMap;
+
 use agent_cluster::wan::{Fleet, LinkView};
 use agent_core::fleet::report::SiteState;
 use agent_core::gossip::{Counters, Stats};
@@ -170,6 +172,19 @@ pub fn of_certificates(api: &Api) -> Vec<Gauge> {
         ..gauge("leaf-certs.cert_expiry", until_ms)
     }));
     gauges.collect()
+}
+
+/// Whether each template of the agent has an error. Templates with the same destination share a series.
+pub fn of_templates(api: &Api) -> Vec<Gauge> {
+    let mut failing = BTreeMap::<String, bool>::new();
+    for state in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
+        *failing.entry(state.destination.clone()).or_default() |= !state.error.is_empty();
+    }
+    let gauge = |(destination, is_failing): (String, bool)| Gauge {
+        labels: vec![("destination".into(), destination)],
+        ..plain("template.failing", f64::from(is_failing))
+    };
+    failing.into_iter().map(gauge).collect()
 }
 
 /// Memory and tasks of the process. Call inside a runtime; `status` is the text of `/proc/self/status`.

@@ -52,9 +52,32 @@ static CHECK: Shape = Shape {
         "ServiceID",
         "ServiceName",
         "ServiceTags",
+        "Type",
+        "ExposedPort",
         "Definition",
         "CreateIndex",
         "ModifyIndex",
+    ],
+};
+
+static DEFINITION: Shape = Shape {
+    name: "api.HealthCheckDefinition",
+    fields: &[
+        "Interval",
+        "Timeout",
+        "DeregisterCriticalServiceAfter",
+        "HTTP",
+        "Header",
+        "Method",
+        "Body",
+        "TLSServerName",
+        "TLSSkipVerify",
+        "TCP",
+        "TCPUseTLS",
+        "UDP",
+        "GRPC",
+        "OSService",
+        "GRPCUseTLS",
     ],
 };
 
@@ -102,7 +125,7 @@ pub struct ApiQuery {
     pub query: Vec<(String, String)>,
 }
 
-/// What is asked for a dependency; nothing for a file. `node` is the name of the agent's node.
+/// What is asked for a dependency; nothing for a file or Vault. `node` is the name of the agent's node.
 #[must_use]
 pub fn question(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
     let mut query = Vec::new();
@@ -112,7 +135,7 @@ pub fn question(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
         }
     };
     let path = match dependency {
-        Dependency::File { .. } => return None,
+        Dependency::File { .. } | Dependency::Vault(_) => return None,
         Dependency::Key { path, datacenter } => {
             add("dc", datacenter);
             format!("/v1/kv/{}", escape_path(path))
@@ -125,6 +148,7 @@ pub fn question(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
         Dependency::Service(asked) => {
             add("dc", &asked.datacenter);
             add("near", &asked.near);
+            add("peer", &asked.peer);
             add("tag", &asked.tag);
             add("passing", if asked.are_passing() { "1" } else { "" });
             let family = if asked.is_mesh { "connect" } else { "service" };
@@ -202,7 +226,7 @@ pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, 
         }
         Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(root)),
         Dependency::Leaf { .. } => leaf(&json),
-        Dependency::File { .. } => value_of(&json),
+        Dependency::File { .. } | Dependency::Vault(_) => value_of(&json),
     })
 }
 
@@ -292,11 +316,23 @@ pub fn worst_status(checks: impl Iterator<Item = (String, String)>) -> &'static 
 fn check(check: &Json) -> Value {
     let fields = CHECK.fields.iter().map(|name| match *name {
         "ServiceTags" => sorted(&check[*name]),
-        "Definition" => value_of(&check[*name]),
+        "ExposedPort" => int(&check[*name]),
+        "Definition" => definition(&check[*name]),
         "CreateIndex" | "ModifyIndex" => Value::Uint(check[*name].as_u64().unwrap_or(0)),
         name => text(&check[name]),
     });
     Value::record(&CHECK, fields.collect())
+}
+
+/// A check's definition, with the zero values of the fields that the API omits.
+fn definition(definition: &Json) -> Value {
+    let fields = DEFINITION.fields.iter().map(|name| match (*name, &definition[*name]) {
+        ("Interval" | "Timeout" | "DeregisterCriticalServiceAfter", json) => Value::from(json.as_str().unwrap_or("0s")),
+        ("TLSSkipVerify" | "TCPUseTLS" | "GRPCUseTLS", json) => Value::Bool(*json == true),
+        ("Header", json) => value_of(json),
+        (_, json) => text(json),
+    });
+    Value::record(&DEFINITION, fields.collect())
 }
 
 /// An authority for the certificates of services.

@@ -7,6 +7,7 @@ use std::fmt;
 use agent_compat::go;
 
 use super::language::Refusal;
+use super::vault::VaultQuery;
 
 /// Something that a template reads.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +66,8 @@ pub enum Dependency {
         /// The service.
         service: String,
     },
+    /// Data from Vault.
+    Vault(Box<VaultQuery>),
 }
 
 /// Selects the instances of a service.
@@ -76,6 +79,8 @@ pub struct Instances {
     pub tag: String,
     /// The data centre.
     pub datacenter: String,
+    /// The peer that exports the service; empty for this cluster.
+    pub peer: String,
     /// As in [`Dependency::Nodes`].
     pub near: String,
     /// The statuses that they may have, sorted.
@@ -120,7 +125,7 @@ impl Dependency {
     /// As [`Dependency::key`]; a status that there is not.
     pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, Refusal> {
         let what = "health.service";
-        let parts = Parts::read(what, written, "~|", |letter| is_word(letter) || matches!(letter, '.' | '=' | ':'))?;
+        let parts = Parts::read(what, written, "~|?", |letter| is_word(letter) || matches!(letter, '.' | '=' | ':'))?;
         let (tag, name) = parts.name.rsplit_once('.').unwrap_or(("", &parts.name));
         if name.is_empty() || name.contains(['=', ':']) {
             return Err(invalid(what, written));
@@ -139,6 +144,7 @@ impl Dependency {
             name: name.to_owned(),
             tag: tag.to_owned(),
             datacenter: parts.datacenter,
+            peer: parts.peer,
             near: parts.near,
             statuses,
             is_mesh,
@@ -186,7 +192,8 @@ impl fmt::Display for Dependency {
                 let tag = if asked.tag.is_empty() { String::new() } else { format!("{}.", asked.tag) };
                 let near = if asked.near.is_empty() { String::new() } else { format!("~{}", asked.near) };
                 let (name, datacenter, statuses) = (&asked.name, at(&asked.datacenter), asked.statuses.join(","));
-                format!("{what}({tag}{name}{datacenter}{near}|{statuses})")
+                let peer = if asked.peer.is_empty() { String::new() } else { format!("?peer={}", asked.peer) };
+                format!("{what}({tag}{name}{peer}{datacenter}{near}|{statuses})")
             }
             Dependency::Services { datacenter } => within("catalog.services", at(datacenter)),
             Dependency::Nodes { datacenter, near } => {
@@ -198,6 +205,7 @@ impl fmt::Display for Dependency {
             Dependency::File { path, .. } => format!("file({path})"),
             Dependency::Roots => "connect.caroots".to_owned(),
             Dependency::Leaf { service } => format!("connect.caleaf({service})"),
+            Dependency::Vault(query) => query.to_string(),
         };
         out.write_str(&text)
     }
@@ -208,12 +216,13 @@ impl fmt::Display for Dependency {
 struct Parts {
     name: String,
     datacenter: String,
+    peer: String,
     near: String,
     filter: String,
 }
 
 impl Parts {
-    /// `signs` are those of `~` and `|` that have a meaning here.
+    /// `signs` are those of `~` and `|` that have a meaning here, and `?` if the query may name a peer.
     fn read(what: &str, written: &str, signs: &str, may_be_in_name: fn(char) -> bool) -> Result<Parts, Refusal> {
         let mut parts = Parts::default();
         let mut rest = written;
@@ -235,7 +244,7 @@ impl Parts {
         }
         if let Some((before, query)) = rest.split_once('?') {
             rest = before;
-            tenancy(what, query)?;
+            parts.peer = tenancy(what, query, signs.contains('?'))?;
         }
         parts.name = rest.strip_prefix('/').filter(|rest| !rest.is_empty()).unwrap_or(rest).to_owned();
         let is_place = |text: &str| text.chars().all(|letter| is_word(letter) || letter == '.');
@@ -248,8 +257,9 @@ impl Parts {
     }
 }
 
-/// There is one namespace and one partition: another one must not be read in their place.
-fn tenancy(what: &str, query: &str) -> Result<(), Refusal> {
+/// There is one namespace and one partition: another one must not be read in their place. Returns the peer.
+fn tenancy(what: &str, query: &str, accepts_peer: bool) -> Result<String, Refusal> {
+    let mut peer = String::new();
     for (name, value) in go::parse_query(query).unwrap_or_default() {
         match (name.as_str(), value.as_str()) {
             ("ns" | "partition", "" | "default") => {}
@@ -260,8 +270,10 @@ fn tenancy(what: &str, query: &str) -> Result<(), Refusal> {
                 )
                 .into());
             }
-            ("peer" | "sameness-group", _) => {
-                return Err(format!("{what}: the query parameter {name} is not supported yet").into());
+            ("peer", _) if accepts_peer => peer = value,
+            ("peer", _) => return Err(format!("{what}: only service and connect accept the parameter peer").into()),
+            ("sameness-group", _) => {
+                return Err(format!("{what}: the query parameter {name} is not supported").into());
             }
             _ => {
                 return Err(format!(
@@ -273,7 +285,7 @@ fn tenancy(what: &str, query: &str) -> Result<(), Refusal> {
             }
         }
     }
-    Ok(())
+    Ok(peer)
 }
 
 fn invalid(what: &str, written: &str) -> Refusal {
@@ -308,6 +320,8 @@ mod tests {
             (Dependency::service("web|fine", false), "health.service: invalid filter: \"fine\" in \"web|fine\""),
             (Dependency::service("web@", false), "health.service: invalid format: \"web@\""),
             (Dependency::service("web", true), "health.connect(web|passing)"),
+            (Dependency::service("v1.web?peer=east|any", false), "health.service(v1.web?peer=east|any)"),
+            (Dependency::key("a?peer=east"), "kv.get: only service and connect accept the parameter peer"),
             (Dependency::services(""), "catalog.services"),
             (Dependency::services("web"), "catalog.services: invalid format: \"web\""),
             (Dependency::nodes("@dc2~_agent"), "catalog.nodes(@dc2~_agent)"),

@@ -24,6 +24,7 @@ mod functions;
 pub mod language;
 pub mod notation;
 mod renderer;
+pub mod vault;
 
 pub use dependency::Dependency;
 pub use functions::{

@@ -209,6 +209,11 @@ impl Block {
         matches!(self.keys.get(key), Some(Value::String(_)))
     }
 
+    /// The full names of the keys that have not been read.
+    pub fn unread(&self) -> Vec<String> {
+        self.keys.keys().map(|key| self.name(key)).collect()
+    }
+
     /// Refuses what nobody took.
     ///
     /// # Errors

@@ -61,6 +61,23 @@ impl Retry {
     }
 }
 
+/// The `retry` block within a block.
+///
+/// # Errors
+/// The invalid key, and the cause.
+pub fn retry(block: &mut Block) -> Result<Retry, String> {
+    let usual = Retry::default();
+    let Some(mut retry) = block.block("retry")? else { return Ok(usual) };
+    let enabled = retry.bool("enabled")?.unwrap_or(true);
+    let found = Retry {
+        attempts: retry.number("attempts")?.unwrap_or(usual.attempts),
+        backoff: retry.duration("backoff")?.unwrap_or(usual.backoff),
+        max_backoff: retry.duration("max_backoff")?.unwrap_or(usual.max_backoff),
+    };
+    retry.finish()?;
+    Ok(if enabled { found } else { Retry { attempts: 1, backoff: Duration::ZERO, ..found } })
+}
+
 /// The block `consul`.
 ///
 /// # Errors
@@ -78,20 +95,7 @@ pub fn consul(mut block: Block) -> Result<Consul, String> {
         }
         None => None,
     };
-    let retry = match block.block("retry")? {
-        Some(mut retry) => {
-            let usual = Retry::default();
-            let enabled = retry.bool("enabled")?.unwrap_or(true);
-            let found = Retry {
-                attempts: retry.number("attempts")?.unwrap_or(usual.attempts),
-                backoff: retry.duration("backoff")?.unwrap_or(usual.backoff),
-                max_backoff: retry.duration("max_backoff")?.unwrap_or(usual.max_backoff),
-            };
-            retry.finish()?;
-            if enabled { found } else { Retry { attempts: 1, backoff: Duration::ZERO, ..found } }
-        }
-        None => Retry::default(),
-    };
+    let retry = retry(&mut block)?;
     // What it says about connections is right for a hundred of them to one host; ours are few and short.
     drop(block.block("transport")?);
     let mut consul = Consul { auth, retry, ..Consul::default() };

@@ -124,6 +124,7 @@ fn signal_of(name: &str) -> Option<Signal> {
         "URG" => Signal::URG,
         "USR1" => Signal::USR1,
         "USR2" => Signal::USR2,
+        "VTALRM" => Signal::VTALARM,
         "WINCH" => Signal::WINCH,
         "XCPU" => Signal::XCPU,
         "XFSZ" => Signal::XFSZ,

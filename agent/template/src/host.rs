@@ -48,6 +48,10 @@ impl Host for SystemHost {
         i64::try_from(SystemClock.wall_ms()).unwrap_or(i64::MAX)
     }
 
+    fn random(&self) -> u64 {
+        rand::rng().random()
+    }
+
     fn plugin(&self, program: &str, arguments: &[String]) -> Result<Vec<u8>, String> {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);

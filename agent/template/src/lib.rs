@@ -16,8 +16,9 @@
 //!
 //! - **One task per dependency, not per template.** Templates share queries, and a change that no template reads costs
 //!   nothing. With 1,000 templates of 10 keys each, a server uses about 30 KiB per template, mostly for these tasks.
-//! - **[`DataSource`] hides where the runner is.** On a server the tasks wait on the state store. On a client agent and
-//!   in the command they use blocking queries.
+//! - **[`DataSource`] hides where the runner is.** On a server the tasks wait on the state store. On a client agent they
+//!   use blocking queries. In the command, those queries share streams, because the agent limits connections.
+//! - **`vault` is the only module that talks to Vault.** Secrets stay in memory until they are rendered.
 //! - **[`PluginRenderer`] hides the plugin host**, so this crate builds without Wasmtime.
 
 mod block;
@@ -33,9 +34,12 @@ mod plugin;
 mod product;
 mod program;
 mod receipts;
+mod retries;
 mod runner;
 pub mod settings;
+mod supervised;
 mod switch;
+mod vault;
 mod watcher;
 
 pub use host::SystemHost;
@@ -44,4 +48,4 @@ pub use program::run_line;
 pub use receipts::Receipts;
 pub use runner::{Control, Exit, Renderers, Runner};
 pub use settings::Settings;
-pub use watcher::DataSource;
+pub use watcher::{DataSource, RemoteSource};

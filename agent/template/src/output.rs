@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use agent_core::plugin::digest::Digest;
 use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::telemetry::Level;
 use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::Instant;
 
 use super::group::{Groups, Replacement, called};
 use super::product::{Product, check_file, check_staged, shown, stage_own, write, write_others};
 use super::program;
 use super::receipts;
+use super::retries::Retries;
 use super::runner::Runner;
 use super::settings::TemplateSettings;
 
@@ -22,6 +25,9 @@ pub struct Output<'a> {
     /// Whether each has been written or found as it should be.
     done: Vec<bool>,
     groups: Groups,
+    retries: Retries,
+    /// The receipts of files that are in place, but whose command has not succeeded yet.
+    pending_receipts: BTreeMap<usize, Digest>,
 }
 
 impl<'a> Output<'a> {
@@ -31,7 +37,14 @@ impl<'a> Output<'a> {
     /// They can't be put back.
     pub async fn new(runner: &'a Runner) -> Result<Output<'a>, String> {
         let done = vec![false; runner.settings.templates.len()];
-        Ok(Output { runner, done, groups: Groups::new(runner).await? })
+        let mut retries = Retries::default();
+        // A command that failed under the previous runner is still owed. A missing receipt has the same effect.
+        if let Some(states) = &runner.states {
+            for (place, (state, template)) in states.all().iter().zip(&runner.settings.templates).enumerate() {
+                retries.record(place, state.command_error.is_empty() || template.receipts.is_some());
+            }
+        }
+        Ok(Output { runner, done, groups: Groups::new(runner).await?, retries, pending_receipts: BTreeMap::new() })
     }
 
     /// Whether every template has been rendered.
@@ -68,6 +81,11 @@ impl<'a> Output<'a> {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.clone(), true));
         }
+        self.escalate(place, reason)
+    }
+
+    /// Returns the error if it is fatal for this template, and otherwise logs it.
+    fn escalate(&self, place: usize, reason: String) -> Result<(), String> {
         if self.runner.settings.templates[place].error_fatal {
             return Err(reason);
         }
@@ -96,6 +114,18 @@ impl<'a> Output<'a> {
         }
     }
 
+    /// Records the result of a retry. A later rendering or check that has failed keeps its error.
+    fn note_retried(&self, place: usize, result: &Result<(), String>) {
+        if let Some(states) = &self.runner.states {
+            states.note(place, |state| {
+                let previous = std::mem::replace(&mut state.command_error, result.clone().err().unwrap_or_default());
+                if state.error == previous {
+                    state.error = state.command_error.clone();
+                }
+            });
+        }
+    }
+
     fn note_changed(&self, place: usize) {
         let template = &self.runner.settings.templates[place];
         (self.runner.report)(Level::Info, &format!("rendered {}", shown(template)));
@@ -111,6 +141,7 @@ impl<'a> Output<'a> {
         let owed =
             made.iter().filter_map(|(place, product)| Some((*place, receipts::owed(&templates[*place], product)?)));
         let owed: BTreeMap<_, _> = owed.collect();
+        self.pending_receipts.retain(|place, _| !made.contains_key(place));
         let mut waiting = made.into_iter();
         loop {
             while writing.len() < WRITES_MAX
@@ -146,40 +177,60 @@ impl<'a> Output<'a> {
         }
         // In the order of the configuration, whichever was written first.
         changed.sort();
+        self.pending_receipts.extend(owed.into_iter().filter(|(place, _)| changed.contains(place)));
         self.run_commands(&changed).await?;
-        for (place, receipt) in owed.into_iter().filter(|(place, _)| changed.contains(place)) {
-            let states = self.runner.states.as_ref();
-            if states.is_some_and(|states| states.all().get(place).is_some_and(|state| state.error.is_empty())) {
-                receipts::issue(&self.runner.settings.templates[place], receipt);
-            }
-        }
         Ok(!changed.is_empty())
     }
 
     /// Runs the commands of templates whose files have changed.
-    async fn run_commands(&self, changed: &[usize]) -> Result<(), String> {
+    async fn run_commands(&mut self, changed: &[usize]) -> Result<(), String> {
+        changed.iter().for_each(|place| self.note_changed(*place));
+        self.execute(changed, |output, place, result| output.note_written(place, Some(result))).await
+    }
+
+    /// When to call [`Output::retry_commands`].
+    pub fn next_retry(&self) -> Option<Instant> {
+        self.retries.next()
+    }
+
+    /// Runs the failed commands whose backoff is over.
+    ///
+    /// # Errors
+    /// As [`Output::take`].
+    pub async fn retry_commands(&mut self) -> Result<(), String> {
+        self.execute(&self.retries.due(), Self::note_retried).await
+    }
+
+    /// Runs the commands of these templates. A failure does not prevent the remaining commands.
+    async fn execute(&mut self, places: &[usize], note: fn(&Self, usize, &Result<(), String>)) -> Result<(), String> {
+        let runner = self.runner;
         // Templates with the same command need it once.
         let mut ran: BTreeMap<&[String], Result<(), String>> = BTreeMap::new();
-        for place in changed {
-            self.note_changed(*place);
-            let template = &self.runner.settings.templates[*place];
-            let Some(exec) = &template.exec else {
-                self.note_written(*place, Some(&Ok(())));
-                continue;
+        let mut outcome = Ok(());
+        for place in places {
+            let template = &runner.settings.templates[*place];
+            let result = match &template.exec {
+                None => Ok(()),
+                Some(exec) if let Some(result) = ran.get(&exec.command[..]) => result.clone(),
+                Some(exec) => {
+                    let command = format!("{:?} from {}", exec.command, shown(template));
+                    (runner.report)(Level::Info, &format!("executing command {command}"));
+                    let result = program::run(exec, &runner.variables).await;
+                    let result = result.map_err(|reason| format!("failed to execute command {command}: {reason}"));
+                    outcome = outcome.and(result.clone().or_else(|reason| self.escalate(*place, reason)));
+                    ran.insert(&exec.command, result.clone());
+                    result
+                }
             };
-            if let Some(result) = ran.get(&exec.command[..]) {
-                self.note_written(*place, Some(result));
-                continue;
+            if result.is_ok()
+                && let Some(receipt) = self.pending_receipts.remove(place)
+            {
+                receipts::issue(template, receipt);
             }
-            let command = format!("{:?} from {}", exec.command, shown(template));
-            (self.runner.report)(Level::Info, &format!("executing command {command}"));
-            let result = program::run(exec, &self.runner.variables).await;
-            let result = result.map_err(|reason| format!("failed to execute command {command}: {reason}"));
-            self.note_written(*place, Some(&result));
-            ran.insert(&exec.command, result.clone());
-            result.or_else(|reason| self.failed(*place, reason))?;
+            note(self, *place, &result);
+            self.retries.record(*place, result.is_ok());
         }
-        Ok(())
+        outcome
     }
 
     /// Waits until a group has replaced its files, or could not. May be dropped at any time: nothing is lost by that.

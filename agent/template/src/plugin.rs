@@ -102,8 +102,8 @@ fn dependency(read: &Read) -> Dependency {
     match read.clone() {
         Read::Instances { service: name, tag, passing, datacenter } => {
             let statuses = vec![if passing { "passing" } else { "any" }.to_owned()];
-            let near = String::new();
-            Dependency::Service(Box::new(Instances { name, tag, datacenter, near, statuses, is_mesh: false }))
+            let (near, peer) = (String::new(), String::new());
+            Dependency::Service(Box::new(Instances { name, tag, datacenter, peer, near, statuses, is_mesh: false }))
         }
         Read::Services { datacenter } => Dependency::Services { datacenter },
         Read::Nodes { datacenter } => Dependency::Nodes { datacenter, near: String::new() },

@@ -1,4 +1,4 @@
-//! Child processes of templates: commands that run after a change, and the supervised `exec` process.
+//! Starts the child processes of templates, and runs the commands that follow a change.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
@@ -9,8 +9,6 @@ use agent_compat::go::{io_error, matches};
 use agent_render::language::{Key, MissingKey};
 use agent_render::{Delimiters, Dialect, Template, Value};
 use agent_runtime::process_group::ProcessGroup;
-use rand::RngExt;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
 use super::exec::{Environment, Exec};
@@ -38,22 +36,38 @@ pub fn filled(command: &str, src: &str, dest: &str) -> Result<String, String> {
     printed.map(|text| String::from_utf8_lossy(&text).into_owned()).map_err(|error| error.to_string())
 }
 
-/// The process of a program, not started. A single text is a line for the shell, which leads a group of its own then.
-fn command(exec: &Exec, variables: &Variables) -> Command {
-    let mut command = match &exec.command[..] {
-        [line] => {
-            let mut command = Command::new("/bin/sh");
-            command.arg("-c").arg(line).process_group(0);
-            command
-        }
-        words => {
-            let mut command = Command::new(words.first().map(String::as_str).unwrap_or_default());
-            command.args(words.get(1..).unwrap_or_default());
-            command
-        }
+/// Starts a command. `configure` receives each process before it is started, and whether that is a shell.
+///
+/// A single string is a shell command line. If it has at most `words_max` words and no shell syntax, it is first tried
+/// without a shell: the host may have none, and a shell would die of the signals that are meant for the program.
+pub fn spawn(
+    exec: &Exec,
+    variables: &Variables,
+    words_max: usize,
+    configure: impl Fn(&mut Command, bool),
+) -> Result<(Child, bool), String> {
+    let start = |words: &[&str], is_shell: bool| {
+        let mut command = Command::new(words.first().copied().unwrap_or_default());
+        command.args(words.get(1..).unwrap_or_default()).env_clear().envs(environment(&exec.env, variables));
+        configure(command.kill_on_drop(true), is_shell);
+        command.spawn().map(|child| (child, is_shell)).map_err(|error| explain(exec, &error))
     };
-    command.env_clear().envs(environment(&exec.env, variables));
-    command
+    let [line] = &exec.command[..] else {
+        return start(&exec.command.iter().map(String::as_str).collect::<Vec<_>>(), false);
+    };
+    let shell = || start(&["/bin/sh", "-c", line], true);
+    match plain_words(line).filter(|words| words.len() <= words_max) {
+        // The first word may be a shell builtin, or a script without `#!`.
+        Some(words) => start(&words, false).or_else(|error| shell().map_err(|_| error)),
+        None => shell(),
+    }
+}
+
+/// The words of a command line that a shell would only split.
+fn plain_words(line: &str) -> Option<Vec<&str>> {
+    let is_plain = line.chars().all(|letter| letter.is_alphanumeric() || " _-./:,=@+%".contains(letter));
+    let words: Vec<&str> = line.split_whitespace().collect();
+    (is_plain && !words.first()?.contains('=')).then_some(words)
 }
 
 /// The variables that a program gets.
@@ -86,9 +100,7 @@ fn explain(exec: &Exec, error: &std::io::Error) -> String {
 /// # Errors
 /// It can't be started, fails, or takes too long; then it is killed with all that it has started.
 pub async fn run(exec: &Exec, variables: &Variables) -> Result<(), String> {
-    let mut command = command(exec, variables);
-    command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
-    let mut child = command.spawn().map_err(|error| explain(exec, &error))?;
+    let (mut child, _) = spawn(exec, variables, 1, |command, _| _ = command.stdin(Stdio::null()).process_group(0))?;
     let group = ProcessGroup::led_by(&child);
     let status = match exec.timeout {
         Duration::ZERO => child.wait().await,
@@ -109,75 +121,4 @@ pub async fn run(exec: &Exec, variables: &Variables) -> Result<(), String> {
 pub fn code_of(status: ExitStatus) -> u8 {
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
     u8::try_from(code).unwrap_or(u8::MAX)
-}
-
-/// Starts the program that is supervised. It does not outlive whoever supervises it.
-fn spawn(exec: &Exec, variables: &Variables) -> Result<Child, String> {
-    command(exec, variables).kill_on_drop(true).spawn().map_err(|error| explain(exec, &error))
-}
-
-/// The program that is supervised.
-pub struct SupervisedProcess {
-    exec: Exec,
-    variables: Variables,
-    child: Child,
-}
-
-impl SupervisedProcess {
-    /// Starts it.
-    ///
-    /// # Errors
-    /// It can't be started.
-    pub fn start(exec: &Exec, variables: &Variables) -> Result<SupervisedProcess, String> {
-        let child = spawn(exec, variables)?;
-        Ok(SupervisedProcess { exec: exec.clone(), variables: variables.clone(), child })
-    }
-
-    /// Waits until it ends by itself.
-    pub async fn ended(&mut self) -> u8 {
-        self.child.wait().await.map_or(1, code_of)
-    }
-
-    /// Sends it a signal; where a shell runs it, all that the shell has started too.
-    pub fn signal(&self, signal: Signal) {
-        let Some(id) = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw) else { return };
-        // It may have ended just now.
-        let _ = if self.exec.command.len() == 1 { kill_process_group(id, signal) } else { kill_process(id, signal) };
-    }
-
-    /// Tells it that files have changed: by its signal, or by starting it anew.
-    ///
-    /// # Errors
-    /// It can't be started again.
-    pub async fn reload(&mut self) -> Result<(), String> {
-        self.splay().await;
-        match self.exec.reload_signal {
-            Some(signal) => self.signal(signal),
-            None => {
-                self.end().await;
-                self.child = spawn(&self.exec, &self.variables)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Asks it to end, and kills it when it takes too long.
-    pub async fn end(&mut self) -> u8 {
-        self.signal(self.exec.kill_signal);
-        match tokio::time::timeout(self.exec.kill_timeout, self.child.wait()).await {
-            Ok(status) => status.map_or(1, code_of),
-            Err(_) => {
-                self.signal(Signal::KILL);
-                self.ended().await
-            }
-        }
-    }
-
-    /// Waits for a part of the configured time, so that machines with the same files don't do it at once.
-    async fn splay(&self) {
-        if !self.exec.splay.is_zero() {
-            let part = rand::rng().random::<f64>();
-            tokio::time::sleep(self.exec.splay.mul_f64(part)).await;
-        }
-    }
 }

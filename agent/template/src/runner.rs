@@ -21,8 +21,10 @@ use super::host::SystemHost;
 use super::output::Output;
 use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
 use super::product::Product;
-use super::program::{SupervisedProcess, Variables};
+use super::program::Variables;
 use super::settings::{Settings, TemplateSettings};
+use super::supervised::SupervisedProcess;
+use super::vault::Vault;
 use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
 
 /// How much may be learned before it is taken in.
@@ -46,7 +48,7 @@ pub enum Exit {
 pub enum Control {
     /// Stops the runner and its supervised process.
     Stop,
-    /// Forwards a signal to the supervised process, or stops the runner if there is none.
+    /// Forwards a signal to the supervised process, or stops the runner if there is none and the signal means "stop".
     Signal(Signal),
 }
 
@@ -102,6 +104,8 @@ struct Followed {
     places: Vec<usize>,
     tasks: BTreeMap<Arc<Dependency>, Task>,
     options: Arc<QueryOptions>,
+    /// The Vault client, and the task that maintains its token.
+    vault: Option<(Arc<Vault>, Task)>,
     tx: mpsc::Sender<Update>,
     begun: TokioInstant,
 }
@@ -132,9 +136,7 @@ impl Runner {
         }
         let mut program = None;
         let ended = self.follow_all(prepared, &mut program, controls).await.unwrap_or_else(Exit::Failed);
-        if let Some(program) = &mut program
-            && !matches!(ended, Exit::ChildExited(_))
-        {
+        if let Some(program) = &mut program {
             program.end().await;
         }
         ended
@@ -167,9 +169,7 @@ impl Runner {
         let settings = &self.settings;
         let options = QueryOptions::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
         let _plugin_tasks = self.start_plugins(prepared.by_plugin, &options, &results_tx);
-        let (renderer, places) = (prepared.renderer, prepared.places);
-        let mut followed =
-            Followed { renderer, places, tasks: BTreeMap::new(), options, tx, begun: TokioInstant::now() };
+        let mut followed = self.followed(prepared.renderer, prepared.places, options, tx);
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
         loop {
             let mut products = self.step(&mut followed, output).await?;
@@ -181,22 +181,28 @@ impl Runner {
                 if let Some(manager) = untold.take() {
                     manager.tell(State::Ready);
                 }
-                if let Some(ended) = self.tell_program(program, std::mem::take(&mut is_changed)).await? {
+                if let Some(ended) = self.tell_program(program, std::mem::take(&mut is_changed))? {
                     return Ok(ended);
                 }
             }
             let due = followed.renderer.next_step().map(|at| followed.begun + at.since_start());
+            let (reload_at, retry_at) = (program.as_ref().and_then(SupervisedProcess::reload_at), output.next_retry());
             let mut next = tokio::select! {
                 biased;
-                order = controls.recv() => match order {
-                    Some(Control::Signal(signal)) if program.is_some() => {
-                        program.iter().for_each(|program| program.signal(signal));
-                        continue;
-                    }
-                    Some(Control::Signal(_) | Control::Stop) | None => return Ok(Exit::Stopped),
+                control = controls.recv() => match must_stop(control, program.as_ref()) {
+                    true => return Ok(Exit::Stopped),
+                    false => None,
                 },
                 code = ended(program) => return Ok(Exit::ChildExited(code)),
-                first = updates.recv() => first,
+                () = sleep_until(reload_at) => {
+                    if let Some(program) = program {
+                        program.reload().await?;
+                    }
+                    None
+                }
+                () = sleep_until(retry_at) => output.retry_commands().await.map(|()| None)?,
+                // In once mode, only the child process matters after it has started.
+                first = updates.recv(), if !(settings.once && program.is_some()) => first,
                 Some((place, made)) = made.recv() => {
                     let mut products = Vec::new();
                     self.add_made(place, made, &mut products, output)?;
@@ -216,6 +222,21 @@ impl Runner {
         }
     }
 
+    /// The state before the first render.
+    fn followed(
+        &self,
+        renderer: Renderer,
+        places: Vec<usize>,
+        options: Arc<QueryOptions>,
+        tx: mpsc::Sender<Update>,
+    ) -> Followed {
+        let vault = self.settings.vault.clone().map(Vault::new).map(|vault| {
+            let task = tokio::spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
+            (vault, Task(task.abort_handle()))
+        });
+        Followed { renderer, places, tasks: BTreeMap::new(), options, vault, tx, begun: TokioInstant::now() }
+    }
+
     /// Runs the templates that have to be, and follows what they read now. Returns what they have made.
     async fn step(&self, followed: &mut Followed, output: &Output<'_>) -> Result<Vec<(usize, Product)>, String> {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
@@ -232,7 +253,10 @@ impl Runner {
         }
         for new in step.watch {
             let (data, options) = (Arc::clone(&self.data), Arc::clone(&followed.options));
-            let task = tokio::spawn(follow(data, Arc::clone(&new), options, followed.tx.clone()));
+            let task = match followed.vault.as_ref().filter(|_| matches!(*new, Dependency::Vault(_))) {
+                Some((vault, _)) => tokio::spawn(Arc::clone(vault).follow(Arc::clone(&new), followed.tx.clone())),
+                None => tokio::spawn(follow(data, Arc::clone(&new), options, followed.tx.clone())),
+            };
             followed.tasks.insert(new, Task(task.abort_handle()));
         }
         let places = &followed.places;
@@ -250,21 +274,13 @@ impl Runner {
     }
 
     /// Starts the program once all files are there, and tells it when they have changed. Returns why the session is over, if it is.
-    async fn tell_program(
-        &self,
-        program: &mut Option<SupervisedProcess>,
-        is_changed: bool,
-    ) -> Result<Option<Exit>, String> {
+    fn tell_program(&self, program: &mut Option<SupervisedProcess>, is_changed: bool) -> Result<Option<Exit>, String> {
         if let Some(exec) = self.settings.exec.as_ref().filter(|_| program.is_none() && !self.is_dry) {
             *program = Some(SupervisedProcess::start(exec, &self.variables)?);
         } else if let Some(program) = program.as_mut().filter(|_| is_changed) {
-            program.reload().await?;
+            program.schedule_reload();
         }
-        Ok(match program {
-            _ if !self.settings.once => None,
-            Some(program) => Some(Exit::ChildExited(program.ended().await)),
-            None => Some(Exit::Done),
-        })
+        Ok((self.settings.once && program.is_none()).then_some(Exit::Done))
     }
 
     /// Starts the tasks of templates that plugins render.
@@ -380,6 +396,13 @@ fn contents(settings: &TemplateSettings) -> Result<String, String> {
     let said = |reason: String| format!("failed to read template: {reason}");
     let bytes = fs::read(path).map_err(|error| said(format!("open {path}: {}", io_error(&error))))?;
     text::decode(&bytes).map(|text| text.into_owned()).map_err(|error| said(format!("{path}: {error}")))
+}
+
+/// Forwards a signal to the supervised process. Returns whether the runner must stop instead.
+fn must_stop(control: Option<Control>, program: Option<&SupervisedProcess>) -> bool {
+    let Some(Control::Signal(signal)) = control else { return true };
+    program.inspect(|program| program.signal(signal)).is_none()
+        && [Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal)
 }
 
 /// The exit code of the supervised program, once it ends.

@@ -17,6 +17,7 @@ use super::directory::files_below;
 pub use super::exec::Exec;
 use super::exec::{exec, signal};
 use super::product::base_directory;
+use super::vault::VaultSettings;
 use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
 
 /// What log files and lines in syslog are called after.
@@ -27,6 +28,8 @@ const NAME: &str = "consul-template";
 pub struct Settings {
     /// How to reach Consul's API.
     pub consul: Consul,
+    /// How to reach Vault. Without it, the Vault functions fail.
+    pub vault: Option<VaultSettings>,
     /// The templates.
     pub templates: Vec<TemplateSettings>,
     /// Groups of templates whose files are replaced together, by name.
@@ -172,6 +175,7 @@ pub fn of_agent(keys: Map<String, Value>) -> Result<Settings, String> {
     let mut settings = with_groups(decode(keys)?)?;
     // An uplink may be away for longer than any number of attempts.
     settings.consul.retry.attempts = 0;
+    settings.vault.iter_mut().for_each(|vault| vault.retry.attempts = 0);
     for template in &mut settings.templates {
         template.error_fatal = false;
     }
@@ -198,6 +202,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     let mut all = Block::new(keys);
     let mut warnings = Vec::new();
     let consul = all.block("consul")?.map(consul).transpose()?.unwrap_or_default();
+    let vault = all.block("vault")?.map(|block| VaultSettings::decode(block, &mut warnings)).transpose()?.flatten();
     let wait = wait(&mut all)?;
     let delimiters = match all.block("default_delimiters")? {
         Some(mut block) => {
@@ -208,7 +213,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
         None => Delimiters::default(),
     };
     let error_fatal = all.bool("template_error_fatal")?;
-    let defaults = Defaults { wait, delimiters, error_fatal: error_fatal.unwrap_or(true) };
+    let defaults = Defaults { wait, delimiters, error_fatal: error_fatal.unwrap_or(true), has_vault: vault.is_some() };
     let templates = all.blocks("template")?;
     let templates: Vec<TemplateSettings> =
         templates.into_iter().map(|block| template(block, &defaults)).collect::<Result<_, _>>()?;
@@ -222,7 +227,6 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     };
     for (key, instead) in [
         ("deduplicate", "remove the deduplicate block"),
-        ("vault", "use consul-template for templates that read Vault secrets"),
         ("nomad", "use consul-template for templates that read from Nomad"),
     ] {
         if let Some(mut block) = all.block(key)?
@@ -234,6 +238,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     all.bool("err_on_failed_lookup")?;
     let settings = Settings {
         consul,
+        vault,
         templates,
         groups,
         exec,
@@ -343,6 +348,7 @@ struct Defaults {
     wait: Option<Wait>,
     delimiters: Delimiters,
     error_fatal: bool,
+    has_vault: bool,
 }
 
 fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, String> {
@@ -356,6 +362,10 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
     };
     let own_wait = block.is_plain("wait") || !matches!(block.clone().block("wait"), Ok(None));
     let check = block.text("check")?.filter(|command| !command.is_empty());
+    let destination = text(block.text("destination")?);
+    // `uid` and `gid` are the older names. -1 means unchanged.
+    let mut owner = |name, id| Ok::<_, String>(text(block.text(name)?.or(block.text(id)?.filter(|id| id != "-1"))));
+    let (user, owning_group) = (owner("user", "uid")?, owner("group", "gid")?);
     let found = TemplateSettings {
         renderer: text(block.text("renderer")?),
         config: block.json("config")?,
@@ -364,11 +374,11 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
         check,
         source: text(block.text("source")?),
         contents: text(block.text("contents")?),
-        destination: text(block.text("destination")?),
+        destination: destination.clone(),
         create_dest_dirs: block.bool("create_dest_dirs")?.unwrap_or(true),
         perms,
-        user: text(block.text("user")?),
-        owning_group: text(block.text("group")?),
+        user,
+        owning_group,
         backup: block.bool("backup")?.unwrap_or(false),
         exec: inner.or(command.map(|command| Exec { command, timeout: command_timeout, ..Exec::default() })),
         error_fatal: block.bool("error_fatal")?.unwrap_or(defaults.error_fatal),
@@ -381,6 +391,8 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
                 .flatten()
                 .collect(),
             sandbox: text(block.text("sandbox_path")?),
+            has_vault: defaults.has_vault,
+            destination,
         },
         is_confined: false,
         receipts: None,
@@ -459,6 +471,8 @@ mod tests {
               contents = "{{key \"hello\"}}"
               destination = "out.txt"
               perms = 0600
+              uid = 1000
+              gid = -1
               exec { command = "cat out.txt" }
             }
             template {
@@ -482,6 +496,7 @@ mod tests {
             second.exec.as_ref().map(|exec| (exec.command.len(), exec.timeout)),
             Some((3, Duration::from_secs(60)))
         );
+        assert_eq!((first.user.as_str(), first.owning_group.as_str()), ("1000", ""));
         assert_eq!(second.wait.map(|wait| wait.max), Some(Duration::from_secs(10)));
         assert_eq!(settings.exec.and_then(|exec| exec.reload_signal), Some(Signal::USR1));
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::{BlockingQuery, Call, Client, Error, Request};
+use agent_api::{BlockingQuery, Call, ChangeStreams, Client, Error, Request};
 use agent_compat::go::io_error;
 use agent_core::store::Watch;
 use agent_render::answer::{question, read};
@@ -40,15 +40,32 @@ pub trait DataSource: Send + Sync {
         None
     }
 
+    /// The streams on which blocking queries wait, if the source is reached over the network.
+    fn streams(&self) -> Option<Arc<ChangeStreams>> {
+        None
+    }
+
     /// Resolves when calls begin to use another token, which may read other records.
     fn token_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 }
 
-impl DataSource for Client {
+/// An agent that is reached over its HTTP API.
+pub struct RemoteSource {
+    /// Sends the queries.
+    pub client: Client,
+    /// Signals changes.
+    pub streams: Arc<ChangeStreams>,
+}
+
+impl DataSource for RemoteSource {
     fn client(&self) -> Client {
-        self.clone()
+        self.client.clone()
+    }
+
+    fn streams(&self) -> Option<Arc<ChangeStreams>> {
+        Some(Arc::clone(&self.streams))
     }
 }
 
@@ -210,8 +227,11 @@ impl Watcher {
         }
         let request = request(&self.data.client(), &self.dependency).await?.max_stale(self.options.max_stale);
         if self.changes.is_none() {
-            let query =
-                self.query.insert(Box::new(request.watch().wait(self.options.wait).poll_interval(POLL_INTERVAL)));
+            let query = match self.data.streams() {
+                Some(streams) => request.watch_over(streams),
+                None => request.watch(),
+            };
+            let query = self.query.insert(Box::new(query.wait(self.options.wait).poll_interval(POLL_INTERVAL)));
             return Ok(Some(query.next().await?.value));
         }
         let response = request.send().await?;
@@ -250,7 +270,7 @@ impl Watcher {
     }
 }
 
-/// The API request for any dependency except a file.
+/// The API request for any dependency except a file or a Vault secret.
 pub async fn request(client: &Client, dependency: &Arc<Dependency>) -> Result<Request<Value>, Error> {
     let node = match &**dependency {
         Dependency::Node { name, .. } if name.is_empty() => client.agent().info().await?.node_name,

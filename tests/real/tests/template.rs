@@ -1,5 +1,11 @@
 //! `lictor template` as users of consul-template run it: their configuration, their templates, their signals.
 
+mod connections;
+mod exec;
+mod real_vault;
+mod restart;
+mod vault;
+
 use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
@@ -7,6 +13,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
+use real::address::own_address;
 use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::http::Connection;
 use real::pool::until;

@@ -34,7 +34,9 @@ impl DataSource for AgentSource {
         let topic = match dependency {
             Dependency::Key { path, datacenter } if is_ours(datacenter) => Topic::KvKey(path.clone()),
             Dependency::Keys { prefix, datacenter } if is_ours(datacenter) => Topic::KvPrefix(prefix.clone()),
-            Dependency::Service(asked) if is_ours(&asked.datacenter) && asked.near.is_empty() && !asked.is_mesh => {
+            Dependency::Service(asked)
+                if is_ours(&asked.datacenter) && asked.near.is_empty() && asked.peer.is_empty() && !asked.is_mesh =>
+            {
                 Topic::service(&asked.name)
             }
             Dependency::Services { datacenter } if is_ours(datacenter) => Topic::Services,

@@ -236,7 +236,7 @@ fn templates(document: &Document, warnings: &mut Vec<String>) -> Result<Option<a
     }
     let mut keys = serde_json::Map::new();
     keys.insert("template".to_owned(), Value::Array(written));
-    for key in ["exec", "template_group", "wait"] {
+    for key in ["exec", "template_group", "vault", "wait"] {
         let mut blocks = document.definitions(key);
         match blocks.len() {
             0 => {}

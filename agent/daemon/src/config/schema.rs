@@ -161,7 +161,7 @@ static ROWS: &[Row] = &[
     // Files that are rendered, in the words of consul-template. The others count beside a template; the agent needs neither an
     // address of itself nor to share what it asks.
     Row("", Any, Used, &["template", "templates"]),
-    Row("", Any, NotApplicable, &["exec", "template_group", "wait", "consul", "deduplicate"]),
+    Row("", Any, NotApplicable, &["exec", "template_group", "vault", "wait", "consul", "deduplicate"]),
     // DNS.
     Row("", List, Used, &["recursors"]),
     Row("dns_config", Bool, Used, &["only_passing", "enable_truncate", "disable_compression"]),

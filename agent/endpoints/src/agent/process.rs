@@ -69,6 +69,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
     }
     found.extend(api.subscriptions.gauges());
     found.extend(gauges::of_certificates(api));
+    found.extend(gauges::of_templates(api));
     found.extend(api.backup.load().iter().flat_map(|status| status.gauges()));
     found.extend(super::discovery::gauges(api));
     if let Some(plugins) = &api.plugins {

@@ -7,9 +7,22 @@ use agent_core::state::catalog::SERF_HEALTH;
 use agent_render::language::{Functions, Refusal};
 use agent_render::{Delimiters, Dialect, Template, Value};
 
-/// The template functions that run commands, or read or write the node's files, environment, output or private keys.
-pub const DENIED_FUNCTIONS: [&str; 9] =
-    ["plugin", "file", "writeToFile", "env", "envOrDefault", "mustEnv", "caLeaf", "spew_dump", "spew_printf"];
+/// The template functions that run commands, use Vault, or read or write the node's files, environment, output or
+/// private keys.
+pub const DENIED_FUNCTIONS: [&str; 12] = [
+    "plugin",
+    "file",
+    "writeToFile",
+    "env",
+    "envOrDefault",
+    "mustEnv",
+    "caLeaf",
+    "spew_dump",
+    "spew_printf",
+    "secret",
+    "secrets",
+    "pkiCert",
+];
 
 /// The longest `command_timeout`. A new revision waits for a running command.
 pub const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(300);

@@ -8,12 +8,14 @@ mod each;
 mod encode;
 mod group;
 mod number;
+mod pattern;
 mod read;
 mod scratch;
 mod spew;
 mod sprig;
 mod system;
 mod text;
+mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,6 +41,11 @@ pub trait Host {
 
     /// Milliseconds since 1970.
     fn now_ms(&self) -> i64;
+
+    /// A random number.
+    fn random(&self) -> u64 {
+        0
+    }
 
     /// What a program prints that is run with these arguments.
     ///
@@ -145,6 +152,10 @@ pub struct Options {
     pub denied: Vec<String>,
     /// The folder that files have to be in; empty for any.
     pub sandbox: String,
+    /// Whether the Vault functions are available.
+    pub has_vault: bool,
+    /// The template's destination, in which `pkiCert` looks for a certificate.
+    pub destination: String,
 }
 
 /// Runs a template with what is known.
@@ -198,6 +209,8 @@ pub struct Scope<'a> {
     options: &'a Options,
     rendering: Rendering,
     scratch: BTreeMap<String, Value>,
+    /// Whether a Vault function has been called.
+    holds_secrets: bool,
 }
 
 impl<'a> Scope<'a> {
@@ -208,7 +221,16 @@ impl<'a> Scope<'a> {
         host: &'a dyn Host,
         options: &'a Options,
     ) -> Self {
-        Scope { dialect, facts, keys, host, options, rendering: Rendering::default(), scratch: BTreeMap::new() }
+        Scope {
+            dialect,
+            facts,
+            keys,
+            host,
+            options,
+            rendering: Rendering::default(),
+            scratch: BTreeMap::new(),
+            holds_secrets: false,
+        }
     }
 }
 
@@ -282,6 +304,14 @@ impl Functions for Scope<'_> {
     fn execute_template(&self) -> &'static str {
         self.dialect.execute_template()
     }
+
+    fn modifies_map(&self, name: &str) -> bool {
+        name.strip_prefix("sprig_").is_some_and(|name| sprig::MODIFIERS.contains(&name))
+    }
+
+    fn holds_secrets(&self) -> bool {
+        self.holds_secrets
+    }
 }
 
 /// Methods that values have in every dialect.
@@ -337,6 +367,7 @@ const FAMILIES: &[&[Function]] = &[
     scratch::FUNCTIONS,
     spew::FUNCTIONS,
     system::FUNCTIONS,
+    vault::FUNCTIONS,
     METHODS,
 ];
 

@@ -67,9 +67,6 @@ pub const FUNCTIONS: &[Function] = &[
     variadic("importedServices", 0, ANY, |_, _| enterprise()),
     variadic("partitions", 0, ANY, |_, _| enterprise()),
     variadic("peerings", 0, ANY, |_, _| Err("cluster peering is not supported yet in templates".into())),
-    variadic("pkiCert", 0, ANY, |_, _| vault()),
-    variadic("secret", 0, ANY, |_, _| vault()),
-    variadic("secrets", 0, ANY, |_, _| vault()),
     variadic("nomadService", 0, ANY, |_, _| nomad()),
     variadic("nomadServices", 0, ANY, |_, _| nomad()),
     variadic("nomadVar", 0, ANY, |_, _| nomad()),
@@ -82,17 +79,13 @@ fn enterprise() -> Result<Value, Refusal> {
     Err("admin partitions are a Consul Enterprise feature that lictor does not support".into())
 }
 
-fn vault() -> Result<Value, Refusal> {
-    Err("Vault is not supported: render this template with consul-template".into())
-}
-
 fn nomad() -> Result<Value, Refusal> {
     Err("Nomad is not supported: render this template with consul-template".into())
 }
 
 impl Scope<'_> {
     /// What is known of a dependency. Nothing makes the run incomplete.
-    fn read(&mut self, dependency: Dependency) -> Option<Value> {
+    pub(super) fn read(&mut self, dependency: Dependency) -> Option<Value> {
         let known = self.facts.get(&dependency).cloned();
         if known.is_none() {
             self.rendering.missing.insert(dependency.clone());

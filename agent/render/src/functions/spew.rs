@@ -20,7 +20,8 @@ pub const FUNCTIONS: &[Function] = &[
 /// Prints beside the template, once: not while data is on its way.
 fn show(scope: &Scope<'_>, text: &[u8]) -> Value {
     if scope.rendering.missing.is_empty() {
-        scope.host.print(text);
+        // Standard output is often the log.
+        scope.host.print(if scope.holds_secrets { b"(hidden: the template reads from Vault)\n" } else { text });
     }
     Value::from("")
 }

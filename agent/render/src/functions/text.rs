@@ -3,6 +3,7 @@
 use agent_compat::go;
 use regex::{Captures, Regex};
 
+use super::pattern::translate;
 use super::{Function, function};
 use crate::language::{Refusal, TEXT_BYTES_MAX, Value};
 
@@ -113,7 +114,7 @@ pub fn split(text: &str, separator: &str) -> Vec<String> {
 /// # Errors
 /// In the words of Go, with it.
 pub fn expression(written: &str) -> Result<Regex, Refusal> {
-    go::regex(written).map_err(|reason| format!("error parsing regexp: {reason}: `{written}`").into())
+    go::regex(&translate(written)).map_err(|reason| format!("error parsing regexp: {reason}: `{written}`").into())
 }
 
 /// The first letter of each word in upper case. An apostrophe within a word begins no other.

@@ -6,10 +6,12 @@
 
 mod builtin;
 mod compare;
+mod edits;
 mod lexer;
 mod parser;
 mod print;
 mod printf;
+mod redact;
 mod run;
 mod tree;
 mod value;
@@ -91,6 +93,16 @@ pub trait Functions {
     /// The function that runs a template of the same source and gives what that prints; empty for none.
     fn execute_template(&self) -> &'static str {
         ""
+    }
+
+    /// Whether the result of a function replaces the map in its first argument, wherever that map is referenced.
+    fn modifies_map(&self, _name: &str) -> bool {
+        false
+    }
+
+    /// Whether any value may now be secret, so that errors must not quote values.
+    fn holds_secrets(&self) -> bool {
+        false
     }
 }
 

@@ -2,6 +2,8 @@
 
 use agent_compat::go;
 
+use super::edits::Edits;
+use super::redact::redact;
 use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
 use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, too_deep};
 use super::{Functions, MissingKey, Refusal, TEXT_BYTES_MAX, Template, TemplateError, builtin, print};
@@ -30,6 +32,7 @@ pub fn run(
         printed: Vec::new(),
         depth: 0,
         steps: 0,
+        edits: Edits::default(),
     };
     run.template(&template.name, data, Span::default())?;
     Ok(run.printed)
@@ -54,6 +57,7 @@ struct Run<'t, 'f> {
     printed: Vec<u8>,
     depth: usize,
     steps: u64,
+    edits: Edits,
 }
 
 impl<'t> Run<'t, '_> {
@@ -69,6 +73,10 @@ impl<'t> Run<'t, '_> {
         };
         let (file, running) = (&self.template.name, go::quote(self.name));
         let reason = reason.as_ref();
+        if self.functions.holds_secrets() {
+            // The action is omitted too, because it may contain the data of a write.
+            return Err(TemplateError(format!("template: {file}:{line}:{column}: {}", redact(reason))));
+        }
         Err(TemplateError(format!("template: {file}:{line}:{column}: executing {running} at <{shown}>: {reason}")))
     }
 
@@ -112,6 +120,7 @@ impl<'t> Run<'t, '_> {
                 self.step(pipeline.at)?;
                 let value = self.pipeline(pipeline, dot)?;
                 if pipeline.variables.is_empty() {
+                    let value = self.edits.deep(&value).or_else(|reason| self.fail(pipeline.at, reason))?;
                     print::print(&value, &mut self.printed);
                 }
             }
@@ -231,7 +240,8 @@ impl<'t> Run<'t, '_> {
     fn pipeline(&mut self, pipeline: &'t Pipeline, dot: &Value) -> Result<Value, TemplateError> {
         let mut value = None;
         for command in &pipeline.commands {
-            value = Some(self.command(command, dot, value)?);
+            let result = self.command(command, dot, value)?;
+            value = Some(self.edits.shallow(result));
         }
         let value = value.unwrap_or(Value::Absent);
         for name in &pipeline.variables {
@@ -298,6 +308,7 @@ impl<'t> Run<'t, '_> {
     fn fields(&mut self, operand: &Operand, value: &Value, names: &[String]) -> Result<Value, TemplateError> {
         let mut value = value.clone();
         for name in names {
+            value = self.edits.shallow(value);
             value = match field(&value, name, self.missing_key) {
                 Ok(field) => field,
                 Err(reason) => match method_of(&value, name).filter(|method| self.functions.knows(method)) {
@@ -382,6 +393,7 @@ impl<'t> Run<'t, '_> {
         let mut value = None;
         for operand in operands {
             let found = self.operand(operand, dot)?;
+            let found = self.edits.shallow(found);
             let decides = found.is_true() == (name == "or");
             value = Some(found);
             if decides {
@@ -413,17 +425,21 @@ impl<'t> Run<'t, '_> {
         [name_at, at]: [Span; 2],
         arguments: &[Value],
     ) -> Result<Value, TemplateError> {
-        let given = match builtin::knows(full_name) {
-            true => builtin::call(full_name, arguments),
-            false => self.functions.call(full_name, arguments),
-        };
+        let current: Result<Vec<Value>, String> = arguments.iter().map(|value| self.edits.deep(value)).collect();
+        let given = current.map_err(Refusal::Failed).and_then(|arguments| match builtin::knows(full_name) {
+            true => builtin::call(full_name, &arguments),
+            false => self.functions.call(full_name, &arguments),
+        });
         match given {
             Ok(Value::Text(text)) if text.bytes().len() > TEXT_BYTES_MAX => self.fail(
                 at,
                 format!("error calling {name}: the result has more than {TEXT_BYTES_MAX} bytes, which is the limit"),
             ),
             Ok(value) if value.depth() > NESTED_MAX => self.fail(at, format!("error calling {name}: {}", too_deep())),
-            Ok(value) => Ok(value),
+            Ok(value) => Ok(match arguments.first() {
+                Some(original) if self.functions.modifies_map(full_name) => self.edits.record(original, value),
+                _ => value,
+            }),
             Err(Refusal::Call(reason)) => self.fail(name_at, reason),
             Err(Refusal::Failed(reason)) => self.fail(at, format!("error calling {name}: {reason}")),
         }

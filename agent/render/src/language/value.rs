@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Text, which may hold any bytes: what is in the key/value store comes out as it went in.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -97,6 +98,24 @@ pub struct Map {
     /// What a key that is not in it gives: the zero value of Go's type.
     pub absent: Value,
     depth: usize,
+    pub(super) identity: Identity,
+}
+
+/// Tells maps with equal contents apart, as their addresses do in Go. Comparisons ignore it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Identity(pub(super) u64);
+
+impl Identity {
+    fn new() -> Identity {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Identity(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+impl PartialEq for Identity {
+    fn eq(&self, _: &Identity) -> bool {
+        true
+    }
 }
 
 impl Map {
@@ -213,7 +232,7 @@ impl Value {
     #[must_use]
     pub fn map_of(entries: BTreeMap<Key, Value>, absent: Value) -> Value {
         let depth = depth_around(entries.values());
-        Value::Map(Arc::new(Map { entries, absent, depth }))
+        Value::Map(Arc::new(Map { entries, absent, depth, identity: Identity::new() }))
     }
 
     /// A struct.

@@ -49,6 +49,12 @@ pub async fn run(confd: &Confd) -> bool {
         for reason in &wrong {
             (confd.report)(Level::Error, reason);
         }
+        for resource in &resources {
+            for key in &resource.ignored {
+                let dest = resource.dest.display();
+                (confd.report)(Level::Warn, &format!("the resource for {dest} has the unknown key {key}; ignoring it"));
+            }
+        }
         if resources.is_empty() {
             (confd.report)(Level::Warn, &format!("Found no templates in {}", settings.folder.join("conf.d").display()));
         }

@@ -39,6 +39,8 @@ pub struct Resource {
     pub check_timeout: Duration,
     /// How long the other one may take.
     pub reload_timeout: Duration,
+    /// Unknown keys, which confd ignores too.
+    pub ignored: Vec<String>,
 }
 
 /// Reads a TOML file.
@@ -83,11 +85,20 @@ pub fn read(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String>) {
 }
 
 fn read_one(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String> {
-    let mut all = Block::new(read_toml(file)?);
+    let mut all = Block::new(lowercase(read_toml(file)?));
     let named = |reason: String| format!("{}: {reason}", file.display());
     let block = all.block("template").map_err(named)?;
     let block = block.ok_or_else(|| named("the [template] section is missing".to_owned()))?;
     decode(block, folder, prefix).map_err(named)
+}
+
+/// confd matches keys in any letter case.
+fn lowercase(table: Map<String, Value>) -> Map<String, Value> {
+    let entry = |(key, value): (String, Value)| match value {
+        Value::Object(inner) => (key.to_lowercase(), Value::Object(lowercase(inner))),
+        other => (key.to_lowercase(), other),
+    };
+    table.into_iter().map(entry).collect()
 }
 
 fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, String> {
@@ -104,7 +115,7 @@ fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, Str
     let own_prefix = block.text("prefix")?.unwrap_or_default();
     let prefix = if prefix.is_empty() { own_prefix } else { prefix.to_owned() };
     let command = |text: Option<String>| text.filter(|text| !text.is_empty());
-    let resource = Resource {
+    Ok(Resource {
         src: folder.join("templates").join(src),
         dest: dest.into(),
         keys: block.texts("keys")?.unwrap_or_default(),
@@ -116,9 +127,8 @@ fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, Str
         reload: command(block.text("reload_cmd")?),
         check_timeout: block.duration("check_cmd_timeout")?.unwrap_or_default(),
         reload_timeout: block.duration("reload_cmd_timeout")?.unwrap_or_default(),
-    };
-    block.finish()?;
-    Ok(resource)
+        ignored: block.unread(),
+    })
 }
 
 impl Resource {
@@ -140,20 +150,20 @@ mod tests {
         let write = |name: &str, text: &str| fs::write(conf.join(name), text).expect("a new file");
         write(
             "a.toml",
-            "\u{feff}[template]\r\nsrc = \"a.tmpl\"\r\ndest = \"/tmp/a\"\r\nkeys = [\"/nginx\",]\r\nmode = \"0600\"\r\nuid = 0\r\nprefix = \"prod\"\r\n",
+            "\u{feff}[template]\r\nsrc = \"a.tmpl\"\r\ndest = \"/tmp/a\"\r\nkeys = [\"/nginx\",]\r\nMode = \"0600\"\r\nuid = 0\r\nprefix = \"prod\"\r\n",
         );
         write("more/b.toml", "[template]\nsrc = \"b.tmpl\"\ndest = \"b\"\nreload = \"x\"\n");
         write("c.toml", "[template]\nsrc = \n");
         write("d.txt", "no resource");
         let (found, wrong) = read(folder.path(), "");
-        let [first] = &found[..] else { panic!("{found:?}") };
+        let [first, second] = &found[..] else { panic!("{found:?}") };
         assert_eq!(
             (first.full_keys(), first.mode, first.user.as_str()),
             (vec!["/prod/nginx".to_owned()], Some(0o600), "0")
         );
-        assert_eq!(wrong.len(), 2, "{wrong:?}");
+        assert_eq!(wrong.len(), 1, "{wrong:?}");
         assert!(wrong[0].ends_with("c.toml:2: string values must be quoted, expected literal string"), "{wrong:?}");
-        assert!(wrong[1].ends_with("b.toml: template.reload is not a known setting"), "{wrong:?}");
+        assert_eq!(second.ignored, ["template.reload"]);
         let (replaced, _) = read(folder.path(), "/test");
         assert_eq!(replaced[0].full_keys(), ["/test/nginx"]);
     }

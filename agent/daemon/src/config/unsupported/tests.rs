@@ -64,7 +64,7 @@ const TUNING: &str = "
 const FRESHNESS: &str = "dns_config.allow_stale dns_config.max_stale";
 
 /// Settings that take effect together with a `template` block.
-const WITH_TEMPLATES: &str = "exec template_group wait";
+const WITH_TEMPLATES: &str = "exec template_group vault wait";
 
 #[test]
 fn every_setting_without_effect_is_classified() {

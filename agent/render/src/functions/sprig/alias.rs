@@ -4,7 +4,7 @@
 //! If the base function returns an empty value instead, as `toDate` does, the two are defined separately.
 
 use super::super::Function;
-use super::{convert, dict, list, text};
+use super::{convert, date, dict, list, text};
 
 pub const FUNCTIONS: &[Function] = &[
     alias("biggest", "max"),
@@ -31,6 +31,7 @@ pub const FUNCTIONS: &[Function] = &[
     alias("mustSlice", "slice"),
     alias("mustUniq", "uniq"),
     alias("mustWithout", "without"),
+    alias("must_date_modify", "mustDateModify"),
     alias("osBase", "base"),
     alias("osClean", "clean"),
     alias("osDir", "dir"),
@@ -42,7 +43,7 @@ pub const FUNCTIONS: &[Function] = &[
 
 /// A function under another name. It is looked up while this is compiled, and so is a name that does not exist.
 const fn alias(name: &'static str, of: &str) -> Function {
-    let families = [convert::FUNCTIONS, dict::FUNCTIONS, list::FUNCTIONS, text::FUNCTIONS];
+    let families = [convert::FUNCTIONS, date::FUNCTIONS, dict::FUNCTIONS, list::FUNCTIONS, text::FUNCTIONS];
     let mut family = 0;
     while family < families.len() {
         let mut row = 0;

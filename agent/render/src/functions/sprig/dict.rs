@@ -1,15 +1,18 @@
 //! Sprig's dictionary functions.
 //!
-//! Values are immutable here, so functions that mutate a dictionary in Sprig return an error.
+//! Values are immutable here. The [`MODIFIERS`] return a copy, which the evaluator substitutes for the original.
 
 use std::collections::BTreeMap;
 
 use super::super::group::{map, merged};
 use super::super::{ANY, Function, function, variadic};
-use crate::language::{Key, Refusal, Value, shown};
+use crate::language::{Key, Value, shown};
+
+/// The functions that modify their first argument.
+pub const MODIFIERS: &[&str] = &["merge", "mergeOverwrite", "mustMerge", "mustMergeOverwrite", "set", "unset"];
 
 pub const FUNCTIONS: &[Function] = &[
-    function("deepCopy", 1, |_, given| Ok(given.value(0).clone())),
+    function("deepCopy", 1, |_, given| Ok(deep_copy(given.value(0)))),
     variadic("dict", 0, ANY, |_, given| {
         let pairs = given
             .0
@@ -65,13 +68,29 @@ pub const FUNCTIONS: &[Function] = &[
         }
         Ok(Value::list(found))
     }),
-    function("set", 3, |_, _| unchanging()),
-    function("unset", 2, |_, _| unchanging()),
+    function("set", 3, |_, given| {
+        let mut copy = map(given, 0)?.clone();
+        copy.insert(Key::Text(given.bytes(1)?.clone()), given.value(2).clone())?;
+        Ok(Value::Map(copy.into()))
+    }),
+    function("unset", 2, |_, given| {
+        let mut copy = map(given, 0)?.clone();
+        copy.entries.remove(&Key::Text(given.bytes(1)?.clone()));
+        Ok(Value::Map(copy.into()))
+    }),
     function("values", 1, |_, given| Ok(Value::list(map(given, 0)?.entries.values().cloned()))),
 ];
 
-fn unchanging() -> Result<Value, Refusal> {
-    Err("dictionaries cannot be modified in place: use merge or scratch.MapSet".into())
+/// A copy whose maps can be modified independently.
+fn deep_copy(value: &Value) -> Value {
+    match value {
+        Value::List(items) => Value::list(items.iter().map(deep_copy)),
+        Value::Map(map) => {
+            let entries = map.entries.iter().map(|(key, item)| (key.clone(), deep_copy(item)));
+            Value::map_of(entries.collect(), map.absent.clone())
+        }
+        other => other.clone(),
+    }
 }
 
 fn filtered(entries: &BTreeMap<Key, Value>, keeps: impl Fn(&Key) -> bool) -> Value {

@@ -3,6 +3,7 @@
 use agent_compat::go;
 
 use super::super::arguments::Arguments;
+use super::super::pattern::quote_meta;
 use super::super::text::{expression, replaced, replaced_by_pattern};
 use super::super::{ANY, Function, function, variadic};
 use crate::language::{Refusal, TEXT_BYTES_MAX, Value, shown};
@@ -56,7 +57,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::texts(pattern.find_iter(&text).take(most).map(|found| found.as_str())))
     }),
     function("regexMatch", 2, |_, given| Ok(Value::Bool(expression(&given.text(0)?)?.is_match(&given.text(1)?)))),
-    function("regexQuoteMeta", 1, |_, given| Ok(Value::from(regex::escape(&given.text(0)?)))),
+    function("regexQuoteMeta", 1, |_, given| Ok(Value::from(quote_meta(&given.text(0)?)))),
     function("regexReplaceAll", 3, |_, given| {
         Ok(Value::from(replaced_by_pattern(&given.text(0)?, &given.text(1)?, &given.text(2)?)?))
     }),

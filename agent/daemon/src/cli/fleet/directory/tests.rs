@@ -110,6 +110,7 @@ fn every_invalid_block_is_reported_with_its_line() {
         ("template { contents = \"x\"\ndestination = \"/a/../b\" }", 1, "destination must be"),
         ("template { contents = \"x\" destination = \"/a\"\ncommand = \"rm -r /\" }", 1, "name of a command"),
         ("template { destination = \"/a\"\ncontents = \"{{ env \\\"A\\\" }}\" }", 1, "from the hub cannot call"),
+        ("template { destination = \"/a\"\ncontents = \"{{ secret \\\"A\\\" }}\" }", 1, "from the hub cannot call"),
         ("check { ttl = \"1s\"\nid = \"serfHealth\" }", 1, "is reserved"),
         ("policy \"p\" {\nrules = \"key \\\"a\\\" { policy = \\\"all\\\" }\" }", 1, "policy \"p\": rules: "),
         ("plugin \"a\" {\nallow {\nnetwrk = [] } }", 2, "unknown key allow.netwrk"),

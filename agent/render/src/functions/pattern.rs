@@ -1,0 +1,130 @@
+//! Translates Go's regular expression syntax to that of the `regex` crate.
+//!
+//! Go reads more characters as literals: braces that are not a repetition, `\<`, and `[`, `&&` and `--` in a class. It
+//! also has `\Q...\E` and octal escapes. Invalid syntax is passed on, so that the compiler reports it.
+
+/// The pattern in the syntax of the `regex` crate.
+pub fn translate(pattern: &str) -> String {
+    let mut translator = Translator { rest: pattern, out: String::with_capacity(pattern.len()) };
+    while let Some(letter) = translator.next() {
+        match letter {
+            '\\' if translator.skip("Q") => {
+                let (text, rest) = translator.rest.split_once(r"\E").unwrap_or((translator.rest, ""));
+                text.chars().for_each(|letter| translator.literal(letter));
+                translator.rest = rest;
+            }
+            '\\' => _ = translator.escape(),
+            '[' => translator.class(),
+            '{' if !is_repetition(translator.rest) => translator.literal('{'),
+            other => translator.out.push(other),
+        }
+    }
+    translator.out
+}
+
+/// Go's `regexp.QuoteMeta`.
+pub fn quote_meta(text: &str) -> String {
+    let quoted = |letter| r"\.+*?()|[]{}^$".contains(letter).then_some('\\').into_iter().chain([letter]);
+    text.chars().flat_map(quoted).collect()
+}
+
+/// Whether the text after a `{` continues as `n}`, `n,}` or `n,m}`.
+fn is_repetition(rest: &str) -> bool {
+    let is_digit = |letter: char| letter.is_ascii_digit();
+    let after_min = rest.trim_start_matches(is_digit);
+    let after_max = after_min.strip_prefix(',').map_or(after_min, |max| max.trim_start_matches(is_digit));
+    after_min.len() < rest.len() && after_max.starts_with('}')
+}
+
+struct Translator<'a> {
+    rest: &'a str,
+    out: String,
+}
+
+impl Translator<'_> {
+    fn next(&mut self) -> Option<char> {
+        let mut letters = self.rest.chars();
+        let letter = letters.next()?;
+        self.rest = letters.as_str();
+        Some(letter)
+    }
+
+    fn skip(&mut self, prefix: &str) -> bool {
+        self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
+    }
+
+    /// Copies up to `count` characters unchanged.
+    fn copy(&mut self, count: usize) {
+        let end = self.rest.char_indices().nth(count).map_or(self.rest.len(), |(end, _)| end);
+        self.out.push_str(&self.rest[..end]);
+        self.rest = &self.rest[end..];
+    }
+
+    fn literal(&mut self, letter: char) {
+        match letter.is_ascii() && !letter.is_ascii_alphabetic() {
+            true => self.out.push_str(&format!(r"\x{:02X}", u32::from(letter))),
+            false => self.out.push(letter),
+        }
+    }
+
+    /// Translates what follows a backslash. Returns whether that is a single character, and not a class.
+    fn escape(&mut self) -> bool {
+        let digits = self.rest.bytes().take(3).take_while(|byte| (b'0'..=b'7').contains(byte)).count();
+        // A single digit other than 0 is a backreference, which neither syntax has.
+        if digits > 1 || self.rest.starts_with('0') {
+            let (octal, rest) = self.rest.split_at(digits);
+            self.rest = rest;
+            self.literal(u32::from_str_radix(octal, 8).ok().and_then(char::from_u32).unwrap_or_default());
+            return true;
+        }
+        let letter = self.next();
+        if let Some(letter) = letter.filter(|letter| letter.is_ascii() && !letter.is_ascii_alphanumeric()) {
+            self.literal(letter);
+            return true;
+        }
+        self.out.push('\\');
+        self.out.extend(letter);
+        match letter {
+            Some('p' | 'P' | 'x') if self.rest.starts_with('{') => {
+                self.copy(self.rest.chars().take_while(|letter| *letter != '}').count() + 1);
+            }
+            Some('p' | 'P') => self.copy(1),
+            Some('x') => self.copy(2),
+            _ => {}
+        }
+        !matches!(letter, Some('d' | 'D' | 'p' | 'P' | 's' | 'S' | 'w' | 'W'))
+    }
+
+    /// Translates what follows a `[`.
+    fn class(&mut self) {
+        let opening = if self.skip("^") { "[^" } else { "[" };
+        self.out.push_str(opening);
+        // The first member may be `]`.
+        loop {
+            let name = self
+                .rest
+                .strip_prefix("[:")
+                .map(|name| name.trim_start_matches(|c: char| c == '^' || c.is_ascii_lowercase()));
+            if let Some(after) = name.and_then(|after| after.strip_prefix(":]")) {
+                self.copy(self.rest.len() - after.len());
+            } else if self.member() && !self.rest.starts_with("-]") && self.skip("-") {
+                self.out.push('-');
+                self.member();
+            }
+            if self.skip("]") {
+                return self.out.push(']');
+            }
+            if self.rest.is_empty() {
+                return;
+            }
+        }
+    }
+
+    /// Translates one member of a class. Returns whether it is a single character.
+    fn member(&mut self) -> bool {
+        match self.next() {
+            Some('\\') => self.escape(),
+            letter => letter.map(|letter| self.literal(letter)).is_some(),
+        }
+    }
+}

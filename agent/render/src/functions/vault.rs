@@ -1,0 +1,50 @@
+//! `secret`, `secrets` and `pkiCert`. Their error messages never quote an argument, which may be secret.
+
+use std::collections::BTreeMap;
+
+use agent_compat::go;
+
+use super::arguments::Arguments;
+use super::{ANY, Function, Scope, variadic};
+use crate::dependency::Dependency;
+use crate::language::{Refusal, Value};
+use crate::vault::{Operation, VaultQuery};
+
+pub const FUNCTIONS: &[Function] = &[
+    variadic("pkiCert", 0, ANY, |scope, given| {
+        let operation = Operation::Certificate { destination: scope.options.destination.clone() };
+        Ok(read(scope, given, operation)?.unwrap_or(Value::Nil))
+    }),
+    variadic("secret", 0, ANY, |scope, given| {
+        let operation = if given.count() > 1 { Operation::Write } else { Operation::Read };
+        Ok(read(scope, given, operation)?.unwrap_or(Value::Nil))
+    }),
+    variadic("secrets", 1, 1, |scope, given| Ok(read(scope, given, Operation::List)?.unwrap_or(Value::list([])))),
+];
+
+fn read(scope: &mut Scope<'_>, given: &Arguments<'_>, operation: Operation) -> Result<Option<Value>, Refusal> {
+    if !scope.options.has_vault {
+        return Err("Vault is not configured: add a vault block with an address".into());
+    }
+    scope.holds_secrets = true;
+    let arguments = given.strings_from(0)?;
+    let Some((target, data)) = arguments.split_first().filter(|(target, _)| !target.trim().is_empty()) else {
+        return Ok(None);
+    };
+    let is_write = !matches!(operation, Operation::Read | Operation::List);
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let query = go::parse_query(query).ok_or("the query string of the path is invalid")?;
+    let mut parameters: BTreeMap<String, String> = query.into_iter().collect();
+    for (position, pair) in data.iter().enumerate().filter(|(_, pair)| !pair.is_empty()) {
+        let invalid = || format!("argument {} must have the form key=value", position + 2);
+        let (name, value) = pair.split_once('=').ok_or_else(invalid)?;
+        parameters.insert(name.trim().to_owned(), value.trim().to_owned());
+    }
+    let path = path.trim().trim_matches('/').to_owned();
+    let dependency = Dependency::Vault(Box::new(VaultQuery { operation, path, parameters }));
+    // While data is missing, the arguments may be placeholders. A write with them could not be undone.
+    if is_write && !scope.rendering.missing.is_empty() && !scope.facts.contains_key(&dependency) {
+        return Ok(None);
+    }
+    Ok(scope.read(dependency))
+}

@@ -1,0 +1,70 @@
+//! Makes immutable maps behave like Go's, which are references.
+//!
+//! A function such as `sprig_set` returns a modified copy. The copy is recorded under the identity of the original,
+//! and the evaluator looks up each map that it uses. The edits last for one run.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::value::{DEPTH_MAX, Value, too_deep};
+
+/// The most values that one lookup visits. Maps that refer to each other can expand exponentially.
+const VISITS_MAX: usize = 1_000_000;
+
+/// The current contents of the maps that a run has modified.
+#[derive(Default)]
+pub struct Edits(BTreeMap<u64, Value>);
+
+impl Edits {
+    /// Replaces the map `original` with `modified`. Returns the map.
+    pub fn record(&mut self, original: &Value, mut modified: Value) -> Value {
+        if let (Value::Map(original), Value::Map(map)) = (original, &mut modified) {
+            Arc::make_mut(map).identity = original.identity;
+            self.0.insert(original.identity.0, modified.clone());
+        }
+        modified
+    }
+
+    /// The current contents of a map. Maps within it may be outdated.
+    pub fn shallow(&self, value: Value) -> Value {
+        match &value {
+            Value::Map(map) => self.0.get(&map.identity.0).cloned().unwrap_or(value),
+            _ => value,
+        }
+    }
+
+    /// A value in which every map is current.
+    ///
+    /// # Errors
+    /// A map contains itself, or the value is too large.
+    pub fn deep(&self, value: &Value) -> Result<Value, String> {
+        if self.0.is_empty() { Ok(value.clone()) } else { self.visit(value, 0, &mut 0) }
+    }
+
+    fn visit(&self, value: &Value, depth: usize, visits: &mut usize) -> Result<Value, String> {
+        *visits += 1;
+        if depth > DEPTH_MAX {
+            return Err(too_deep());
+        }
+        if *visits > VISITS_MAX {
+            return Err(format!("the modified map has more than {VISITS_MAX} values, which is the limit"));
+        }
+        Ok(match self.shallow(value.clone()) {
+            Value::List(items) => {
+                let mut current = Vec::with_capacity(items.len());
+                for item in items.iter() {
+                    current.push(self.visit(item, depth + 1, visits)?);
+                }
+                Value::list(current)
+            }
+            Value::Map(mut map) => {
+                for (key, item) in Arc::clone(&map).entries.iter().filter(|(_, item)| item.depth() > 0) {
+                    let item = self.visit(item, depth + 1, visits)?;
+                    Arc::make_mut(&mut map).insert(key.clone(), item)?;
+                }
+                Value::Map(map)
+            }
+            other => other,
+        })
+    }
+}

@@ -1,0 +1,28 @@
+//! Removes values from the errors of templates that read secrets.
+//!
+//! A secret can be encoded or split before it reaches an error, so searching for it is not enough. Only messages that
+//! are known to quote no value are kept.
+
+/// The prefixes of messages that quote only types, and names from the template's source.
+const WITHOUT_VALUES: [&str; 10] = [
+    "can't evaluate field ",
+    "error calling pkiCert: ",
+    "error calling secret: ",
+    "error calling secrets: ",
+    "invalid value; expected ",
+    "map has no entry for key ",
+    "nil data; no entry for key ",
+    "nil pointer evaluating ",
+    "wrong number of args for ",
+    "wrong type for value; ",
+];
+
+/// The part of an error's reason that is safe to log.
+pub fn redact(reason: &str) -> String {
+    const HIDDEN: &str = "the details are hidden because the template reads from Vault";
+    match reason.split_once(": ") {
+        _ if WITHOUT_VALUES.iter().any(|prefix| reason.starts_with(prefix)) => reason.to_owned(),
+        Some((call, _)) if call.starts_with("error calling ") => format!("{call}: {HIDDEN}"),
+        _ => HIDDEN.to_owned(),
+    }
+}

@@ -1,0 +1,124 @@
+//! Vault queries, and the template values of their responses.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde_json::Value as Json;
+
+use super::language::{Key, Shape, Value};
+
+/// A request of a template to Vault.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct VaultQuery {
+    /// What to do at the path.
+    pub operation: Operation,
+    /// The API path below `/v1/`, not escaped.
+    pub path: String,
+    /// The query parameters of a read, or the body of a write. The values may be secret.
+    pub parameters: BTreeMap<String, String>,
+}
+
+/// The kinds of [`VaultQuery`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Operation {
+    /// `secret` with only a path.
+    Read,
+    /// `secret` with data.
+    Write,
+    /// `secrets`.
+    List,
+    /// `pkiCert`.
+    Certificate {
+        /// The template's destination, which may contain a certificate that is still valid.
+        destination: String,
+    },
+}
+
+/// Omits the parameters.
+impl fmt::Display for VaultQuery {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let operation = match self.operation {
+            Operation::Read => "read",
+            Operation::Write => "write",
+            Operation::List => "list",
+            Operation::Certificate { .. } => "pki",
+        };
+        write!(out, "vault.{operation}({})", self.path)
+    }
+}
+
+impl fmt::Debug for VaultQuery {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, out)
+    }
+}
+
+static SECRET: Shape = Shape {
+    name: "*dependency.Secret",
+    fields: &["RequestID", "LeaseID", "LeaseDuration", "Renewable", "Data", "Warnings", "Auth", "WrapInfo"],
+};
+
+static AUTH: Shape = Shape {
+    name: "*dependency.SecretAuth",
+    fields: &["ClientToken", "Accessor", "Policies", "Metadata", "LeaseDuration", "Renewable"],
+};
+
+static CERTIFICATE: Shape = Shape { name: "dependency.PemEncoded", fields: &["Cert", "Key", "CA", "CAChain", "Data"] };
+
+/// The value of `secret` for a response.
+#[must_use]
+pub fn secret(response: &Json) -> Value {
+    let text = |json: &Json| Value::from(json.as_str().unwrap_or_default());
+    let lease = |json: &Json| {
+        [Value::Int(json["lease_duration"].as_i64().unwrap_or(0)), Value::Bool(json["renewable"] == true)]
+    };
+    let auth = response.get("auth").filter(|auth| auth.is_object()).map_or(Value::Nil, |auth| {
+        let [duration, renewable] = lease(auth);
+        let metadata = Value::map_of(entries(&auth["metadata"]), Value::from(""));
+        let (token, accessor) = (text(&auth["client_token"]), text(&auth["accessor"]));
+        Value::record(&AUTH, vec![token, accessor, strings(&auth["policies"]), metadata, duration, renewable])
+    });
+    let [duration, renewable] = lease(response);
+    let (request_id, lease_id) = (text(&response["request_id"]), text(&response["lease_id"]));
+    let (data, warnings) = (Value::map(entries(&response["data"])), strings(&response["warnings"]));
+    Value::record(&SECRET, vec![request_id, lease_id, duration, renewable, data, warnings, auth, Value::Nil])
+}
+
+/// The value of `secrets` for a response.
+#[must_use]
+pub fn names(response: &Json) -> Value {
+    let mut names: Vec<&str> =
+        response["data"]["keys"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
+    names.sort();
+    Value::texts(names)
+}
+
+/// The value of `pkiCert`, from PEM texts. `chain` starts with the issuing CA.
+#[must_use]
+pub fn certificate(certificate: &str, key: &str, chain: &[String]) -> Value {
+    let ca = chain.first().map_or("", String::as_str);
+    let [certificate, key, ca] = [certificate, key, ca].map(Value::from);
+    // Older templates write `.Data.Cert`.
+    let data = [("Cert", &certificate), ("Key", &key), ("CA", &ca)];
+    let data = Value::map(data.map(|(name, pem)| (Key::from(name), pem.clone())).into());
+    Value::record(&CERTIFICATE, vec![certificate, key, ca, Value::texts(chain), data])
+}
+
+fn strings(json: &Json) -> Value {
+    Value::texts(json.as_array().into_iter().flatten().filter_map(Json::as_str))
+}
+
+fn entries(json: &Json) -> BTreeMap<Key, Value> {
+    json.as_object().into_iter().flatten().map(|(name, item)| (Key::from(name), value(item))).collect()
+}
+
+/// Unlike `parseJSON`, keeps integers exact: Vault's client does not convert them to floats.
+fn value(json: &Json) -> Value {
+    match json {
+        Json::Number(number) if let Some(integer) = number.as_i64() => Value::Int(integer),
+        Json::Number(number) if let Some(integer) = number.as_u64() => Value::Uint(integer),
+        Json::Array(items) => Value::list(items.iter().map(value)),
+        Json::Object(_) => Value::map(entries(json)),
+        other => super::notation::json::value_of(other),
+    }
+}

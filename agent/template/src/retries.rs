@@ -1,0 +1,40 @@
+//! Schedules the retries of failed template commands.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::consul::Retry;
+
+const BACKOFF: Retry = Retry { attempts: 0, backoff: Duration::from_secs(2), max_backoff: Duration::from_secs(300) };
+
+/// The templates whose command has failed since their file last changed, by position.
+#[derive(Default)]
+pub struct Retries(BTreeMap<usize, Failure>);
+
+struct Failure {
+    count: u64,
+    retry_at: Instant,
+}
+
+impl Retries {
+    /// Records the result of a template's command.
+    pub fn record(&mut self, place: usize, succeeded: bool) {
+        let count = self.0.remove(&place).map_or(1, |failure| failure.count + 1);
+        if let Some(delay) = BACKOFF.wait(count).filter(|_| !succeeded) {
+            self.0.insert(place, Failure { count, retry_at: Instant::now() + delay });
+        }
+    }
+
+    /// The time of the next retry.
+    pub fn next(&self) -> Option<Instant> {
+        self.0.values().map(|failure| failure.retry_at).min()
+    }
+
+    /// The templates whose command must be retried now.
+    pub fn due(&self) -> Vec<usize> {
+        let now = Instant::now();
+        self.0.iter().filter(|(_, failure)| failure.retry_at <= now).map(|(place, _)| *place).collect()
+    }
+}

@@ -1,0 +1,189 @@
+//! Sends requests to Vault's HTTP API.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::{Call, Config, HttpTransport, Transport};
+use agent_compat::go::escape_path;
+use agent_render::vault::{Operation, VaultQuery};
+use serde_json::{Value as Json, json};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+
+use super::settings::VaultSettings;
+
+/// The timeout of a request, as in Vault's own client.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The limit on concurrent requests.
+const REQUESTS_MAX: usize = 16;
+
+/// The most characters of Vault's error message that are reported.
+const MESSAGE_MAX: usize = 300;
+
+/// A client for one Vault server.
+pub struct Vault {
+    pub(super) settings: VaultSettings,
+    /// Signals that the token file has a new token.
+    pub(super) new_tokens: watch::Sender<()>,
+    requests: Semaphore,
+}
+
+/// Why a request failed.
+#[derive(Debug)]
+pub enum VaultError {
+    /// Vault responded with this status and message.
+    Status(u16, String),
+    /// There was no usable response.
+    Other(String),
+}
+
+impl VaultError {
+    /// Whether Vault has rejected the request itself, so that repeating it does not help.
+    pub fn is_rejection(&self) -> bool {
+        matches!(self, VaultError::Status(400..=405, _))
+    }
+
+    /// Removes the values that were sent, which Vault may quote.
+    fn without<'a>(self, values: impl Iterator<Item = &'a String>) -> VaultError {
+        let VaultError::Status(status, message) = self else { return self };
+        let mut values: Vec<&String> = values.filter(|value| !value.is_empty()).collect();
+        values.sort_by_key(|value| std::cmp::Reverse(value.len()));
+        // Vault may quote a part of a value, or escape it.
+        let parts = values.iter().flat_map(|value| value.split(|letter: char| !letter.is_alphanumeric()));
+        let all = values.iter().map(|value| value.as_str()).chain(parts.filter(|part| part.len() > 3));
+        VaultError::Status(status, all.fold(message, |message, value| message.replace(value, "*")))
+    }
+}
+
+impl fmt::Display for VaultError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            VaultError::Status(status, message) => {
+                let words = message.split(|letter: char| letter.is_whitespace() || letter.is_control());
+                let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+                write!(out, "Vault responded with status {status}: {line:.MESSAGE_MAX$}")
+            }
+            VaultError::Other(reason) => out.write_str(reason),
+        }
+    }
+}
+
+impl From<agent_api::Error> for VaultError {
+    fn from(error: agent_api::Error) -> VaultError {
+        VaultError::Other(error.to_string())
+    }
+}
+
+impl Vault {
+    /// Opens no connection yet.
+    pub fn new(settings: VaultSettings) -> Arc<Vault> {
+        Arc::new(Vault { settings, new_tokens: watch::Sender::new(()), requests: Semaphore::new(REQUESTS_MAX) })
+    }
+
+    /// Runs a template's query. `None` if nothing exists at its path.
+    pub(super) async fn query(&self, query: &VaultQuery) -> Result<Option<Json>, VaultError> {
+        let token = self.token().await?;
+        let mount = match query.operation {
+            Operation::Certificate { .. } => None,
+            _ => self.versioned_mount(&query.path, &token).await?,
+        };
+        let segment = if query.operation == Operation::List { "metadata" } else { "data" };
+        let path =
+            mount.as_ref().map_or_else(|| query.path.clone(), |mount| versioned_path(&query.path, mount, segment));
+        let path = format!("/v1/{}", escape_path(&path));
+        let call = match query.operation {
+            Operation::Read => Call { query: query.parameters.clone().into_iter().collect(), ..Call::get(path) },
+            Operation::List => Call::get(path).with("list", "true"),
+            _ if mount.is_some() => Call::new("PUT", path).json(&json!({"data": query.parameters})),
+            _ => Call::new("PUT", path).json(&json!(query.parameters)),
+        };
+        match self.send(call, &token).await {
+            Err(VaultError::Status(404, _)) => Ok(None),
+            response => response.map(Some).map_err(|error| error.without(query.parameters.values())),
+        }
+    }
+
+    /// The mount of a path, if that is a KV version 2 engine.
+    async fn versioned_mount(&self, path: &str, token: &str) -> Result<Option<String>, VaultError> {
+        match self.send(Call::get(format!("/v1/sys/internal/ui/mounts/{}", escape_path(path))), token).await {
+            Ok(response) => {
+                let mount = &response["data"];
+                let is_versioned = mount["type"] == "kv" && mount["options"]["version"] == "2";
+                Ok(mount["path"].as_str().filter(|_| is_versioned).map(str::to_owned))
+            }
+            // The request for the secret itself has the more useful error.
+            Err(error) if error.is_rejection() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sends a request with a token, and decodes the response.
+    pub(super) async fn send(&self, call: Call, token: &str) -> Result<Json, VaultError> {
+        let _permit = self.requests.acquire().await;
+        let VaultSettings { address, tls, namespace, user_agent, .. } = &self.settings;
+        // Created for each request, so that renewed certificate files are used.
+        let config = Config { address: address.clone(), tls: tls.clone(), ..Config::default() };
+        let mut transport = HttpTransport::new(config).await?;
+        for (name, value) in [
+            ("x-vault-request", Some("true")),
+            ("x-vault-token", Some(token).filter(|token| !token.is_empty())),
+            ("x-vault-namespace", namespace.as_deref()),
+            ("user-agent", user_agent.as_deref()),
+        ] {
+            if let Some(value) = value {
+                transport = transport.with_header(name, value)?;
+            }
+        }
+        let timed_out = |_| VaultError::Other(format!("Vault did not respond within {TIMEOUT:?}"));
+        let response = timeout(TIMEOUT, transport.send(call)).await.map_err(timed_out)??;
+        match (response.status, serde_json::from_slice::<Json>(&response.body)) {
+            (200, Ok(body)) => Ok(body),
+            (200, Err(_)) => Err(VaultError::Other("Vault's response is not valid JSON".to_owned())),
+            (204, _) => Ok(Json::Null),
+            (status @ 300..400, _) => {
+                Err(VaultError::Status(status, "redirects are not followed; use the active node's address".to_owned()))
+            }
+            (status, body) => {
+                let body = body.unwrap_or_default();
+                let errors: Vec<&str> =
+                    body["errors"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
+                Err(VaultError::Status(status, errors.join("; ")).without([token.to_owned()].iter()))
+            }
+        }
+    }
+}
+
+/// Inserts `data` or `metadata` after the mount of a KV version 2 engine, unless the path has such a segment.
+fn versioned_path(path: &str, mount: &str, segment: &str) -> String {
+    let mount = mount.trim_end_matches('/');
+    // A path may start with a namespace, which the mount omits.
+    let Some(start) = format!("/{path}/").find(&format!("/{mount}/")) else { return path.to_owned() };
+    let (prefix, rest) = path.split_at(start + mount.len());
+    let is_explicit = match segment {
+        "metadata" => rest == "/metadata" || rest.starts_with("/metadata/"),
+        _ => ["/data/", "/metadata/", "/subkeys/"].iter().any(|known| rest.starts_with(known)),
+    };
+    if is_explicit { path.to_owned() } else { format!("{prefix}/{segment}{rest}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_of_a_versioned_engine_get_their_segment_once() {
+        for (path, segment, expected) in [
+            ("secret/app", "data", "secret/data/app"),
+            ("secret/data/app", "data", "secret/data/app"),
+            ("secret/database/app", "data", "secret/data/database/app"),
+            ("secret/metadata/app", "data", "secret/metadata/app"),
+            ("team/secret/app", "data", "team/secret/data/app"),
+            ("secret", "metadata", "secret/metadata"),
+            ("secret/metadata", "metadata", "secret/metadata"),
+        ] {
+            assert_eq!(versioned_path(path, "secret/", segment), expected);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Decides when a secret is renewed or replaced, and renews leases.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::Call;
+use agent_render::Dependency;
+use agent_runtime::env::{Clock, SystemClock};
+use rand::RngExt;
+use serde_json::{Value as Json, json};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::client::{Vault, VaultError};
+use super::settings::VaultSettings;
+use crate::consul::Retry;
+use crate::watcher::Update;
+
+/// The shortest interval between requests for one secret.
+pub const INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// The longest lifetime that is believed, which keeps deadlines in range.
+const LIFETIME_MAX: Duration = Duration::from_hours(10 * 365 * 24);
+
+/// The delays between failed renewals.
+pub const BACKOFF: Retry = Retry { attempts: 0, backoff: INTERVAL_MIN, max_backoff: Duration::from_secs(60) };
+
+/// How long a secret stays in use.
+pub enum Lease {
+    /// The secret is fetched again after this time.
+    Fixed(Duration),
+    /// The secret is fetched again when Vault stops extending its lease.
+    Renewable(Renewal),
+}
+
+/// A renewable lease.
+pub struct Renewal {
+    subject: Subject,
+    lifetime: Duration,
+}
+
+enum Subject {
+    LeaseId(String),
+    /// A token that a template has created.
+    Token(String),
+}
+
+impl Lease {
+    /// The lease of a response to a read or a write.
+    pub fn of(response: &Json, is_write: bool, settings: &VaultSettings) -> Lease {
+        let text = |json: &Json| json.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+        let (subject, lease) = match text(&response["auth"]["client_token"]) {
+            Some(token) => (Some(Subject::Token(token)), &response["auth"]),
+            None => (text(&response["lease_id"]).map(Subject::LeaseId), response),
+        };
+        let (data, lifetime) = (&response["data"], seconds(&lease["lease_duration"]));
+        let rotates = data.get("rotation_period").or(data.get("rotation_schedule")).is_some();
+        let expiration = data["expiration"].as_u64().filter(|_| data["certificate"].is_string());
+        let wait = match (subject, lifetime, expiration) {
+            (Some(subject), Some(lifetime), _) if lease["renewable"] == true => {
+                return Lease::Renewable(Renewal { subject, lifetime });
+            }
+            (Some(_), Some(lifetime), _) => before_expiry(lifetime, settings),
+            (_, _, Some(expiration)) if is_write => {
+                before_expiry(Duration::from_secs(expiration.saturating_sub(SystemClock.wall_ms() / 1_000)), settings)
+            }
+            // A static role has its next password just after the TTL.
+            _ if rotates => seconds(&data["ttl"]).unwrap_or_default() + INTERVAL_MIN,
+            // For KV version 1, the duration is only a hint, and 32 days by default.
+            (_, Some(hint), _) => before_expiry(hint, settings).min(settings.default_lease_duration),
+            _ => settings.default_lease_duration,
+        };
+        Lease::Fixed(wait.max(INTERVAL_MIN))
+    }
+}
+
+/// A positive number of seconds.
+pub fn seconds(json: &Json) -> Option<Duration> {
+    json.as_u64().filter(|seconds| *seconds > 0).map(|seconds| Duration::from_secs(seconds).min(LIFETIME_MAX))
+}
+
+/// The threshold of a lifetime, less up to 5% so that hosts do not refresh together.
+pub fn before_expiry(lifetime: Duration, settings: &VaultSettings) -> Duration {
+    lifetime.min(LIFETIME_MAX).mul_f64(settings.lease_renewal_threshold * rand::rng().random_range(0.95..=1.0))
+}
+
+impl Vault {
+    /// Renews a lease after each half of its lifetime. Returns when its secret must be replaced.
+    pub(super) async fn renew(&self, renewal: &Renewal, dependency: &Arc<Dependency>, updates: &mpsc::Sender<Update>) {
+        let mut lifetime = renewal.lifetime;
+        loop {
+            let replace_at = Instant::now() + lifetime.mul_f64(0.9).max(INTERVAL_MIN);
+            sleep(lifetime / 2).await;
+            let Ok(Some(granted)) = timeout_at(replace_at, self.extend(renewal, dependency, updates)).await else {
+                return;
+            };
+            // The lease has reached its maximum TTL if the renewal gained almost nothing.
+            if granted <= lifetime.mul_f64(0.6) {
+                return sleep(granted / 2).await;
+            }
+            lifetime = granted;
+        }
+    }
+
+    /// Renews a lease once, retrying until Vault responds. Returns the new lifetime, if there is one.
+    async fn extend(
+        &self,
+        renewal: &Renewal,
+        dependency: &Arc<Dependency>,
+        updates: &mpsc::Sender<Update>,
+    ) -> Option<Duration> {
+        let mut failures = 0;
+        loop {
+            let error = match self.request_extension(renewal).await {
+                Ok(granted) => return granted,
+                Err(error) => error,
+            };
+            failures += 1;
+            let wait = if error.is_rejection() { Duration::ZERO } else { BACKOFF.wait(failures)? };
+            let reason = format!("could not renew the lease: {error}");
+            updates.send(Update::Failed(Arc::clone(dependency), reason, wait)).await.ok()?;
+            if error.is_rejection() {
+                return None;
+            }
+            sleep(wait).await;
+        }
+    }
+
+    async fn request_extension(&self, renewal: &Renewal) -> Result<Option<Duration>, VaultError> {
+        match &renewal.subject {
+            Subject::Token(token) => self.renew_token(token).await,
+            Subject::LeaseId(id) => {
+                let call = Call::new("PUT", "/v1/sys/leases/renew").json(&json!({"lease_id": id}));
+                Ok(seconds(&self.send(call, &self.token().await?).await?["lease_duration"]))
+            }
+        }
+    }
+}

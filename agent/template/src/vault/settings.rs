@@ -1,0 +1,137 @@
+//! The `vault` block, with the `VAULT_*` environment variables as its defaults.
+
+use std::fmt;
+use std::time::Duration;
+
+use agent_api::{Address, TlsConfig};
+use agent_compat::go::parse_bool;
+
+use crate::block::Block;
+use crate::consul::{Retry, retry};
+
+/// consul-template's settings for logging in with a Kubernetes service account.
+const KUBERNETES_KEYS: [&str; 4] =
+    ["k8s_auth_role_name", "k8s_service_account_token", "k8s_service_account_token_path", "k8s_service_mount_path"];
+
+/// How to reach Vault, and when to refresh secrets.
+#[derive(Clone, Debug, PartialEq)]
+pub struct VaultSettings {
+    pub(super) address: Address,
+    pub(super) tls: TlsConfig,
+    pub(super) namespace: Option<String>,
+    pub(super) user_agent: Option<String>,
+    pub(super) token: TokenSource,
+    /// Whether the configured token is a wrapping token.
+    pub(super) unwrap_token: bool,
+    pub(super) renew_token: bool,
+    /// The refresh interval of secrets without a lease.
+    pub(super) default_lease_duration: Duration,
+    /// The fraction of its lifetime after which a secret that cannot be renewed is replaced.
+    pub(super) lease_renewal_threshold: f64,
+    pub(crate) retry: Retry,
+}
+
+/// Where the token comes from.
+#[derive(Clone, PartialEq)]
+pub enum TokenSource {
+    /// The configuration or the environment. Empty if a proxy adds the token.
+    Fixed(String),
+    /// A file that another process may rewrite.
+    File(String),
+}
+
+/// Omits the token.
+impl fmt::Debug for TokenSource {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TokenSource::Fixed(_) => out.write_str("Fixed(hidden)"),
+            TokenSource::File(path) => write!(out, "File({path})"),
+        }
+    }
+}
+
+impl VaultSettings {
+    /// Decodes the block. `None` if it is disabled, or if there is no address.
+    pub(crate) fn decode(mut block: Block, warnings: &mut Vec<String>) -> Result<Option<VaultSettings>, String> {
+        let enabled = block.bool("enabled")?.unwrap_or(true);
+        let address = text(&mut block, "address", "VAULT_ADDR")?;
+        let (tls, https) = tls(block.block("ssl")?.unwrap_or_default())?;
+        let file = text(&mut block, "vault_agent_token_file", "")?;
+        let (token, renews_by_default) = match (file, text(&mut block, "token", "VAULT_TOKEN")?) {
+            (Some(file), _) => (TokenSource::File(file), false),
+            (None, token) => {
+                let token = token.or_else(|| address.as_ref().and_then(|_| token_of_cli())).unwrap_or_default();
+                (TokenSource::Fixed(token.trim().to_owned()), !token.is_empty())
+            }
+        };
+        let threshold = block.text("lease_renewal_threshold")?.map_or(Ok(0.9), |text| text.parse::<f64>());
+        let settings = VaultSettings {
+            address: Address::default(),
+            tls,
+            namespace: text(&mut block, "namespace", "VAULT_NAMESPACE")?,
+            user_agent: text(&mut block, "client_user_agent", "")?,
+            token,
+            unwrap_token: flag(&mut block, "unwrap_token", "VAULT_UNWRAP_TOKEN")?.unwrap_or(false),
+            renew_token: flag(&mut block, "renew_token", "VAULT_RENEW_TOKEN")?.unwrap_or(renews_by_default),
+            default_lease_duration: match block.duration("default_lease_duration")? {
+                None | Some(Duration::ZERO) => Duration::from_secs(300),
+                Some(duration) => duration.max(Duration::from_secs(1)),
+            },
+            lease_renewal_threshold: threshold
+                .ok()
+                .filter(|fraction| *fraction > 0.0 && *fraction <= 1.0)
+                .ok_or("vault.lease_renewal_threshold must be a number greater than 0 and at most 1")?,
+            retry: retry(&mut block)?,
+        };
+        for key in KUBERNETES_KEYS {
+            if block.text(key)?.is_some() {
+                warnings.push(format!(
+                    "vault.{key} has no effect: log in with Vault Agent, and set vault_agent_token_file"
+                ));
+            }
+        }
+        // These only tune consul-template's own client.
+        drop((block.block("transport")?, block.text("grace")?));
+        block.finish()?;
+        let Some(address) = address.filter(|_| enabled) else { return Ok(None) };
+        let address = Address::parse(&address, https).map_err(|error| format!("vault.address: {error}"))?;
+        Ok(Some(VaultSettings { address, ..settings }))
+    }
+}
+
+/// The `ssl` block, and whether an address without a scheme uses TLS.
+fn tls(mut block: Block) -> Result<(TlsConfig, bool), String> {
+    let https = block.bool("enabled")?.unwrap_or(true);
+    let skips_by_default = variable("VAULT_SKIP_VERIFY").and_then(|value| parse_bool(&value)) == Some(true);
+    let client_cert = text(&mut block, "cert", "VAULT_CLIENT_CERT")?.unwrap_or_default();
+    let tls = TlsConfig {
+        ca_file: text(&mut block, "ca_cert", "VAULT_CACERT")?.unwrap_or_default(),
+        ca_path: text(&mut block, "ca_path", "VAULT_CAPATH")?.unwrap_or_default(),
+        // One file may contain both.
+        client_key: text(&mut block, "key", "VAULT_CLIENT_KEY")?.unwrap_or_else(|| client_cert.clone()),
+        client_cert,
+        server_name: text(&mut block, "server_name", "VAULT_TLS_SERVER_NAME")?.unwrap_or_default(),
+        skip_verify: block.bool("verify")?.map_or(skips_by_default, |verify| !verify),
+    };
+    block.finish()?;
+    Ok((tls, https))
+}
+
+fn text(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<String>, String> {
+    // The usual message would quote the value.
+    let value = block.text(key).map_err(|_| format!("{} must be a string", block.name(key)))?;
+    Ok(value.filter(|value| !value.is_empty()).or_else(|| variable(fallback)))
+}
+
+fn flag(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<bool>, String> {
+    Ok(block.bool(key)?.or_else(|| parse_bool(&variable(fallback)?)))
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// The token that `vault login` saves.
+fn token_of_cli() -> Option<String> {
+    super::token::read_file(&format!("{}/.vault-token", variable("HOME")?)).ok()
+}

@@ -1,0 +1,137 @@
+//! Reads, unwraps and renews the Vault token.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::future::pending;
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_api::Call;
+use agent_compat::{go, text};
+use agent_runtime::file_watch::FileWatch;
+use agent_runtime::telemetry::Level;
+use serde_json::Value as Json;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::client::{Vault, VaultError};
+use super::lease::{BACKOFF, INTERVAL_MIN, seconds};
+use super::settings::TokenSource;
+use crate::runner::Report;
+
+/// The largest token file, in bytes.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// The polling interval for a token file that inotify cannot watch.
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The latest wrapping token with the token that it contained. A wrapping token works only once, so this must survive
+/// a reload of the configuration.
+static UNWRAPPED: Mutex<BTreeMap<String, String>> = Mutex::const_new(BTreeMap::new());
+
+impl Vault {
+    /// The token for requests.
+    pub(super) async fn token(&self) -> Result<String, VaultError> {
+        let configured = self.configured_token().await.map_err(VaultError::Other)?;
+        if !self.settings.unwrap_token {
+            return Ok(configured);
+        }
+        let mut unwrapped = UNWRAPPED.lock().await;
+        if let Some(token) = unwrapped.get(&configured) {
+            return Ok(token.clone());
+        }
+        // Vault Agent writes a wrapping token as JSON.
+        let json: Json = serde_json::from_str(&configured).unwrap_or_default();
+        let wrapping = json["token"].as_str().unwrap_or(&configured);
+        let response = self.send(Call::new("PUT", "/v1/sys/wrapping/unwrap"), wrapping).await?;
+        let missing = || VaultError::Other("the wrapped response contains no token".to_owned());
+        let token = response["auth"]["client_token"].as_str().ok_or_else(missing)?.to_owned();
+        *unwrapped = BTreeMap::from([(configured, token.clone())]);
+        Ok(token)
+    }
+
+    async fn configured_token(&self) -> Result<String, String> {
+        match self.settings.token.clone() {
+            TokenSource::Fixed(token) => Ok(token),
+            TokenSource::File(path) => {
+                spawn_blocking(move || read_file(&path)).await.map_err(|error| error.to_string())?
+            }
+        }
+    }
+
+    /// Renews a token. Returns its new lifetime, if it has one.
+    pub(super) async fn renew_token(&self, token: &str) -> Result<Option<Duration>, VaultError> {
+        let response = self.send(Call::new("PUT", "/v1/auth/token/renew-self"), token).await?;
+        Ok(seconds(&response["auth"]["lease_duration"]))
+    }
+
+    /// Renews the token, and watches its file. Never returns.
+    pub async fn maintain_token(self: Arc<Self>, report: Report) {
+        let mut known = self.configured_token().await.ok();
+        loop {
+            tokio::select! {
+                biased;
+                token = self.next_token(known.as_deref()) => known = Some(token),
+                () = self.keep_renewing(&report) => {}
+            }
+            self.new_tokens.send_replace(());
+        }
+    }
+
+    /// Renews the token after each half of its lifetime, for as long as that is possible. Never returns.
+    async fn keep_renewing(&self, report: &Report) {
+        if !self.settings.renew_token {
+            return pending().await;
+        }
+        let mut failures = 0;
+        loop {
+            let wait = match async { self.renew_token(&self.token().await?).await }.await {
+                Ok(Some(lifetime)) => {
+                    failures = 0;
+                    (lifetime / 2).max(INTERVAL_MIN)
+                }
+                // Root tokens and batch tokens cannot be renewed.
+                Ok(None) | Err(VaultError::Status(400, _)) => break,
+                Err(error) => {
+                    failures += 1;
+                    let wait = BACKOFF.wait(failures).unwrap_or(INTERVAL_MIN);
+                    report(Level::Warn, &format!("could not renew the Vault token: {error} (retrying in {wait:?})"));
+                    wait
+                }
+            };
+            sleep(wait).await;
+        }
+        pending().await
+    }
+
+    /// Waits until the token file has a token other than `known`.
+    async fn next_token(&self, known: Option<&str>) -> String {
+        let TokenSource::File(path) = &self.settings.token else { return pending().await };
+        loop {
+            // Watched before it is read, so that no change is missed.
+            let watch = FileWatch::new(Path::new(path));
+            match self.configured_token().await {
+                Ok(token) if Some(token.as_str()) != known => return token,
+                _ => {}
+            }
+            if async { watch?.changed().await }.await.is_err() {
+                sleep(FILE_POLL_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// The token in a file. Blocks.
+pub fn read_file(path: &str) -> Result<String, String> {
+    let failed = |cause: &str| format!("could not read the Vault token from {path}: {cause}");
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map_err(|error| failed(&go::io_error(&error)))?;
+    match text::decode(&bytes).map_err(|_| failed("the file is not text"))?.trim() {
+        "" => Err(failed("the file is empty")),
+        token => Ok(token.to_owned()),
+    }
+}

@@ -1,0 +1,49 @@
+//! Templates with many keys share connections where the agent can stream, and fall back to blocking queries elsewhere.
+
+use real::http::get;
+
+use super::*;
+
+/// Renders `count` keys and a prefix, and changes some of them.
+fn follow_keys(agent: &Agent, folder: &Path, count: usize) -> Running {
+    let mut text = r#"{{ range ls "tree" }}{{ .Value }}{{ end }}"#.to_owned();
+    text.extend((0..count).map(|number| format!(r#"{{{{ keyOrDefault "a b/{number}" "" }}}}"#)));
+    config_file(folder, "t", &text);
+    // No change may depend on the end of a wait.
+    config_file(folder, "config.hcl", "block_query_wait = \"10m\"");
+    put(agent.address, "/v1/kv/tree/first", "-");
+    let running = Running::start(template(folder, agent.address, &["-config=config.hcl", "-template=t:out"]));
+    wait_for(&folder.join("out"), "-");
+    let last = format!("a%20b/{}", count - 1);
+    for (key, value, expected) in
+        [("a%20b/0", "a", "-a"), (&last, "b", "-ab"), ("tree/next", "c", "-cab"), (&last, "d", "-cad")]
+    {
+        put(agent.address, &format!("/v1/kv/{key}"), value);
+        wait_for(&folder.join("out"), expected);
+    }
+    running
+}
+
+#[test]
+fn many_keys_stay_below_the_connection_limit_and_survive_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let (folder, address) = (directory.path(), own_address());
+    let start = || {
+        let mut agent = Agent::start_member(folder, "n1", address, &[], &["-server", "-bootstrap", "-profile=edge"]);
+        agent.wait_for_leadership();
+        agent
+    };
+    let agent = start();
+    let _running = follow_keys(&agent, folder, 100);
+    assert!(get(address, "/v1/status/leader").is_string());
+    agent.kill();
+    let _agent = start();
+    put(address, "/v1/kv/a%20b/0", "e");
+    wait_for(&folder.join("out"), "-ced");
+}
+
+#[test]
+fn changes_arrive_from_consul_which_has_no_streams() {
+    let directory = tempfile::tempdir().unwrap();
+    drop(follow_keys(&started(Binary::Consul), directory.path(), 5));
+}

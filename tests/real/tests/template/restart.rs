@@ -1,0 +1,59 @@
+//! The agent's templates across restarts and failing commands.
+
+use real::http::get;
+
+use super::*;
+
+#[test]
+fn a_restart_does_not_render_a_healthy_service_as_gone() {
+    let directory = tempfile::tempdir().unwrap();
+    let (folder, address) = (directory.path(), own_address());
+    let service = std::net::TcpListener::bind((address, 0)).unwrap();
+    config_file(folder, "t", r#"{{ range service "web" }}up{{ else }}gone{{ end }}{{ keyOrDefault "k" "" }};"#);
+    let start = |interval: &str| {
+        let (shown, target) = (folder.display(), service.local_addr().unwrap());
+        let config = format!(
+            r#"service {{ name = "web" check {{ tcp = "{target}" interval = "{interval}" }} }}
+            template {{ source = "{shown}/t" destination = "{shown}/out" command = "cat {shown}/out >>{shown}/log" }}"#
+        );
+        let config = format!("-config-file={}", config_file(folder, "agent.hcl", &config));
+        let mut agent = Agent::start_member(folder, "n1", address, &[], &["-server", "-bootstrap", &config]);
+        agent.wait_for_leadership();
+        agent
+    };
+    let agent = start("1s");
+    until(PATIENCE, "the first reload", || {
+        fs::read_to_string(folder.join("log")).ok().filter(|log| log.ends_with("up;"))
+    });
+    agent.kill();
+    fs::remove_file(folder.join("log")).unwrap();
+    let _agent = start("1000h");
+    // The agent has compared its checks with the catalog once it syncs another service.
+    put(address, "/v1/agent/service/register", r#"{"Name": "marker"}"#);
+    until(PATIENCE, "the first sync", || get(address, "/v1/catalog/services").get("marker").map(drop));
+    put(address, "/v1/kv/k", "!");
+    wait_for(&folder.join("log"), "up!;");
+}
+
+#[test]
+fn a_failed_command_shows_in_a_metric_until_a_retry_succeeds() {
+    let directory = tempfile::tempdir().unwrap();
+    let shown = directory.path().display();
+    let config = format!(r#"template {{ contents = "x" destination = "{shown}/out" command = "rm {shown}/flag" }}"#);
+    let config = format!("-config-file={}", config_file(directory.path(), "agent.hcl", &config));
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
+    agent.wait_for_leadership();
+    let wait_for_gauge = |value: f64| {
+        until(PATIENCE, "the gauge template.failing", || {
+            let gauges = get(agent.address, "/v1/agent/metrics")["Gauges"].as_array()?.clone();
+            let is_ours = |gauge: &serde_json::Value| {
+                gauge["Name"].as_str().is_some_and(|name| name.ends_with("template.failing"))
+            };
+            gauges.into_iter().find(is_ours).filter(|gauge| gauge["Value"].as_f64() == Some(value))
+        })
+    };
+    assert_eq!(wait_for_gauge(1.0)["Labels"]["destination"], format!("{shown}/out"));
+    config_file(directory.path(), "flag", "");
+    wait_for_gauge(0.0);
+    assert!(!directory.path().join("flag").exists());
+}

@@ -1,0 +1,180 @@
+//! The Vault functions against a mock server. `real_vault` runs them against Vault itself.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::sync::{Arc, Mutex};
+
+use real::http::get;
+use serde_json::{Value, json};
+
+use super::*;
+
+/// A Vault that logs each request as `METHOD TARGET TOKEN BODY`.
+struct MockVault {
+    url: String,
+    requests: Arc<Mutex<Vec<String>>>,
+}
+
+impl MockVault {
+    /// `respond` receives the path below `/v1/` and the number of earlier requests for it.
+    fn start(respond: fn(&str, usize) -> (u16, Value)) -> MockVault {
+        let listener = TcpListener::bind((own_address(), 0)).expect("a free port");
+        let vault = MockVault {
+            url: format!("http://{}", listener.local_addr().expect("a bound socket")),
+            requests: Arc::default(),
+        };
+        let requests = Arc::clone(&vault.requests);
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let mut reader = BufReader::new(&stream);
+                let head: Vec<String> =
+                    (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+                let header = |name| head.iter().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+                let Some((method, rest)) = head.first().and_then(|line| line.split_once(" /v1/")) else { continue };
+                let (path, mut body) = (rest.trim_end_matches(" HTTP/1.1"), String::new());
+                let _ = reader.take(header("content-length: ").parse().unwrap_or(0)).read_to_string(&mut body);
+                let mut requests = requests.lock().expect("no thread panicked");
+                let start = format!("{method} {path} ");
+                let (status, response) = match path.strip_prefix("sys/internal/ui/mounts/") {
+                    Some(path) if path.starts_with("kv") => {
+                        (200, json!({"data": {"path": "kv/", "type": "kv", "options": {"version": "2"}}}))
+                    }
+                    Some(_) => (403, json!({"errors": ["permission denied"]})),
+                    None => respond(path, requests.iter().filter(|line| line.starts_with(&start)).count()),
+                };
+                requests.push(format!("{start}{} {body}", header("x-vault-token: ")).trim_end().to_owned());
+                let _ = write!(stream, "HTTP/1.1 {status} X\r\nconnection: close\r\n\r\n{response}");
+            }
+        });
+        vault
+    }
+
+    fn count(&self, request: &str) -> usize {
+        self.requests.lock().expect("no thread panicked").iter().filter(|line| *line == request).count()
+    }
+
+    fn template(&self, folder: &Path, text: &str, words: &[&str]) -> Command {
+        config_file(folder, "t", text);
+        let mut command = template(folder, own_address(), &[&["-template=t:out"], words].concat());
+        command.env("VAULT_ADDR", &self.url).env("VAULT_TOKEN", "t0ken");
+        command
+    }
+}
+
+#[test]
+fn secrets_are_read_listed_and_written() {
+    let vault = MockVault::start(|path, _| match path {
+        "kv/data/app?version=2" => (200, json!({"data": {"data": {"password": "p", "port": 12_345_678}}})),
+        "kv/metadata?list=true" => (200, json!({"data": {"keys": ["b", "a"]}})),
+        "old/app" => (200, json!({"lease_duration": 60, "data": {"name": "x"}})),
+        "auth/token/create" => (200, json!({"auth": {"client_token": "child"}})),
+        _ => (404, json!({"errors": []})),
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let text = r#"{{ with secret "kv/app?version=2" }}{{ .Data.data | toJSON }}{{ end }} {{ secrets "kv/" }} {{ secrets "none" }}
+{{ with secret "auth/token/create" (printf "policies=%v" (secret "/old/app").LeaseDuration) }}{{ .Auth.ClientToken }}{{ end }}"#;
+    let done = vault.template(directory.path(), text, &["-once"]).output().unwrap();
+    assert_eq!(said(&done), (Some(0), String::new()));
+    wait_for(&directory.path().join("out"), "{\"password\":\"p\",\"port\":12345678} [a b] []\nchild");
+    assert_eq!(vault.count(r#"PUT auth/token/create t0ken {"policies":"60"}"#), 1);
+    let done = vault.template(directory.path(), r#"{{ secret "kv/none" }}"#, &["-once", "-vault-retry=false"]).output();
+    let (code, text) = said(&done.unwrap());
+    assert!(code == Some(14) && text.ends_with("vault.read(kv/none): no secret exists at kv/none\n"), "{text}");
+}
+
+#[test]
+fn the_token_and_leases_are_renewed_until_a_secret_must_be_replaced() {
+    let vault = MockVault::start(|path, count| match (path, count) {
+        ("db/creds/app", 0) => {
+            (200, json!({"lease_id": "l1", "renewable": true, "lease_duration": 6, "data": {"user": "u1"}}))
+        }
+        ("db/creds/app", _) => (200, json!({"lease_id": "l2", "lease_duration": 9_000, "data": {"user": "u2"}})),
+        ("sys/leases/renew", 0) => (200, json!({"lease_duration": 1})),
+        ("auth/token/renew-self", 0) => (503, json!({"errors": ["Vault is sealed"]})),
+        ("auth/token/renew-self", _) => (200, json!({"auth": {"lease_duration": 2}})),
+        _ => (404, Value::Null),
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let text = r#"{{ with secret "db/creds/app" }}{{ .Data.user }}{{ end }}"#;
+    let _running = Running::start(vault.template(directory.path(), text, &[]));
+    wait_for(&directory.path().join("out"), "u2");
+    assert_eq!(vault.count(r#"PUT sys/leases/renew t0ken {"lease_id":"l1"}"#), 1);
+    until(PATIENCE, "renewals of the token", || (vault.count("PUT auth/token/renew-self t0ken") >= 3).then_some(()));
+}
+
+#[test]
+fn a_wrapped_token_is_unwrapped_once_and_a_new_token_file_fetches_secrets_again() {
+    let vault = MockVault::start(|path, count| match path {
+        "sys/wrapping/unwrap" => (200, json!({"auth": {"client_token": format!("inner{count}")}})),
+        _ => (200, json!({"data": {"count": count}})),
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let folder = directory.path();
+    config_file(folder, "token", "outer0\n");
+    let words = ["-vault-agent-token-file=token", "-vault-unwrap-token"];
+    let running = Running::start(vault.template(folder, r#"{{ with secret "a" }}{{ .Data.count }}{{ end }}"#, &words));
+    wait_for(&folder.join("out"), "0");
+    running.signal(Signal::HUP);
+    wait_for(&folder.join("out"), "1");
+    fs::rename(config_file(folder, "next", r#"{"token": "outer1"}"#), folder.join("token")).unwrap();
+    wait_for(&folder.join("out"), "2");
+    let requests = ["PUT sys/wrapping/unwrap outer0", "GET a inner0", "PUT sys/wrapping/unwrap outer1", "GET a inner1"];
+    assert_eq!(requests.map(|request| vault.count(request)), [1, 2, 1, 1]);
+}
+
+#[test]
+fn a_certificate_in_the_destination_is_reused() {
+    let vault = MockVault::start(|_, _| {
+        let directory = tempfile::tempdir().unwrap();
+        for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {
+            real::tools::succeeded(
+                Command::new(Binary::Lictor.path()).args(words).current_dir(&directory).output().unwrap(),
+            );
+        }
+        let files = ["dc1-server-consul-0.pem", "dc1-server-consul-0-key.pem", "consul-agent-ca.pem"];
+        let [leaf, key, ca] = files.map(|name| fs::read_to_string(directory.path().join(name)).unwrap());
+        (200, json!({"data": {"certificate": leaf.trim(), "private_key": key.trim(), "issuing_ca": ca.trim()}}))
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let render = |fields: &str| {
+        let text = format!(r#"{{{{ with pkiCert "pki/issue/web" "common_name=web" }}}}{fields}{{{{ end }}}}"#);
+        let done = vault.template(directory.path(), &text, &["-once"]).output().unwrap();
+        assert_eq!(said(&done), (Some(0), String::new()));
+        fs::read_to_string(directory.path().join("out")).unwrap()
+    };
+    let issued = || vault.count(r#"PUT pki/issue/web t0ken {"common_name":"web"}"#);
+    render("{{ .Cert }}");
+    let first = render("{{ .CA }}{{ .Cert }}{{ .Key }}");
+    assert_eq!((first.matches("-----BEGIN").count(), issued()), (3, 2), "a certificate without its key is not reused");
+    assert_eq!((render("{{ .CA }}{{ .Cert }}{{ .Key }}"), issued()), (first, 2));
+}
+
+#[test]
+fn secrets_reach_neither_the_log_nor_the_api() {
+    let vault = MockVault::start(|path, _| match path {
+        "a" => (200, json!({"data": {"password": "hunter2"}})),
+        _ => (400, json!({"errors": ["the value hunter2 is not allowed for t0ken"]})),
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let folder = directory.path();
+    let mut config = format!("vault {{ address = \"{}\" token = \"t0ken\" }}\n", vault.url);
+    let actions = [
+        "{{ parseInt . }}",
+        "{{ range . }}{{ end }}",
+        "{{ executeTemplate . }}",
+        "{{ spew_dump . }}{{ secret \"b\" \"p=hunter2\" }}",
+    ];
+    for (number, action) in actions.iter().enumerate() {
+        let text =
+            format!(r#"{{{{ with secret "a" }}}}{{{{ with .Data.password }}}}{action}{{{{ end }}}}{{{{ end }}}}"#);
+        let source = config_file(folder, &format!("t{number}"), &text);
+        config.push_str(&format!("template {{ source = \"{source}\" destination = \"{source}.out\" }}\n"));
+    }
+    let config = format!("-config-file={}", config_file(folder, "agent.hcl", &config));
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", "-log-level=trace", &config]);
+    agent.wait_for_line("vault.write(b): Vault responded with status 400: the value * is not allowed");
+    let states = get(agent.address, "/v1/agent/templates").to_string();
+    assert_eq!(states.matches("the details are hidden").count(), 3, "{states}");
+    let all = format!("{states}{}{}", get(agent.address, "/v1/agent/self"), agent.said().join("\n"));
+    assert!(!all.contains("hunter2") && !all.contains("t0ken"), "{all}");
+}
