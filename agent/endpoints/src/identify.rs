@@ -121,9 +121,10 @@ fn limit(request: &mut Request, route: &Route, found: Result<TokenPermissions, U
     if is_accepted { Ok(()) } else { Err(request.refusal()) }
 }
 
-/// Whether the request may wait for a change.
-pub(super) fn may_block(request: &Request) -> bool {
-    request.method == Method::GET && BLOCKING.iter().any(|name| request.has(name))
+/// Whether a read is authorized again before it returns: it may wait for a change, or it asks for the changes `since`
+/// an index. Old permissions with a newer index would hide the records that became readable from all later requests.
+pub(super) fn is_authorized_twice(request: &Request) -> bool {
+    request.method == Method::GET && (request.has("since") || BLOCKING.iter().any(|name| request.has(name)))
 }
 
 /// Runs a blocking query of the replicated state. It returns as soon as its token's permissions change.

@@ -389,7 +389,7 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
         (Handler::Here(handler), api) => {
             identify_here(api, request, route).await?;
             match check(api, request, route)? {
-                None if api.access.settings.enabled && identify::may_block(request) => {
+                None if api.access.settings.enabled && identify::is_authorized_twice(request) => {
                     Box::pin(identify::blocking_here(api, request, route, handler)).await
                 }
                 None => handler(api, request).await,
@@ -479,7 +479,7 @@ async fn answer_at_server(
     {
         return answer;
     }
-    match api.access.settings.enabled && identify::may_block(request) {
+    match api.access.settings.enabled && identify::is_authorized_twice(request) {
         true => Box::pin(identify::blocking_at_server(api, request, route, handler)).await,
         false => handler(api, request).await,
     }

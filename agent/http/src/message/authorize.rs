@@ -47,9 +47,11 @@ impl Authorizer {
         Authorizer { token, limits: None }
     }
 
-    /// Restricts the request to the resolved permissions.
+    /// Restricts the request to the resolved permissions. If they are unchanged, [`Authorizer::has_refused`] is too.
     pub fn limit(&mut self, found: Result<TokenPermissions, UnknownToken>) {
-        let limits = |resolved| Limits { resolved, refused: AtomicBool::new(false) };
+        let is_unchanged = matches!((&found, self.resolved()), (Ok(Some(new)), Some(old)) if new.mark == old.mark);
+        let refused = AtomicBool::new(is_unchanged && self.has_refused());
+        let limits = |resolved| Limits { resolved, refused };
         self.limits = match found {
             Ok(None) => None,
             Ok(Some(resolved)) => Some(limits(Some(resolved))),

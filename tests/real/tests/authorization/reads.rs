@@ -57,6 +57,18 @@ fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
 }
 
 #[test]
+fn a_blocking_query_reports_that_its_result_is_filtered() {
+    let (_agent, root) = server(Binary::Lictor, &[]);
+    let caller = root.token("reader", r#"key "app/open" { policy = "read" }"#);
+    root.ok("PUT kv/app/open 1");
+    root.ok("PUT kv/app/hidden 1");
+    for path in ["kv/app/?recurse&index=1", "kv/app/?recurse&since=0", "catalog/services?index=1"] {
+        let response = caller.call(&format!("GET {path}"));
+        assert_eq!(response.header("x-consul-results-filtered-by-acls"), Some("true"), "{path}");
+    }
+}
+
+#[test]
 fn a_stream_delivers_keys_that_become_readable() {
     let (agent, root) = server(Binary::Lictor, &[]);
     let caller = root.token("reader", "");
