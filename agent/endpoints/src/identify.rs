@@ -5,7 +5,9 @@ use agent_core::acl::resolve::topics;
 use agent_core::plugin::digest::Digest;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::telemetry::Timer;
 use hyper::{Method, StatusCode};
+use tokio::time::Instant;
 
 use super::read::{Consistency, barrier};
 use super::routes::{Handler, LocalHandler, Reach, Route, RoutePermission, ServerHandler, check, elsewhere};
@@ -83,7 +85,9 @@ async fn resolve(
     token: &str,
     retry: bool,
 ) -> Result<Result<TokenPermissions, UnknownToken>, ApiError> {
+    let started = Instant::now();
     let mut found = api.access.resolve(&api.store, token).await;
+    api.metrics.time(Timer::ResolveToken, started.elapsed().as_secs_f64() * 1000.0);
     if found.is_err() && retry {
         // The token may be newer than this server's state.
         Box::pin(barrier(api, Consistency::Default)).await?;

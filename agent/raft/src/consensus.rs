@@ -213,6 +213,12 @@ impl Consensus {
         Leadership { leader, is_self, term: metrics.vote.leader_id.term }
     }
 
+    /// The current term, if this server stood for election in it.
+    pub fn own_term(&self) -> Option<u64> {
+        let candidate = self.inner.raft.server_metrics().borrow_watched().vote.leader_id;
+        (candidate.voted_for == self.inner.raft_id).then_some(candidate.term)
+    }
+
     /// The time since the last contact with the leader; `None` if there was none since startup. On the leader it is
     /// zero, or the time since it lost its quorum.
     pub fn last_contact(&self) -> Option<Duration> {

@@ -31,6 +31,7 @@ mod manual;
 mod measurements;
 mod mesh;
 mod mesh_ca;
+mod monitoring;
 mod moving;
 mod mutual_tls;
 mod notify;

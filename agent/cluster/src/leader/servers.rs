@@ -17,7 +17,7 @@ use agent_core::state::Command;
 use agent_core::store::Store;
 use agent_raft::{Change, Consensus, Server};
 use agent_runtime::env::Env;
-use agent_runtime::telemetry::Metrics;
+use agent_runtime::telemetry::{Counter, Metrics, Timer};
 use tokio::sync::watch;
 
 use crate::gossip::{self, GossipHandle, roster};
@@ -71,7 +71,9 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     let mut warned = String::new();
     let mut warned_of_old = BTreeSet::new();
     let mut told = deps.identity.clone();
+    let mut counted_term = 0;
     loop {
+        record_metrics(&deps, &mut counted_term);
         tell_pool(&deps, &mut told).await;
         let (leadership, known) = (deps.consensus.leadership(), deps.gossip.roster());
         level::follow(&deps, &known, leadership.is_self).await;
@@ -101,6 +103,17 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
             Event::Stop => return,
             Event::Changed | Event::Look => {}
         }
+    }
+}
+
+/// Counts an election that this server started after `counted_term`, and samples the silence of its followers.
+fn record_metrics(deps: &Deps, counted_term: &mut u64) {
+    if let Some(term) = deps.consensus.own_term().filter(|term| term > counted_term) {
+        *counted_term = term;
+        deps.metrics.count(Counter::RaftCandidate);
+    }
+    for silence in deps.consensus.followers().iter().filter_map(|follower| follower.last_contact) {
+        deps.metrics.time(Timer::RaftLastContact, silence.as_secs_f64() * 1000.0);
     }
 }
 

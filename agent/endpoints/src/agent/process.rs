@@ -44,7 +44,7 @@ async fn leave(api: &Api, _: &Request) -> Result<Response, ApiError> {
 }
 
 async fn metrics(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    if request.parameter("format") != Some("prometheus") {
+    if !request.wants_prometheus() {
         return Ok(Response::json(request, api.limits.pretty, &api.metrics.interval(&gauges_now(api).await)));
     }
     let mut response = Response::text(StatusCode::OK, api.metrics.prometheus(&gauges_now(api).await));

@@ -20,7 +20,7 @@ use crate::{Api, ServerApi};
 
 const PREFIX: &str = "/v1/agent/";
 const ENDPOINTS: [&str; 4] = ["metrics", "monitor", "plugins", "templates"];
-const PARAMETERS: [&str; 4] = ["format", "loglevel", "logjson", "pretty"];
+const PARAMETERS: [&str; 3] = ["loglevel", "logjson", "pretty"];
 
 /// The hub's side. `endpoint` is the path below `/v1/agent/`.
 pub(super) async fn at_hub(
@@ -39,6 +39,8 @@ pub(super) async fn at_hub(
     api.fleet.site(site).ok_or_else(|| super::api_error(ChangeError::Unknown(site.to_owned())))?;
     let mut query = request.query.clone();
     query.retain(|(name, _)| PARAMETERS.contains(&name.as_str()));
+    let wants_prometheus = endpoint == "metrics" && request.wants_prometheus();
+    query.extend(wants_prometheus.then(|| ("format".to_owned(), "prometheus".to_owned())));
     let target = format!("{PREFIX}{endpoint}?{}", encode_query(&query));
     let forwarded = crate::own_api::request(Method::GET, &target, request.authorizer.token(), Bytes::new())?;
     let response = api.wan.http(RemoteTarget::Datacenter(site), &forwarded, false).await;
@@ -64,7 +66,7 @@ pub(super) async fn at_hub(
         }
     };
     let is_json = response.headers.get(CONTENT_TYPE).is_some_and(|sent| sent == "application/json");
-    let is_prometheus = status.is_success() && request.parameter("format") == Some("prometheus");
+    let is_prometheus = status.is_success() && wants_prometheus;
     let mut safe = Response { body, ..Response::empty(status) };
     safe.set_header(
         "content-type",

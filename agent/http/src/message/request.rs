@@ -47,6 +47,8 @@ pub struct Request {
     pub follows: Option<Box<String>>,
     /// The `Cache-Control` header of a request with `?cached`.
     pub cache_control: Option<Box<CacheControl>>,
+    /// Whether the `Accept` header names a Prometheus format.
+    pub accepts_prometheus: bool,
 }
 
 impl Request {
@@ -90,7 +92,13 @@ impl Request {
             session: None,
             follows: None,
             cache_control,
+            accepts_prometheus: accepts_prometheus(headers),
         })
+    }
+
+    /// Whether metrics are wanted in the Prometheus text format. `?format` overrides the `Accept` header.
+    pub fn wants_prometheus(&self) -> bool {
+        self.parameter("format").map_or(self.accepts_prometheus, |format| format == "prometheus")
     }
 
     /// The node of the agent that was asked: that is what `_agent` means, and the node of a session that names none. `own` is this agent's.
@@ -143,6 +151,17 @@ impl Request {
     pub fn peer_label(&self) -> String {
         self.peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string())
     }
+}
+
+/// Plain `text/plain` does not count, because JSON clients such as axios list it too.
+fn accepts_prometheus(headers: &HeaderMap) -> bool {
+    let values = headers.get_all(hyper::header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|range| {
+        let mut parts = range.split(';').map(str::trim);
+        let media_type = parts.next().unwrap_or_default();
+        media_type.eq_ignore_ascii_case("application/openmetrics-text")
+            || media_type.eq_ignore_ascii_case("text/plain") && parts.any(|part| part.starts_with("version="))
+    })
 }
 
 fn cache_control(headers: &HeaderMap, query: &[(String, String)]) -> Result<Option<Box<CacheControl>>, ApiError> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket, lookup_host};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::exposition::{Gauge, Labels};
 use super::metrics::{Metrics, RECEIVED_MAX};
@@ -26,6 +26,9 @@ const GAUGES: Duration = Duration::from_secs(10);
 
 /// How long a collector may take to be found and to take what it is sent.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long sending must succeed before an outage is over. The first datagram to a closed port always succeeds.
+const RECOVERY: Duration = Duration::from_secs(60);
 
 /// The largest datagram that no network on the way cuts up, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 1400;
@@ -92,8 +95,8 @@ pub async fn send(
 struct Link {
     collector: Collector,
     socket: Option<Socket>,
-    /// Whether it was said that the collector can't be reached.
-    is_lost: bool,
+    /// The last failure of the current outage, which is logged only once.
+    failed_at: Option<Instant>,
 }
 
 enum Socket {
@@ -103,7 +106,7 @@ enum Socket {
 
 impl Link {
     fn new(collector: Collector) -> Self {
-        Link { collector, socket: None, is_lost: false }
+        Link { collector, socket: None, failed_at: None }
     }
 
     async fn send(&mut self, measures: &[Measure], naming: &Naming) {
@@ -111,18 +114,18 @@ impl Link {
         let sent = timeout(SEND_TIMEOUT, self.try_send(&packets)).await;
         let address = &self.collector.address;
         match sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(()) if self.is_lost => tracing::info!(address, "resumed sending metrics"),
-            Ok(()) => {}
+            Ok(()) => {
+                if self.failed_at.take_if(|failed_at| failed_at.elapsed() >= RECOVERY).is_some() {
+                    tracing::info!(address, "resumed sending metrics");
+                }
+            }
             Err(error) => {
                 self.socket = None;
-                if !self.is_lost {
+                if self.failed_at.replace(Instant::now()).is_none() {
                     tracing::warn!(address, %error, "could not send metrics: discarding them until the collector is reachable");
                 }
-                self.is_lost = true;
-                return;
             }
         }
-        self.is_lost = false;
     }
 
     async fn try_send(&mut self, packets: &[String]) -> io::Result<()> {
@@ -210,6 +213,23 @@ mod tests {
     fn gauges() -> BoxFuture<'static, Vec<Gauge>> {
         let labels = vec![("datacenter".into(), "dc 1".to_owned())];
         Box::pin(async { vec![Gauge { name: "state.nodes".into(), labels, value: 3.0 }] })
+    }
+
+    #[tokio::test]
+    async fn a_closed_udp_port_is_one_outage() {
+        // A connected socket rejects datagrams from everyone else, and keeps its port from other tests.
+        let closed = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let address = closed.local_addr().expect("it is bound");
+        closed.connect(address).await.expect("it connects");
+        let mut link = Link::new(Collector { kind: Kind::Statsd, address: address.to_string() });
+        let measures = [Measure { name: "raft.apply".to_owned(), labels: Labels::new(), value: 1.0, unit: "c" }];
+        while link.failed_at.is_none() {
+            link.send(&measures, &Naming::default()).await;
+        }
+        for _ in 0..10 {
+            link.send(&measures, &Naming::default()).await;
+            assert!(link.failed_at.is_some());
+        }
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use super::collector::Measure;
 use super::exposition::{self, Gauge, Interval, Labels, SeriesName};
 use super::names::{COUNTERS, Counter, HTTP, Naming, TIMERS, Timer};
-use super::series::Series;
+use super::series::{Series, Total};
 use crate::env::Clock;
 
 /// The length of an interval, in milliseconds.
@@ -124,10 +124,21 @@ impl Metrics {
         )
     }
 
-    /// Everything since the start in the Prometheus text format 0.0.4.
+    /// Everything since the start in the Prometheus text format 0.0.4. Unused counters and timers are reported as zero,
+    /// because `increase()` misses the first value of a new series.
     pub fn prometheus(&self, gauges: &[Gauge]) -> String {
         let now = self.clock.wall_ms() / INTERVAL_MS;
-        let shown = |range| self.shown(range).map(|(shown, series)| (shown, series.total(now))).collect();
+        let naming = self.naming.load();
+        let total = |place: usize| {
+            let total = match self.places[place].get() {
+                Some(series) => series.total(now),
+                None if place < COUNTERS.len() + TIMERS.len() => Total::UNUSED,
+                None => return None,
+            };
+            let (name, labels) = self.identity(place);
+            Some((SeriesName { name: naming.value(name)?, labels }, total))
+        };
+        let shown = |range: std::ops::Range<usize>| range.filter_map(total).collect();
         exposition::prometheus(self.gauges(gauges), shown(0..COUNTERS.len()), shown(COUNTERS.len()..self.places.len()))
     }
 
@@ -275,12 +286,16 @@ mod tests {
         metrics.count(Counter::RaftApply);
         metrics.count(Counter::RaftApply);
         metrics.time(Timer::DnsPtrQuery, 0.5);
+        let allowed = ["consul.box", "consul.raft.apply", "consul.raft.state.leader", "consul.dns.ptr"];
+        metrics.filter(allowed.map(str::to_owned).into(), vec!["consul".to_owned()]);
         let gauge =
             Gauge { name: "state.nodes".into(), labels: vec![("datacenter".into(), "dc1".to_owned())], value: 3.0 };
         let expected = concat!(
             "# HELP consul_box_state_nodes consul_box_state_nodes\n# TYPE consul_box_state_nodes gauge\n",
             "consul_box_state_nodes{datacenter=\"dc1\"} 3\n",
             "# HELP consul_raft_apply consul_raft_apply\n# TYPE consul_raft_apply counter\nconsul_raft_apply 2\n",
+            "# HELP consul_raft_state_leader consul_raft_state_leader\n# TYPE consul_raft_state_leader counter\n",
+            "consul_raft_state_leader 0\n",
             "# HELP consul_dns_ptr_query consul_dns_ptr_query\n# TYPE consul_dns_ptr_query summary\n",
             "consul_dns_ptr_query{node=\"n\\\"1\",quantile=\"0.5\"} 0.5\n",
             "consul_dns_ptr_query{node=\"n\\\"1\",quantile=\"0.9\"} 0.5\n",

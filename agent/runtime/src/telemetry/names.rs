@@ -9,6 +9,8 @@ pub enum Counter {
     RaftApply,
     /// How often this server became the leader.
     RaftLeader,
+    /// How often this server started an election.
+    RaftCandidate,
     /// Reads of the catalog and the key/value store.
     Query,
     /// Reads and writes that the agent asked of the servers.
@@ -50,6 +52,10 @@ pub enum Timer {
     CatalogDeregister,
     /// From a command's proposal until it is durable and applied.
     RaftCommit,
+    /// The time since a follower last responded to the leader.
+    RaftLastContact,
+    /// The lookup of a request's ACL token.
+    ResolveToken,
     /// What a `?consistent` read waits for.
     ConsistentRead,
     /// The leader's look at members and catalog.
@@ -65,9 +71,10 @@ pub enum Timer {
 }
 
 /// Every counter, in the order of its discriminants.
-pub(super) const COUNTERS: [(Counter, &str); 14] = [
+pub(super) const COUNTERS: [(Counter, &str); 15] = [
     (Counter::RaftApply, "raft.apply"),
     (Counter::RaftLeader, "raft.state.leader"),
+    (Counter::RaftCandidate, "raft.state.candidate"),
     (Counter::Query, "rpc.query"),
     (Counter::Rpc, "client.rpc"),
     (Counter::RpcFailed, "client.rpc.failed"),
@@ -83,13 +90,15 @@ pub(super) const COUNTERS: [(Counter, &str); 14] = [
 ];
 
 /// Every timer, in the order of its discriminants.
-pub(super) const TIMERS: [(Timer, &str); 12] = [
+pub(super) const TIMERS: [(Timer, &str); 14] = [
     (Timer::KvsApply, "kvs.apply"),
     (Timer::TxnApply, "txn.apply"),
     (Timer::SessionApply, "session.apply"),
     (Timer::CatalogRegister, "catalog.register"),
     (Timer::CatalogDeregister, "catalog.deregister"),
     (Timer::RaftCommit, "raft.commitTime"),
+    (Timer::RaftLastContact, "raft.leader.lastContact"),
+    (Timer::ResolveToken, "acl.ResolveToken"),
     (Timer::ConsistentRead, "rpc.consistentRead"),
     (Timer::LeaderReconcile, "leader.reconcile"),
     (Timer::LeaderReapTombstones, "leader.reapTombstones"),

@@ -73,6 +73,11 @@ pub struct Total {
     pub quantiles: [f64; 3],
 }
 
+impl Total {
+    /// The total of a series that has had no value.
+    pub const UNUSED: Total = Total { count: 0, sum: 0.0, quantiles: [f64::NAN; 3] };
+}
+
 /// A series. Shared; every call holds a lock of its own for a few instructions.
 pub struct Series([Part; PARTS]);
 
