@@ -41,6 +41,7 @@ pub mod client;
 pub mod gossip;
 pub mod leader;
 pub mod load_shedding;
+pub mod login;
 pub mod mesh;
 pub mod notify;
 pub mod peering;

@@ -159,6 +159,8 @@ pub struct ServerApi {
     pub notifiers: Arc<Notifiers>,
     /// The plugin status that agents reported to this server as the leader.
     pub plugin_reports: crate::plugin::nodes::PluginReports,
+    /// The cached keys and connection settings of auth methods.
+    pub authenticator: agent_cluster::login::Authenticator,
     /// The initial configuration of the mesh CA, as JSON; `None` if the mesh is not enabled.
     pub mesh_authority: Option<Secret>,
 }

@@ -310,6 +310,7 @@ async fn server(
         encoded: BodyCache::default(),
         lists: crate::ListCache::new(1 << 20),
         plugin_reports: Default::default(),
+        authenticator: Default::default(),
         renewed,
         server_health: Arc::new(ServerHealth::new(AutopilotConfig::default(), Timing::default().heartbeat)),
         wan,

@@ -2,6 +2,8 @@
 #![no_main]
 
 use agent_core::acl::jwt::verify;
+use agent_core::acl::key_set::{Discovery, KeySet};
+use agent_core::acl::kubernetes::ServiceAccount;
 use agent_core::acl::login::{Identity, fill};
 use agent_core::acl::rules::{Notation, parse, translate};
 use libfuzzer_sys::fuzz_target;
@@ -19,6 +21,18 @@ fuzz_target!(|text: &str| {
     let identity = Identity { values: [("name".to_owned(), "x".to_owned())].into(), ..Identity::default() };
     if let Ok(filled) = fill(text, &identity) {
         assert!(!filled.contains("${"));
+    }
+    if let Ok(keys) = KeySet::parse(text.as_bytes()) {
+        for algorithm in ["RS256", "PS512", "ES256", "EdDSA", "none"] {
+            assert!(!keys.verifies(algorithm, None, b"message", b""));
+        }
+    }
+    if let Ok(discovery) = Discovery::parse(text.as_bytes(), "https://issuer.example") {
+        assert!(discovery.issuer.starts_with("https://issuer.example"));
+    }
+    if let Ok(account) = ServiceAccount::from_review(text.as_bytes()) {
+        assert_eq!(account.path().matches('/').count(), 6);
+        drop(account.with_annotations(text.as_bytes()));
     }
     let settings = [("JWTValidationPubKeys".to_owned(), vec![KEY].into())].into_iter().collect();
     if let Err(refused) = verify(text, &settings, 0) {

@@ -26,13 +26,10 @@ const RULE: Kind = Kind {
 const BIND_NAME: FlagSpec = FlagSpec::value(
     "bind-name",
     "string",
-    "Name of the identity or role to grant. ${value.NAME} is replaced with the JWT claim mapped to NAME.",
+    "Name of the identity, role or policy to grant. May contain ${value.NAME} or ${serviceaccount.name}.",
 );
-const BIND_TYPE: FlagSpec = FlagSpec::value(
-    "bind-type",
-    "string",
-    "Type of identity or role to grant: service (default), node, role or templated-policy.",
-);
+const BIND_TYPE: FlagSpec =
+    FlagSpec::value("bind-type", "string", "What to grant: service (default), node, role, policy or templated-policy.");
 const SELECTOR: FlagSpec = FlagSpec::value(
     "selector",
     "string",

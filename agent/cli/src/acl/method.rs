@@ -33,24 +33,41 @@ const CONFIG: FlagSpec = FlagSpec::value(
 const DISPLAY_NAME: FlagSpec = FlagSpec::value("display-name", "string", "Display name of the auth method.");
 const MAX_TOKEN_TTL: FlagSpec =
     FlagSpec::value("max-token-ttl", "duration", "Lifetime of the tokens that the method issues, from 1m to 24h.");
+const TOKEN_LOCALITY: FlagSpec =
+    FlagSpec::value("token-locality", "string", "Scope of the issued tokens: local (default) or global.");
+const KUBERNETES_HOST: FlagSpec = FlagSpec::value("kubernetes-host", "string", "Address of the Kubernetes API server.");
+const KUBERNETES_CA_CERT: FlagSpec = FlagSpec::value(
+    "kubernetes-ca-cert",
+    "string",
+    "CA certificate of the Kubernetes API server, in PEM format. Pass the certificate itself or @FILE.",
+);
+const KUBERNETES_JWT: FlagSpec = FlagSpec::value(
+    "kubernetes-service-account-jwt",
+    "string",
+    "Service account token with which the servers call the Kubernetes API. Pass the token itself or @FILE.",
+);
 const METHOD_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl auth-method create",
         synopsis: "Create an auth method",
-        about: "Creates an auth method that lets clients log in with a JSON Web Token (JWT).",
+        about: "Creates an auth method that lets clients log in with a JSON Web Token (JWT) or a Kubernetes\n\
+            service account token.",
         examples: &["acl auth-method create -name=ci -type=jwt -config=@ci.json"],
         flags: &[
             CONFIG,
             DESCRIPTION,
             DISPLAY_NAME,
             FORMAT,
+            KUBERNETES_CA_CERT,
+            KUBERNETES_HOST,
+            KUBERNETES_JWT,
             MAX_TOKEN_TTL,
             META,
             NAME,
-            FlagSpec::value("token-locality", "string", "Scope of the issued tokens: local (default) or global."),
-            FlagSpec::value("type", "string", "Type of the auth method. Only jwt is supported."),
+            TOKEN_LOCALITY,
+            FlagSpec::value("type", "string", "Type of the auth method: jwt or kubernetes."),
         ],
         run: Some(create),
         ..METHOD_COMMAND
@@ -59,7 +76,20 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl auth-method update",
         synopsis: "Update an auth method",
         about: "Updates the specified fields of an auth method and keeps the others.",
-        flags: &[CONFIG, DESCRIPTION, DISPLAY_NAME, FORMAT, MAX_TOKEN_TTL, META, NAME, NO_MERGE],
+        flags: &[
+            CONFIG,
+            DESCRIPTION,
+            DISPLAY_NAME,
+            FORMAT,
+            KUBERNETES_CA_CERT,
+            KUBERNETES_HOST,
+            KUBERNETES_JWT,
+            MAX_TOKEN_TTL,
+            META,
+            NAME,
+            NO_MERGE,
+            TOKEN_LOCALITY,
+        ],
         run: Some(update),
         ..METHOD_COMMAND
     },
@@ -124,6 +154,26 @@ fn take_settings(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
         let read = serde_json::from_str(&loaded(run, "config")?);
         body["Config"] =
             read.map_err(|error| Failure::new(format!("Error parsing JSON for auth method config: {error}")))?;
+    }
+    take_kubernetes_settings(run, body)
+}
+
+fn take_kubernetes_settings(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
+    let flags = [
+        ("kubernetes-host", "Host"),
+        ("kubernetes-ca-cert", "CACert"),
+        ("kubernetes-service-account-jwt", "ServiceAccountJWT"),
+    ];
+    for (name, setting) in flags.into_iter().filter(|(name, _)| run.flags.is_set(name)) {
+        if run.flags.is_set("config") {
+            return Err(Failure::new(format!(
+                "Cannot use '-{name}' with '-config': set {setting} in the JSON instead"
+            )));
+        }
+        if body["Type"] != "kubernetes" {
+            return Err(Failure::new(format!("The '-{name}' flag requires an auth method of type kubernetes")));
+        }
+        body["Config"][setting] = loaded(run, name)?.into();
     }
     Ok(())
 }

@@ -1,18 +1,13 @@
-//! Verifies JSON Web Tokens against the public keys of an auth method.
+//! Verifies JSON Web Tokens against the public keys and the settings of an auth method.
 
 use std::collections::BTreeMap;
 
 use agent_compat::duration;
 use base64::Engine;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Map, Value};
-use x509_parser::asn1_rs::Oid;
-use x509_parser::oid_registry::{
-    OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_PKCS1_RSAENCRYPTION, OID_SIG_ED25519,
-};
-use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 
+use super::key_set::{KeySet, PublicKey};
 use super::login::Identity;
 use crate::state::tables::UnixMs;
 
@@ -25,7 +20,7 @@ const USUAL_LIFE_S: u64 = 150;
 /// How far the clock of whoever made it may be off, in seconds.
 const USUAL_SKEW_S: u64 = 60;
 
-/// The settings of an auth method of type `jwt`. The last ones mean what the first ones do, but from elsewhere.
+/// The settings of an auth method of type `jwt`.
 pub const SETTINGS: [&str; 13] = [
     "BoundAudiences",
     "BoundIssuer",
@@ -42,77 +37,94 @@ pub const SETTINGS: [&str; 13] = [
     "OIDCDiscoveryURL",
 ];
 
-type Algorithm = &'static dyn VerificationAlgorithm;
-
-/// The supported algorithms: the name in a token, the OID of the key type or curve, and the verifier.
-fn algorithms() -> [(&'static str, Oid<'static>, Algorithm); 4] {
-    [
-        ("RS256", OID_PKCS1_RSAENCRYPTION, &signature::RSA_PKCS1_2048_8192_SHA256),
-        ("ES256", OID_EC_P256, &signature::ECDSA_P256_SHA256_FIXED),
-        ("ES384", OID_NIST_EC_P384, &signature::ECDSA_P384_SHA384_FIXED),
-        ("EdDSA", OID_SIG_ED25519, &signature::ED25519),
-    ]
+/// The origin of an auth method's public keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeySource {
+    /// `JWTValidationPubKeys`.
+    Static(KeySet),
+    /// `JWKSURL` or `OIDCDiscoveryURL`.
+    Remote(RemoteKeys),
 }
 
-/// A public key in PEM form.
-struct Key {
-    algorithm: &'static str,
-    key: UnparsedPublicKey<Vec<u8>>,
+/// The location of an issuer's keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteKeys {
+    /// The URL of the key set, or the issuer's URL if `is_discovered`.
+    pub url: String,
+    /// The CAs to trust, in PEM format; empty for the system's CAs.
+    pub ca_pem: String,
+    /// Whether the key set is found through OpenID Connect discovery.
+    pub is_discovered: bool,
 }
 
-impl Key {
-    fn parse(pem: &str) -> Option<Key> {
-        let (_, rest) = pem.split_once("-----BEGIN PUBLIC KEY-----")?;
-        let (body, _) = rest.split_once("-----END PUBLIC KEY-----")?;
-        let body: String = body.split_whitespace().collect();
-        let der = STANDARD.decode(body).ok()?;
-        let (_, info) = SubjectPublicKeyInfo::from_der(&der).ok()?;
-        let key_type = match info.algorithm.algorithm {
-            oid if oid == OID_KEY_TYPE_EC_PUBLIC_KEY => info.algorithm.parameters?.oid().ok()?,
-            oid => oid,
-        };
-        let (algorithm, _, verifier) = algorithms().into_iter().find(|(_, oid, _)| *oid == key_type)?;
-        let bits = info.subject_public_key;
-        (bits.unused_bits == 0).then(|| Key { algorithm, key: UnparsedPublicKey::new(verifier, bits.data.to_vec()) })
+impl RemoteKeys {
+    /// The names of the settings that hold the URL and the CAs.
+    #[must_use]
+    pub fn setting_names(&self) -> [&'static str; 2] {
+        if self.is_discovered { DISCOVERY } else { JWKS }
     }
 }
 
-/// Whether an auth method can be used with these settings.
+const JWKS: [&str; 2] = ["JWKSURL", "JWKSCACert"];
+const DISCOVERY: [&str; 2] = ["OIDCDiscoveryURL", "OIDCDiscoveryCACert"];
+
+/// Validates the settings of an auth method, and returns the origin of its keys.
 ///
 /// # Errors
-/// What is wrong with them, in Consul's words.
-pub fn check_settings(settings: &Map<String, Value>) -> Result<(), String> {
-    if let Some(unknown) = settings.keys().find(|name| !SETTINGS.contains(&name.as_str())) {
-        return Err(format!("error decoding config: 1 error(s) decoding:\n\n* '' has invalid keys: {unknown}"));
-    }
+/// The invalid setting, in Consul's words.
+pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, String> {
+    reject_unknown(settings, &SETTINGS)?;
     check_types(settings)?;
     let is_set =
         |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), Some("")) && !value.is_null());
-    let sources = ["JWTValidationPubKeys", "JWKSURL", "OIDCDiscoveryURL"];
-    if sources.iter().filter(|name| is_set(name)).count() != 1 {
-        let names = "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL'";
-        return Err(format!("{names} must be set for type \"jwt\""));
-    }
-    if let Some(name) = sources[1..].iter().find(|name| is_set(name)) {
-        return Err(format!("{name} is not supported: list the public keys in JWTValidationPubKeys"));
-    }
+    let string = |name: &str| settings.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let pems = texts(settings.get("JWTValidationPubKeys"));
+    let remote: Vec<[&str; 2]> = [JWKS, DISCOVERY].into_iter().filter(|[url, _]| is_set(url)).collect();
     for name in ["ClockSkewLeeway", "ExpirationLeeway", "NotBeforeLeeway"] {
         leeway_s(settings, name, 0)?;
     }
-    let keys = texts(settings.get("JWTValidationPubKeys"));
-    match keys.iter().position(|key| Key::parse(key).is_none()) {
-        Some(place) => Err(format!(
-            "error parsing public key JWTValidationPubKeys[{place}]: data does not contain any valid RSA, ECDSA, or ED25519 public keys"
-        )),
+    match remote[..] {
+        [] if is_set("JWTValidationPubKeys") => static_keys(&pems).map(KeySource::Static),
+        [names @ [url, ca]] if pems.iter().all(String::is_empty) => {
+            let [other_url, other_ca] = if names == JWKS { DISCOVERY } else { JWKS };
+            if is_set(other_ca) {
+                return Err(format!("'{other_ca}' should not be set unless '{other_url}' is set: use '{ca}'"));
+            }
+            Ok(KeySource::Remote(RemoteKeys { url: string(url), ca_pem: string(ca), is_discovered: names != JWKS }))
+        }
+        _ => {
+            let names = "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL'";
+            Err(format!("{names} must be set for type \"jwt\""))
+        }
+    }
+}
+
+/// Rejects a setting that is not in `known`, in Consul's words.
+pub(super) fn reject_unknown(settings: &Map<String, Value>, known: &[&str]) -> Result<(), String> {
+    match settings.keys().find(|name| !known.contains(&name.as_str())) {
+        Some(name) => Err(format!("error decoding config: 1 error(s) decoding:\n\n* '' has invalid keys: {name}")),
         None => Ok(()),
     }
+}
+
+fn static_keys(pems: &[String]) -> Result<KeySet, String> {
+    let parse = |(position, pem): (usize, &String)| {
+        PublicKey::from_pem(pem).ok_or_else(|| {
+            format!(
+                "error parsing public key JWTValidationPubKeys[{position}]: data does not contain any valid RSA, \
+                 ECDSA, or ED25519 public keys"
+            )
+        })
+    };
+    pems.iter().enumerate().map(parse).collect()
 }
 
 /// Rejects settings of the wrong type, which would otherwise restrict nothing.
 fn check_types(settings: &Map<String, Value>) -> Result<(), String> {
     for (name, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
         let (is_valid, expected) = match name.as_str() {
-            "BoundIssuer" => (value.is_string(), "a string"),
+            "BoundIssuer" | "JWKSURL" | "OIDCDiscoveryURL" => (value.is_string(), "a string"),
+            "JWKSCACert" | "OIDCDiscoveryCACert" => (value.is_string(), "a string"),
             "BoundAudiences" | "JWTSupportedAlgs" | "JWTValidationPubKeys" => {
                 (items(Some(value)).iter().all(Value::is_string), "a list of strings")
             }
@@ -150,44 +162,86 @@ fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// Who a token stands for, by the settings of an auth method.
+/// A JWT in compact form. Nothing in it can be trusted until its signature is verified.
+pub struct Jwt<'a> {
+    /// The `alg` header.
+    pub algorithm: String,
+    /// The claims.
+    pub claims: Map<String, Value>,
+    key_id: Option<String>,
+    message: &'a str,
+    signature: Vec<u8>,
+}
+
+impl<'a> Jwt<'a> {
+    /// Decodes a token.
+    ///
+    /// # Errors
+    /// The token is malformed or too long. The error contains no part of the token.
+    pub fn parse(token: &'a str) -> Result<Jwt<'a>, String> {
+        let parse = |why: &str| format!("error parsing token: {why}");
+        if token.is_empty() {
+            return Err("missing jwt".to_owned());
+        }
+        if token.len() > TOKEN_BYTES_MAX {
+            return Err(parse(&format!("the token is longer than {TOKEN_BYTES_MAX} bytes")));
+        }
+        let [header, payload, signed] = token.split('.').collect::<Vec<_>>()[..] else {
+            return Err(parse("square/go-jose: compact JWS format must have three parts"));
+        };
+        let object = |part: &str| -> Option<Map<String, Value>> {
+            serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
+        };
+        let header = object(header).ok_or_else(|| parse("the JWT header is not valid JSON"))?;
+        // RFC 7515, section 4.1.11: a critical extension must be understood, and none is implemented.
+        if header.contains_key("crit") {
+            return Err(parse("the JWT has a crit header, which is not supported"));
+        }
+        let field = |name: &str| header.get(name).and_then(Value::as_str).map(str::to_owned);
+        Ok(Jwt {
+            algorithm: field("alg").unwrap_or_default(),
+            claims: object(payload).ok_or_else(|| parse("the JWT claims are not valid JSON"))?,
+            key_id: field("kid"),
+            message: &token[..token.len() - signed.len() - 1],
+            signature: URL_SAFE_NO_PAD.decode(signed).map_err(|_| parse("the JWT signature is not valid base64"))?,
+        })
+    }
+
+    /// Whether one of `keys` made the signature.
+    #[must_use]
+    pub fn is_signed_by(&self, keys: &KeySet) -> bool {
+        keys.verifies(&self.algorithm, self.key_id.as_deref(), self.message.as_bytes(), &self.signature)
+    }
+
+    /// Verifies the token with an auth method's keys and settings, and returns the mapped claims.
+    ///
+    /// # Errors
+    /// Why the token is rejected.
+    pub fn verify(&self, keys: &KeySet, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, String> {
+        // Earlier versions stored auth methods without this check.
+        check_types(settings)?;
+        let (algorithm, supported) = (&self.algorithm, texts(settings.get("JWTSupportedAlgs")));
+        if !supported.is_empty() && !supported.contains(algorithm) {
+            return Err(format!("the token's signing algorithm {algorithm:?} is not listed in JWTSupportedAlgs"));
+        }
+        if !self.is_signed_by(keys) {
+            return Err("no known key successfully validated the token signature".to_owned());
+        }
+        if keys.issuer().is_some_and(|issuer| self.claims.get("iss").and_then(Value::as_str) != Some(issuer)) {
+            return Err("error validating claims: invalid issuer (iss)".to_owned());
+        }
+        check_claims(&self.claims, settings, now_ms / 1000)?;
+        identity(&self.claims.clone().into(), settings)
+    }
+}
+
+/// Verifies a token with the keys in `JWTValidationPubKeys`.
 ///
 /// # Errors
-/// Why it proves nothing.
+/// Why the token is rejected.
 pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, String> {
-    if token.is_empty() {
-        return Err("missing jwt".to_owned());
-    }
-    if token.len() > TOKEN_BYTES_MAX {
-        return Err(format!("error parsing token: the token is longer than {TOKEN_BYTES_MAX} bytes"));
-    }
-    // Earlier versions stored auth methods without this check.
-    check_types(settings)?;
-    let parse = |why: &str| format!("error parsing token: {why}");
-    let [header, payload, signed] = token.split('.').collect::<Vec<_>>()[..] else {
-        return Err(parse("square/go-jose: compact JWS format must have three parts"));
-    };
-    let object =
-        |part: &str| -> Option<Map<String, Value>> { serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok() };
-    let header = object(header).ok_or_else(|| parse("the JWT header is not valid JSON"))?;
-    // RFC 7515, section 4.1.11: a critical extension must be understood, and none is implemented.
-    if header.contains_key("crit") {
-        return Err(parse("the JWT has a crit header, which is not supported"));
-    }
-    let claims = object(payload).ok_or_else(|| parse("the JWT claims are not valid JSON"))?;
-    let signature = URL_SAFE_NO_PAD.decode(signed).map_err(|_| parse("the JWT signature is not valid base64"))?;
-    let algorithm = header.get("alg").and_then(Value::as_str).unwrap_or_default();
-    let supported = texts(settings.get("JWTSupportedAlgs"));
-    if !supported.is_empty() && !supported.iter().any(|name| name == algorithm) {
-        return Err(format!("the token's signing algorithm {algorithm:?} is not listed in JWTSupportedAlgs"));
-    }
-    let message = &token[..token.len() - signed.len() - 1];
-    let is_valid = |key: Key| key.algorithm == algorithm && key.key.verify(message.as_bytes(), &signature).is_ok();
-    if !texts(settings.get("JWTValidationPubKeys")).iter().filter_map(|key| Key::parse(key)).any(is_valid) {
-        return Err("no known key successfully validated the token signature".to_owned());
-    }
-    check_claims(&claims, settings, now_ms / 1000)?;
-    identity(&claims.into(), settings)
+    let keys = texts(settings.get("JWTValidationPubKeys")).iter().filter_map(|pem| PublicKey::from_pem(pem)).collect();
+    Jwt::parse(token)?.verify(&keys, settings, now_ms)
 }
 
 fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s: u64) -> Result<(), String> {
@@ -276,11 +330,12 @@ fn identity(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, S
         let list: Option<Vec<String>> = items(Some(value)).iter().map(text).collect();
         lists.insert(name, list.ok_or_else(|| format!("error converting claim {path:?} to a list of strings"))?);
     }
-    Ok(Identity { values, lists })
+    Ok(Identity { values, lists, service_account: None })
 }
 
 #[cfg(test)]
 mod tests {
+    use base64::engine::general_purpose::STANDARD;
     use ring::rand::SystemRandom;
     use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair};
     use serde_json::json;
@@ -323,7 +378,7 @@ mod tests {
         let names =
             [&[6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1][..], &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7]].concat();
         let settings = settings(&pem(&names, pair.public_key().as_ref()));
-        assert_eq!(check_settings(&settings), Ok(()));
+        assert!(matches!(key_source(&settings), Ok(KeySource::Static(_))));
         let sign = |message: &[u8]| pair.sign(&random, message).unwrap().as_ref().to_vec();
         let now_s = NOW_MS / 1000;
         let claims = json!({"iss": "us", "aud": "lictor", "sub": "alice", "groups": ["a", "b"], "more": {"age": 7},
@@ -360,7 +415,7 @@ mod tests {
         ] {
             let mut settings = settings.clone();
             settings.insert(name.to_owned(), value);
-            assert!(check_settings(&settings).expect_err(name).contains(name));
+            assert!(key_source(&settings).expect_err(name).contains(name));
             assert!(verify(&signed("ES256", &claims, sign), &settings, NOW_MS).expect_err(name).contains(name));
         }
         let header = encode(br#"{"alg": "ES256", "crit": ["x"], "x": 1}"#);
@@ -381,14 +436,17 @@ mod tests {
 
     #[test]
     fn settings_that_could_not_work_are_refused() {
-        let check =
-            |settings: Value| check_settings(settings.as_object().expect("an object")).expect_err("it is wrong");
+        let check = |settings: Value| key_source(settings.as_object().expect("an object")).expect_err("it is wrong");
         assert!(check(json!({})).starts_with("exactly one of"));
         assert!(check(json!({"JWTValidationPubKeys": ["x"]})).contains("JWTValidationPubKeys[0]"));
         assert!(check(json!({"Nope": 1})).ends_with("has invalid keys: Nope"));
         assert!(check(json!({"JWTValidationPubKeys": ["x"], "ClockSkewLeeway": "soon"})).contains("ClockSkewLeeway"));
-        assert!(check(json!({"JWKSURL": "https://x"})).contains("list the public keys"));
+        assert!(check(json!({"JWKSURL": "https://x", "OIDCDiscoveryURL": "https://x"})).starts_with("exactly one of"));
+        assert!(check(json!({"JWKSURL": "https://x", "JWTValidationPubKeys": ["x"]})).starts_with("exactly one of"));
+        assert!(check(json!({"JWKSURL": "https://x", "OIDCDiscoveryCACert": "x"})).contains("use 'JWKSCACert'"));
+        assert!(check(json!({"JWKSURL": "https://x", "JWKSCACert": ["x"]})).contains("JWKSCACert must be a string"));
     }
+
     /// As Consul 1.8.7 judges them.
     #[test]
     fn a_token_counts_for_a_while_around_the_times_that_it_names() {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
+use super::kubernetes::ServiceAccount;
 use super::record::Record;
 use super::templated::Template;
 use crate::filter::{self, Family, Filter, Selectable};
@@ -11,13 +12,31 @@ use crate::interpolation::{self, Fault};
 use crate::state::State;
 use crate::state::tables::Collection;
 
-/// Whom an auth method vouches for, by the names that its settings give to claims.
+/// The attributes of a credential that an auth method has verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// `value.` in selectors and names.
     pub values: BTreeMap<String, String>,
     /// `list.` in selectors.
     pub lists: BTreeMap<String, Vec<String>>,
+    /// `serviceaccount.` in selectors and names. Only a `kubernetes` auth method sets it.
+    pub service_account: Option<ServiceAccount>,
+}
+
+impl Identity {
+    /// The selectors that binding rules may use for this identity.
+    #[must_use]
+    pub fn family(&self) -> Family {
+        if self.service_account.is_some() { Family::KubernetesLogin } else { Family::Login }
+    }
+
+    fn variable(&self, name: &str) -> Option<&str> {
+        match name.split_once('.')? {
+            ("value", name) => self.values.get(name).map(String::as_str),
+            ("serviceaccount", name) => self.service_account.as_ref()?.attribute(name),
+            _ => None,
+        }
+    }
 }
 
 impl Selectable for Identity {
@@ -27,17 +46,20 @@ impl Selectable for Identity {
             [kind] if kind == "value" => filter::Value::TextMap(&self.values),
             [kind, name] if kind == "value" => self.values.get(name).map_or("", String::as_str).into(),
             [kind, name] if kind == "list" => filter::Value::Strings(self.lists.get(name).map_or(&[], Vec::as_slice)),
+            [kind, name] if kind == "serviceaccount" => {
+                self.service_account.as_ref().and_then(|account| account.attribute(name)).unwrap_or_default().into()
+            }
             _ => filter::Value::Unset,
         }
     }
 }
 
-/// A name with the values of an identity in place of `${value.NAME}`.
+/// A name with the values of an identity in place of `${value.NAME}` and `${serviceaccount.NAME}`.
 ///
 /// # Errors
 /// A value that the identity does not have, in Consul's words.
 pub fn fill(template: &str, identity: &Identity) -> Result<String, Fault> {
-    interpolation::fill(template, |variable| identity.values.get(variable.strip_prefix("value.")?).map(String::as_str))
+    interpolation::fill(template, |variable| identity.variable(variable))
 }
 
 /// Whether a name may stand for a service, node or role.
@@ -64,7 +86,7 @@ pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str
     let mut granted: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for rule in Record::all(state, Collection::BindingRule) {
         let selects =
-            || Filter::compile(Family::Login, rule.text("Selector")).is_ok_and(|filter| filter.matches(identity));
+            || Filter::compile(identity.family(), rule.text("Selector")).is_ok_and(|filter| filter.matches(identity));
         if rule.text("AuthMethod") != method || !selects() {
             continue;
         }
@@ -79,10 +101,15 @@ pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str
             TEMPLATED => ("TemplatedPolicies", templated(rule.text("BindName"), &name)),
             "service" => ("ServiceIdentities", json!({"ServiceName": name})),
             "node" => ("NodeIdentities", json!({"NodeName": name, "Datacenter": datacenter})),
-            _ => match Record::named(state, Collection::AclRole, &name) {
+            "policy" => match Record::named(state, Collection::AclPolicy, &name) {
+                Some(policy) => ("Policies", policy.id.into()),
+                None => continue,
+            },
+            "role" => match Record::named(state, Collection::AclRole, &name) {
                 Some(role) => ("Roles", role.id.into()),
                 None => continue,
             },
+            _ => continue,
         };
         let grants = granted.entry(member).or_default();
         if !grants.contains(&grant) {
@@ -124,6 +151,7 @@ mod tests {
         let identity = |name: &str, groups: &[&str]| Identity {
             values: [("name".to_owned(), name.to_owned())].into(),
             lists: [("groups".to_owned(), groups.iter().map(|group| (*group).to_owned()).collect())].into(),
+            service_account: None,
         };
         let given = |identity: &Identity, method: &str| Value::Object(grants(&state, method, identity, "dc1"));
         let alice = json!({"ServiceIdentities": [{"ServiceName": "web-alice"}], "Roles": ["id of r1"]});

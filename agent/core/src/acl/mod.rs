@@ -2,12 +2,16 @@
 //!
 //! Operators write [`rules`] and link them to tokens, which are stored as [`record`]s. [`resolve`] merges a token's
 //! rules and [`templated`] policies into its [`Permissions`]. [`effect`] authorizes writes. [`login`] grants a token for a
-//! credential that [`jwt`] has verified.
+//! credential that [`jwt`] or [`kubernetes`] has verified. An issuer's [`key_set`] is stored in a [`key_cache`].
 
 pub mod effect;
 pub mod enforcement;
 pub mod jwt;
+pub mod key_cache;
+pub mod key_set;
+pub mod kubernetes;
 pub mod login;
+pub mod method;
 pub mod record;
 pub mod resolve;
 pub mod rights;

@@ -206,7 +206,9 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
             ("tokens whose secret is not a UUID", "AccessorID")
         }
         kind::LEGACY_TOKEN => ("legacy tokens", "Name"),
-        kind::AUTH_METHOD if record.text("Type") != "jwt" => ("auth methods of unsupported types", "Name"),
+        kind::AUTH_METHOD if !crate::acl::method::TYPES.contains(&record.text("Type").as_str()) => {
+            ("auth methods of unsupported types", "Name")
+        }
         kind::AUTOPILOT => ("autopilot settings", ""),
         _ if kind::INTERNAL.contains(&kind) => ("internal records", ""),
         _ if kind::VIRTUAL_IP.contains(&kind) => ("virtual IPs", ""),

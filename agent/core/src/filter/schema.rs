@@ -22,6 +22,8 @@ pub enum Family {
     Health,
     /// Binding rules: [`crate::acl::login::Identity`].
     Login,
+    /// Binding rules of a `kubernetes` auth method: [`crate::acl::login::Identity`].
+    KubernetesLogin,
     /// `/v1/connect/intentions`: [`crate::mesh::intention::Intention`].
     Intentions,
     /// `/v1/sites`: [`crate::fleet::report::SiteState`].
@@ -37,6 +39,7 @@ impl Family {
             Family::Checks => &CHECK,
             Family::Health => &HEALTH,
             Family::Login => &LOGIN,
+            Family::KubernetesLogin => &KUBERNETES_LOGIN,
             Family::Intentions => &INTENTION,
             Family::Sites => &SITE,
         }
@@ -191,6 +194,9 @@ const CHECK: Shape = Shape::Record(&[
 ]);
 
 const LOGIN: Shape = Shape::Record(&[("value", TEXT_MAP), ("list", &Shape::Map(TEXTS))]);
+
+const KUBERNETES_LOGIN: Shape =
+    Shape::Record(&[("serviceaccount", &Shape::Record(&[("namespace", TEXT), ("name", TEXT), ("uid", TEXT)]))]);
 
 const INTENTION: Shape = Shape::Record(&[
     ("ID", TEXT),

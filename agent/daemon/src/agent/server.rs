@@ -196,6 +196,7 @@ impl ServerParts {
             encoded: agent_endpoints::BodyCache::default(),
             lists: agent_endpoints::ListCache::new(settings.resources.list_bytes_max),
             plugin_reports: Default::default(),
+            authenticator: Default::default(),
             renewed,
             server_health,
             levels,

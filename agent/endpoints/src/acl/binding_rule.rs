@@ -1,8 +1,10 @@
 //! `/v1/acl/binding-rule`: maps logins through an auth method to roles and identities.
 
-use agent_core::acl::login::{Identity, TEMPLATED, fill, is_name};
+use agent_core::acl::login::{TEMPLATED, fill, is_name};
+use agent_core::acl::method::sample_identity;
 use agent_core::acl::record::Record;
-use agent_core::filter::{Family, Filter, FilterError};
+use agent_core::filter::{Filter, FilterError};
+use agent_core::level::ROLLOUTS;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::decode::text_of;
@@ -62,16 +64,13 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     let Some(known) = api.store.read(|state| Record::by_id(state, Collection::AuthMethod, method)) else {
         return Err(ApiError::internal(format!("cannot find auth method with name {method:?}")));
     };
-    // Whoever comes by the method has these, with any text.
-    let mappings = known.members["Config"]["ClaimMappings"].as_object().into_iter().flatten();
-    let names = mappings.filter_map(|(_, name)| Some((name.as_str()?.to_owned(), "x".to_owned())));
-    let identity = Identity { values: names.collect(), ..Identity::default() };
-    if let Err(error) = Filter::compile(Family::Login, rule.text("Selector")) {
+    let identity = sample_identity(&known);
+    if let Err(error) = Filter::compile(identity.family(), rule.text("Selector")) {
         let (FilterError::Malformed(why) | FilterError::SchemaMismatch(why)) = error;
         return Err(ApiError::internal(format!("invalid Binding Rule: Selector is invalid: {why}")));
     }
     let kind = rule.text("BindType");
-    if !matches!(kind, "service" | "role" | "node" | TEMPLATED) {
+    if !matches!(kind, "service" | "role" | "policy" | "node" | TEMPLATED) {
         return invalid(&format!("unknown BindType {kind:?}"));
     }
     let (given, member) = match kind {
@@ -87,6 +86,10 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     };
     if !why.is_empty() {
         return invalid(&why);
+    }
+    if kind == "policy" {
+        // A 0.6 server would grant the role of that name instead.
+        api.levels.reach(ROLLOUTS).await.map_err(|outdated| RULE.invalid(format!("BindType policy: {outdated}")))?;
     }
     write_documents(api, vec![rule.put()]).await?;
     let view = api.store.read(|state| find(state, &rule.id));

@@ -2,13 +2,13 @@
 
 use agent_cluster::acl::UnknownToken;
 use agent_compat::duration;
-use agent_core::acl::jwt::verify;
 use agent_core::acl::login::grants;
 use agent_core::acl::record::Record;
+use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::decode::{first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
-use serde_json::{Map, Value};
+use hyper::StatusCode;
 
 use super::{bad_request, deletion, enabled, token, write};
 use crate::ServerApi;
@@ -19,13 +19,19 @@ pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response
     let body = first_value(&request.body);
     let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;
     let name = text_of(&body, "AuthMethod");
-    let method = api.store.read(|state| Record::by_id(state, Collection::AuthMethod, name)).ok_or(UnknownToken)?;
+    let find = |state: &State| Record::by_id(state, Collection::AuthMethod, name);
+    let method = api.store.read(find).ok_or(UnknownToken)?;
+    let identity = api.authenticator.authenticate(&api.env, &api.store, &method, text_of(&body, "BearerToken"));
+    let identity = Box::pin(identity).await.map_err(ApiError::internal)?;
+    // The method may have been changed or deleted while its issuer was responding.
+    let members = api.store.read(|state| match find(state) {
+        Some(current) if current.members == method.members => {
+            Ok(grants(state, name, &identity, &api.identity.datacenter))
+        }
+        Some(_) => Err(ApiError::new(StatusCode::CONFLICT, "the auth method was modified during the login: try again")),
+        None => Err(UnknownToken.into()),
+    })?;
     let now_ms = api.env.clock.wall_ms();
-    let settings = method.members.get("Config").and_then(Value::as_object);
-    let nothing = Map::new();
-    let identity = verify(text_of(&body, "BearerToken"), settings.unwrap_or(&nothing), now_ms);
-    let identity = identity.map_err(ApiError::internal)?;
-    let members = api.store.read(|state| grants(state, name, &identity, &api.identity.datacenter));
     if members.is_empty() {
         return Err(ApiError::denied());
     }

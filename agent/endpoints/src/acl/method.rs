@@ -1,7 +1,8 @@
 //! `/v1/acl/auth-method`: manages the identity providers used for login.
 
+use agent_cluster::login::validate;
 use agent_compat::duration;
-use agent_core::acl::jwt::check_settings;
+use agent_core::acl::method::{TYPES, canonical_settings};
 use agent_core::acl::record::Record;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
@@ -71,8 +72,8 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     if method.modify_index > 0 && kind != method.text("Type") {
         return Err(ApiError::internal("the Type field of an Auth Method is immutable"));
     }
-    if kind != "jwt" {
-        return Err(METHOD.invalid("Type should be one of: [jwt]"));
+    if !TYPES.contains(&kind.as_str()) {
+        return Err(METHOD.invalid(format!("Type should be one of: [{}]", TYPES.join(" "))));
     }
     let ttl_ns = fields.duration("MaxTokenTTL").map_err(|error| METHOD.mistake(error))?;
     let limit = |than: &str, limit| {
@@ -89,10 +90,11 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return Err(METHOD.invalid("TokenLocality should be one of 'local' or 'global'"));
     }
     let settings = fields.get("Config").cloned().unwrap_or_else(|| Map::new().into());
-    let Some(checked) = settings.as_object() else { return Err(METHOD.undecoded("Config should be an object")) };
-    check_settings(checked).map_err(|why| METHOD.invalid(why))?;
+    let Value::Object(settings) = settings else { return Err(METHOD.undecoded("Config should be an object")) };
+    let settings = canonical_settings(settings).map_err(|why| METHOD.invalid(why))?;
+    validate(&kind, &settings).map_err(|why| METHOD.invalid(why))?;
     method.set("Type", kind.into());
-    method.set("Config", settings);
+    method.set("Config", settings.into());
     let ttl = if ttl_ns == 0 { String::new() } else { duration::format(ttl_ns) };
     for (member, text) in [
         ("DisplayName", text("DisplayName")?),

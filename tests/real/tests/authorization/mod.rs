@@ -7,6 +7,8 @@ mod case;
 mod differential;
 mod enforcement;
 mod federation;
+mod issuer;
+mod login;
 mod policy;
 mod property;
 mod reads;

@@ -37,15 +37,14 @@ fn links_ids_flags_and_the_mesh_ca_are_preserved() {
 
     for _ in 0..2 {
         let (succeeded, said) = lictor.command(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
-        assert!(
-            succeeded && said.contains(r#"unsupported types): "k8s""#) && said.contains(r#"without policy "deleted""#),
-            "{said}"
-        );
+        assert!(succeeded && said.contains(r#"without policy "deleted""#), "{said}");
     }
 
     let access = |token: &Api| ["GET kv/k", "PUT kv/k v"].map(|line| token.at(&lictor).status(line));
     assert_eq!([&deleted, &reused, &renamed].map(access), [[403, 403], [403, 403], [200, 403]]);
     assert_eq!(new.ok("GET kv/k")[0]["Flags"], u64::MAX);
+    assert_eq!(new.ok("GET acl/auth-method/k8s")["Config"], config);
+    assert_eq!(new.list("acl/binding-rules?authmethod=k8s").len(), 1);
     for path in ["acl/policies", "acl/roles", "query", "connect/intentions"] {
         let ids = |api: &Api| api.list(path).iter().map(|record| record["ID"].clone()).collect::<Vec<_>>();
         assert_eq!(ids(&new), ids(&old), "{path}");

@@ -1,0 +1,161 @@
+//! Size-limited HTTP requests to an identity provider. The caller sets the timeout.
+
+use std::time::Duration;
+
+use agent_core::health::spec::TlsOptions;
+use agent_runtime::env::{Env, Stream};
+use agent_tls::{TlsConnector, TrustedRoots, handshake};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use url::{Position, Url};
+
+/// The size limit of a response, in bytes.
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+const REDIRECTS_MAX: usize = 3;
+
+/// The time limit for connecting to one address of a host that has more.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Parses the URL of an identity provider.
+///
+/// # Errors
+/// The remedy, to follow the name of the setting. It omits the URL, which may contain a password.
+pub fn parse_url(text: &str, requires_https: bool) -> Result<Url, String> {
+    let url = Url::parse(text).map_err(|error| format!("must be an http:// or https:// URL: {error}"))?;
+    match url.scheme() {
+        _ if !url.username().is_empty() || url.password().is_some() => Err("must not contain credentials".to_owned()),
+        "https" => Ok(url),
+        _ if requires_https => Err("must be an https:// URL".to_owned()),
+        "http" => Ok(url),
+        _ => Err("must be an http:// or https:// URL".to_owned()),
+    }
+}
+
+/// Resolves a URL that `base` refers to. HTTPS never leads to plain HTTP.
+///
+/// # Errors
+/// As [`parse_url`].
+pub fn follow(base: &Url, reference: &str) -> Result<Url, String> {
+    let url = base.join(reference).map_err(|error| format!("must be a URL: {error}"))?;
+    parse_url(url.as_str(), base.scheme() == "https")
+}
+
+/// `base` with `path` appended to its own path.
+#[must_use]
+pub fn below(base: &Url, path: &str) -> Url {
+    let mut url = base.clone();
+    url.set_path(&format!("{}{path}", base.path().trim_end_matches('/')));
+    url
+}
+
+/// The URL without its query, which may contain a secret.
+fn for_log(url: &Url) -> &str {
+    &url[..Position::AfterPath]
+}
+
+/// An HTTP/1.1 client that opens a connection for each request.
+pub struct Client {
+    tls: TlsConnector,
+}
+
+impl Client {
+    /// Trusts only the CAs in `ca_pem`, or the system's CAs if that is empty.
+    ///
+    /// # Errors
+    /// The remedy, to follow the name of the setting.
+    pub fn new(ca_pem: &str) -> Result<Client, String> {
+        if ca_pem.is_empty() {
+            return Ok(Client { tls: TlsConnector::default() });
+        }
+        let mut roots = TrustedRoots::none();
+        if !ca_pem.contains("-----BEGIN CERTIFICATE-----") || roots.add_pem(ca_pem).is_err() {
+            return Err("must contain CA certificates in PEM format".to_owned());
+        }
+        Ok(Client { tls: TlsConnector::trusting(roots) })
+    }
+
+    /// Fetches a public document, and follows redirects.
+    ///
+    /// # Errors
+    /// The request fails, or its status is not 200.
+    pub async fn get(&self, env: &Env, url: &Url) -> Result<Bytes, String> {
+        let mut url = url.clone();
+        for _ in 0..=REDIRECTS_MAX {
+            let response = self.send(env, &url, None, None).await?;
+            let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok());
+            url = match (response.status().as_u16(), location) {
+                (200, _) => return Ok(response.body().clone()),
+                (301..=303 | 307 | 308, Some(location)) => {
+                    follow(&url, location).map_err(|why| format!("{}: the redirect target {why}", for_log(&url)))?
+                }
+                (status, _) => return Err(format!("{}: unexpected response code {status}", for_log(&url))),
+            };
+        }
+        Err(format!("{}: more than {REDIRECTS_MAX} redirects", for_log(&url)))
+    }
+
+    /// Sends a GET request, or a POST request with a JSON `body`. It follows no redirect.
+    ///
+    /// # Errors
+    /// No complete response arrives.
+    pub async fn send(
+        &self,
+        env: &Env,
+        url: &Url,
+        bearer_token: Option<&str>,
+        body: Option<String>,
+    ) -> Result<Response<Bytes>, String> {
+        let mut request = Request::builder()
+            .uri(&url[Position::BeforePath..Position::AfterQuery])
+            .header(HOST, &url[Position::BeforeHost..Position::AfterPort])
+            .header(USER_AGENT, concat!("lictor/", env!("CARGO_PKG_VERSION")))
+            .header(ACCEPT, "application/json, */*");
+        if let Some(token) = bearer_token {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        if body.is_some() {
+            request = request.method(Method::POST).header(CONTENT_TYPE, "application/json");
+        }
+        let failed = |why: String| format!("{}: {why}", for_log(url));
+        let request = request.body(Full::from(body.unwrap_or_default())).map_err(|error| failed(error.to_string()))?;
+        let stream = self.connect(env, url).await.map_err(failed)?;
+        exchange(stream, request).await.map_err(failed)
+    }
+
+    async fn connect(&self, env: &Env, url: &Url) -> Result<Box<dyn Stream>, String> {
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let stream = dial(env, host, url.port_or_known_default().unwrap_or_default()).await?;
+        if url.scheme() != "https" {
+            return Ok(stream);
+        }
+        Ok(Box::new(handshake(self.tls.client_config().await?, stream, host, &TlsOptions::default()).await?))
+    }
+}
+
+/// Tries each address of a host: `localhost` often resolves to an IPv6 address on which the issuer does not listen.
+async fn dial(env: &Env, host: &str, port: u16) -> Result<Box<dyn Stream>, String> {
+    let addresses = env.network.look_up(host, port).await.map_err(|error| error.to_string())?;
+    let (last, others) = addresses.split_last().ok_or("the host does not resolve to an IP address")?;
+    for address in others {
+        if let Ok(Ok(stream)) = tokio::time::timeout(ADDRESS_TIMEOUT, env.network.connect(*address)).await {
+            return Ok(stream);
+        }
+    }
+    env.network.connect(*last).await.map_err(|error| error.to_string())
+}
+
+async fn exchange(stream: Box<dyn Stream>, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, String> {
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+    // Dropping the set closes the connection, also after a timeout.
+    let mut driver = tokio::task::JoinSet::new();
+    driver.spawn(connection);
+    let (head, body) = sender.send_request(request).await.map_err(|error| error.to_string())?.into_parts();
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| format!("could not read a response of up to {BODY_BYTES_MAX} bytes: {error}"))?;
+    Ok(Response::from_parts(head, body.to_bytes()))
+}

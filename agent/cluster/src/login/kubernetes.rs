@@ -1,0 +1,88 @@
+//! Has a Kubernetes API server review service account tokens. Results are not cached, so a revocation applies at once.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use agent_core::Instant;
+use agent_core::acl::kubernetes::{ApiServer, REVIEW_PATH, ServiceAccount, review_request};
+use agent_runtime::env::Env;
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+use url::Url;
+
+use super::http::{Client, below, parse_url};
+
+/// The time limit of a review, including the wait for a slot.
+const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The most reviews in flight for one auth method.
+const REVIEWS_MAX: usize = 8;
+
+/// The shortest interval between two warnings about one auth method.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+enum Failure {
+    /// The token is invalid. The client receives the reason.
+    Rejected(String),
+    /// The API server gave no decision. The log receives the reason.
+    Unavailable(String),
+}
+
+pub(super) struct Reviewer {
+    url: Url,
+    token: String,
+    client: Client,
+    slots: Semaphore,
+    next_warning: Mutex<Instant>,
+}
+
+impl Reviewer {
+    pub(super) fn new(server: ApiServer) -> Result<Reviewer, String> {
+        Ok(Reviewer {
+            // Both requests carry credentials.
+            url: parse_url(&server.url, true).map_err(|why| format!("Config.Host {why}"))?,
+            client: Client::new(&server.ca_pem).map_err(|why| format!("Config.CACert {why}"))?,
+            token: server.token,
+            slots: Semaphore::new(REVIEWS_MAX),
+            next_warning: Mutex::new(Instant::START),
+        })
+    }
+
+    /// The service account that `token` belongs to.
+    pub(super) async fn review(&self, env: &Env, method: &str, token: &str) -> Result<ServiceAccount, String> {
+        let error = match tokio::time::timeout(REVIEW_TIMEOUT, self.look_up(env, token)).await {
+            Ok(Ok(account)) => return Ok(account),
+            Ok(Err(Failure::Rejected(reason))) => return Err(reason),
+            Ok(Err(Failure::Unavailable(error))) => error,
+            Err(_) => format!("the API server did not respond within {REVIEW_TIMEOUT:?}"),
+        };
+        let mut next_warning = self.next_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if *next_warning <= env.now() {
+            *next_warning = env.now() + WARNING_INTERVAL;
+            tracing::warn!(method, %error, "could not review a Kubernetes service account token");
+        }
+        Err(format!("could not query the Kubernetes API server of auth method {method:?}: see the server's log"))
+    }
+
+    async fn look_up(&self, env: &Env, token: &str) -> Result<ServiceAccount, Failure> {
+        let _slot = self.slots.acquire().await;
+        let review = self.call(env, REVIEW_PATH, Some(review_request(token))).await?;
+        let account = ServiceAccount::from_review(&review).map_err(Failure::Rejected)?;
+        let object = self.call(env, &account.path(), None).await?;
+        account.with_annotations(&object).map_err(Failure::Rejected)
+    }
+
+    /// The body of an error response is dropped, because it may repeat a token.
+    async fn call(&self, env: &Env, path: &str, body: Option<String>) -> Result<Bytes, Failure> {
+        let response = self.client.send(env, &below(&self.url, path), Some(&self.token), body).await;
+        let response = response.map_err(Failure::Unavailable)?;
+        let status = response.status().as_u16();
+        let remedy = match status {
+            200 | 201 => return Ok(response.into_body()),
+            401 => ": replace the auth method's ServiceAccountJWT",
+            403 => ": allow the auth method's service account to create tokenreviews and to get serviceaccounts",
+            _ => "",
+        };
+        Err(Failure::Unavailable(format!("{path}: unexpected response code {status}{remedy}")))
+    }
+}

@@ -1,0 +1,110 @@
+//! Authenticates logins, with requests to a JWT issuer or a Kubernetes API server where the auth method needs them.
+//!
+//! Login needs no token, so errors sent to the client omit addresses and causes. Those go to the server's log.
+
+pub mod http;
+mod issuer;
+mod kubernetes;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use agent_core::acl::jwt::{self, Jwt, KeySource, key_source};
+use agent_core::acl::kubernetes::ApiServer;
+use agent_core::acl::login::Identity;
+use agent_core::acl::method::{JWT, KUBERNETES};
+use agent_core::acl::record::Record;
+use agent_core::state::tables::{Collection, Index};
+use agent_core::store::Store;
+use agent_runtime::env::Env;
+use serde_json::{Map, Value};
+
+use issuer::Issuer;
+use kubernetes::Reviewer;
+
+/// How the logins of one auth method are verified.
+#[derive(Clone)]
+enum Verifier {
+    StaticKeys,
+    Issuer(Arc<Issuer>),
+    Kubernetes(Arc<Reviewer>),
+}
+
+impl Verifier {
+    fn new(kind: &str, settings: &Map<String, Value>) -> Result<Verifier, String> {
+        match kind {
+            JWT => match key_source(settings)? {
+                KeySource::Static(_) => Ok(Verifier::StaticKeys),
+                KeySource::Remote(remote) => Ok(Verifier::Issuer(Arc::new(Issuer::new(remote)?))),
+            },
+            KUBERNETES => Ok(Verifier::Kubernetes(Arc::new(Reviewer::new(ApiServer::from_settings(settings)?)?))),
+            _ => Err(format!("auth methods of type {kind:?} are not supported")),
+        }
+    }
+}
+
+/// Validates the settings of an auth method. It contacts no issuer, so a method can be created before its issuer runs.
+///
+/// # Errors
+/// The invalid setting.
+pub fn validate(kind: &str, settings: &Map<String, Value>) -> Result<(), String> {
+    Verifier::new(kind, settings).map(drop)
+}
+
+struct CacheEntry {
+    /// Any update of the method evicts its keys.
+    modify_index: Index,
+    /// A restore can repeat an index with other settings.
+    settings: Map<String, Value>,
+    verifier: Verifier,
+}
+
+/// A server's in-memory state for each auth method that has been used.
+#[derive(Default)]
+pub struct Authenticator {
+    methods: Mutex<BTreeMap<String, CacheEntry>>,
+}
+
+impl Authenticator {
+    /// Verifies a bearer token with an auth method.
+    ///
+    /// # Errors
+    /// Why the token is rejected, or that it could not be verified.
+    pub async fn authenticate(
+        &self,
+        env: &Env,
+        store: &Store,
+        method: &Record,
+        token: &str,
+    ) -> Result<Identity, String> {
+        let none = Map::new();
+        let settings = method.members.get("Config").and_then(Value::as_object).unwrap_or(&none);
+        // A malformed token causes no request.
+        let parsed = Jwt::parse(token)?;
+        match self.verifier(store, method, settings)? {
+            Verifier::StaticKeys => jwt::verify(token, settings, env.clock.wall_ms()),
+            Verifier::Issuer(issuer) => {
+                let keys = issuer.keys_for(env, &method.id, &parsed).await?;
+                parsed.verify(&keys, settings, env.clock.wall_ms())
+            }
+            Verifier::Kubernetes(reviewer) => {
+                let account = reviewer.review(env, &method.id, token).await?;
+                Ok(Identity { service_account: Some(account), ..Identity::default() })
+            }
+        }
+    }
+
+    fn verifier(&self, store: &Store, method: &Record, settings: &Map<String, Value>) -> Result<Verifier, String> {
+        let mut methods = self.methods.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_current = |entry: &&CacheEntry| entry.modify_index == method.modify_index && entry.settings == *settings;
+        if let Some(entry) = methods.get(&method.id).filter(is_current) {
+            return Ok(entry.verifier.clone());
+        }
+        let verifier = Verifier::new(method.text("Type"), settings)?;
+        methods.retain(|name, _| store.read(|state| state.document(Collection::AuthMethod, name).value.is_some()));
+        let entry =
+            CacheEntry { modify_index: method.modify_index, settings: settings.clone(), verifier: verifier.clone() };
+        methods.insert(method.id.clone(), entry);
+        Ok(verifier)
+    }
+}

@@ -1,0 +1,142 @@
+//! Decides when an issuer's key set is fetched again, and how long cached keys stay valid.
+//!
+//! Only a token triggers a fetch, so an unused issuer costs no traffic. Any client can send a token with an unknown
+//! key, so the interval between fetches doubles while they return nothing new.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::key_set::KeySet;
+use crate::Instant;
+
+/// How long cached keys are used without a fetch, by default.
+pub const MAX_AGE: Duration = Duration::from_secs(5 * 60);
+
+/// How long after the last successful fetch the keys are used while the issuer is unreachable.
+pub const STALE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// The longest that a token waits for the backoff to end.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    started: Instant,
+    ended: Instant,
+    has_failed: bool,
+    backoff: Duration,
+}
+
+/// The cached keys of one issuer. The driver runs one fetch at a time.
+#[derive(Debug)]
+pub struct KeyCache {
+    max_age: Duration,
+    keys: Option<(Arc<KeySet>, Instant)>,
+    last: Option<Attempt>,
+}
+
+impl KeyCache {
+    /// An empty cache whose keys are fresh for `max_age`.
+    #[must_use]
+    pub fn new(max_age: Duration) -> KeyCache {
+        KeyCache { max_age, keys: None, last: None }
+    }
+
+    /// The keys, if they are recent enough to accept a token without a fetch.
+    #[must_use]
+    pub fn fresh(&self, now: Instant) -> Option<Arc<KeySet>> {
+        self.younger_than(self.max_age, now)
+    }
+
+    /// The keys to use after a fetch was attempted or skipped. Without any, tokens are rejected.
+    #[must_use]
+    pub fn usable(&self, now: Instant) -> Option<Arc<KeySet>> {
+        self.younger_than(STALE_MAX.max(self.max_age), now)
+    }
+
+    fn younger_than(&self, age: Duration, now: Instant) -> Option<Arc<KeySet>> {
+        self.keys.as_ref().filter(|(_, fetched)| now < *fetched + age).map(|(keys, _)| Arc::clone(keys))
+    }
+
+    /// Whether the most recent fetch failed.
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        self.last.is_some_and(|last| last.has_failed)
+    }
+
+    /// When to fetch for a token that `arrived` and that no fresh key verifies; `None` to decide without a fetch.
+    #[must_use]
+    pub fn next_fetch(&self, arrived: Instant, now: Instant) -> Option<Instant> {
+        let Some(last) = self.last else { return Some(now) };
+        // A successful fetch that began before the token arrived may predate the token's key.
+        let is_answered = arrived < if last.has_failed { last.ended } else { last.started };
+        let allowed = now.max(last.ended + last.backoff);
+        (!is_answered && allowed <= now + WAIT_MAX).then_some(allowed)
+    }
+
+    /// Records the result of a fetch: the new keys, which replace all cached keys, or `None` for a failure.
+    pub fn record(&mut self, started: Instant, ended: Instant, fetched: Option<KeySet>) {
+        let is_new = fetched.as_ref().is_some_and(|new| self.keys.as_ref().is_none_or(|(old, _)| **old != *new));
+        let backoff = match self.last {
+            Some(last) if !is_new && started < last.ended + BACKOFF_MAX * 2 => BACKOFF_MAX.min(last.backoff * 2),
+            _ => BACKOFF_MIN,
+        };
+        self.last = Some(Attempt { started, ended, has_failed: fetched.is_none(), backoff });
+        if let Some(keys) = fetched {
+            self.keys = Some((Arc::new(keys), started));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::from_start(Duration::from_secs(seconds))
+    }
+
+    fn keys(issuer: &str) -> Option<KeySet> {
+        Some(KeySet::default().issued_by(issuer.to_owned()))
+    }
+
+    #[test]
+    fn cached_keys_outlast_an_outage_for_a_day() {
+        let mut cache = KeyCache::new(MAX_AGE);
+        assert_eq!((cache.usable(at(0)), cache.next_fetch(at(0), at(0))), (None, Some(at(0))));
+        cache.record(at(0), at(1), keys("a"));
+        assert!(cache.fresh(at(299)).is_some() && cache.fresh(at(300)).is_none());
+        cache.record(at(300), at(305), None);
+        assert!(cache.is_failing() && cache.usable(at(86_399)).is_some() && cache.usable(at(86_400)).is_none());
+        cache.record(at(90_000), at(90_000), keys("b"));
+        assert_eq!(cache.fresh(at(90_001)).unwrap().issuer(), Some("b"));
+    }
+
+    #[test]
+    fn a_stream_of_unknown_keys_causes_two_fetches_a_minute() {
+        for result in [keys("a"), None] {
+            let (mut cache, mut fetches) = (KeyCache::new(MAX_AGE), 0);
+            for second in 0..3600 {
+                if cache.next_fetch(at(second), at(second)) == Some(at(second)) {
+                    cache.record(at(second), at(second), result.clone());
+                    fetches += 1;
+                }
+            }
+            assert_eq!(fetches, 124);
+            cache.record(at(4000), at(4000), result);
+            assert_eq!(cache.next_fetch(at(4000), at(4000)), Some(at(4001)), "a quiet minute resets the backoff");
+        }
+    }
+
+    #[test]
+    fn waiting_tokens_share_a_fetch_unless_it_may_predate_their_key() {
+        let mut cache = KeyCache::new(MAX_AGE);
+        cache.record(at(10), at(12), keys("a"));
+        assert_eq!(cache.next_fetch(at(9), at(12)), None);
+        assert_eq!(cache.next_fetch(at(11), at(12)), Some(at(13)));
+        cache.record(at(13), at(18), None);
+        assert_eq!(cache.next_fetch(at(17), at(18)), None);
+    }
+}

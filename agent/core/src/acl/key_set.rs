@@ -1,0 +1,255 @@
+//! The public keys that verify JWT signatures: PEM keys, JSON Web Key Sets (RFC 7517) and OpenID Connect discovery.
+
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
+use serde::Deserialize;
+use serde_json::Value;
+use x509_parser::oid_registry::{OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_SIG_ED25519};
+use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
+use x509_parser::public_key::PublicKey as X509Key;
+
+/// The most keys in a key set. A token without a key ID is tested against all of them.
+pub const KEYS_MAX: usize = 100;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Material {
+    Rsa { modulus: Vec<u8>, exponent: Vec<u8> },
+    P256(Vec<u8>),
+    P384(Vec<u8>),
+    Ed25519(Vec<u8>),
+}
+
+impl Material {
+    fn rsa(modulus: &[u8], exponent: &[u8]) -> Material {
+        let unpadded = |number: &[u8]| number.iter().copied().skip_while(|byte| *byte == 0).collect();
+        Material::Rsa { modulus: unpadded(modulus), exponent: unpadded(exponent) }
+    }
+
+    /// Each algorithm belongs to one key type, so a token cannot choose how a key is interpreted.
+    fn verifies(&self, algorithm: &str, message: &[u8], signed: &[u8]) -> bool {
+        let (verifier, key): (&'static dyn VerificationAlgorithm, _) = match (self, algorithm) {
+            (Material::P256(point), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, point),
+            (Material::P384(point), "ES384") => (&signature::ECDSA_P384_SHA384_FIXED, point),
+            (Material::Ed25519(point), "EdDSA") => (&signature::ED25519, point),
+            (Material::Rsa { modulus, exponent }, _) => {
+                let parameters = match algorithm {
+                    "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+                    "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+                    "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+                    "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+                    "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+                    "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+                    _ => return false,
+                };
+                return RsaPublicKeyComponents { n: modulus, e: exponent }.verify(parameters, message, signed).is_ok();
+            }
+            _ => return false,
+        };
+        UnparsedPublicKey::new(verifier, key).verify(message, signed).is_ok()
+    }
+}
+
+/// A key that verifies signatures.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PublicKey {
+    material: Material,
+    id: Option<String>,
+    /// The only algorithm that the issuer allows for this key.
+    algorithm: Option<String>,
+}
+
+/// The fields of a JSON Web Key that a verifier needs.
+#[derive(Deserialize)]
+struct Jwk {
+    kty: String,
+    kid: Option<String>,
+    alg: Option<String>,
+    #[serde(rename = "use")]
+    purpose: Option<String>,
+    key_ops: Option<Vec<String>>,
+    crv: Option<String>,
+    n: Option<String>,
+    e: Option<String>,
+    x: Option<String>,
+    y: Option<String>,
+}
+
+impl PublicKey {
+    /// Reads a `PUBLIC KEY` block; `None` if it is malformed or its key type is not supported.
+    #[must_use]
+    pub fn from_pem(pem: &str) -> Option<PublicKey> {
+        let (_, rest) = pem.split_once("-----BEGIN PUBLIC KEY-----")?;
+        let (body, _) = rest.split_once("-----END PUBLIC KEY-----")?;
+        let der = STANDARD.decode(body.split_whitespace().collect::<String>()).ok()?;
+        let (_, info) = SubjectPublicKeyInfo::from_der(&der).ok()?;
+        let key_type = match &info.algorithm.algorithm {
+            oid if *oid == OID_KEY_TYPE_EC_PUBLIC_KEY => info.algorithm.parameters.clone()?.oid().ok()?,
+            oid => oid.clone(),
+        };
+        let point = info.subject_public_key.data.to_vec();
+        let material = match info.parsed() {
+            Ok(X509Key::RSA(key)) => Material::rsa(key.modulus, key.exponent),
+            _ if key_type == OID_EC_P256 => Material::P256(point),
+            _ if key_type == OID_NIST_EC_P384 => Material::P384(point),
+            _ if key_type == OID_SIG_ED25519 => Material::Ed25519(point),
+            _ => return None,
+        };
+        (info.subject_public_key.unused_bits == 0).then_some(PublicKey { material, id: None, algorithm: None })
+    }
+
+    fn from_jwk(key: Value) -> Option<PublicKey> {
+        let key: Jwk = serde_json::from_value(key).ok()?;
+        let may_verify = key.key_ops.is_none_or(|operations| operations.iter().any(|name| name == "verify"));
+        if !may_verify || key.purpose.is_some_and(|purpose| purpose != "sig") {
+            return None;
+        }
+        let bytes = |field: &Option<String>| URL_SAFE_NO_PAD.decode(field.as_deref()?.trim_end_matches('=')).ok();
+        // SEC 1 marks an uncompressed point with the byte 4.
+        let point = || Some([vec![4], bytes(&key.x)?, bytes(&key.y)?].concat());
+        let material = match (key.kty.as_str(), key.crv.as_deref()) {
+            ("RSA", _) => Material::rsa(&bytes(&key.n)?, &bytes(&key.e)?),
+            ("EC", Some("P-256")) => Material::P256(point()?),
+            ("EC", Some("P-384")) => Material::P384(point()?),
+            ("OKP", Some("Ed25519")) => Material::Ed25519(bytes(&key.x)?),
+            _ => return None,
+        };
+        Some(PublicKey { material, id: key.kid, algorithm: key.alg })
+    }
+}
+
+/// The keys of one issuer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeySet {
+    keys: Vec<PublicKey>,
+    issuer: Option<String>,
+}
+
+impl FromIterator<PublicKey> for KeySet {
+    fn from_iter<I: IntoIterator<Item = PublicKey>>(keys: I) -> KeySet {
+        KeySet { keys: keys.into_iter().collect(), issuer: None }
+    }
+}
+
+impl KeySet {
+    /// Reads a JSON Web Key Set. As RFC 7517 requires, keys that are malformed, unsupported or not for signatures are
+    /// skipped, so the result may be empty.
+    ///
+    /// # Errors
+    /// The document is not a key set, or has more than [`KEYS_MAX`] keys.
+    pub fn parse(json: &[u8]) -> Result<KeySet, String> {
+        let keys = serde_json::from_slice::<Value>(json).ok().and_then(|mut set| set.get_mut("keys").map(Value::take));
+        match keys {
+            Some(Value::Array(keys)) if keys.len() > KEYS_MAX => {
+                Err(format!("the key set has {} keys, but the limit is {KEYS_MAX}", keys.len()))
+            }
+            Some(Value::Array(keys)) => Ok(keys.into_iter().filter_map(PublicKey::from_jwk).collect()),
+            _ => Err("the key set must be a JSON object with a \"keys\" list".to_owned()),
+        }
+    }
+
+    /// Restricts the keys to tokens with this `iss` claim.
+    #[must_use]
+    pub fn issued_by(self, issuer: String) -> KeySet {
+        KeySet { issuer: Some(issuer), ..self }
+    }
+
+    /// The `iss` claim that tokens must have, if discovery named one.
+    #[must_use]
+    pub fn issuer(&self) -> Option<&str> {
+        self.issuer.as_deref()
+    }
+
+    /// Whether there is no usable key.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// Whether one of the keys signed `message`. Key IDs must match if both the token and the key have one.
+    #[must_use]
+    pub fn verifies(&self, algorithm: &str, key_id: Option<&str>, message: &[u8], signature: &[u8]) -> bool {
+        self.keys.iter().any(|key| {
+            key.id.as_deref().zip(key_id).is_none_or(|(id, wanted)| id == wanted)
+                && key.algorithm.as_deref().is_none_or(|allowed| allowed == algorithm)
+                && key.material.verifies(algorithm, message, signature)
+        })
+    }
+}
+
+/// The fields of an OpenID Connect discovery document that locate the keys.
+#[derive(Debug, PartialEq, Eq, Deserialize)]
+pub struct Discovery {
+    /// The `iss` claim of the issuer's tokens.
+    pub issuer: String,
+    /// The URL of the key set.
+    pub jwks_uri: String,
+}
+
+impl Discovery {
+    /// The document's path below the issuer's URL.
+    pub const PATH: &'static str = "/.well-known/openid-configuration";
+
+    /// Reads the document of the issuer at `issuer_url`.
+    ///
+    /// # Errors
+    /// The document is malformed, or describes another issuer.
+    pub fn parse(json: &[u8], issuer_url: &str) -> Result<Discovery, String> {
+        let found: Discovery = serde_json::from_slice(json)
+            .map_err(|_| "the discovery document must be a JSON object with \"issuer\" and \"jwks_uri\"".to_owned())?;
+        if found.issuer.trim_end_matches('/') != issuer_url.trim_end_matches('/') {
+            let issuer: String = found.issuer.chars().take(200).collect();
+            return Err(format!(
+                "the discovery document names the issuer {issuer:?}: set OIDCDiscoveryURL to that URL"
+            ));
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ring::signature::{Ed25519KeyPair, KeyPair};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_key_is_used_only_as_its_issuer_allows() {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
+        let signature = pair.sign(b"message");
+        let x = URL_SAFE_NO_PAD.encode(pair.public_key());
+        for (field, value, key_id, is_accepted) in [
+            ("use", json!("sig"), Some("a"), true),
+            ("use", json!("sig"), None, true),
+            ("use", json!("sig"), Some("b"), false),
+            ("kid", json!(null), Some("b"), true),
+            ("use", json!("enc"), None, false),
+            ("use", json!(["enc"]), None, false),
+            ("key_ops", json!(["verify"]), None, true),
+            ("key_ops", json!(["encrypt"]), None, false),
+            ("alg", json!("ES256"), None, false),
+            ("kty", json!("oct"), None, false),
+        ] {
+            let mut key = json!({"kty": "OKP", "crv": "Ed25519", "kid": "a", "x": x});
+            key[field] = value;
+            let document = json!({"keys": [5, {"kty": "EC", "crv": "P-521"}, key]}).to_string();
+            let keys = KeySet::parse(document.as_bytes()).unwrap();
+            assert_eq!(keys.verifies("EdDSA", key_id, b"message", signature.as_ref()), is_accepted, "{document}");
+            assert!(!keys.verifies("EdDSA", key_id, b"other", signature.as_ref()));
+            assert!(!keys.verifies("none", key_id, b"message", signature.as_ref()));
+        }
+    }
+
+    #[test]
+    fn other_documents_are_errors() {
+        let many = json!({"keys": vec![json!({}); KEYS_MAX + 1]}).to_string();
+        for document in ["", "<html>", "{}", "[[]]", r#"{"keys": {}}"#, many.as_str()] {
+            assert!(KeySet::parse(document.as_bytes()).is_err(), "{document}");
+        }
+        assert!(KeySet::parse(br#"{"keys": []}"#).unwrap().is_empty());
+        let document = br#"{"issuer": "https://a.example/", "jwks_uri": "https://a.example/keys"}"#;
+        assert_eq!(Discovery::parse(document, "https://a.example").unwrap().issuer, "https://a.example/");
+        assert!(Discovery::parse(document, "https://b.example").unwrap_err().contains("names the issuer"));
+    }
+}

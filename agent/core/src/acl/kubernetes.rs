@@ -1,0 +1,147 @@
+//! The `kubernetes` auth method: its settings, and the documents that it exchanges with the API server.
+
+use serde_json::{Map, Value, json};
+
+use super::jwt::{Jwt, reject_unknown};
+
+/// The settings of an auth method of type `kubernetes`.
+pub const SETTINGS: [&str; 3] = ["Host", "CACert", "ServiceAccountJWT"];
+
+/// The path at which the API server validates tokens.
+pub const REVIEW_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
+
+/// The annotation that replaces a service account's name in binding rules.
+const NAME_ANNOTATION: &str = "consul.hashicorp.com/service-name";
+
+/// How to reach an API server. It has no `Debug`, because it holds a secret.
+pub struct ApiServer {
+    /// The base URL.
+    pub url: String,
+    /// The CAs to trust, in PEM format; empty for the system's CAs.
+    pub ca_pem: String,
+    /// The token that authorizes the servers' requests.
+    pub token: String,
+}
+
+impl ApiServer {
+    /// Reads the settings of an auth method.
+    ///
+    /// # Errors
+    /// A setting is unknown, missing or malformed.
+    pub fn from_settings(settings: &Map<String, Value>) -> Result<ApiServer, String> {
+        reject_unknown(settings, &SETTINGS)?;
+        let string = |name: &str| match settings.get(name) {
+            None | Some(Value::Null) => Ok(""),
+            Some(value) => {
+                value.as_str().map(str::trim).ok_or_else(|| format!("error decoding config: {name} must be a string"))
+            }
+        };
+        let required = |name: &str| match string(name)? {
+            "" => Err(format!("Config.{name} is required")),
+            value => Ok(value),
+        };
+        let (host, token) = (required("Host")?, required("ServiceAccountJWT")?);
+        Jwt::parse(token).map_err(|why| format!("Config.ServiceAccountJWT is not a valid JWT: {why}"))?;
+        let url = if host.contains("://") { host.to_owned() } else { format!("https://{host}") };
+        Ok(ApiServer { url, ca_pem: string("CACert")?.to_owned(), token: token.to_owned() })
+    }
+}
+
+/// The body of a request to [`REVIEW_PATH`].
+#[must_use]
+pub fn review_request(token: &str) -> String {
+    json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}}).to_string()
+}
+
+/// A service account that the API server has authenticated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceAccount {
+    /// The Kubernetes namespace.
+    pub namespace: String,
+    /// The name.
+    pub name: String,
+    /// The ID, which changes when an account is deleted and created again.
+    pub uid: String,
+}
+
+impl ServiceAccount {
+    /// Reads the response to a token review.
+    ///
+    /// # Errors
+    /// The token is invalid, or belongs to something other than a service account.
+    pub fn from_review(json: &[u8]) -> Result<ServiceAccount, String> {
+        let review: Value = serde_json::from_slice(json).map_err(|_| "lookup failed: the token review is not JSON")?;
+        let status = &review["status"];
+        if status["authenticated"] != true || status["error"].as_str().is_some_and(|error| !error.is_empty()) {
+            return Err("lookup failed: service account jwt not valid".to_owned());
+        }
+        let user = |field: &str| status["user"][field].as_str().unwrap_or_default();
+        let names = user("username").strip_prefix("system:serviceaccount:").and_then(|names| names.split_once(':'));
+        match names {
+            Some((namespace, name)) if is_object_name(namespace) && is_object_name(name) => {
+                Ok(ServiceAccount { namespace: namespace.to_owned(), name: name.to_owned(), uid: user("uid").into() })
+            }
+            _ => Err("lookup failed: the token does not belong to a service account".to_owned()),
+        }
+    }
+
+    /// The path of the account's object in the API.
+    #[must_use]
+    pub fn path(&self) -> String {
+        format!("/api/v1/namespaces/{}/serviceaccounts/{}", self.namespace, self.name)
+    }
+
+    /// Applies the annotations of the object at [`ServiceAccount::path`].
+    ///
+    /// # Errors
+    /// The object is not the account that was reviewed.
+    pub fn with_annotations(self, json: &[u8]) -> Result<ServiceAccount, String> {
+        let object: Value = serde_json::from_slice(json).unwrap_or_default();
+        if object["metadata"]["uid"] != self.uid {
+            return Err("lookup failed: the service account has another UID than the token".to_owned());
+        }
+        match object["metadata"]["annotations"][NAME_ANNOTATION].as_str() {
+            None | Some("") => Ok(self),
+            Some(name) => Ok(ServiceAccount { name: name.to_owned(), ..self }),
+        }
+    }
+
+    /// The value of `serviceaccount.NAME` in a binding rule.
+    #[must_use]
+    pub fn attribute(&self, name: &str) -> Option<&str> {
+        match name {
+            "namespace" => Some(&self.namespace),
+            "name" => Some(&self.name),
+            "uid" => Some(&self.uid),
+            _ => None,
+        }
+    }
+}
+
+/// Whether `name` is safe as one segment of a path.
+fn is_object_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_authenticated_service_account_is_accepted() {
+        let review = |authenticated: Value, username: &str| {
+            let status = json!({"authenticated": authenticated, "user": {"username": username, "uid": "1"}});
+            ServiceAccount::from_review(json!({"status": status}).to_string().as_bytes())
+        };
+        let account = review(json!(true), "system:serviceaccount:shop:web").unwrap();
+        assert_eq!(account.path(), "/api/v1/namespaces/shop/serviceaccounts/web");
+        assert!(account.with_annotations(br#"{"metadata": {"uid": "2"}}"#).is_err());
+        for authenticated in [json!(false), json!("true"), json!(null)] {
+            assert!(review(authenticated, "system:serviceaccount:shop:web").is_err());
+        }
+        for username in ["alice", "a:b:shop:web", "system:serviceaccount:shop:..", "system:serviceaccount:a/b:web"] {
+            assert!(review(json!(true), username).is_err(), "{username}");
+        }
+    }
+}

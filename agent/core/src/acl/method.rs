@@ -1,0 +1,47 @@
+//! Rules that apply to every type of auth method.
+
+use serde_json::{Map, Value};
+
+use super::kubernetes::ServiceAccount;
+use super::login::Identity;
+use super::record::Record;
+use super::{jwt, kubernetes};
+
+/// The type that verifies JSON Web Tokens.
+pub const JWT: &str = "jwt";
+
+/// The type that has a Kubernetes API server verify service account tokens.
+pub const KUBERNETES: &str = "kubernetes";
+
+/// The supported types.
+pub const TYPES: [&str; 2] = [JWT, KUBERNETES];
+
+/// Gives settings their documented spelling, because Consul ignores the letter case of their names.
+///
+/// # Errors
+/// A setting appears in two spellings.
+pub fn canonical_settings(settings: Map<String, Value>) -> Result<Map<String, Value>, String> {
+    let mut canonical = Map::new();
+    for (name, value) in settings {
+        let known =
+            jwt::SETTINGS.into_iter().chain(kubernetes::SETTINGS).find(|known| known.eq_ignore_ascii_case(&name));
+        let name = known.map_or(name, str::to_owned);
+        if canonical.insert(name.clone(), value).is_some() {
+            return Err(format!("error decoding config: {name} is set twice"));
+        }
+    }
+    Ok(canonical)
+}
+
+/// An identity with every attribute that a login through `method` can have, for validating binding rules.
+#[must_use]
+pub fn sample_identity(method: &Record) -> Identity {
+    let any = || "x".to_owned();
+    if method.text("Type") == KUBERNETES {
+        let account = ServiceAccount { namespace: any(), name: any(), uid: any() };
+        return Identity { service_account: Some(account), ..Identity::default() };
+    }
+    let mappings = method.members.get("Config").and_then(|settings| settings["ClaimMappings"].as_object());
+    let names = mappings.into_iter().flatten().filter_map(|(_, name)| Some((name.as_str()?.to_owned(), any())));
+    Identity { values: names.collect(), ..Identity::default() }
+}
