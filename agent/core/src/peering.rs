@@ -278,6 +278,25 @@ impl State {
         all.keys().filter(is_exported).cloned().collect()
     }
 
+    /// The exported service names with the peers that consume them. `*` expands to the registered services.
+    pub fn export_consumers(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let entry = Entry::find(self, EXPORTS.0, EXPORTS.1);
+        let services = entry.iter().flat_map(|entry| entry.list_of("Services"));
+        let consumers = services.filter_map(|service| service["Consumers"].as_array()).flatten();
+        let peers: BTreeSet<&str> = consumers.filter_map(|consumer| consumer["Peer"].as_str()).collect();
+        let mut exports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for peer in peers {
+            let mut names = self.written_exports(peer);
+            if names.remove("*") {
+                names.extend(self.exported(peer));
+            }
+            for name in names {
+                exports.entry(name).or_default().insert(peer.to_owned());
+            }
+        }
+        exports
+    }
+
     /// Whether a service is exported to a peer.
     pub fn exports(&self, peer: &str, service: &str) -> bool {
         let is_it = |written: &String| {

@@ -2,21 +2,25 @@
 //!
 //! An agent serves the coordinates that it measured or received by gossip. Unlike Consul, it does not write them to
 //! Raft, so an idle datacenter stays idle. The index is derived from the time, so it keeps increasing after a restart.
+//! Only the coordinates that clients set for external nodes are replicated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_core::coordinate::Coordinate;
+use agent_api::definition::{Fields, Source};
+use agent_core::coordinate::{Coordinate, DIMENSIONS};
 use agent_core::gossip::Gossip;
+use agent_core::state::tables::fold;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::{first_value, text_of};
+use agent_http::message::decode::request_body;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
+use serde_json::Value;
 
 use super::ServerApi;
-use super::read::{FROM_BEFORE_PAUSE, ReadOptions, barrier};
+use super::read::{Consistency, FROM_BEFORE_PAUSE, ReadOptions, barrier};
 use super::routes::{Reach, Route, route};
 use super::view::CoordinateView;
 
@@ -47,8 +51,17 @@ struct DatacenterView<'a> {
     coordinates: Vec<PlaceView<'a>>,
 }
 
+/// The coordinates of members and external nodes, by node name.
+pub(super) async fn node_coordinates(api: &ServerApi) -> Result<BTreeMap<String, Coordinate>, ApiError> {
+    let mut coordinates = api.gossip.look(places).await?;
+    for (node, stored) in api.store.read(|state| state.stored_coordinates(api.env.clock.wall_ms())) {
+        coordinates.entry(node).or_insert(stored);
+    }
+    Ok(coordinates)
+}
+
 /// The places of all members that are known, by name.
-pub(super) fn places(pool: &Gossip) -> BTreeMap<String, Coordinate> {
+fn places(pool: &Gossip) -> BTreeMap<String, Coordinate> {
     let me = pool.me();
     let place = |name: &str| match *name == *me.profile.name {
         true => Some(pool.coordinate().clone()),
@@ -79,7 +92,7 @@ async fn answer(api: &ServerApi, request: &Request, wanted: impl Fn(&str) -> boo
     tokio::time::sleep(until_news(options.index, api.env.steady_ms()).min(options.wait)).await;
     barrier(api, options.consistency).await?;
     let in_segment = matches!(request.parameter("segment"), None | Some(""));
-    let mut found = api.gossip.look(places).await?;
+    let mut found = node_coordinates(api).await?;
     found.retain(|name, _| in_segment && wanted(name) && request.authorizer.allows(Access::Read, Resource::Node(name)));
     let is_one = !request.rest().is_empty() || request.path.ends_with("/node/");
     let mut response = match found.is_empty() && is_one {
@@ -140,11 +153,36 @@ fn far_places(api: &ServerApi) -> BTreeMap<String, BTreeMap<String, Coordinate>>
     places
 }
 
-/// Places are measured, and measured places would win over told ones.
-async fn update(_: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let node = first_value(&request.body).unwrap_or_default();
-    request.require(Access::Write, Resource::Node(text_of(&node, "Node")))?;
-    Err(ApiError::internal("coordinates cannot be set: each agent computes its own"))
+/// Stores the coordinate of an external node. As in Consul, an update for an unregistered node has no effect.
+async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let body = request_body(&request.body)?;
+    let fields = Fields::open(&body, &["Node", "Segment", "Coord"], Source::Http, "structs.CoordinateUpdateRequest")?;
+    let name = fields.string("Node")?;
+    request.require(Access::Write, Resource::Node(&name))?;
+    if !fields.string("Segment")?.is_empty() {
+        return Err(ApiError::bad_request("network segments are not supported: remove the Segment field"));
+    }
+    let coordinate = decode_coordinate(fields.get("Coord").unwrap_or(&Value::Null))?;
+    barrier(api, Consistency::Default).await?;
+    if let Some(node) = api.store.read(|state| state.nodes.get(&fold(&name)).cloned()) {
+        let name = node.name.clone();
+        // A member's next measurement would replace the coordinate.
+        if !api.gossip.look(move |pool| pool.member(&name).is_some()).await? {
+            api.server().update_documents(vec![node.put_coordinate(coordinate, api.env.clock.wall_ms())]).await?;
+        }
+    }
+    Ok(Response::empty(StatusCode::OK))
+}
+
+fn decode_coordinate(value: &Value) -> Result<Coordinate, ApiError> {
+    let fields = Fields::open(value, &["Vec", "Error", "Adjustment", "Height"], Source::Http, "coordinate.Coordinate")?;
+    let number = |name: &str, value: &Value| value.as_f64().ok_or_else(|| fields.mismatch(value, name, "float64"));
+    let field = |name: &str| fields.get(name).map_or(Ok(0.0), |value| number(name, value));
+    let vector = fields.list("Vec", "[]float64")?.iter().map(|value| number("Vec", value));
+    let vector = vector.collect::<Result<Vec<f64>, _>>()?.try_into().map_err(|_| {
+        ApiError::bad_request(format!("incompatible coordinate: Coord.Vec must have {DIMENSIONS} numbers"))
+    })?;
+    Ok(Coordinate { vector, error: field("Error")?, adjustment: field("Adjustment")?, height: field("Height")? })
 }
 
 #[cfg(test)]

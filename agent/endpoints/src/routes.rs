@@ -183,6 +183,7 @@ const FAMILIES: &[&[Route]] = &[
     agent::service::ROUTES,
     autopilot::ROUTES,
     catalog::ROUTES,
+    catalog::summary::ROUTES,
     catalog::write::ROUTES,
     coordinate::ROUTES,
     event::ROUTES,

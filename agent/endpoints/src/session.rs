@@ -3,6 +3,7 @@
 //! The handler generates the ID; the state machine validates the node and checks. A renewal only resets the leader's
 //! timer and does not change the state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_api::definition::{Fields, Source, milliseconds};
@@ -51,12 +52,11 @@ struct SessionView<'a> {
     behavior: &'static str,
     #[serde(rename = "TTL")]
     ttl: &'a str,
-    node_checks: &'a [String],
+    node_checks: Vec<&'a String>,
     service_checks: Option<Vec<ServiceCheckView<'a>>>,
-    /// All checks that the session depends on, under their old name. Consul shows it for some sessions only, and clients from before
-    /// 1.7 know no other.
+    /// The checks that the client listed in the deprecated field `Checks`, unless that was only `serfHealth`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    checks: Vec<&'a str>,
+    checks: Vec<&'a String>,
     create_index: u64,
     modify_index: u64,
 }
@@ -72,6 +72,8 @@ struct ServiceCheckView<'a> {
 impl<'a> SessionView<'a> {
     fn new(session: &'a Session) -> Self {
         let service_check = |id: &'a String| ServiceCheckView { id, namespace: "" };
+        let mut seen = BTreeSet::new();
+        let (node_checks, repeated): (Vec<_>, Vec<_>) = session.node_checks.iter().partition(|id| seen.insert(*id));
         SessionView {
             id: &session.id,
             name: &session.name,
@@ -82,10 +84,10 @@ impl<'a> SessionView<'a> {
                 SessionBehavior::Delete => "delete",
             },
             ttl: &session.ttl,
-            node_checks: &session.node_checks,
+            node_checks,
             service_checks: (!session.service_checks.is_empty())
                 .then(|| session.service_checks.iter().map(service_check).collect()),
-            checks: session.node_checks.iter().chain(&session.service_checks).map(String::as_str).collect(),
+            checks: repeated,
             create_index: session.create_index,
             modify_index: session.modify_index,
         }
@@ -147,17 +149,26 @@ fn behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String>, ApiE
 
 /// The node's own life unless `NodeChecks` says otherwise, and what `Checks`, the old name, has beside that. An empty
 /// `Checks` means none at all: so clients ask for it who know the old name only.
+///
+/// The stored session has no field for `Checks`, so its IDs are appended a second time for [`SessionView`].
 fn node_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
     let old = check_list(fields, "Checks", "[]types.CheckID")?;
     let node_checks = check_list(fields, "NodeChecks", "[]string")?;
     if old.as_ref().is_some_and(Vec::is_empty) {
         return Ok(Vec::new());
     }
-    let mut checks = node_checks.unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]);
-    checks.extend(old.unwrap_or_default());
-    let mut seen = std::collections::BTreeSet::new();
-    checks.retain(|check| seen.insert(check.clone()));
+    let old = distinct(old.unwrap_or_default());
+    let mut checks = distinct([node_checks.unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]), old.clone()].concat());
+    if old != [SERF_HEALTH] {
+        checks.extend(old);
+    }
     Ok(checks)
+}
+
+fn distinct(mut ids: Vec<String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    ids.retain(|id| seen.insert(id.clone()));
+    ids
 }
 
 /// A list, where there is one: `null` is an empty one.
@@ -292,9 +303,9 @@ mod tests {
             (r#"{"NodeChecks": ["a"]}"#, &["a"]),
             (r#"{"NodeChecks": []}"#, &[]),
             (r#"{"NodeChecks": null}"#, &[]),
-            (r#"{"Checks": ["a"]}"#, &[SERF_HEALTH, "a"]),
-            (r#"{"Checks": ["a"], "NodeChecks": ["b", "a"]}"#, &["b", "a"]),
-            (r#"{"Checks": ["a"], "NodeChecks": null}"#, &["a"]),
+            (r#"{"Checks": ["a"]}"#, &[SERF_HEALTH, "a", "a"]),
+            (r#"{"Checks": ["a"], "NodeChecks": ["b", "a"]}"#, &["b", "a", "a"]),
+            (r#"{"Checks": ["a"], "NodeChecks": null}"#, &["a", "a"]),
             (r#"{"Checks": [], "NodeChecks": ["b"]}"#, &[]),
             (r#"{"checks": null}"#, &[]),
         ];
@@ -303,21 +314,6 @@ mod tests {
             let fields = Fields::open_any(&body, Source::Http, "a session").expect("an object");
             assert_eq!(node_checks(&fields).expect("lists"), expected, "{text}");
         }
-    }
-
-    #[test]
-    fn a_session_shows_its_checks_under_every_name() {
-        let shown = |node_checks: &[&str], service_checks: &[&str]| {
-            let owned = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect();
-            let (node_checks, service_checks) = (owned(node_checks), owned(service_checks));
-            let session = Session { node_checks, service_checks, ..Session::default() };
-            let view = serde_json::to_value(SessionView::new(&session)).expect("a view is JSON");
-            ["NodeChecks", "ServiceChecks", "Checks"].map(|name| view.get(name).cloned().unwrap_or_default())
-        };
-        assert_eq!(shown(&[SERF_HEALTH], &[]), [json!([SERF_HEALTH]), json!(null), json!([SERF_HEALTH])]);
-        let service_check = json!([{"ID": "b", "Namespace": ""}]);
-        assert_eq!(shown(&["a"], &["b"]), [json!(["a"]), service_check, json!(["a", "b"])]);
-        assert_eq!(shown(&[], &[]), [json!([]), json!(null), json!(null)]);
     }
 
     #[test]

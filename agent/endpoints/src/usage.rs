@@ -2,11 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use agent_compat::go::parse_bool;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
-use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use bytes::Bytes;
+use hyper::{HeaderMap, Method, Uri};
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::ServerApi;
 use super::read::{ReadOptions, read};
@@ -18,13 +22,16 @@ pub(super) const ROUTES: &[Route] =
 /// What the servers call themselves, which nobody counts as a service of theirs.
 const SERVERS: &str = "consul";
 
+/// The largest response of another datacenter.
+const REMOTE_BYTES_MAX: usize = 64 << 10;
+
 /// Kinds of services that belong to a mesh.
 const MESH: [&str; 4] = ["connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct UsageView<'a> {
-    usage: BTreeMap<&'a str, Usage>,
+struct UsageView {
+    usage: BTreeMap<String, Value>,
     index: u64,
 }
 
@@ -38,7 +45,7 @@ struct Usage {
     nodes: usize,
 }
 
-/// Of this data centre; another is asked by `dc`.
+/// The usage of this datacenter, and with `global` also that of the federated datacenters.
 async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| {
@@ -46,9 +53,29 @@ async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         QueryResult { index, value: count(state) }
     };
     let found = read(api, &options, || vec![Topic::Nodes, Topic::Services], ask).await?;
-    let index = found.index;
-    let found = found.map(|usage| UsageView { usage: [(api.identity.datacenter.as_str(), usage)].into(), index });
-    Ok(found.json(api, request, &found.value))
+    let mut usage = BTreeMap::from([(api.identity.datacenter.clone(), json!(found.value))]);
+    let is_global = request.parameter("global").is_some_and(|value| parse_bool(value) != Some(false));
+    if is_global && !request.is_remote_origin {
+        for (datacenter, _) in api.wan.datacenters() {
+            let remote = Box::pin(remote_usage(api, request, &datacenter)).await.map_err(|why| {
+                ApiError::internal(format!("could not read the usage of datacenter {datacenter:?}: {why}"))
+            })?;
+            usage.insert(datacenter, remote);
+        }
+    }
+    Ok(found.json(api, request, &UsageView { usage, index: found.index }))
+}
+
+/// Reads the usage of another datacenter, which authorizes the request's token itself.
+async fn remote_usage(api: &ServerApi, request: &Request, datacenter: &str) -> Result<Value, ApiError> {
+    let uri = Uri::from_static(if request.has("stale") { "/v1/operator/usage?stale" } else { "/v1/operator/usage" });
+    let mut query = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.peer)?;
+    query.authorizer = Authorizer::new(request.authorizer.token().to_owned());
+    let Response { status, body, .. } = api.forward_to_datacenter(datacenter, &query).await?;
+    let body = body.whole_within(REMOTE_BYTES_MAX).await.map_err(|why| ApiError::internal(why.to_string()))?;
+    let view = serde_json::from_slice::<Value>(&body).ok().filter(|_| status.is_success());
+    let usage = view.and_then(|view| view["Usage"].as_object()?.values().next().cloned());
+    usage.ok_or_else(|| ApiError::internal(String::from_utf8_lossy(&body).into_owned()))
 }
 
 fn count(state: &State) -> Usage {

@@ -1,7 +1,7 @@
 //! Any text as a filter over every family: refused or evaluated, never a panic, never slow.
 #![no_main]
 
-use agent_core::filter::{Family, Filter, HealthRow, InstanceRow, NodeRow, Selectable};
+use agent_core::filter::{Family, Filter, HealthRow, InstanceRow, JsonRow, NodeRow, Selectable};
 use agent_core::state::tables::{Node, Service};
 use libfuzzer_sys::fuzz_target;
 
@@ -9,7 +9,11 @@ fuzz_target!(|text: &str| {
     let node = Node::default();
     let service = Service { proxy_json: r#"{"Upstreams":[{"DestinationName":"u"}]}"#.to_owned(), ..Service::default() };
     let datacenter = "dc1";
-    let rows: [(Family, &dyn Selectable); 4] = [
+    let json = r#"{"Name":"n","Port":1,"Tags":{"a":"b"},"Routes":[{"On":true,"Codes":[1.5],"Methods":["GET"]}]}"#;
+    let json = json.parse().expect("valid JSON");
+    let rows: [(Family, &dyn Selectable); 6] = [
+        (Family::Members, &JsonRow(&json)),
+        (Family::ConfigEntries, &JsonRow(&json)),
         (Family::Nodes, &NodeRow { node: &node, datacenter }),
         (Family::Instances, &InstanceRow { node: &node, service: &service, datacenter }),
         (Family::Services, &service),

@@ -52,6 +52,12 @@ def port(number):
     return "BACKEND" if number == BACKEND_PORT else "PORT" if number else number
 
 
+def without_newer_fields(records: dict[str, dict[str, object]]) -> dict[str, dict[str, object]]:
+    """The agent's services or checks without the fields that Consul added after 1.8."""
+    newer = {"Datacenter", "Interval", "Timeout"}
+    return {key: {name: record[name] for name in record.keys() - newer} for key, record in records.items()}
+
+
 def plain(value):
     """The value without what differs from run to run."""
     if isinstance(value, dict):
@@ -143,8 +149,8 @@ def register_and_watch():
 
     found = long_poll("passing", follow, lambda found: statuses(found) == ["passing"])
     tell("passing", found)
-    tell("agent services", CLIENT.agent.services())
-    tell("agent checks", CLIENT.agent.checks())
+    tell("agent services", without_newer_fields(CLIENT.agent.services()))
+    tell("agent checks", without_newer_fields(CLIENT.agent.checks()))
     tell("catalog service", CLIENT.catalog.service("web", tag="v1")[1])
     tell("catalog node", CLIENT.catalog.node("story")[1])
     names()
@@ -184,7 +190,7 @@ def maintenance_and_ttl():
     for verb in ("ttl_pass", "ttl_warn", "ttl_fail"):
         tell(verb, getattr(CLIENT.agent.check, verb)("beat", notes=f"said {verb}"))
         tell("beat", CLIENT.agent.checks()["beat"])
-    tell("unknown ttl", error_of(lambda: CLIENT.agent.check.ttl_pass("nobody")))
+    tell("not a ttl check", error_of(lambda: CLIENT.agent.check.ttl_pass("service:web-1")))
     tell("check deregister", CLIENT.agent.check.deregister("beat"))
 
 
@@ -212,19 +218,14 @@ def keys():
     tell("nothing left", CLIENT.kv.get("story/", recurse=True)[1])
 
 
-def without_checks(session):
-    """A session but for `Checks`, which Consul 1.8 leaves out of most; `NodeChecks` names the same ones."""
-    return {name: value for name, value in session.items() if name != "Checks"}
-
-
 def locks():
     first = CLIENT.session.create(name="first", ttl=10, lock_delay=0, behavior="release")
     second = CLIENT.session.create(name="second", lock_delay=0, behavior="delete")
-    tell("session", without_checks(CLIENT.session.info(first)[1]))
+    tell("session", CLIENT.session.info(first)[1])
     tell("acquire", CLIENT.kv.put("story/lock", "held", acquire=first))
     tell("acquire again", CLIENT.kv.put("story/lock", "still", acquire=first))
     tell("acquire by another", CLIENT.kv.put("story/lock", "mine", acquire=second))
-    tell("renew", without_checks(CLIENT.session.renew(first)))
+    tell("renew", CLIENT.session.renew(first))
     index, entry = CLIENT.kv.get("story/lock")
     tell("held", [entry["Session"] == first, entry["LockIndex"], entry])
     tell("destroy", CLIENT.session.destroy(first))

@@ -2,6 +2,7 @@
 
 mod acl;
 mod agent_templates;
+mod api_reference;
 mod authorization;
 mod backup;
 mod boot;

@@ -21,7 +21,7 @@ const IGNORED: [(&str, &str); 10] = [
 #[test]
 fn every_accepted_field_is_read_or_classified() {
     let decoders = [
-        (service::FIELDS, include_str!("service.rs")),
+        (service::FIELDS, concat!(include_str!("service.rs"), include_str!("listeners.rs"))),
         (check::FIELDS, include_str!("check.rs")),
         (proxy::FIELDS, include_str!("proxy.rs")),
         (proxy::UPSTREAM_FIELDS, include_str!("proxy.rs")),

@@ -29,7 +29,9 @@ fn says_nothing(name: &str, value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty() || text == "default" && ["Namespace", "Partition"].contains(&name),
+        Value::String(text) => {
+            text.is_empty() || text == "default" && matches!(&*fold(name), "namespace" | "partition")
+        }
         Value::Array(items) => items.is_empty(),
         // Of an operation that is called by the wrong name, `{}` is all there is.
         Value::Object(members) => !members.is_empty() && members.iter().all(|(name, value)| says_nothing(name, value)),

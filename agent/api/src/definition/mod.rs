@@ -7,6 +7,7 @@
 mod check;
 mod duration;
 mod fields;
+mod listeners;
 mod proxy;
 mod service;
 mod sidecar;
@@ -18,6 +19,7 @@ pub use agent_core::health::fields::{decode_meta, tag_own_address};
 pub use check::decode_check;
 pub use duration::{lacks_unit, milliseconds};
 pub use fields::Fields;
+pub use listeners::decode_listeners;
 pub use proxy::{MeshGateway, Proxy, Upstream};
 pub use service::{decode_service, tagged_addresses, validate_proxy};
 pub use sidecar::decode_services;

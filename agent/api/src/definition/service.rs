@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use agent_compat::go::error_list;
 use agent_core::health::fields::{decode_meta, tag_own_address};
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
+use agent_core::state::catalog::Listeners;
 use agent_core::state::tables::{Service, ServiceAddress, Weights};
 use serde_json::Value;
 
 use super::check::{RawCheck, read_nested};
-use super::{DecodeError, Defaults, Fields, Proxy, Source, invalid};
+use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_listeners, invalid};
 
 pub(super) const FIELDS: &[&str] = &[
     "Kind",
@@ -20,6 +21,8 @@ pub(super) const FIELDS: &[&str] = &[
     "TaggedAddresses",
     "Meta",
     "Port",
+    "Ports",
+    "SocketPath",
     "Check",
     "Checks",
     "Weights",
@@ -52,6 +55,7 @@ pub fn decode_service(value: &Value, defaults: &Defaults) -> Result<ServiceSpec,
 pub(super) struct RawService {
     pub(super) service: Service,
     pub(super) port: i64,
+    pub(super) listeners: Listeners,
     weights: Option<(i64, i64)>,
     pub(super) meta: BTreeMap<String, String>,
     pub(super) proxy: Proxy,
@@ -85,6 +89,7 @@ impl RawService {
         Ok(RawService {
             service,
             port: fields.integer("Port")?,
+            listeners: decode_listeners(fields)?,
             weights: weights(fields, source)?,
             meta: fields.string_map("Meta")?,
             proxy,
@@ -112,6 +117,7 @@ impl RawService {
             decode_meta(self.meta).map_err(|reason| invalid(format!("Invalid Service Meta: {reason}")))?.into();
         let in_range = "Invalid service port: must be between 0 and 65535";
         service.port = u16::try_from(self.port).map_err(|_| invalid(in_range))?;
+        service.add_listeners(&self.listeners);
         if let Some((passing, warning)) = self.weights {
             let narrow = |weight: i64| u32::try_from(weight).unwrap_or(0);
             service.weights = Weights { passing: narrow(passing), warning: narrow(warning) };

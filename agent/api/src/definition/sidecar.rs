@@ -47,6 +47,9 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
     if connect(written)?.is_some_and(|connect| connect.get("SidecarService").is_some()) {
         return Err(one_mistake("A SidecarService cannot have a nested SidecarService"));
     }
+    if !raw.listeners.ports.is_empty() {
+        return Err(super::listeners::proxy_with_ports());
+    }
     let mut raw = raw;
     let parent = &service.service;
     let own = &mut raw.service;

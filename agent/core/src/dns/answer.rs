@@ -132,7 +132,10 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
     let Scope { kind, depth, .. } = scope;
     match question {
         Question::Node { name, datacenter } if is_here(view, datacenter) => node(view, name, kind, depth),
-        Question::Service { name, tag, datacenter } if is_here(view, datacenter) => {
+        Question::Service { name, tag, port: Some(port), datacenter } if is_here(view, datacenter) => {
+            service::of_named_port(view, name, tag, port, scope)
+        }
+        Question::Service { name, tag, port: None, datacenter } if is_here(view, datacenter) => {
             service::answer(view, name, tag, scope)
         }
         Question::Connect { name, datacenter } if is_here(view, datacenter) => service::connect(view, name, scope),

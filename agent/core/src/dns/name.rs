@@ -4,6 +4,7 @@
 //! [tag.]name.service[.dc].domain    _name._tag[.service][.dc].domain    name.node[.dc].domain
 //! hex.addr[.dc].domain              reversed.in-addr.arpa               nibbles.ip6.arpa
 //! name.connect[.dc].domain          [tag.]name.service.peer.peer.domain, and the same with connect
+//! [tag.]name.service.portname.port[.dc].domain
 //! ```
 //!
 //! Tags and node names may contain dots. Nothing is looked up here.
@@ -29,6 +30,8 @@ pub enum Question<'n> {
         name: &'n str,
         /// Only those with this tag.
         tag: Option<&'n str>,
+        /// Only those with a port of this name, which SRV records then contain.
+        port: Option<&'n str>,
         /// The data centre, if one was named.
         datacenter: Option<&'n str>,
     },
@@ -103,19 +106,29 @@ fn parse_inside(inside: &str, kind: Kind) -> Question<'_> {
         let back = inside[end..].strip_prefix('.').unwrap_or_default();
         match label {
             "node" => return with_datacenter(back, |datacenter| node(front, datacenter)),
-            "service" => return with_datacenter(back, |datacenter| service(front, datacenter)),
+            "service" => return with_port(front, back),
             "addr" => return with_datacenter(back, |_| address(front)),
             "query" => return with_datacenter(back, |datacenter| query(front, datacenter)),
             "connect" => return with_datacenter(back, |datacenter| connect(front, datacenter)),
             "ingress" => return Question::Unknown,
             // The word `service` may be left out of an RFC 2782 name.
             _ if kind == Kind::Srv && label.starts_with('_') => {
-                return with_datacenter(back, |datacenter| service(&inside[..end], datacenter));
+                return with_port(&inside[..end], back);
             }
             _ if start == 0 => return Question::Unknown,
             _ => end = start - 1,
         }
     }
+}
+
+/// A service lookup, in which `NAME.port` may precede the datacenter.
+fn with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
+    let mut labels = back.splitn(3, '.');
+    let (port, back) = match (labels.next(), labels.next()) {
+        (Some(name), Some("port")) => (Some(name), labels.next().unwrap_or_default()),
+        _ => (None, back),
+    };
+    with_datacenter(back, |datacenter| service(front, port, datacenter))
 }
 
 /// `dc` or, as later versions write it, `dc.dc`; or a peer's name before `peer`.
@@ -126,7 +139,7 @@ fn with_datacenter<'n>(back: &'n str, form: impl FnOnce(Option<&'n str>) -> Ques
     if let Some(peer) = back.strip_suffix(".peer") {
         return match form(None) {
             _ if peer.contains('.') => Question::Unknown,
-            Question::Service { name, tag, .. } => Question::OfPeer { peer, name, tag, connect: false },
+            Question::Service { name, tag, port: None, .. } => Question::OfPeer { peer, name, tag, connect: false },
             Question::Connect { name, .. } => Question::OfPeer { peer, name, tag: None, connect: true },
             _ => Question::Unknown,
         };
@@ -149,7 +162,7 @@ fn query<'n>(name: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
     if name.is_empty() { Question::Unknown } else { Question::Query { name, datacenter } }
 }
 
-fn service<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
+fn service<'n>(front: &'n str, port: Option<&'n str>, datacenter: Option<&'n str>) -> Question<'n> {
     let (before, last) = match front.rsplit_once('.') {
         Some((before, last)) => (Some(before), last),
         None => (None, front),
@@ -161,9 +174,9 @@ fn service<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
         && !name.contains('.')
     {
         let tag = Some(tag).filter(|tag| *tag != "tcp" && !tag.is_empty());
-        return Question::Service { name, tag, datacenter };
+        return Question::Service { name, tag, port, datacenter };
     }
-    Question::Service { name: last, tag: before, datacenter }
+    Question::Service { name: last, tag: before, port, datacenter }
 }
 
 fn address(front: &str) -> Question<'_> {
@@ -206,7 +219,8 @@ mod tests {
     fn names_say_what_they_ask_for() {
         let config = DnsConfig { alt_domain: "alt.example".to_owned(), ..DnsConfig::default() };
         let node = |name, datacenter| Question::Node { name, datacenter };
-        let service = |name, tag, datacenter| Question::Service { name, tag, datacenter };
+        let service = |name, tag, datacenter| Question::Service { name, tag, port: None, datacenter };
+        let port = |tag, datacenter| Question::Service { name: "web", tag, port: Some("http"), datacenter };
         let of_peer = |name, tag, connect| Question::OfPeer { peer: "x", name, tag, connect };
         let v4 = |text: &str| Question::Address(text.parse().expect("an address"));
         let reverse = |text: &str| Question::Reverse(Some(text.parse().expect("an address")));
@@ -228,6 +242,11 @@ mod tests {
             ("_web._v1.dc1.consul", Kind::Srv, service("web", Some("v1"), Some("dc1"))),
             ("_web._tcp.consul", Kind::A, Question::Unknown),
             ("_web.service.consul", Kind::Srv, service("_web", None, None)),
+            ("web.service.http.port.consul", Kind::Srv, port(None, None)),
+            ("v1.web.service.http.port.dc2.dc.consul", Kind::A, port(Some("v1"), Some("dc2"))),
+            ("_web._tcp.http.port.consul", Kind::Srv, port(None, None)),
+            ("web.service.port.consul", Kind::A, service("web", None, Some("port"))),
+            ("web.service.http.port.x.peer.consul", Kind::Srv, Question::Unknown),
             ("service.consul", Kind::A, Question::Unknown),
             ("consul", Kind::A, Question::Unknown),
             ("a.b.c.consul", Kind::A, Question::Unknown),

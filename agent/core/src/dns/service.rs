@@ -3,6 +3,7 @@
 use std::borrow::{Borrow, Cow};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::answer::{Scope, View, asked, chase, metadata, missing, node_name, soa, without_dot};
 use super::record::{Answer, Code, Data, Kind, Owner, Record};
@@ -17,6 +18,17 @@ use crate::state::tables::{Status, fold};
 /// The answer for a service. It stops after `answers_max` records.
 pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: Scope) -> Answer {
     of_instances(view, healthy(view, name, tag), view.config.service_ttl_s(name), scope)
+}
+
+/// The answer for one port of a multi-port service. Instances without that port are omitted.
+pub(super) fn of_named_port(view: &View<'_>, name: &str, tag: Option<&str>, port_name: &str, scope: Scope) -> Answer {
+    let instances = healthy(view, name, tag).filter_map(|instance| {
+        let number = instance.service.named_port(port_name)?;
+        let mut instance = instance.into_owned();
+        Arc::make_mut(&mut instance.service).port = number;
+        Some(instance)
+    });
+    of_instances(view, instances, view.config.service_ttl_s(name), scope)
 }
 
 /// Where a service is reached through the mesh.

@@ -58,7 +58,9 @@ pub struct Share {
 /// The shares of the question for `asked_name` (lower case, without the final dot); `None` unless it asks for the
 /// addresses or ports of a registered service.
 pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Shares, Unshared>> {
-    let Question::Service { name, tag, datacenter } = parse(asked_name, kind, view.config) else { return None };
+    let Question::Service { name, tag, port: None, datacenter } = parse(asked_name, kind, view.config) else {
+        return None;
+    };
     if !is_here(view, datacenter) || !matches!(kind, Kind::A | Kind::Aaaa | Kind::Srv) {
         return None;
     }

@@ -6,6 +6,7 @@
 //!
 //! Expressions are untrusted: their length, nesting depth and regular expression size are bounded.
 
+mod json_row;
 mod parser;
 mod record;
 mod schema;
@@ -18,6 +19,7 @@ use regex::Regex;
 
 use crate::state::tables::ServiceAddress;
 
+pub use json_row::JsonRow;
 pub use record::{HealthRow, InstanceRow, NodeRow};
 pub use schema::Family;
 
@@ -61,6 +63,8 @@ pub enum Value<'a> {
     Bool(bool),
     /// A list of strings.
     Strings(&'a [String]),
+    /// The keys of a JSON object, or the strings of a JSON array.
+    Names(Vec<&'a str>),
     /// A map of strings.
     TextMap(&'a BTreeMap<String, String>),
     /// A map of addresses.
@@ -99,6 +103,8 @@ enum Test {
 enum Operand {
     None,
     Text(String),
+    /// Takes the type of the value that it is compared with.
+    Untyped(String),
     Int(i64),
     Bool(bool),
     Pattern(Regex),
@@ -127,6 +133,11 @@ impl Filter {
     /// Whether there is nothing to check.
     pub fn is_empty(&self) -> bool {
         self.root.is_none()
+    }
+
+    /// The top-level fields that the expression selects.
+    pub fn fields(&self) -> Vec<&str> {
+        self.root.iter().flat_map(Test::fields).collect()
     }
 
     /// Whether `record`, of the family the filter was compiled for, passes.
@@ -170,6 +181,7 @@ fn coerce(leaf: &Shape, value: String, selector: &str) -> Result<Operand, String
     match leaf {
         Shape::Int => int_literal(&value).map(Operand::Int).map_err(|fault| refuse("ParseInt", fault)),
         Shape::Bool => parse_bool(&value).map(Operand::Bool).ok_or_else(|| refuse("ParseBool", Fault::Syntax)),
+        Shape::Untyped => Ok(Operand::Untyped(value)),
         Shape::Text | Shape::Strings | Shape::Map(_) | Shape::Record(_) | Shape::Records(_) => Ok(Operand::Text(value)),
     }
 }
@@ -181,6 +193,14 @@ fn compile_regex(pattern: &str, regexes: &mut RegexCompiler) -> Result<Regex, St
 }
 
 impl Test {
+    fn fields(&self) -> Vec<&str> {
+        match self {
+            Test::Not(inner) => inner.fields(),
+            Test::All(list) | Test::Any(list) => list.iter().flat_map(Test::fields).collect(),
+            Test::Field { path, .. } => path.iter().take(1).map(String::as_str).collect(),
+        }
+    }
+
     fn passes(&self, record: &dyn Selectable) -> bool {
         match self {
             Test::Not(inner) => !inner.passes(record),
@@ -199,6 +219,7 @@ fn value_passes(value: &Value<'_>, operator: Operator, operand: &Operand) -> boo
         | Value::Int(_)
         | Value::Bool(_)
         | Value::Strings(_)
+        | Value::Names(_)
         | Value::TextMap(_)
         | Value::AddressMap(_)
         | Value::Count(_)
@@ -218,7 +239,10 @@ fn value_passes(value: &Value<'_>, operator: Operator, operand: &Operand) -> boo
 
 fn equals(value: &Value<'_>, operand: &Operand) -> bool {
     match (value, operand) {
-        (Value::Text(text), Operand::Text(wanted)) => text == wanted,
+        (Value::Text(text), Operand::Text(wanted) | Operand::Untyped(wanted)) => text == wanted,
+        (Value::Int(number), Operand::Untyped(wanted)) => int_literal(wanted).is_ok_and(|wanted| wanted == *number),
+        (Value::Bool(flag), Operand::Untyped(wanted)) => parse_bool(wanted) == Some(*flag),
+        (Value::Unset, Operand::Untyped(wanted)) => matches!(wanted.as_str(), "" | "0" | "false"),
         (Value::Int(number), Operand::Int(wanted)) => number == wanted,
         (Value::Bool(flag), Operand::Bool(wanted)) => flag == wanted,
         (Value::Unset, Operand::Text(wanted)) => wanted.is_empty(),
@@ -229,10 +253,11 @@ fn equals(value: &Value<'_>, operand: &Operand) -> bool {
 }
 
 fn contains(value: &Value<'_>, operand: &Operand) -> bool {
-    let Operand::Text(wanted) = operand else { return false };
+    let (Operand::Text(wanted) | Operand::Untyped(wanted)) = operand else { return false };
     match value {
         Value::Text(text) => text.contains(wanted.as_str()),
         Value::Strings(list) => list.contains(wanted),
+        Value::Names(names) => names.contains(&wanted.as_str()),
         Value::TextMap(map) => map.contains_key(wanted),
         Value::AddressMap(map) => map.contains_key(wanted),
         Value::Unset => wanted.is_empty(),
@@ -242,12 +267,14 @@ fn contains(value: &Value<'_>, operand: &Operand) -> bool {
 
 fn is_empty(value: &Value<'_>) -> bool {
     match value {
+        Value::Text(text) => text.is_empty(),
         Value::Strings(list) => list.is_empty(),
+        Value::Names(names) => names.is_empty(),
         Value::TextMap(map) => map.is_empty(),
         Value::AddressMap(map) => map.is_empty(),
         Value::Count(count) => *count == 0,
         Value::Unset => true,
-        Value::Text(_) | Value::Int(_) | Value::Bool(_) | Value::Each(_) | Value::Missing => false,
+        Value::Int(_) | Value::Bool(_) | Value::Each(_) | Value::Missing => false,
     }
 }
 

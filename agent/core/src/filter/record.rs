@@ -91,6 +91,8 @@ impl Selectable for InstanceRow<'_> {
             "ServiceWeights" => weights(service.weights, rest),
             "ServiceMeta" => text_map(&service.meta, rest),
             "ServicePort" => Value::Int(i64::from(service.port)),
+            "ServicePorts" => ports(service, rest),
+            "ServiceSocketPath" => Value::Text(service.listeners().socket_path.into()),
             "ServiceEnableTagOverride" => Value::Bool(service.enable_tag_override),
             "ServiceProxy" => proxy(service, rest),
             "ServiceConnect" => Value::Bool(service.connect_native),
@@ -136,6 +138,8 @@ fn select_service<'a>(service: &'a Service, path: &[String]) -> Value<'a> {
         "TaggedAddresses" => address_map(&service.tagged_addresses, rest),
         "Meta" => text_map(&service.meta, rest),
         "Port" => Value::Int(i64::from(service.port)),
+        "Ports" => ports(service, rest),
+        "SocketPath" => Value::Text(service.listeners().socket_path.into()),
         "Weights" => weights(service.weights, rest),
         "EnableTagOverride" => Value::Bool(service.enable_tag_override),
         "Proxy" => proxy(service, rest),
@@ -167,6 +171,10 @@ fn weights<'a>(weights: Weights, rest: &[String]) -> Value<'a> {
         Some("Warning") => Value::Int(i64::from(weights.warning)),
         _ => Value::Unset,
     }
+}
+
+fn ports<'a>(service: &Service, rest: &[String]) -> Value<'a> {
+    select_json(&serde_json::json!(service.listeners().ports), rest)
 }
 
 /// `Proxy` is kept as the client wrote it, so it is read when somebody asks.

@@ -28,6 +28,11 @@ pub enum Family {
     Intentions,
     /// `/v1/sites`: [`crate::fleet::report::SiteState`].
     Sites,
+    /// `/v1/agent/members`: [`super::JsonRow`].
+    Members,
+    /// `/v1/config/:kind`: [`super::JsonRow`]. The fields depend on the kind, so the caller validates
+    /// [`super::Filter::fields`].
+    ConfigEntries,
 }
 
 impl Family {
@@ -42,6 +47,8 @@ impl Family {
             Family::KubernetesLogin => &KUBERNETES_LOGIN,
             Family::Intentions => &INTENTION,
             Family::Sites => &SITE,
+            Family::Members => &MEMBER,
+            Family::ConfigEntries => &Shape::Untyped,
         }
     }
 }
@@ -57,6 +64,8 @@ pub(super) enum Shape {
     Record(&'static [(&'static str, &'static Shape)]),
     /// A list of records: a selector goes into each of them.
     Records(&'static Shape),
+    /// JSON of any type, with any fields.
+    Untyped,
 }
 
 impl Shape {
@@ -70,6 +79,7 @@ impl Shape {
             Shape::Text | Shape::Int | Shape::Bool | Shape::Strings => None,
             Shape::Map(value) => Some(*value),
             Shape::Record(fields) => fields.iter().find(|(name, _)| name == head).map(|(_, field)| *field),
+            Shape::Untyped => return Ok(self),
             Shape::Records(record) => return record.resolve(path),
         };
         found.ok_or(1_usize)?.resolve(rest).map_err(|length| length + 1)
@@ -85,6 +95,7 @@ impl Shape {
             Shape::Strings | Shape::Map(_) => membership || emptiness,
             Shape::Records(_) => emptiness,
             Shape::Record(_) => false,
+            Shape::Untyped => true,
         }
     }
 }
@@ -97,6 +108,7 @@ const TEXT_MAP: &Shape = &Shape::Map(TEXT);
 const ADDRESS_MAP: &Shape = &Shape::Map(&Shape::Record(&[("Address", TEXT), ("Port", INT)]));
 const WEIGHTS: &Shape = &Shape::Record(&[("Passing", INT), ("Warning", INT)]);
 const CONNECT: &Shape = &Shape::Record(&[("Native", BOOL)]);
+const PORTS: &Shape = &Shape::Records(&Shape::Record(&[("Name", TEXT), ("Port", INT), ("Default", BOOL)]));
 const MESH_GATEWAY: &Shape = &Shape::Record(&[("Mode", TEXT)]);
 
 const PROXY: &Shape = &Shape::Record(&[
@@ -153,6 +165,8 @@ const SERVICE: Shape = Shape::Record(&[
     ("TaggedAddresses", ADDRESS_MAP),
     ("Meta", TEXT_MAP),
     ("Port", INT),
+    ("Ports", PORTS),
+    ("SocketPath", TEXT),
     ("Weights", WEIGHTS),
     ("EnableTagOverride", BOOL),
     ("Proxy", PROXY),
@@ -175,6 +189,8 @@ const INSTANCE: Shape = Shape::Record(&[
     ("ServiceWeights", WEIGHTS),
     ("ServiceMeta", TEXT_MAP),
     ("ServicePort", INT),
+    ("ServicePorts", PORTS),
+    ("ServiceSocketPath", TEXT),
     ("ServiceEnableTagOverride", BOOL),
     ("ServiceProxy", PROXY),
     ("ServiceConnect", CONNECT),
@@ -191,6 +207,20 @@ const CHECK: Shape = Shape::Record(&[
     ("ServiceName", TEXT),
     ("ServiceTags", TEXTS),
     ("Type", TEXT),
+]);
+
+const MEMBER: Shape = Shape::Record(&[
+    ("Name", TEXT),
+    ("Addr", TEXT),
+    ("Port", INT),
+    ("Tags", TEXT_MAP),
+    ("Status", INT),
+    ("ProtocolMin", INT),
+    ("ProtocolMax", INT),
+    ("ProtocolCur", INT),
+    ("DelegateMin", INT),
+    ("DelegateMax", INT),
+    ("DelegateCur", INT),
 ]);
 
 const LOGIN: Shape = Shape::Record(&[("value", TEXT_MAP), ("list", &Shape::Map(TEXTS))]);

@@ -39,7 +39,7 @@ pub struct Session {
     pub name: String,
     /// The node whose life it shares.
     pub node: NodeName,
-    /// Checks of the node that end it by turning critical.
+    /// Checks of the node that end it by turning critical. IDs from the deprecated field `Checks` appear twice.
     pub node_checks: Vec<CheckId>,
     /// Service checks that end it by turning critical.
     pub service_checks: Vec<CheckId>,

@@ -139,9 +139,21 @@ pub fn node_id(config: &Config, persist: Option<&RecordStore>, env: &Env) -> io:
 fn shown(config: &Config) -> Map<String, Value> {
     let (ports, telemetry) = (&config.network.ports, &config.telemetry);
     let port = |port: Option<u16>| port.map_or(-1, i32::from);
+    let network = &config.network;
+    let dns = ["tcp", "udp"].map(|scheme| Vec::from_iter(network.dns.iter().map(|at| format!("{scheme}://{at}"))));
+    let urls = |addresses: &[ListenAddress]| {
+        Vec::from_iter(addresses.iter().map(|address| match address {
+            ListenAddress::Tcp(_) => format!("tcp://{address}"),
+            ListenAddress::Unix(_) => address.to_string(),
+        }))
+    };
     let shown = json!({
+        "BindAddr": network.bind.to_string(),
+        "DNSAddrs": dns.concat(),
         "DNSPort": port(ports.dns),
+        "HTTPAddrs": urls(&network.http),
         "HTTPPort": port(ports.http),
+        "HTTPSAddrs": urls(&network.https),
         "HTTPSPort": port(ports.https),
         "Telemetry": {
             "AllowedPrefixes": telemetry.allow,

@@ -12,7 +12,7 @@ use crate::ServerApi;
 const POLICY: Kind =
     Kind { collection: Collection::AclPolicy, name: "policy", title: "Policy", besides: &["Namespace"] };
 
-fn view(record: &Record, with_rules: bool) -> Value {
+pub(super) fn view(record: &Record, with_rules: bool) -> Value {
     let mut view = hashed(record);
     put(&mut view, "ID", record.id.as_str());
     put(&mut view, "Name", record.name.as_str());

@@ -11,7 +11,7 @@ use crate::ServerApi;
 
 const ROLE: Kind = Kind { collection: Collection::AclRole, name: "role", title: "Role", besides: &["Namespace"] };
 
-fn view(state: &State, record: &Record) -> Value {
+pub(super) fn view(state: &State, record: &Record) -> Value {
     let mut view = hashed(record);
     links::show(state, record, &mut view);
     put(&mut view, "ID", record.id.as_str());

@@ -1,11 +1,15 @@
 //! `/v1/acl/token`: creates, reads, updates, clones and deletes tokens.
 
+use std::collections::BTreeSet;
+
 use agent_api::definition::Fields;
 use agent_cluster::acl::UnknownToken;
 use agent_compat::duration;
-use agent_compat::go::try_parse_time;
+use agent_compat::go::{parse_bool, try_parse_time};
+use agent_core::acl::Default as DefaultPolicy;
 use agent_core::acl::record::Record;
 use agent_core::acl::token::{self, TokenError, TokenRequest};
+use agent_core::acl::token_cache::DownPolicy;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::authorize::{Access, Resource};
@@ -44,6 +48,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let now_ms = api.env.clock.wall_ms();
     let wanted = |name: &str| request.parameter(name).unwrap_or_default();
     let (policy, role, method) = (wanted("policy"), wanted("role"), wanted("authmethod"));
+    let service = wanted("servicename");
     super::show(api, request, Missing::NotFound, &|state| {
         let mut tokens = Record::all(state, Collection::AclToken);
         tokens.retain(|token| {
@@ -51,10 +56,40 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
                 && (policy.is_empty() || token.texts("Policies").any(|id| id == policy))
                 && (role.is_empty() || token.texts("Roles").any(|id| id == role))
                 && (method.is_empty() || token.text("AuthMethod") == method)
+                && (service.is_empty() || has_service_identity(token, service))
         });
         Some(tokens.iter().map(|token| view(state, token, None)).collect())
     })
     .await
+}
+
+/// Whether a token has this service identity, directly or as a templated policy.
+fn has_service_identity(token: &Record, service: &str) -> bool {
+    let is_service = |name: &Value| name.as_str().is_some_and(|name| name.eq_ignore_ascii_case(service));
+    let is_templated = |policy: &Value| {
+        policy["TemplateName"] == "builtin/service" && is_service(&policy["TemplateVariables"]["Name"])
+    };
+    token.list("ServiceIdentities").iter().any(|identity| is_service(&identity["ServiceName"]))
+        || token.list("TemplatedPolicies").iter().any(is_templated)
+}
+
+/// Adds the fields of `?expanded`: the token's roles, the policies of both, and the defaults of this server.
+fn expand(api: &ServerApi, state: &State, token: &Record, view: &mut Value) {
+    let roles = Vec::from_iter(token.texts("Roles").filter_map(|id| Record::by_id(state, Collection::AclRole, id)));
+    let ids: BTreeSet<&str> = roles.iter().chain([token]).flat_map(|holder| holder.texts("Policies")).collect();
+    let policies = ids.into_iter().filter_map(|id| Record::by_id(state, Collection::AclPolicy, id));
+    view["ExpandedPolicies"] = policies.map(|policy| super::policy::view(&policy, true)).collect();
+    view["ExpandedRoles"] = roles.iter().map(|role| super::role::view(state, role)).collect();
+    view["AgentACLDefaultPolicy"] = Value::from(match api.access.settings.default {
+        DefaultPolicy::Allow => "allow",
+        DefaultPolicy::Deny => "deny",
+    });
+    view["AgentACLDownPolicy"] = Value::from(match api.access.settings.down_policy {
+        DownPolicy::Allow => "allow",
+        DownPolicy::Deny => "deny",
+        DownPolicy::ExtendCache => "extend-cache",
+    });
+    view["ResolvedByAgent"] = api.identity.node_name.as_str().into();
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -63,9 +98,14 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
     TOKEN.check_id(id)?;
     let now_ms = api.env.clock.wall_ms();
     let sees_secret = request.authorizer.allows(Access::Write, Resource::Acl);
+    let is_expanded = request.parameter("expanded").is_some_and(|value| parse_bool(value) != Some(false));
     super::show(api, request, Missing::Unknown, &|state| {
         let token = token::find(state, id, now_ms)?;
-        Some(view(state, &token, Some(if sees_secret { &token.name } else { "<hidden>" })))
+        let mut view = view(state, &token, Some(if sees_secret { &token.name } else { "<hidden>" }));
+        if is_expanded {
+            expand(api, state, &token, &mut view);
+        }
+        Some(view)
     })
     .await
 }

@@ -2,16 +2,17 @@
 
 use agent_api::definition::{Defaults, Fields, Source, decode_check, warnings_of};
 use agent_core::filter::{Family, Filter, FilterError};
-use agent_core::local::Input;
+use agent_core::local::{Input, Refusal};
 use agent_core::state::tables::{Check, Status};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::request_body;
 use agent_http::message::{ApiError, Request, Response};
+use agent_local::sync::LocalError;
 
 use super::service::{restricted, token};
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
-use crate::view::{ById, CheckView};
+use crate::view::{ById, LocalCheckView};
 use crate::{AgentApi, Api};
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -35,15 +36,15 @@ pub(super) fn resource<'a>(api: &'a AgentApi, check: &'a Check) -> Resource<'a> 
 async fn checks(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let view = api.local.view();
-    let mut listed: Vec<&Check> = view.checks.values().map(|local| &local.check).collect();
-    listed.retain(|check| request.authorizer.allows(Access::Read, resource(api, check)));
+    let mut listed: Vec<_> = view.checks.values().collect();
+    listed.retain(|local| request.authorizer.allows(Access::Read, resource(api, &local.check)));
     match Filter::compile(Family::Checks, request.parameter("filter").unwrap_or_default()) {
-        Ok(filter) => listed.retain(|check| filter.matches(*check)),
+        Ok(filter) => listed.retain(|local| filter.matches(&local.check)),
         Err(FilterError::SchemaMismatch(_)) if listed.is_empty() => {}
         Err(FilterError::SchemaMismatch(reason)) => return Err(ApiError::internal(reason)),
         Err(error @ FilterError::Malformed(_)) => return Err(ApiError::internal(error.to_string())),
     }
-    let views = ById(listed.into_iter().map(|check| (check.id.as_str(), CheckView::new(check))).collect());
+    let views = ById(listed.into_iter().map(|local| (local.check.id.as_str(), LocalCheckView::new(local))).collect());
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 
@@ -95,9 +96,17 @@ async fn update(api: &Api, request: &Request) -> Result<Response, ApiError> {
     tell(api, request, status, output).await
 }
 
-/// Speaks for a TTL check.
+/// Updates a TTL check. Clients register a check again when its update returns 404.
 async fn tell(api: &Api, request: &Request, status: Status, output: String) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    api.local.send(restricted(request, Input::TtlUpdate { id: request.rest().to_owned(), status, output })?).await?;
-    Ok(Response::empty(hyper::StatusCode::OK))
+    let update = Input::TtlUpdate { id: request.rest().to_owned(), status, output };
+    match api.local.send(restricted(request, update)?).await {
+        Ok(()) => Ok(Response::empty(hyper::StatusCode::OK)),
+        Err(LocalError::Refused(Refusal::NoTtl(id))) if !api.local.view().checks.contains_key(&id) => {
+            Err(ApiError::not_found(format!(
+                "Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name."
+            )))
+        }
+        Err(error) => Err(error.into()),
+    }
 }

@@ -28,13 +28,13 @@ struct Report<'a> {
 }
 
 /// The status includes the node's checks, which are listed only if the token may read the node.
-fn report<'a>(api: &Api, request: &Request, view: &'a LocalView, local: &'a LocalService) -> (Verdict, Report<'a>) {
+fn report<'a>(api: &'a Api, request: &Request, view: &'a LocalView, local: &'a LocalService) -> (Verdict, Report<'a>) {
     let mut checks = deciding_checks(view, &local.service.id);
     let verdict = Verdict::over(checks.iter().copied());
     checks.retain(|check| request.authorizer.allows(Access::Read, super::check::resource(api, check)));
     let report = Report {
         aggregated_status: verdict.as_str(),
-        service: Some(AgentServiceView::new(&local.service, None)),
+        service: Some(AgentServiceView::new(&local.service, None).in_datacenter(&api.identity.datacenter)),
         checks: Some(checks.into_iter().map(AgentCheckView::new).collect()),
     };
     (verdict, report)

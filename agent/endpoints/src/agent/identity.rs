@@ -55,10 +55,7 @@ async fn self_(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let view = SelfView {
         config: ConfigView {
             datacenter: &identity.datacenter,
-            primary_datacenter: match api.access.settings.primary.as_str() {
-                "" => &identity.datacenter,
-                primary => primary,
-            },
+            primary_datacenter: primary_datacenter(api),
             node_name: &identity.node_name,
             node_id: &identity.node_id,
             revision: "",
@@ -75,7 +72,13 @@ async fn self_(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// The part of Consul's running configuration that clients are known to look at.
+fn primary_datacenter(api: &Api) -> &str {
+    match api.access.settings.primary.as_str() {
+        "" => &api.identity.datacenter,
+        primary => primary,
+    }
+}
+
 /// Where gossip listens, as Consul writes it.
 fn serf_address(identity: &AgentIdentity) -> String {
     let AgentIdentity { address, serf_port, .. } = identity;
@@ -86,6 +89,7 @@ fn serf_address(identity: &AgentIdentity) -> String {
     }
 }
 
+/// The part of Consul's runtime configuration that clients are known to read.
 fn debug_config(api: &Api, adjustable: &ReloadableSettings) -> Value {
     let identity = &api.identity;
     let mut config = json!({
@@ -93,18 +97,21 @@ fn debug_config(api: &Api, adjustable: &ReloadableSettings) -> Value {
         "AdvertiseAddrLAN": identity.address,
         "AdvertiseAddrWAN": identity.address,
         "Bootstrap": identity.bootstrap,
-        "ConnectEnabled": true,
+        "ConnectEnabled": !api.limits.mesh.connect_disabled,
         "Datacenter": identity.datacenter,
         "DNSDomain": format!("{}.", identity.domain),
         "DisableCoordinates": false,
+        "GRPCAddrs": [],
         "GRPCPort": -1,
+        "GRPCTLSAddrs": [],
+        "GRPCTLSPort": -1,
         "HTTPMaxConnsPerClient": adjustable.connections_per_client_max,
         "KVMaxValueSize": api.limits.kv_value_bytes_max,
         "MemoryLimit": api.limits.memory_bytes_max,
         "NodeID": identity.node_id,
         "NodeMeta": adjustable.meta,
         "NodeName": identity.node_name,
-        "PrimaryDatacenter": identity.datacenter,
+        "PrimaryDatacenter": primary_datacenter(api),
         "Revision": "",
         "SerfAdvertiseAddrLAN": serf_address(identity),
         "SerfPortLAN": identity.serf_port,
@@ -157,7 +164,7 @@ fn consul_stats(api: &Api) -> BTreeMap<&'static str, String> {
             let leader = server.consensus.known_leader();
             let leads = leader.as_ref().is_some_and(|leader| leader.id == api.identity.node_id);
             stats.insert("bootstrap", api.identity.bootstrap.to_string());
-            stats.insert("known_datacenters", "1".to_owned());
+            stats.insert("known_datacenters", (1 + server.wan.trusted_datacenters().len()).to_string());
             stats.insert("leader", leads.to_string());
             stats.insert("leader_addr", leader.map(|leader| leader.address.to_string()).unwrap_or_default());
         }

@@ -1,5 +1,6 @@
 //! `/v1/agent/members`, `join` and `force-leave`: this agent's view of the gossip pool.
 
+use agent_core::filter::{Family, JsonRow};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -21,20 +22,20 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
     if !matches!(request.parameter("segment"), None | Some("" | "_all")) {
         return Err(ApiError::internal("Network segments are not supported in this version of Consul"));
     }
-    if is_wan(request) {
+    let filter = super::service::filter(request, Family::Members)?;
+    let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Node(name));
+    let mut views: Vec<MemberView> = if is_wan(request) {
         let servers = match api {
             Api::Server(server) => [server.wan.members(), server.fleet.members()].concat(),
             Api::Client(_) => Vec::new(),
         };
-        let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Node(name));
         let servers = servers.iter().filter(|(server, _)| may_read(&server.name));
-        let views: Vec<MemberView> =
-            servers.map(|(server, status)| MemberView::of_wan_server(server, *status)).collect();
-        return Ok(Response::json(request, api.limits.pretty, &views));
-    }
-    let mut members = api.gossip.look(|pool| pool.members().collect::<Vec<_>>()).await?;
-    members.retain(|member| request.authorizer.allows(Access::Read, Resource::Node(&member.profile.name)));
-    let views: Vec<MemberView> = members.iter().map(MemberView::new).collect();
+        servers.map(|(server, status)| MemberView::of_wan_server(server, *status)).collect()
+    } else {
+        let members = api.gossip.look(|pool| pool.members().collect::<Vec<_>>()).await?;
+        members.iter().filter(|member| may_read(&member.profile.name)).map(MemberView::new).collect()
+    };
+    views.retain(|view| filter.is_empty() || filter.matches(&JsonRow(&serde_json::json!(view))));
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 

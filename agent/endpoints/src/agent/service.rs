@@ -40,8 +40,8 @@ pub(super) fn token(own: String, request: &Request) -> String {
     if own.is_empty() { request.authorizer.token().to_owned() } else { own }
 }
 
-/// `filter` of a request for this agent's own records.
-pub(super) fn filter(request: &Request, family: Family) -> Result<Filter, ApiError> {
+/// Compiles the `filter` parameter of a request.
+pub(crate) fn filter(request: &Request, family: Family) -> Result<Filter, ApiError> {
     let text = request.parameter("filter").unwrap_or_default();
     Filter::compile(family, text).map_err(|error| ApiError::internal(error.to_string()))
 }
@@ -53,7 +53,9 @@ async fn services(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let listed = view.services.values().map(|local| &local.service).filter(|service| {
         request.authorizer.allows(Access::Read, Resource::Service(&service.name)) && filter.matches(*service)
     });
-    let views = ById(listed.map(|service| (service.id.as_str(), AgentServiceView::new(service, None))).collect());
+    let datacenter = &api.identity.datacenter;
+    let views = listed.map(|one| (one.id.as_str(), AgentServiceView::new(one, None).in_datacenter(datacenter)));
+    let views = ById(views.collect());
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 
@@ -68,7 +70,7 @@ async fn service(api: &Api, request: &Request) -> Result<Response, ApiError> {
         request.require(Access::Read, Resource::Service(&local.service.name))?;
         let hash = content_hash(&local.service);
         if hash != seen || tokio::time::Instant::now() >= deadline {
-            let body = AgentServiceView::new(&local.service, Some(&hash));
+            let body = AgentServiceView::new(&local.service, Some(&hash)).in_datacenter(&api.identity.datacenter);
             let mut response = Response::json(request, api.limits.pretty, &body);
             response.set_header("x-consul-contenthash", &hash);
             return Ok(response);

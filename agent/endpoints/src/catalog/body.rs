@@ -4,7 +4,7 @@
 //! bodies are stricter than agent definitions: they have the same shape as catalog responses.
 
 use agent_api::definition::{
-    DecodeError, Fields, Proxy, Source, decode_meta, milliseconds, tagged_addresses, validate_proxy,
+    DecodeError, Fields, Proxy, Source, decode_listeners, decode_meta, milliseconds, tagged_addresses, validate_proxy,
 };
 use agent_compat::go::uuid_error;
 use agent_core::state::Command;
@@ -72,11 +72,16 @@ const SERVICE_FIELDS: &[&str] = &[
     "TaggedAddresses",
     "Meta",
     "Port",
+    "Ports",
+    "SocketPath",
     "Weights",
     "EnableTagOverride",
     "Proxy",
     "Connect",
     "Locality",
+    // Responses contain these, and clients register what they have read.
+    "Datacenter",
+    "ContentHash",
     "CreateIndex",
     "ModifyIndex",
 ];
@@ -172,7 +177,7 @@ impl RawService {
         let proxy = fields.get("Proxy").map_or(Ok(Proxy::default()), |value| Proxy::decode(value, Source::Http))?;
         let connect =
             fields.get("Connect").map(|value| Fields::open_any(value, Source::Http, "structs.ServiceConnect"));
-        let service = Service {
+        let mut service = Service {
             id: if id.is_empty() { name.clone() } else { id },
             name,
             kind: fields.string("Kind")?,
@@ -186,7 +191,9 @@ impl RawService {
             proxy_json: proxy.to_json(),
             ..Service::default()
         };
-        Ok(RawService { service, port: fields.integer("Port")?, proxy })
+        service.add_listeners(&decode_listeners(&fields)?);
+        let port = if service.port == 0 { fields.integer("Port")? } else { service.port.into() };
+        Ok(RawService { service, port, proxy })
     }
 
     fn into_record(self, node: &str) -> Result<Service, BodyError> {

@@ -49,6 +49,7 @@ impl CatalogList<'_> {
         let nodes = (!self.listing.node_meta.is_empty()).then_some(Topic::Nodes);
         match &self.subject {
             Subject::Nodes => vec![Topic::Nodes],
+            Subject::Services if !self.listing.filter.is_empty() => vec![Topic::INSTANCES, Topic::Nodes],
             Subject::Services => [Topic::Services].into_iter().chain(nodes).collect(),
             Subject::Instances(name) => vec![Topic::ServiceInstances(name.clone())],
             Subject::Health(name) | Subject::ServiceChecks(name) => vec![Topic::Service(name.clone())],
@@ -77,9 +78,9 @@ impl CatalogList<'_> {
     }
 
     fn services<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
-        if !self.listing.node_meta.is_empty() {
+        if !self.listing.node_meta.is_empty() || !self.listing.filter.is_empty() {
             return Batches::of_records(state.service_tags.values(), move |batch| {
-                let selected = batch.iter().filter_map(|service| self.tags_on_selected_nodes(state, &service.name));
+                let selected = batch.iter().filter_map(|service| self.selected_tags(state, &service.name));
                 json::encode(&BTreeMap::from_iter(selected), pretty)
             });
         }
@@ -90,17 +91,13 @@ impl CatalogList<'_> {
         })
     }
 
-    /// A service name with the tags of its instances on the nodes that `node-meta` selects, if there are any.
-    fn tags_on_selected_nodes<'a>(&self, state: &'a State, name: &'a str) -> Option<(&'a str, BTreeSet<&'a String>)> {
+    /// A service name with the tags of the instances that `node-meta` and `filter` select, if there are any.
+    fn selected_tags<'a>(&self, state: &'a State, name: &'a str) -> Option<(&'a str, BTreeSet<&'a String>)> {
         let instances = state.instances(&name.to_ascii_lowercase())?;
         let mut tags: Option<BTreeSet<&String>> = None;
         for HealthInstance { node, service, .. } in instances.iter().map(Arc::as_ref) {
-            // Matching on node metadata reveals it, so that requires access to the node.
-            if service.name == name
-                && self.can_read(Resource::Service(name))
-                && self.can_read(Resource::Node(&service.node))
-                && self.listing.node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value))
-            {
+            // Matching on a node or an instance reveals its fields, so that requires access to the node.
+            if service.name == name && self.listing.lists_instance(node, service) {
                 tags.get_or_insert_default().extend(service.tags.iter());
             }
         }
@@ -116,6 +113,7 @@ impl ListQuery for CatalogList<'_> {
     fn index(&self, state: &State) -> Index {
         match &self.subject {
             Subject::Nodes => state.node_list_index(),
+            Subject::Services if !self.listing.filter.is_empty() => state.indexes.services.max(state.node_list_index()),
             Subject::Services => state.service_list_index(&self.listing.node_meta),
             Subject::Instances(name) => state.service_instances_index(name),
             Subject::Health(name) | Subject::ServiceChecks(name) => state.service_index(name),

@@ -6,7 +6,7 @@ use agent_core::state::catalog::{Listing, Near};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
 
-use crate::coordinate::places;
+use crate::coordinate::node_coordinates;
 use crate::read::ReadOptions;
 use crate::{AgentApi, ServerApi};
 
@@ -71,5 +71,5 @@ pub async fn near(api: &ServerApi, request: &Request, near: &str) -> Result<Near
         }
         node => node,
     };
-    Ok(Near::new(node, api.gossip.look(places).await?))
+    Ok(Near::new(node, Box::pin(node_coordinates(api)).await?))
 }

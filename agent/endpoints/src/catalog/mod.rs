@@ -3,10 +3,12 @@
 pub mod body;
 pub mod list;
 pub mod listing;
+pub(super) mod summary;
 pub(super) mod write;
 
 use agent_core::filter::Family;
 use agent_core::state::QueryResult;
+use agent_core::state::catalog::Listing;
 use agent_core::state::tables::fold;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
@@ -95,10 +97,11 @@ async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     list(api, request, &ReadOptions::parse(api, request)?, Family::Nodes, Subject::Nodes).await
 }
 
-/// Names with tags. `filter` is accepted and ignored, as Consul 1.8 does.
+/// The service names with their tags. `filter` selects the instances that contribute to them.
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let list = CatalogList { subject: Subject::Services, listing: listing::by_node_meta(api, request, &options) };
+    let listing = listing::parse_unsorted(api, request, &options, Family::Instances)?;
+    let list = CatalogList { subject: Subject::Services, listing: Listing { tags: Vec::new(), ..listing } };
     Ok(mark_cached(request, answer_list(api, request, &options, &list).await?))
 }
 

@@ -2,8 +2,9 @@
 
 use agent_cluster::ServerError;
 use agent_cluster::mesh::config_entry;
+use agent_core::filter::{Family, Filter, JsonRow};
 use agent_core::mesh::check;
-use agent_core::mesh::entry::{Entry, kind};
+use agent_core::mesh::entry::{Entry, kind, order};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -43,6 +44,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let (wanted, name) = request.rest().split_once('/').unwrap_or((request.rest(), ""));
     let kind = if wanted.is_empty() { None } else { Some(kind(wanted).map_err(ApiError::internal)?) };
     let Some(kind) = kind.filter(|_| !name.is_empty()) else {
+        let filter = list_filter(request, kind)?;
         let topics = || vec![Topic::documents(Collection::ConfigEntry)];
         let ask = |state: &State| QueryResult {
             index: state.documents_changed(Collection::ConfigEntry).max(1),
@@ -50,7 +52,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         };
         let found = read(api, &options, topics, ask).await?;
         let seen = found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name));
-        let views: Vec<_> = seen.map(Entry::view).collect();
+        let views: Vec<_> = seen.map(Entry::view).filter(|view| filter.matches(&JsonRow(view))).collect();
         return Ok(found.json(api, request, &views));
     };
     let found = read_entry(api, &request.authorizer, &options, kind, name).await?;
@@ -61,6 +63,17 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
             found.with_headers(Response::text(StatusCode::NOT_FOUND, why))
         }
     })
+}
+
+/// The `filter` of a list of entries. Its selectors must start with fields of that kind.
+fn list_filter(request: &Request, kind: Option<&str>) -> Result<Filter, ApiError> {
+    let filter = crate::agent::service::filter(request, Family::ConfigEntries)?;
+    let known = order(kind.unwrap_or_default());
+    if let Some(unknown) = filter.fields().into_iter().find(|field| !known.contains(field)) {
+        let why = format!("invalid filter: Selector {unknown:?} is not valid: use one of {}", known.join(", "));
+        return Err(ApiError::bad_request(why));
+    }
+    Ok(filter)
 }
 
 /// Reads one entry. The token needs access to the requested name and to the stored spelling of it.

@@ -5,21 +5,71 @@ use std::sync::Arc;
 use agent_cluster::wan::PEER_PARAMETERS;
 use agent_core::mesh::Entry;
 use agent_core::state::tables::{Collection, Index};
+use agent_core::state::{QueryResult, State};
 use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::{Content, names};
 use agent_http::message::{ApiError, Request, Response};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::ServerApi;
 use crate::identify::identify;
-use crate::routes::{Route, ServerHandler};
+use crate::read::{ReadOptions, read};
+use crate::routes::{Route, ServerHandler, route};
+
+pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/exported-services" => list).needs(Access::Read, Resource::Mesh)];
+
+/// The index of the empty result for an unknown peer. It is below every index that a peer returns for a service.
+const UNKNOWN_PEER_INDEX: Index = 1;
+
+fn exports_topic() -> Topic {
+    Topic::document(Collection::ConfigEntry, &Entry::id("exported-services", "default"))
+}
+
+/// The exported services with their consumers.
+async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    let query = |state: &State| QueryResult {
+        index: state.exports_changed().max(state.indexes.service_names),
+        value: state.export_consumers(),
+    };
+    let found = read(api, &options, || vec![exports_topic(), Topic::Services], query).await?;
+    let views = found.value.iter().map(|(service, peers)| json!({"Service": service, "Consumers": {"Peers": peers}}));
+    Ok(found.json(api, request, &Vec::from_iter(views)))
+}
+
+/// The empty result of a query for an unknown peer; `None` if the peering appears while the query blocks.
+async fn of_unknown_peer(
+    api: &ServerApi,
+    request: &Request,
+    route: &Route,
+    peer: &str,
+) -> Result<Option<Response>, ApiError> {
+    let empty = match route.pattern {
+        "/v1/connect/ca/roots" => {
+            let why = format!("there is no peer {peer:?}: list the peers with `lictor peering list`");
+            return Err(ApiError::internal(why));
+        }
+        "/v1/catalog/services" => json!({}),
+        _ => json!([]),
+    };
+    let options = ReadOptions::parse(api, request)?;
+    // Any other index came from a peer that has been deleted since, so the result has already changed.
+    let index = if options.index == UNKNOWN_PEER_INDEX { options.index } else { 0 };
+    let query = |state: &State| {
+        let exists = state.peer(peer).is_some();
+        QueryResult { index: UNKNOWN_PEER_INDEX + Index::from(exists), value: exists }
+    };
+    let options = ReadOptions { index, index_min: 0, ..options };
+    let found = read(api, &options, || vec![Topic::documents(Collection::Authority)], query).await?;
+    Ok((!found.value).then(|| crate::catalog::answer(api, request, &found, &empty)))
+}
 
 /// Forwards a query to a peer. The token needs read access to the local service of the same name.
 ///
 /// # Errors
-/// There is no such peer, or none of its servers answers.
+/// None of the peer's servers answers.
 pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
     let authorize = |request: &Request| match route.pattern {
         "/v1/connect/ca/roots" => Ok(()),
@@ -28,9 +78,10 @@ pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
     };
     authorize(request)?;
     if api.store.read(|state| state.peer(peer).is_none()) {
-        return Err(ApiError::internal(format!(
-            "there is no peer {peer:?}: list the peers with `lictor peering list`"
-        )));
+        let empty = Box::pin(of_unknown_peer(api, request, route, peer)).await?;
+        if let Some(response) = empty {
+            return Ok(response);
+        }
     }
     let mut response = api.forward_to_remote(RemoteTarget::Peer(peer), request).await?;
     // The token may have lost permissions while the peer held a blocking query.
@@ -62,7 +113,7 @@ pub async fn answer(
 ) -> Result<Response, ApiError> {
     request.query.retain(|(name, _)| PEER_PARAMETERS.contains(&name.as_str()));
     let seen: Index = request.parameter("index").and_then(|index| index.parse().ok()).unwrap_or(0);
-    let topics = [Topic::document(Collection::ConfigEntry, &Entry::id("exported-services", "default"))];
+    let topics = [exports_topic()];
     loop {
         let changed = api.store.watch(&topics);
         let (exports, rights) = api.store.read(|state| (state.exports_changed(), state.peer_permissions(peer)));

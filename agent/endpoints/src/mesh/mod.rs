@@ -27,6 +27,7 @@ pub use source::AgentSource;
 
 pub(super) const ROUTES: &[&[Route]] = &[
     config_entry::ROUTES,
+    exported::ROUTES,
     intention::ROUTES,
     chain::ROUTES,
     authority::ROUTES,

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use agent_compat::duration;
+use agent_core::local::LocalCheck;
 use agent_core::state::tables::{Check, CheckDefinition, Index};
 use serde::{Serialize, Serializer};
 
 use super::{is_false, some_tags};
 
-/// A check as the catalog prints it, and the agent under `/v1/agent/checks`.
+/// A check as the catalog prints it.
 pub type CheckView<'a> = GenericCheckView<'a, &'a [String], DefinitionView<'a>>;
 
 /// A check as `/v1/agent/health/service` prints it: without type and tags, with a definition that is spelled out and empty.
@@ -77,6 +78,26 @@ impl<'a> AgentCheckView<'a> {
     pub fn new(check: &'a Check) -> Self {
         let printed = GenericCheckView::of(check, some_tags(&check.service_tags), SpelledOutDefinition::EMPTY);
         GenericCheckView { r#type: "", create_index: 0, modify_index: 0, ..printed }
+    }
+}
+
+/// A check with its schedule, as `/v1/agent/checks` prints it.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LocalCheckView<'a> {
+    #[serde(flatten)]
+    check: CheckView<'a>,
+    #[serde(skip_serializing_if = "GoDuration::is_zero")]
+    interval: GoDuration,
+    #[serde(skip_serializing_if = "GoDuration::is_zero")]
+    timeout: GoDuration,
+}
+
+impl<'a> LocalCheckView<'a> {
+    /// A check of this agent.
+    pub fn new(LocalCheck { check, spec, .. }: &'a LocalCheck) -> Self {
+        let (interval, timeout) = (GoDuration(spec.interval_ms), GoDuration(spec.timeout_ms));
+        LocalCheckView { check: CheckView::new(check), interval, timeout }
     }
 }
 

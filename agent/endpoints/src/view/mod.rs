@@ -16,7 +16,7 @@ use agent_compat::go::format_time;
 use agent_core::state::tables::UnixMs;
 use serde::{Serialize, Serializer};
 
-pub use check::{AgentCheckView, CheckView, TxnCheckView};
+pub use check::{AgentCheckView, CheckView, LocalCheckView, TxnCheckView};
 pub use coordinate::CoordinateView;
 pub use member::MemberView;
 pub use node::NodeView;

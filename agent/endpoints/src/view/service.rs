@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::state::catalog::{HealthInstance, Instance};
+use agent_core::state::catalog::{HealthInstance, Instance, Listeners, NamedPort};
 use agent_core::state::tables::{Check, Index, Service, ServiceAddress, Weights};
 use serde::{Serialize, Serializer};
 
@@ -63,6 +63,10 @@ pub struct ServiceView<'a> {
     tagged_addresses: AddressesView<'a>,
     meta: NullWhenEmpty<'a>,
     port: u16,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<NamedPort>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    socket_path: String,
     weights: WeightsView,
     enable_tag_override: bool,
     proxy: ProxyView,
@@ -74,6 +78,7 @@ pub struct ServiceView<'a> {
 impl<'a> ServiceView<'a> {
     /// An instance of the catalog.
     pub fn new(service: &'a Service) -> Self {
+        let Listeners { ports, socket_path } = service.listeners();
         ServiceView {
             kind: &service.kind,
             id: &service.id,
@@ -83,6 +88,8 @@ impl<'a> ServiceView<'a> {
             tagged_addresses: AddressesView(&service.tagged_addresses),
             meta: NullWhenEmpty(&service.meta),
             port: service.port,
+            ports,
+            socket_path,
             weights: service.weights.into(),
             enable_tag_override: service.enable_tag_override,
             proxy: ProxyView::new(&service.proxy_json, Style::Catalog),
@@ -120,6 +127,10 @@ pub struct CatalogServiceView<'a> {
     service_weights: WeightsView,
     service_meta: &'a BTreeMap<String, String>,
     service_port: u16,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    service_ports: Vec<NamedPort>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    service_socket_path: String,
     service_enable_tag_override: bool,
     service_proxy: ProxyView,
     service_connect: ConnectView,
@@ -131,6 +142,7 @@ impl<'a> CatalogServiceView<'a> {
     /// An instance of the catalog of `datacenter`.
     pub fn new(instance: &'a Instance, datacenter: &'a str) -> Self {
         let Instance { node, service } = instance;
+        let Listeners { ports, socket_path } = service.listeners();
         CatalogServiceView {
             id: &node.id,
             node: &node.name,
@@ -147,6 +159,8 @@ impl<'a> CatalogServiceView<'a> {
             service_weights: service.weights.into(),
             service_meta: &service.meta,
             service_port: service.port,
+            service_ports: ports,
+            service_socket_path: socket_path,
             service_enable_tag_override: service.enable_tag_override,
             service_proxy: ProxyView::new(&service.proxy_json, Style::Catalog),
             service_connect: ConnectView { native: service.connect_native },
@@ -193,7 +207,11 @@ pub struct AgentServiceView<'a> {
     tags: &'a [String],
     meta: &'a BTreeMap<String, String>,
     port: u16,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<NamedPort>,
     address: &'a str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    socket_path: String,
     #[serde(skip_serializing_if = "AddressesView::is_empty")]
     tagged_addresses: AddressesView<'a>,
     weights: WeightsView,
@@ -204,11 +222,14 @@ pub struct AgentServiceView<'a> {
     proxy: Option<ProxyView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     connect: Option<ConnectView>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    datacenter: &'a str,
 }
 
 impl<'a> AgentServiceView<'a> {
     /// An instance of this agent, with the hash of its definition where the endpoint gives one.
     pub fn new(service: &'a Service, content_hash: Option<&'a str>) -> Self {
+        let Listeners { ports, socket_path } = service.listeners();
         AgentServiceView {
             kind: &service.kind,
             id: &service.id,
@@ -216,13 +237,21 @@ impl<'a> AgentServiceView<'a> {
             tags: &service.tags,
             meta: &service.meta,
             port: service.port,
+            ports,
             address: &service.address,
+            socket_path,
             tagged_addresses: AddressesView(&service.tagged_addresses),
             weights: service.weights.into(),
             enable_tag_override: service.enable_tag_override,
             content_hash,
             proxy: (!service.kind.is_empty()).then(|| ProxyView::new(&service.proxy_json, Style::Agent)),
             connect: service.connect_native.then_some(ConnectView { native: true }),
+            datacenter: "",
         }
+    }
+
+    /// Adds the agent's datacenter, which is not part of the definition.
+    pub fn in_datacenter(self, datacenter: &'a str) -> Self {
+        AgentServiceView { datacenter, ..self }
     }
 }

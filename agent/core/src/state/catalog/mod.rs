@@ -5,9 +5,11 @@
 //! changes. [`queries`] reads; [`register`] and [`deregister`] write through [`indexes`]. This file has their shared
 //! iteration and change tracking.
 
+mod coordinates;
 mod deregister;
 mod indexes;
 pub(super) mod invariants;
+mod listeners;
 mod listing;
 mod mesh;
 mod node_table;
@@ -20,6 +22,7 @@ mod wan_address;
 use std::sync::Arc;
 
 pub use indexes::ServiceTags;
+pub use listeners::{Listeners, NamedPort};
 pub use listing::{Listing, Near};
 pub use node_table::{NodeTable, OnNode};
 pub use queries::{CheckState, HealthInstance, Instance, tagged};
@@ -37,6 +40,11 @@ use crate::watch::Topic;
 
 /// The check that tells whether a node's agent is alive.
 pub const SERF_HEALTH: &str = "serfHealth";
+
+impl Topic {
+    /// Any field of any service instance. Its index is [`super::tables::TableIndexes::services`].
+    pub const INSTANCES: Topic = Topic::Table("instances");
+}
 
 impl State {
     /// The instances on a node, given its folded name, by id.
@@ -135,6 +143,12 @@ impl Write<'_> {
             self.state.indexes.service_extinction = self.index;
         }
         self.touched.insert(Topic::Service(name.clone()));
+    }
+
+    /// An instance came, went, or changed in any field.
+    fn mark_instances(&mut self) {
+        self.state.indexes.services = self.index;
+        self.touched.insert(Topic::INSTANCES);
     }
 
     /// An instance came, went, or changed its name or tags.

@@ -91,6 +91,7 @@ pub struct Service {
     /// `Connect.Native`: the application speaks the mesh protocol itself.
     pub connect_native: bool,
     /// `Proxy` as the client sent it (JSON text), kept for those who read it back; empty when none was sent.
+    /// It also holds [`Service::listeners`].
     pub proxy_json: String,
     /// When the instance appeared.
     pub create_index: Index,

@@ -173,7 +173,7 @@ impl Write<'_> {
             self.mark_service(&fold_name(&old.name));
         }
         self.mark_mesh_instance(existing.and_then(Service::mesh_service_name), record.mesh_service_name());
-        self.state.indexes.services = self.index;
+        self.mark_instances();
         self.mark_node_services(node);
         self.mark_service(&name);
         if relabelled {

@@ -1,0 +1,46 @@
+//! The network coordinates that API clients set for nodes without an agent.
+//!
+//! Agents measure their own coordinates and gossip them. A monitor such as consul-esm measures those of external nodes.
+//! Each is stored as a document that expires, so that the coordinate of a removed node does not stay forever.
+
+use serde::{Deserialize, Serialize};
+
+use super::Node;
+use crate::coordinate::Coordinate;
+use crate::state::tables::{Collection, Document, DocumentOp, Index, State, UnixMs, fold};
+
+/// The prefix of the document IDs, which end in the folded node name.
+const PREFIX: &str = "coordinate/";
+
+/// How long a coordinate is stored after its last update: 7 days.
+const LIFETIME_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    /// Distinguishes the node from a later one with the same name.
+    node_create_index: Index,
+    coordinate: Coordinate,
+}
+
+impl Node {
+    /// The operation that stores a coordinate for this node.
+    pub fn put_coordinate(&self, coordinate: Coordinate, now_ms: UnixMs) -> DocumentOp {
+        let text = serde_json::json!(Stored { node_create_index: self.create_index, coordinate }).to_string();
+        let mut document = Document::new(Collection::Setting, &format!("{PREFIX}{}", fold(&self.name)), text.into());
+        document.expires_ms = now_ms.saturating_add(LIFETIME_MS);
+        DocumentOp::Put { document: Box::new(document), cas: None }
+    }
+}
+
+impl State {
+    /// The stored coordinates of registered nodes, with the nodes' names.
+    pub fn stored_coordinates(&self, now_ms: UnixMs) -> Vec<(String, Coordinate)> {
+        let documents = self.documents_below(Collection::Setting, PREFIX);
+        let live = documents.filter(|(_, document)| now_ms < document.expires_ms);
+        live.filter_map(|(name, document)| {
+            let (node, stored) = (self.nodes.get(name)?, serde_json::from_str::<Stored>(&document.text).ok()?);
+            (stored.node_create_index == node.create_index).then(|| (node.name.clone(), stored.coordinate))
+        })
+        .collect()
+    }
+}

@@ -1,0 +1,68 @@
+//! The named ports and the Unix socket of a service instance.
+//!
+//! [`Service`] cannot gain fields, so these are stored under one key of its JSON text. Older versions replicate that
+//! text unchanged and ignore the key. They see the default port, which is also stored as [`Service::port`].
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::Service;
+
+/// The key in [`Service::proxy_json`].
+const KEY: &str = "Listeners";
+
+/// One port of a multi-port service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NamedPort {
+    /// The name, unique in the instance regardless of case.
+    pub name: String,
+    /// The port number.
+    pub port: u16,
+    /// Whether lookups without a port name return this port.
+    pub default: bool,
+}
+
+/// Where an instance listens, in addition to its address and port.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Listeners {
+    /// The named ports. If there are any, exactly one is the default.
+    pub ports: Vec<NamedPort>,
+    /// The path of a Unix socket; empty for none.
+    pub socket_path: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Stored {
+    listeners: Listeners,
+}
+
+impl Service {
+    /// The named ports and the socket path.
+    pub fn listeners(&self) -> Listeners {
+        if !self.proxy_json.contains(KEY) {
+            return Listeners::default();
+        }
+        serde_json::from_str::<Stored>(&self.proxy_json).unwrap_or_default().listeners
+    }
+
+    /// Adds named ports and a socket path to an instance whose [`Service::proxy_json`] is final.
+    pub fn add_listeners(&mut self, listeners: &Listeners) {
+        if *listeners == Listeners::default() {
+            return;
+        }
+        if let Some(default) = listeners.ports.iter().find(|port| port.default) {
+            self.port = default.port;
+        }
+        let mut stored: Map<String, Value> = serde_json::from_str(&self.proxy_json).unwrap_or_default();
+        stored.insert(KEY.to_owned(), serde_json::json!(listeners));
+        self.proxy_json = Value::Object(stored).to_string();
+    }
+
+    /// The number of the port with this name.
+    pub fn named_port(&self, name: &str) -> Option<u16> {
+        self.listeners().ports.iter().find(|port| port.name.eq_ignore_ascii_case(name)).map(|port| port.port)
+    }
+}

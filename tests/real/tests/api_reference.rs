@@ -1,0 +1,154 @@
+//! The parts of the Consul 1.22 API reference that Consul 1.8.7 lacks. See `tests/cases/current`.
+
+use std::net::Ipv4Addr;
+use std::process::Command;
+use std::{fs, thread};
+
+use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::cases;
+use real::http::{Response, get, request};
+use real::pool::until;
+use serde_json::{Value, json};
+
+const MANAGEMENT_TOKEN: &str = "7c0f6a52-3d1e-4b7a-9c55-0e8d2f41a6b3";
+
+/// Starts an agent whose default token is the management token, and waits until it has registered its node.
+fn start(more: &[&str]) -> Agent {
+    let tokens = format!(r#"initial_management = "{MANAGEMENT_TOKEN}" default = "{MANAGEMENT_TOKEN}""#);
+    let acl = format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#);
+    let mut agent = Agent::start(Binary::Lictor, &[&["-dev", "-node=n1", &acl], more].concat());
+    agent.wait_for_leadership();
+    until(PATIENCE, "the node's registration", || {
+        let node = request(agent.address, "GET", "/v1/health/service/consul", b"").text();
+        (node.contains("serfHealth") && node.contains("consul-network-segment")).then_some(())
+    });
+    agent
+}
+
+/// Sends `METHOD PATH [BODY]`, with a path below `/v1/`.
+fn send(address: Ipv4Addr, line: &str) -> Response {
+    let mut words = line.splitn(3, ' ');
+    let mut next = || words.next().unwrap_or_default();
+    let (method, path, body) = (next(), next(), next());
+    request(address, method, &format!("/v1/{path}"), body.as_bytes())
+}
+
+fn write(address: Ipv4Addr, line: &str) {
+    let response = send(address, line);
+    assert_eq!(response.status, 200, "{line}: {}", response.text());
+}
+
+#[test]
+fn responses_follow_the_reference() {
+    let mut differences = Vec::new();
+    for file in cases::files("current", "json") {
+        let agent = start(&[]);
+        let send = async |step: cases::http::Request| request(agent.address, &step.method, &step.path, &step.body);
+        differences.extend(cases::at_once(cases::http::replay(&file, send)));
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+#[test]
+fn every_parameter_works_or_is_rejected_by_name_or_is_listed_as_ignored() {
+    let agent = start(&[]);
+    let file = &cases::files("current", "txt")[0];
+    let manual = fs::read_to_string(file.with_file_name("../../../docs/differences.md")).unwrap();
+    let (_, ignored) = manual.split_once("## Ignored API parameters").unwrap();
+    let ignored = ignored.split("\n## ").next().unwrap();
+    let mut failures = Vec::new();
+    for line in fs::read_to_string(file).unwrap().lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (class, rest) = line.split_once(' ').unwrap();
+        if class == "+" {
+            write(agent.address, rest);
+            continue;
+        }
+        let (name, template) = rest.split_once(' ').unwrap();
+        let (before, rest) = template.split_once("<<").unwrap();
+        let (part, after) = rest.split_once(">>").unwrap();
+        let without = send(agent.address, &format!("{before}{after}"));
+        let with = send(agent.address, &format!("{before}{part}{after}"));
+        let headers = ["x-cache", "x-consul-effective-consistency"];
+        let is_same = with.body == without.body && headers.iter().all(|name| with.header(name) == without.header(name));
+        let holds = match class {
+            "works" => !is_same,
+            "rejected" => without.status == 200 && with.status >= 400 && with.text().contains(name),
+            "ignored" => {
+                let succeeds = without.status == 200 && with.status == 200;
+                succeeds && (is_same || !template.starts_with("GET ")) && ignored.contains(&format!("`{name}`"))
+            }
+            other => panic!("unknown class {other:?}"),
+        };
+        if !holds {
+            failures.push(format!("{line}\n  {} and {} {}", without.status, with.status, with.text()));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn a_filtered_list_of_services_wakes_when_only_metadata_changes() {
+    let agent = start(&[]);
+    let address = agent.address;
+    let register = |env: &str| {
+        let body = json!({"Node": "a", "Address": "192.0.2.1", "Service": {"Service": "web", "Meta": {"env": env}}});
+        write(address, &format!("PUT catalog/register {body}"));
+    };
+    register("test");
+    let query = "GET catalog/services?filter=ServiceMeta.env==prod";
+    let first = send(address, query);
+    assert_eq!(first.text().trim(), "{}");
+    let blocking = format!("{query}&wait=10m&index={}", first.header("x-consul-index").unwrap());
+    let second = thread::scope(|scope| {
+        let second = scope.spawn(|| send(address, &blocking));
+        until(PATIENCE, "the blocking query", || {
+            let metrics = send(address, "GET agent/metrics?format=prometheus").text();
+            let count = metrics.lines().find_map(|line| line.strip_prefix("consul_rpc_queries_blocking "));
+            (count.is_some_and(|count| count != "0") || second.is_finished()).then_some(())
+        });
+        register("prod");
+        second.join().unwrap()
+    });
+    assert_eq!(serde_json::from_slice::<Value>(&second.body).unwrap(), json!({"web": []}));
+}
+
+#[test]
+fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
+    let folder = tempfile::tempdir().unwrap();
+    let ports = r#"ports = [{ name = "http" port = 80 }, { name = "grpc" port = 9000 default = true }]"#;
+    let web = config_file(folder.path(), "web.hcl", &format!(r#"service {{ name = "web" {ports} }}"#));
+    let db = config_file(folder.path(), "db.hcl", r#"service { name = "db" socket_path = "/run/db.sock" }"#);
+    let api = r#"service { name = "api" ports { name = "a" port = 1 } ports { name = "b" port = 2 } }"#;
+    let api = config_file(folder.path(), "api.hcl", api);
+    let agent = start(&[&format!("-config-file={web}")]);
+    let (is_registered, output) = agent.command(&["services", "register", &db, &api]);
+    assert!(is_registered, "{output}");
+    let instance = |name: &str| {
+        until(PATIENCE, name, || get(agent.address, &format!("/v1/catalog/service/{name}")).get(0).cloned())
+    };
+    assert_eq!(instance("web")["ServicePorts"][0], json!({"Name": "http", "Port": 80, "Default": false}));
+    assert_eq!(instance("api")["ServicePorts"][1], json!({"Name": "b", "Port": 2, "Default": false}));
+    assert_eq!(instance("db")["ServiceSocketPath"], "/run/db.sock");
+
+    let srv_port = |name: &str| {
+        let arguments = ["+short", "-p", "8600", &format!("@{}", agent.address), name, "SRV"];
+        let output = Command::new("dig").args(arguments).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).split(' ').nth(2).map(str::to_owned)
+    };
+    assert_eq!(srv_port("web.service.consul").as_deref(), Some("9000"));
+    assert_eq!(srv_port("web.service.http.port.consul").as_deref(), Some("80"));
+    assert_eq!(srv_port("_web._tcp.service.grpc.port.dc1.dc.consul").as_deref(), Some("9000"));
+    assert_eq!(srv_port("web.service.none.port.consul"), None);
+}
+
+#[test]
+fn the_agent_reports_the_settings_that_nomad_fingerprints() {
+    let agent = start(&["-hcl=connect { enabled = false }"]);
+    let (address, own) = (agent.address, get(agent.address, "/v1/agent/self"));
+    let config = &own["DebugConfig"];
+    assert_eq!(config["DNSAddrs"], json!([format!("tcp://{address}:8600"), format!("udp://{address}:8600")]));
+    assert_eq!(config["HTTPAddrs"], json!([format!("tcp://{address}:8500")]));
+    assert_eq!((&config["ConnectEnabled"], &config["GRPCTLSPort"]), (&json!(false), &json!(-1)));
+    assert_eq!(own["Member"]["Tags"]["segment"], "");
+}
