@@ -19,6 +19,7 @@
 //! `cli/docs/settings.txt`. Tests fail if it has no effect, or if its documented default or reloadability is wrong.
 
 pub mod agent;
+mod auto_join;
 mod backup;
 pub mod cli;
 pub mod config;

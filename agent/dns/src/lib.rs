@@ -24,6 +24,7 @@ mod encrypted;
 mod forward;
 mod fragment;
 mod local;
+pub mod mdns;
 pub mod packet;
 pub mod policy;
 mod recursor;

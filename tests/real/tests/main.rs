@@ -4,6 +4,7 @@ mod acl;
 mod agent_templates;
 mod api_reference;
 mod authorization;
+mod auto_join;
 mod backup;
 mod boot;
 mod cases;

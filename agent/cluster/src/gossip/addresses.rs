@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use agent_core::auto_join::provider_name;
 use agent_runtime::env::Network;
 
 /// How long looking up a name may take.
@@ -12,6 +13,11 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn resolve(network: &dyn Network, hosts: &[String], default_port: u16) -> (Vec<SocketAddr>, Vec<String>) {
     let (mut found, mut reasons) = (Vec::new(), Vec::new());
     for host in hosts {
+        if let Some(name) = provider_name(host) {
+            // The rest of the entry may contain credentials.
+            reasons.push(format!("Failed to resolve provider={name}: auto-join is supported only in retry_join"));
+            continue;
+        }
         match literal(host, default_port) {
             Some(address) => found.push(address),
             None => match look_up(network, host, default_port).await {
@@ -31,9 +37,6 @@ fn literal(text: &str, default_port: u16) -> Option<SocketAddr> {
 }
 
 async fn look_up(network: &dyn Network, host: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
-    if host.split_whitespace().any(|word| word.starts_with("provider=")) {
-        return Err("cloud auto-join is not supported; use host names or IP addresses".to_owned());
-    }
     let (name, port) = match host.rsplit_once(':') {
         Some((name, port)) => (name, port.parse().map_err(|_| format!("invalid port {port:?}"))?),
         None => (host, default_port),
@@ -82,7 +85,7 @@ mod tests {
             [
                 "Failed to resolve : lookup : no such host",
                 "Failed to resolve h:x: invalid port \"x\"",
-                "Failed to resolve provider=aws tag=x: cloud auto-join is not supported; use host names or IP addresses",
+                "Failed to resolve provider=aws: auto-join is supported only in retry_join",
             ]
         );
     }

@@ -1,13 +1,16 @@
 //! Joins the `retry_join` addresses, and rejoins after losing the cluster.
 //!
 //! The addresses are tried until one responds, and again whenever the agent has lost all the members that it needs,
-//! because hosts are replaced and names can resolve to new addresses.
+//! because hosts are replaced and names can resolve to new addresses. Auto-join providers are queried for
+//! each attempt.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use agent_core::auto_join::{Provider, provider_name};
 use agent_core::gossip::{Member, Status};
 use agent_core::leader::reconcile::Presence;
+use agent_runtime::env::BoxFuture;
 
 use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
 
@@ -15,22 +18,32 @@ use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
 /// stay alone for half a minute.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 
+/// Queries an auto-join provider for addresses.
+pub type Discover = fn(Provider) -> BoxFuture<'static, Result<Vec<String>, String>>;
+
+/// The [`Discover`] of an agent that must not use the host's network, as in the simulator.
+pub const NO_PROVIDERS: Discover = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
+
 /// Retries joining until a member responds, and again after losing all needed members. Returns if there are no
 /// addresses. With an attempt limit, each attempt takes its full interval, and only those before the first success
 /// count.
 ///
 /// # Errors
 /// Consul's words for having tried as often as allowed.
-pub async fn maintain_membership(pool: GossipHandle, wanted: RetryJoin) -> Result<(), &'static str> {
+pub async fn maintain_membership(
+    pool: GossipHandle,
+    wanted: RetryJoin,
+    discover: Discover,
+) -> Result<(), &'static str> {
     if wanted.addresses.is_empty() {
         return Ok(());
     }
     tracing::info!(cluster = "LAN", "Joining cluster...");
-    join_first(&pool, &wanted).await?;
+    join_first(&pool, &wanted, discover).await?;
     // Looking at the pool fails only when the agent is gone.
     while let Ok(me) = pool.look(|machine| machine.me()).await {
         let roster = pool.roster();
-        if !is_lost(&me, &roster) || find_again(&pool, &wanted).await == Search::Pointless {
+        if !is_lost(&me, &roster) || find_again(&pool, &wanted, discover).await == Search::Pointless {
             pool.roster_changed(roster.version).await;
         }
     }
@@ -38,11 +51,11 @@ pub async fn maintain_membership(pool: GossipHandle, wanted: RetryJoin) -> Resul
 }
 
 /// Tries until somebody answers.
-async fn join_first(pool: &GossipHandle, wanted: &RetryJoin) -> Result<(), &'static str> {
+async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Result<(), &'static str> {
     let RetryJoin { addresses, interval, attempts_max } = wanted;
     let mut attempts = 0;
     let mut pause = if *attempts_max > 0 { *interval } else { FIRST_PAUSE.min(*interval) };
-    while !join(pool, addresses).await {
+    while !join(pool, addresses, discover).await {
         attempts += 1;
         if *attempts_max > 0 && attempts > *attempts_max {
             return Err("agent: max join LAN retry exhausted, exiting");
@@ -64,7 +77,7 @@ enum Search {
 }
 
 /// Tries until the pool has those whom this agent needs, whoever found whom.
-async fn find_again(pool: &GossipHandle, wanted: &RetryJoin) -> Search {
+async fn find_again(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Search {
     let mut pause = FIRST_PAUSE.min(wanted.interval);
     loop {
         tokio::time::sleep(pause).await;
@@ -73,15 +86,43 @@ async fn find_again(pool: &GossipHandle, wanted: &RetryJoin) -> Search {
             return Search::Over;
         }
         tracing::info!(cluster = "LAN", "Lost the cluster, joining again...");
-        if join(pool, &wanted.addresses).await && is_only_here(&me, &wanted.addresses) {
+        if join(pool, &wanted.addresses, discover).await && is_only_here(&me, &wanted.addresses) {
             return Search::Pointless;
         }
         pause = (pause * 2).min(wanted.interval);
     }
 }
 
-async fn join(pool: &GossipHandle, addresses: &[String]) -> bool {
-    match pool.join(addresses).await {
+/// The entries, with each provider replaced by the addresses that it returns. A failed provider does not affect the others.
+async fn expand(entries: &[String], discover: Discover) -> Vec<String> {
+    let mut addresses = Vec::new();
+    for entry in entries {
+        let found = match Provider::parse(entry) {
+            None => {
+                addresses.push(entry.clone());
+                continue;
+            }
+            Some(Ok(provider)) => discover(provider).await,
+            Some(Err(error)) => Err(error),
+        };
+        let provider = provider_name(entry).unwrap_or_default();
+        match found {
+            Ok(found) => {
+                tracing::info!(cluster = "LAN", provider, servers = ?found, "Discovered servers");
+                addresses.extend(found);
+            }
+            Err(error) => tracing::warn!(cluster = "LAN", provider, %error, "Cannot discover address"),
+        }
+    }
+    addresses
+}
+
+async fn join(pool: &GossipHandle, entries: &[String], discover: Discover) -> bool {
+    let addresses = expand(entries, discover).await;
+    if addresses.is_empty() {
+        return false;
+    }
+    match pool.join(&addresses).await {
         Ok(count) => {
             tracing::info!(cluster = "LAN", num_agents = count, "Join cluster completed. Synced with initial agents");
             true
@@ -130,7 +171,7 @@ mod tests {
 
     use super::*;
     use crate::gossip::{Deps, MemberIdentity, PoolSettings, bind, start};
-    use agent_runtime::env::{BoxFuture, Datagrams, Env, ListenAddress, Listener, Network, Stream};
+    use agent_runtime::env::{Datagrams, Env, ListenAddress, Listener, Network, Stream};
 
     fn member(number: u8, is_server: bool, status: Status) -> Member {
         let role = if is_server { "consul" } else { "node" };
@@ -236,7 +277,9 @@ mod tests {
         tasks.spawn({
             let pool = client.clone();
             async move {
-                maintain_membership(pool, RetryJoin { addresses, interval, attempts_max: 1 }).await.expect("it joined")
+                maintain_membership(pool, RetryJoin { addresses, interval, attempts_max: 1 }, NO_PROVIDERS)
+                    .await
+                    .expect("it joined")
             }
         });
         let sees = async |name: &str| {

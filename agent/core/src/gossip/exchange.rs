@@ -181,6 +181,9 @@ impl Gossip {
 
     /// Answers somebody's exchange; later, when it claims what another member has.
     pub(super) fn answer_exchange(&mut self, now: Instant, request: RequestId, theirs: Snapshot) {
+        if self.is_own_join(&theirs) {
+            return self.answer(request, &StreamResponse::Exchange(theirs));
+        }
         if let Some(conflict) = self.conflict_of_sender(now, &theirs) {
             if let Some(theirs) = self.look_into_request(now, &conflict, request, theirs) {
                 self.refuse_sender(request, &theirs, conflict);
@@ -191,6 +194,15 @@ impl Gossip {
         self.merge(now, theirs, true);
         let answer = StreamResponse::Exchange(self.snapshot(now, false));
         self.answer(request, &answer);
+    }
+
+    /// Whether this member sent the snapshot to itself, because a join address is another address of its own.
+    fn is_own_join(&self, theirs: &Snapshot) -> bool {
+        let me = self.me().profile;
+        let is_me = |known: &MemberRecord| {
+            known.profile.name == me.name && known.profile.id == me.id && known.profile.address == me.address
+        };
+        theirs.join && !self.joins.is_empty() && theirs.sender == me.name && theirs.members.iter().any(is_me)
     }
 
     /// What the sender claims that a living member has.
@@ -225,6 +237,9 @@ impl Gossip {
             Err(refusal) => Err(refusal),
         };
         match (answer, stream_use) {
+            (Ok(StreamResponse::Exchange(theirs)), StreamUse::Join(ticket, _)) if self.is_own_join(&theirs) => {
+                self.count_contact(ticket);
+            }
             (Ok(StreamResponse::Exchange(theirs)), StreamUse::Join(ticket, _)) => {
                 self.events.skip_until(theirs.event_time);
                 // To somebody who was alone all is news, and to nobody else. Who brings others tells them.
@@ -291,6 +306,10 @@ impl Gossip {
         self.table.me_mut().time = time;
         let (leaves, prune) = (false, false);
         self.spread(now, Subject::Intent(Arc::clone(&name)), &Message::Intent { name, time, leaves, prune });
+        self.count_contact(ticket);
+    }
+
+    fn count_contact(&mut self, ticket: Ticket) {
         if let Some(join) = self.joins.get_mut(&ticket) {
             join.contacted += 1;
             join.waiting -= 1;

@@ -202,7 +202,7 @@ async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &L
 
 /// Joins as soon as somebody answers; resolves only when that has failed for good, which it has not without a network.
 async fn join_in_time(pool: GossipHandle, wanted: RetryJoin, has_no_network: bool) -> &'static str {
-    match retry_join::maintain_membership(pool, wanted).await {
+    match retry_join::maintain_membership(pool, wanted, crate::auto_join::discover).await {
         Err(reason) if !has_no_network => reason,
         Ok(()) | Err(_) => std::future::pending().await,
     }

@@ -101,7 +101,8 @@ static FLAGS: &[AgentFlag] = &[
     AgentFlag(
         "retry-join",
         "retry_join",
-        "Address of an agent to join, or an invitation from `lictor invite`. Failed joins are retried. Repeatable.",
+        "Address of an agent to join, an invitation from `lictor invite`, or provider=k8s or provider=mdns with its \
+         arguments. Failed joins are retried. Repeatable.",
     ),
     AgentFlag(
         "retry-join-wan",

@@ -7,10 +7,12 @@ use agent_cluster::gossip::decode_key;
 use agent_compat::cidr::Cidr;
 use agent_compat::duration;
 use agent_compat::go::error_list;
+use agent_core::auto_join::{Provider, provider_name};
 use agent_core::ca::invitation::{self, Invitation};
 use agent_core::gossip::Timing;
 use agent_core::gossip::config::RECONNECT_TIMEOUT;
 use agent_runtime::interfaces::Interface;
+use agent_runtime::sockaddr;
 
 use super::build::Reader;
 use super::checked::{Gossip, RetryJoin};
@@ -37,7 +39,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
     let bool = |path: &str, default: bool| document.bool(path).unwrap_or(default);
     let invitation = invitation(document)?;
     let addresses = |key: &str| {
-        let written = document.list(key).into_iter();
+        let written = join_list(document, key, host).into_iter();
         written.filter(|address| !address.trim_start().starts_with(invitation::PREFIX)).collect::<Vec<String>>()
     };
     let invited_by = invitation.iter().flat_map(|invitation| &invitation.servers);
@@ -61,6 +63,31 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
         },
         invitation,
     })
+}
+
+/// The entries of a join list, with go-sockaddr expressions expanded. An expression without a result remains, so that
+/// each join attempt reports it.
+pub(super) fn join_list(document: &Document, key: &str, host: &[Interface]) -> Vec<String> {
+    let expand = |entry: String| {
+        let is_expression = entry.contains("{{") && provider_name(&entry).is_none();
+        let expanded = if is_expression { sockaddr::expand(&entry, host).unwrap_or_default() } else { String::new() };
+        if expanded.trim().is_empty() { vec![entry] } else { expanded.split_whitespace().map(str::to_owned).collect() }
+    };
+    document.list(key).into_iter().flat_map(expand).collect()
+}
+
+/// One warning for each auto-join entry that cannot work. It is not an error, because other entries may work.
+pub(super) fn provider_warnings(document: &Document) -> Vec<String> {
+    let lan = document.list("retry_join");
+    let errors = lan.iter().filter_map(|entry| Provider::parse(entry)?.err());
+    let mut warnings: Vec<String> = errors.map(|error| format!("retry_join: {error}")).collect();
+    for key in ["start_join", "start_join_wan", "retry_join_wan"] {
+        let unsupported = |name| format!("{key}: provider={name} is not supported: auto-join works only in retry_join");
+        warnings.extend(
+            document.list(key).iter().filter_map(|entry| provider_name(entry).map(str::to_owned)).map(unsupported),
+        );
+    }
+    warnings
 }
 
 /// The one address of this host that a key names. Loopback stands in for it while the host has no network.

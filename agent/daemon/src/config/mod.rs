@@ -221,6 +221,7 @@ fn finish(
     let checks = definitions(document, "checks", definition::decode_check)?;
     let watches = definitions(document, "watches", |written, _| Watch::parse(written))?;
     let templates = templates(document, &mut warnings)?;
+    warnings.extend(gossip::provider_warnings(document));
     let ignored = document.ignored();
     warnings.extend(ignored.iter().map(|path| format!("key {path:?} is accepted but not implemented yet: ignored")));
     let written = (document.definitions("services"), document.definitions("checks"));

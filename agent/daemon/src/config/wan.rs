@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use agent_cluster::wan::FleetSettings;
 use agent_compat::duration;
 use agent_core::acl::rules::{Notation, parse, validate};
+use agent_core::auto_join::provider_name;
 use agent_core::ca::invitation::{self, Invitation, check_addresses, check_site_of};
 use agent_core::fleet::PinnedCa;
 use agent_core::replication::keys::{Rule, check};
@@ -14,11 +15,13 @@ use super::address;
 use super::build::Reader;
 use super::checked::Wan;
 use super::fallback::Fallbacks;
-use super::gossip::{allowed, own_address};
+use super::gossip::{allowed, join_list, own_address};
 
 /// Reads them. Mistakes go to the reader.
 pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
-    let join = [reader.document.list("start_join_wan"), reader.document.list("retry_join_wan")].concat();
+    let mut join = ["start_join_wan", "retry_join_wan"].map(|key| join_list(reader.document, key, host)).concat();
+    // Such an entry causes a warning. It may contain credentials, which a failed join would log.
+    join.retain(|entry| provider_name(entry).is_none());
     let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
     let primary = reader.document.text("primary_datacenter").unwrap_or_default();
     for line in join.iter().filter(|address| address.trim_start().starts_with(invitation::PREFIX)) {

@@ -14,17 +14,17 @@ use serde_json::{Value, json};
 use super::count;
 
 /// A python-zeroconf responder. It exits when its standard input closes.
-struct Responder(Child);
+pub struct Responder(Child);
 
 impl Responder {
-    fn start(host: &Host) -> Responder {
+    pub fn start(host: &Host) -> Responder {
         let mut command = host.command(&tools_folder().join("python/bin/python"));
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/mdns_responder.py")).arg(host.address.to_string());
         Responder(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Python starts: run tests/setup"))
     }
 
     /// Publishes an instance, or withdraws it if it is published.
-    fn toggle(&mut self, instance: &str, service_type: &str, port: u16) {
+    pub fn toggle(&mut self, instance: &str, service_type: &str, port: u16) {
         writeln!(self.0.stdin.as_mut().expect("the responder is running"), "{}", json!([instance, service_type, port]))
             .expect("the responder is running");
         let mut reply = String::new();

@@ -1,6 +1,6 @@
 //! `discover` blocks on a real agent. The `inventory` guest returns whatever the test writes to a file.
 
-mod mdns;
+pub mod mdns;
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -35,6 +35,18 @@ fn a_join_says_whom_it_reached() {
 }
 
 #[test]
+fn a_member_reaches_itself_under_another_address() {
+    let mut pool = Pool::default();
+    pool.add(config(0));
+    pool.also_at.insert(address(7), 0);
+    pool.join_at(0, &[address(7)]);
+    pool.run(1);
+    let joined = Event::Joined { ticket: Ticket(1), contacted: 1, failures: Vec::new() };
+    assert_eq!(pool.saw(0, |event| *event == joined), 1);
+    assert_eq!((pool.members[0].members().count(), pool.notes.len()), (1, 0));
+}
+
+#[test]
 fn two_pools_become_one() {
     let mut pool = Pool::default();
     (0..6).for_each(|number| pool.add(config(number)));

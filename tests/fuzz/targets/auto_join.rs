@@ -1,0 +1,20 @@
+//! Any text as a join entry and as a pod list, and any packet as an mDNS response.
+#![no_main]
+
+use agent_core::auto_join::{Provider, pods};
+use agent_dns::mdns::Browser;
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|bytes: &[u8]| {
+    if let Some(Err(error)) = Provider::parse(&String::from_utf8_lossy(bytes)) {
+        assert!(error.starts_with("provider="));
+    }
+    if let Ok(list) = serde_json::from_slice(bytes) {
+        assert!(pods::addresses(&list, false).all(|address| !address.is_empty()));
+    }
+    let Some(Ok(Provider::Mdns(query))) = Provider::parse("provider=mdns service=a") else { unreachable!() };
+    let mut browser = Browser::new(&query).expect("the name is valid");
+    browser.receive(bytes);
+    assert!(!browser.queries(true).is_empty());
+    assert!(browser.addresses().iter().all(|address| !address.ip().is_loopback()));
+});

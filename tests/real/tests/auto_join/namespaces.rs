@@ -1,0 +1,74 @@
+//! Joins that need hosts of their own: multicast, a pod's service account, and a wildcard bind address. Needs root.
+
+use std::fs;
+use std::path::Path;
+
+use real::agent::Agent;
+use real::namespaces::{Host, Network};
+
+use super::{ApiServer, CA, PODS, python};
+use crate::discovery::mdns::Responder;
+
+fn start_server(host: &Host) -> Agent {
+    let mut server = Agent::start_on(host, &[], &["-dev".to_owned(), "-node=server".to_owned()]);
+    server.wait_for_leadership();
+    server
+}
+
+#[test]
+fn an_agent_joins_a_server_that_is_announced_by_mdns_later() {
+    let (network, directory) = (Network::of(2), tempfile::tempdir().unwrap());
+    let mut responder = Responder::start(network.host(1));
+    responder.toggle("Printer", "_ipp._tcp", 631);
+    let mut server = start_server(network.host(1));
+    // Another responder holds port 5353 on the client's host, as Avahi does.
+    let mut neighbor = Responder::start(network.host(0));
+    neighbor.toggle("Shell", "_ssh._tcp", 22);
+    let join = "-retry-join=provider=mdns service=_lictor._tcp timeout=3s".to_owned();
+    let data_dir = format!("-data-dir={}", directory.path().display());
+    let mut client = Agent::start_on(
+        network.host(0),
+        &[],
+        &["-node=finder".to_owned(), data_dir, join, "-retry-interval=1s".to_owned()],
+    );
+    client.wait_for_line("Join cluster failed");
+
+    responder.toggle("Büro 1", "_lictor._tcp", 8301);
+    client.wait_for_line(&format!("{}:8301", server.address));
+    client.wait_for_line("Join cluster completed");
+    server.wait_for_line("finder");
+}
+
+#[test]
+fn a_pod_joins_with_its_service_account() {
+    let (network, directory) = (Network::of(2), tempfile::tempdir().unwrap());
+    let (pod, other) = (network.host(0), network.host(1));
+    let mut server = start_server(other);
+    let api = ApiServer::start(other.command(&python()), directory.path(), other.address, other.address);
+    fs::copy(directory.path().join(CA), directory.path().join("ca.crt")).unwrap();
+    fs::write(directory.path().join("token"), "sesame\n").unwrap();
+    let script = r#"d=/var/run/secrets/kubernetes.io; mount -t tmpfs none /var/run && mkdir -p $d &&
+        ln -s "$HOME" $d/serviceaccount && exec "$0" "$@""#;
+    let mut command = pod.command(Path::new("unshare"));
+    command.args(["--mount", "sh", "-c", script]).arg(real::agent::Binary::Lictor.path());
+    command.env("HOME", directory.path()).env_remove("KUBECONFIG");
+    command
+        .env("KUBERNETES_SERVICE_HOST", other.address.to_string())
+        .env("KUBERNETES_SERVICE_PORT", api.port.to_string());
+    let (join, data_dir) = (format!("-retry-join={PODS}"), format!("-data-dir={}/data", directory.path().display()));
+    let mut client = Agent::spawn(command, pod.address, &["-node=finder", &data_dir, &join, "-retry-interval=1s"]);
+    client.wait_for_line("Join cluster completed");
+    server.wait_for_line("finder");
+}
+
+#[test]
+fn an_agent_starts_although_its_join_list_leads_to_itself() {
+    let network = Network::of(1);
+    let host = network.host(0);
+    let own = r#"{{ GetAllInterfaces | include "network" "127.0.0.0/8" | attr "address" }}"#;
+    let flags = ["-dev", "-bind=0.0.0.0", &format!("-advertise={}", host.address), &format!("-join={own}")];
+    let mut agent = Agent::start_on(host, &[], &flags.map(str::to_owned));
+    agent.wait_for_line("Join completed. Synced with 1 initial agents");
+    agent.wait_for_line("agent running!");
+    assert!(!agent.said().iter().any(|line| line.contains("conflict")));
+}
