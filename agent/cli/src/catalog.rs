@@ -32,6 +32,7 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "catalog nodes",
+        namespaced: true,
         synopsis: "List the nodes of a datacenter",
         about: "Lists the name, ID, address and datacenter of each node. Filter flags can be combined.",
         examples: &[

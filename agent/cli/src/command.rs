@@ -121,6 +121,18 @@ impl Invocation<'_> {
         let _ = writeln!(self.err, "{line}");
     }
 
+    /// Whether `-format` selects JSON instead of `pretty`, the default.
+    ///
+    /// # Errors
+    /// The format is unknown.
+    pub fn wants_json(&self) -> Result<bool, Failure> {
+        match self.flags.last("format").unwrap_or_default() {
+            "" | "pretty" => Ok(false),
+            "json" | "JSON" => Ok(true),
+            other => Err(Failure::new(format!("Unknown format: {other}"))),
+        }
+    }
+
     /// Rejects positional arguments.
     ///
     /// # Errors

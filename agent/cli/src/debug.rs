@@ -37,7 +37,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::value(
             "capture",
             "string",
-            "Data to capture: agent, host, cluster, metrics or logs. May be given several times.",
+            "Data to capture: agent, host, members (alias: cluster), metrics or logs. May be given several times.",
         )
         .repeated(),
     ],
@@ -67,9 +67,12 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         parsed.map_err(|error| Failure::new(format!("-{name}={text}: {error}")))
     };
     let (total, interval) = (length("duration", "2m")?, length("interval", "30s")?.max(Duration::from_secs(1)));
-    let asked = run.flags.all("capture").to_vec();
+    let asked = run.flags.all("capture").iter().map(|part| if part == "members" { "cluster" } else { part });
+    let asked: Vec<String> = asked.map(str::to_owned).collect();
     if let Some(unknown) = asked.iter().find(|asked| !PARTS.iter().any(|(part, _)| part == asked)) {
-        return Err(Failure::new(format!("-capture={unknown}: expected agent, host, cluster, metrics or logs")));
+        return Err(Failure::new(format!(
+            "-capture={unknown}: expected agent, host, members, cluster, metrics or logs"
+        )));
     }
     let is_wanted = |part: &str| asked.is_empty() || asked.iter().any(|asked| asked == part);
     let began = SystemClock.wall_ms() / 1_000;

@@ -77,6 +77,7 @@ const FAMILIES: &[&[Command]] = &[
     maint::COMMANDS,
     members::COMMANDS,
     mesh::config_entry::COMMANDS,
+    mesh::exports::COMMANDS,
     mesh::intention::COMMANDS,
     mesh::authority::COMMANDS,
     mesh::peering::COMMANDS,

@@ -15,8 +15,10 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Lists the members of the gossip pool with their address and status.\n\
         Exits with 2 if no member matches.",
     examples: &["members", "members -status='^failed$'"],
+    namespaced: true,
     flags: &[
         FlagSpec::bool("detailed", "Show each member's gossip tags."),
+        FlagSpec::value("filter", "filter", "List only the members that match this filter expression."),
         FlagSpec::value("segment", "string", "List only the members of this network segment."),
         FlagSpec::value("status", "string", "List only the members whose status matches this regular expression."),
         FlagSpec::bool("versions", "Show the lictor version of each member."),
@@ -37,6 +39,9 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     let mut call = Call::new("GET", "/v1/agent/members").with("segment", segment);
     if run.flags.bool("wan") {
         call = call.with("wan", "1");
+    }
+    if let Some(filter) = run.flags.last("filter") {
+        call = call.with("filter", filter);
     }
     let answer =
         run.client()?.json(call).map_err(|error| Failure::new(format!("Error retrieving members: {error}")))?;

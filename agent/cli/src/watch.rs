@@ -32,7 +32,11 @@ pub const COMMANDS: &[Command] = &[Command {
     http: Http::Servers,
     flags: &[
         FlagSpec::bool("failing", "Watch only sites that are failing. Only for type sites."),
-        FlagSpec::value("filter", "string", "Watch only sites that match this filter expression. Only for type sites."),
+        FlagSpec::value(
+            "filter",
+            "string",
+            "Watch only the records that match this filter expression. For types services, nodes, service, checks and sites.",
+        ),
         FlagSpec::value("key", "string", "The key to watch. Only for type key."),
         FlagSpec::value("name", "string", "The name of events to watch. Only for type event."),
         FlagSpec::value(
@@ -41,7 +45,12 @@ pub const COMMANDS: &[Command] = &[Command {
             "Watch only instances whose checks pass. Only for type service.",
         ),
         FlagSpec::value("prefix", "string", "Prefix of the keys to watch. Only for type keyprefix."),
-        FlagSpec::value("service", "string", "The service to watch. For types service, checks and sites."),
+        FlagSpec::value(
+            "service",
+            "string",
+            "The service to watch. For types service, checks, connect_leaf and sites.",
+        ),
+        FlagSpec::value("service-id", "string", "ID of the local service to watch. Only for type agent_service."),
         FlagSpec::bool("shell", "Run the command in a shell. The default is true."),
         FlagSpec::value("state", "string", "The state of checks to watch. Only for type checks."),
         FlagSpec::value(
@@ -53,7 +62,8 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::value(
             "type",
             "string",
-            "Type of data to watch: key, keyprefix, services, nodes, service, checks, event or sites.",
+            "Type of data to watch: key, keyprefix, services, nodes, service, checks, event, agent_service, \
+             connect_roots, connect_leaf or sites.",
         ),
     ],
     run: Some(watch),
@@ -83,6 +93,9 @@ fn plan(run: &Invocation) -> Result<Plan, Failure> {
     }
     if run.flags.last("type").unwrap_or_default().is_empty() {
         return Err(Failure::new(format!("Watch type must be specified\n\n{}", run.help)));
+    }
+    if let Some(id) = run.flags.last("service-id") {
+        fields.set("service_id", id);
     }
     if run.flags.bool("failing") {
         fields.set("failing", true);
@@ -116,7 +129,7 @@ async fn follow(
     let kind = run.flags.last("type").unwrap_or_default().to_owned();
     let mut progress = WatchState::default();
     // Who prints once and ends has no use for a stream.
-    let mut source = Source::new(client, plan, !script.args.is_empty());
+    let mut source = Source::new(client, plan, !script.args.is_empty() && plan.supports_streaming());
     loop {
         let Ok(answer) = signals.until_shutdown(source.next(progress.index())).await else { return Ok(()) };
         if std::mem::take(&mut source.is_unable) {

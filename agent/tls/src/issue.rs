@@ -100,7 +100,23 @@ impl NewKey {
 /// # Errors
 /// A domain that is none.
 pub fn authority(name: &str, domains: &[String], validity: Validity) -> Result<CertificateWithKey, String> {
+    authority_with_uri(name, None, domains, validity)
+}
+
+/// As [`authority`], with a URI as the subject alternative name.
+///
+/// # Errors
+/// A domain or the URI is invalid.
+pub fn authority_with_uri(
+    name: &str,
+    uri: Option<&str>,
+    domains: &[String],
+    validity: Validity,
+) -> Result<CertificateWithKey, String> {
     let mut wanted = params(name, validity)?;
+    if let Some(uri) = uri {
+        wanted.subject_alt_names.push(SanType::URI(uri.try_into().map_err(|_| format!("{uri:?} is not a valid URI"))?));
+    }
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     if !domains.is_empty() {

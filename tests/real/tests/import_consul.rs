@@ -95,6 +95,10 @@ fn comparable(mut answer: Value) -> Value {
         }
     }
     strip(&mut answer);
+    if let Value::Array(records) = &mut answer {
+        // Consul 1.8 does not have this policy.
+        records.retain(|record| record["Name"] != "builtin/global-read-only");
+    }
     answer
 }
 

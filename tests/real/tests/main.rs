@@ -13,6 +13,7 @@ mod cli;
 mod client;
 mod clients;
 mod cluster;
+mod commands;
 mod containers;
 mod desired_state;
 mod discovery;

@@ -87,6 +87,48 @@ fn a_program_is_run_for_every_change() {
 }
 
 #[test]
+fn a_local_service_is_watched_by_the_command_and_by_the_agent() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("service.json");
+    let config = format!(
+        r#"-hcl=service {{ name = "web" port = 1 }}
+        watches = [{{ type = "agent_service" service_id = "web" args = ["tee", {file:?}] }}]"#
+    );
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
+    agent.wait_for_leadership();
+    let (_following, mut output, _errors) =
+        Following::start(watch(agent.address, &["-type=agent_service", "-service-id=web", "cat"]));
+    let port_in = |text: &str| serde_json::from_str::<Value>(text).ok()?["Port"].as_u64();
+    for port in 1..=3 {
+        assert_eq!(port_in(&next(&mut output)), Some(port));
+        until(PATIENCE, "run of the handler", || {
+            port_in(&std::fs::read_to_string(&file).ok()?).filter(|seen| *seen == port)
+        });
+        put(agent.address, "/v1/agent/service/register", &format!(r#"{{"Name": "web", "Port": {}}}"#, port + 1));
+    }
+}
+
+#[test]
+fn watches_filter_records_and_read_mesh_certificates() {
+    let agent = started();
+    let current = |words: &[&str]| -> Option<Value> {
+        let (succeeded, output) = agent.command(&[&["watch"], words].concat());
+        serde_json::from_str(&output).ok().filter(|_| succeeded)
+    };
+    for port in [80, 81] {
+        let body = format!(
+            r#"{{"Node": "n{port}", "Address": "127.0.0.1", "Service": {{"Service": "web", "Port": {port}}}}}"#
+        );
+        put(agent.address, "/v1/catalog/register", &body);
+    }
+    let instances = current(&["-type=service", "-service=web", "-filter=Service.Port == 81"]).unwrap();
+    assert_eq!((instances.as_array().unwrap().len(), &instances[0]["Node"]["Node"]), (1, &"n81".into()));
+    let leaf = until(PATIENCE, "leaf certificate", || current(&["-type=connect_leaf", "-service=web"]));
+    assert_eq!(leaf["Service"], "web");
+    assert!(current(&["-type=connect_roots"]).unwrap()["Roots"][0]["RootCert"].is_string());
+}
+
+#[test]
 fn a_program_gets_all_keys_of_a_prefix_from_any_server() {
     for binary in [Binary::Lictor, Binary::Consul] {
         let mut agent = Agent::start(binary, &["-dev"]);

@@ -1,12 +1,14 @@
 //! The types of watches, their fields, and the API query behind each. Error messages match Consul's.
 
+use std::time::Duration;
+
 use agent_compat::go::escape_path;
 use agent_core::gossip::user_event::index_of;
 use serde_json::Value;
 
 use super::Fields;
 use super::progress::backoff;
-use crate::{BlockingQuery, Call, Client, Error, RawResponse};
+use crate::{BlockingQuery, Call, Client, Error, RawResponse, Response};
 
 /// What is watched.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,14 +36,18 @@ pub enum Kind {
     Checks(String),
     /// User events of a name; all for an empty one.
     Event(String),
+    /// A service of the local agent, by ID.
+    AgentService(String),
+    /// The root certificates of the mesh CA.
+    ConnectRoots,
+    /// The leaf certificate and private key of a service.
+    ConnectLeaf(String),
     /// The sites of a hub.
     Sites {
         /// Only the sites with this service; empty for all.
         service: String,
         /// Only the sites that are failing, or where that service is failing.
         failing: bool,
-        /// A filter expression; empty for none.
-        filter: String,
     },
 }
 
@@ -56,6 +62,8 @@ pub struct Plan {
     pub token: String,
     /// Whether any server may answer.
     pub stale: bool,
+    /// A filter expression; empty for none.
+    pub filter: String,
 }
 
 impl Plan {
@@ -85,15 +93,31 @@ impl Plan {
                 (_, state) => Kind::Checks(state),
             },
             "event" => Kind::Event(fields.text("name")?),
-            "sites" => Kind::Sites {
-                service: fields.text("service")?,
-                failing: fields.bool("failing")?,
-                filter: fields.text("filter")?,
-            },
+            "agent_service" => {
+                Kind::AgentService(required(fields, "service_id", "Must specify a service ID to watch")?)
+            }
+            "connect_roots" => Kind::ConnectRoots,
+            "connect_leaf" => Kind::ConnectLeaf(required(fields, "service", "Must specify a single service to watch")?),
+            "sites" => Kind::Sites { service: fields.text("service")?, failing: fields.bool("failing")? },
             other => return Err(format!("Unsupported watch type: {other}")),
         };
         let stale = fields.bool("stale")?;
-        Ok(Plan { kind, datacenter, token, stale })
+        let filter = match kind {
+            Kind::Services
+            | Kind::Nodes
+            | Kind::Service { .. }
+            | Kind::ServiceChecks(_)
+            | Kind::Checks(_)
+            | Kind::Sites { .. } => fields.text("filter")?,
+            // The field remains, and is rejected as unknown.
+            _ => String::new(),
+        };
+        Ok(Plan { kind, datacenter, token, stale, filter })
+    }
+
+    /// Whether the agent can send the results as a stream.
+    pub fn supports_streaming(&self) -> bool {
+        !matches!(self.kind, Kind::AgentService(_) | Kind::ConnectRoots | Kind::ConnectLeaf(_))
     }
 
     /// The API request.
@@ -123,13 +147,19 @@ impl Plan {
                 }
                 "/v1/event/list".to_owned()
             }
-            Kind::Sites { service, failing, filter } => {
+            Kind::AgentService(id) => format!("/v1/agent/service/{}", escape_path(id)),
+            Kind::ConnectRoots => "/v1/agent/connect/ca/roots".to_owned(),
+            Kind::ConnectLeaf(service) => format!("/v1/agent/connect/ca/leaf/{}", escape_path(service)),
+            Kind::Sites { service, failing } => {
                 let failing = if *failing { "true" } else { "" };
-                let parameters = [("service", service.as_str()), ("failing", failing), ("filter", filter)];
+                let parameters = [("service", service.as_str()), ("failing", failing)];
                 parameters.iter().filter(|(_, value)| !value.is_empty()).for_each(|(name, value)| with(name, value));
                 "/v1/sites".to_owned()
             }
         };
+        if !self.filter.is_empty() {
+            with("filter", &self.filter);
+        }
         if !self.datacenter.is_empty() {
             with("dc", &self.datacenter);
         }
@@ -141,6 +171,11 @@ impl Plan {
 
     /// The blocking query. `client` must already use the plan's token.
     pub fn query(&self, client: &Client) -> BlockingQuery<Value> {
+        if let Kind::AgentService(_) = self.kind {
+            let (client, call) = (client.clone(), self.call());
+            let fetch = move |hash, wait| Box::pin(fetch_by_hash(client.clone(), call.clone(), hash, wait)) as _;
+            return BlockingQuery::from_fn(fetch).backoff(backoff);
+        }
         let plan = self.clone();
         client.request(self.call(), move |raw| plan.decode(&raw)).watch().backoff(backoff)
     }
@@ -163,6 +198,18 @@ impl Plan {
             (_, value) => value,
         }
     }
+}
+
+/// An agent's own service has a 64-bit content hash instead of an index. The hash serves as the index of the query.
+async fn fetch_by_hash(client: Client, mut call: Call, hash: u64, wait: Duration) -> Result<Response<Value>, Error> {
+    if hash != 0 {
+        call = call.with("hash", format!("{hash:016x}")).with("wait", format!("{}ms", wait.as_millis()));
+        call.wait = Some(wait);
+    }
+    let value: Value = client.send(call).await?.json()?;
+    let hash = value["ContentHash"].as_str().and_then(|hash| u64::from_str_radix(hash, 16).ok());
+    let index = hash.ok_or_else(|| Error::Decode("the agent's response has no valid ContentHash".to_owned()))?;
+    Ok(Response { index, value })
 }
 
 fn required(fields: &mut Fields, name: &str, missing: &str) -> Result<String, String> {
@@ -224,6 +271,8 @@ mod tests {
                 "/v1/health/service/web?index=7&passing=1&tag=a&tag=b",
             ),
             (json!({"type": "service", "service": "web", "tag": "a"}), "/v1/health/service/web?index=7&tag=a"),
+            (json!({"type": "nodes", "filter": "a"}), "/v1/catalog/nodes?filter=a&index=7"),
+            (json!({"type": "connect_leaf", "service": "web"}), "/v1/agent/connect/ca/leaf/web?index=7"),
             (json!({"type": "checks"}), "/v1/health/state/any?index=7"),
             (json!({"type": "checks", "state": "critical"}), "/v1/health/state/critical?index=7"),
             (json!({"type": "checks", "service": "web"}), "/v1/health/checks/web?index=7"),
@@ -245,6 +294,7 @@ mod tests {
             (json!({"type": "service"}), "Must specify a single service to watch"),
             (json!({"type": "checks", "service": "a", "state": "b"}), "Cannot specify service and state"),
             (json!({"type": "nodes", "key": "a"}), "Invalid parameters: [key]"),
+            (json!({"type": "key", "key": "a", "filter": "a"}), "Invalid parameters: [filter]"),
             (json!({"type": "key", "key": 1}), "Expecting key to be a string"),
         ];
         for (written, expected) in cases {

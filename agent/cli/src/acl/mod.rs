@@ -4,6 +4,7 @@
 //! output and exit codes match Consul's.
 
 mod binding_rule;
+mod expanded_token;
 mod login;
 mod method;
 mod policy;
@@ -216,23 +217,28 @@ impl Kind {
 
 /// The policies, roles and identities that flags name, as members of a body; none where none is named.
 fn links(run: &Invocation, client: &Client) -> Result<Map<String, Value>, Failure> {
+    links_of_flags(run, client, "")
+}
+
+/// As [`links`], for the flags whose names begin with `family`, such as `append-`.
+fn links_of_flags(run: &Invocation, client: &Client, family: &str) -> Result<Map<String, Value>, Failure> {
     let mut found = Map::new();
     let mut add = |member: &str, link: Value| match found.entry(member).or_insert_with(|| json!([])) {
         Value::Array(links) if !links.contains(&link) => links.push(link),
         _ => {}
     };
     for (kind, member) in [(&policy::POLICY, "Policies"), (&role::ROLE, "Roles")] {
-        for name in run.flags.all(&format!("{}-name", kind.name)) {
+        for name in run.flags.all(&format!("{family}{}-name", kind.name)) {
             add(member, json!({"Name": name}));
         }
-        for prefix in run.flags.all(&format!("{}-id", kind.name)) {
+        for prefix in run.flags.all(&format!("{family}{}-id", kind.name)) {
             let id = kind
                 .id(client, prefix)
                 .map_err(|error| Failure::new(format!("Error resolving {} ID {prefix}: {error}", kind.name)))?;
             add(member, json!({"ID": id}));
         }
     }
-    for given in run.flags.all("service-identity") {
+    for given in run.flags.all(&format!("{family}service-identity")) {
         add(
             "ServiceIdentities",
             match given.split_once(':') {
@@ -243,10 +249,10 @@ fn links(run: &Invocation, client: &Client) -> Result<Map<String, Value>, Failur
             },
         );
     }
-    if let Some(template) = run.flags.last("templated-policy") {
+    if let Some(template) = run.flags.last(&format!("{family}templated-policy")) {
         add("TemplatedPolicies", json!({"TemplateName": template, "TemplateVariables": variables(run)?}));
     }
-    for given in run.flags.all("node-identity") {
+    for given in run.flags.all(&format!("{family}node-identity")) {
         let malformed = || Failure::new(format!("Malformed -node-identity argument: {given:?}"));
         let (name, datacenter) = given.split_once(':').ok_or_else(malformed)?;
         add("NodeIdentities", json!({"NodeName": name, "Datacenter": datacenter}));

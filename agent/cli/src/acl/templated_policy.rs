@@ -1,17 +1,18 @@
 //! `acl templated-policy`: shows the built-in policies for common use cases.
 
 use agent_compat::goflag::FlagSpec;
+use agent_compat::hcl;
 use agent_http::message::json::encode;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::show::as_json;
-use super::{FORMAT, VAR, flag, missing, variables};
+use super::{FORMAT, VAR, flag, missing, text_of, variables};
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the templated policy.");
-const TEMPLATED: Command = Command { http: Http::Servers, ..BASE };
+const TEMPLATED: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -27,7 +28,7 @@ pub(super) const COMMANDS: &[Command] = &[
         synopsis: "Show a templated policy",
         about: "Shows a templated policy, with its rules.",
         flags: &[FORMAT, NAME],
-        run: Some(|run| show(run, "GET", "/v1/acl/templated-policy/name/", "Template")),
+        run: Some(read),
         ..TEMPLATED
     },
     Command {
@@ -35,8 +36,17 @@ pub(super) const COMMANDS: &[Command] = &[
         synopsis: "Preview the rules of a templated policy",
         about: "Shows the rules that a templated policy produces for the given variables.",
         examples: &["acl templated-policy preview -name=builtin/service -var=name:web"],
-        flags: &[FORMAT, NAME, VAR],
-        run: Some(|run| show(run, "POST", "/v1/acl/templated-policy/preview/", "Rules")),
+        flags: &[
+            FlagSpec::value(
+                "file",
+                "string",
+                "HCL or JSON file with one TemplatedPolicy block, instead of -name and -var.",
+            ),
+            FORMAT,
+            NAME,
+            VAR,
+        ],
+        run: Some(preview),
         ..TEMPLATED
     },
 ];
@@ -55,16 +65,47 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints what the API says about the policy that `-name` chooses; `rules` is the member with its rules.
-fn show(run: &mut Invocation, method: &'static str, path: &str, rules: &str) -> Result<(), Failure> {
-    let name = flag(run, "name").to_owned();
-    if name.is_empty() {
-        return Err(missing(run, "name"));
+fn required_name(run: &Invocation) -> Result<String, Failure> {
+    Some(flag(run, "name").to_owned()).filter(|name| !name.is_empty()).ok_or_else(|| missing(run, "name"))
+}
+
+fn read(run: &mut Invocation) -> Result<(), Failure> {
+    let name = required_name(run)?;
+    show(run, &name, Call::get(format!("/v1/acl/templated-policy/name/{name}")), "Template")
+}
+
+fn preview(run: &mut Invocation) -> Result<(), Failure> {
+    let (name, variables) = match flag(run, "file") {
+        "" => (required_name(run)?, variables(run)?),
+        _ if run.flags.is_set("name") => return Err(Failure::new("Specify either -file or -name, not both")),
+        file => from_file(file)?,
+    };
+    let call = Call::new("POST", format!("/v1/acl/templated-policy/preview/{name}")).json(&variables);
+    show(run, &name, call, "Rules")
+}
+
+/// The name and the variables of the only `TemplatedPolicy` block in a file.
+fn from_file(file: &str) -> Result<(String, Value), Failure> {
+    let document = hcl::parse(&text_of(&format!("@{file}"), "-file")?);
+    let document = document.map_err(|error| Failure::new(format!("could not parse {file}: {error}")))?;
+    let block = only_field(&document).filter(|(key, _)| key.eq_ignore_ascii_case("TemplatedPolicy"));
+    let (name, variables) = block.and_then(|(_, block)| only_field(block)).ok_or_else(|| {
+        Failure::new(format!("{file} must contain exactly one block: TemplatedPolicy \"NAME\" {{ Name = \"VALUE\" }}"))
+    })?;
+    Ok((name.clone(), only_field(variables).map_or_else(|| json!({}), |(key, value)| json!({key: value}))))
+}
+
+/// The only field of an object. HCL may wrap an object in a list.
+fn only_field(value: &Value) -> Option<(&String, &Value)> {
+    match value {
+        Value::Array(items) if items.len() == 1 => only_field(&items[0]),
+        Value::Object(fields) if fields.len() == 1 => fields.iter().next(),
+        _ => None,
     }
-    let mut call = Call::new(method, format!("{path}{name}"));
-    if method == "POST" {
-        call = call.body(variables(run)?.to_string().into_bytes());
-    }
+}
+
+/// Prints the templated policy that `call` returns. `rules` is the field that has its rules.
+fn show(run: &mut Invocation, name: &str, call: Call, rules: &str) -> Result<(), Failure> {
     let policy: Value = run.client()?.json(call).map_err(failed)?;
     if as_json(run)? {
         run.bytes(&encode(&policy, true));

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::show::{Kind, Lines, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, ID, LINKS, META, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY, TEMPLATED_POLICY,
-    VAR, add_links, flag, links, take,
+    VAR, add_links, expanded_token, flag, links, links_of_flags, take,
 };
 use crate::client::{Call, Client};
 use crate::command::{BASE, Command, Failure, Invocation, text};
@@ -32,6 +32,8 @@ pub(super) const TOKEN: Kind = Kind {
 
 const ROLE_ID: FlagSpec = FlagSpec::value("role-id", "value", "The ID of a role, or a unique prefix of it.").repeated();
 const ROLE_NAME: FlagSpec = FlagSpec::value("role-name", "value", "The name of a role.").repeated();
+const ACCESSOR_ID: FlagSpec =
+    FlagSpec::value("accessor-id", "string", "The accessor ID of the token, or a unique prefix of it. Same as -id.");
 const TOKEN_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -64,9 +66,20 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl token update",
         synopsis: "Update a token",
         about: "Updates a token. The specified policies, roles and identities replace the existing ones\n\
-            unless the matching -merge flag is set.",
-        examples: &["acl token update -id=986193 -merge-policies -policy-name=db"],
+            unless the matching -merge flag is set. The -append flags add to the existing ones.\n\n\
+            With -accessor-id or any -append flag, the kinds of links that you do not specify are\n\
+            kept. Otherwise they are removed, as in Consul before 1.15.",
+        examples: &["acl token update -accessor-id=986193 -append-policy-name=db"],
         flags: &[
+            ACCESSOR_ID,
+            FlagSpec::value("append-node-identity", "value", "Node identity to add, as NAME:DATACENTER.").repeated(),
+            FlagSpec::value("append-policy-id", "value", "The ID of a policy to add.").repeated(),
+            FlagSpec::value("append-policy-name", "value", "The name of a policy to add.").repeated(),
+            FlagSpec::value("append-role-id", "value", "The ID of a role to add.").repeated(),
+            FlagSpec::value("append-role-name", "value", "The name of a role to add.").repeated(),
+            FlagSpec::value("append-service-identity", "value", "Service identity to add, as NAME or NAME:DC1,DC2.")
+                .repeated(),
+            FlagSpec::value("append-templated-policy", "string", "Name of a templated policy to add."),
             DESCRIPTION,
             FORMAT,
             ID,
@@ -97,7 +110,7 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl token clone",
         synopsis: "Copy a token",
         about: "Creates a token with the same permissions as an existing one.",
-        flags: &[DESCRIPTION, FORMAT, ID, META],
+        flags: &[ACCESSOR_ID, DESCRIPTION, FORMAT, ID, META],
         run: Some(clone),
         ..TOKEN_COMMAND
     },
@@ -105,7 +118,14 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl token read",
         synopsis: "Show a token",
         about: "Shows the token with the given accessor ID. Use -self to show your own token.",
-        flags: &[FORMAT, ID, META, FlagSpec::bool("self", "Show the token that you run this command with.")],
+        flags: &[
+            ACCESSOR_ID,
+            FlagSpec::bool("expanded", "Also show the rules of the token's policies, and the default policy."),
+            FORMAT,
+            ID,
+            META,
+            FlagSpec::bool("self", "Show the token that you run this command with."),
+        ],
         run: Some(read),
         ..TOKEN_COMMAND
     },
@@ -121,7 +141,7 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl token delete",
         synopsis: "Delete a token",
         about: "Deletes a token. Its secret stops working immediately.",
-        flags: &[ID],
+        flags: &[ACCESSOR_ID, ID],
         run: Some(delete),
         ..TOKEN_COMMAND
     },
@@ -171,11 +191,18 @@ pub(super) fn accessor_of(client: &Client, secret: &str) -> Result<String, Failu
     Ok(text(&found, "AccessorID"))
 }
 
-/// The id that `-id` says, which may be a word for the anonymous token.
+/// The value of `-accessor-id` or `-id`; empty if neither is set.
+fn given_id<'a>(run: &'a Invocation) -> &'a str {
+    Some(flag(run, "accessor-id")).filter(|id| !id.is_empty()).unwrap_or(flag(run, "id"))
+}
+
+/// The full accessor ID that the flags select. `anonymous` selects the anonymous token.
 fn chosen(run: &Invocation, client: &Client) -> Result<String, Failure> {
-    match flag(run, "id") {
+    match given_id(run) {
         "anonymous" => Ok(ANONYMOUS_ID.to_owned()),
-        _ => TOKEN.chosen(run, client),
+        prefix => {
+            TOKEN.id(client, prefix).map_err(|error| Failure::new(format!("Error determining token ID: {error}")))
+        }
     }
 }
 
@@ -200,7 +227,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn update(run: &mut Invocation) -> Result<(), Failure> {
-    if flag(run, "id").is_empty() {
+    if given_id(run).is_empty() {
         return Err(Failure::new("Cannot update a token without specifying the -id parameter"));
     }
     let client = run.client()?;
@@ -224,17 +251,25 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         "merge-node-identities",
         "merge-templated-policies",
     ];
+    let appended = links_of_flags(run, &client, "append-")?;
+    // The Consul versions that have these flags keep the links that no flag mentions. Earlier ones remove them.
+    let keeps_unspecified = run.flags.is_set("accessor-id") || !appended.is_empty();
     for (member, merge) in LINKS.into_iter().zip(merges) {
-        if run.flags.bool(merge) {
+        if links.contains_key(member) && appended.contains_key(member) {
+            return Err(Failure::new(format!(
+                "Cannot both replace and append to the token's {member}: use one kind of flag"
+            )));
+        }
+        if run.flags.bool(merge) || (keeps_unspecified && !links.contains_key(member)) {
             body[member] = known[member].clone();
         }
-        add_links(&mut body, member, links.get(member));
+        add_links(&mut body, member, links.get(member).or(appended.get(member)));
     }
     TOKEN.write(run, &client, &id, &body)
 }
 
 fn clone(run: &mut Invocation) -> Result<(), Failure> {
-    if flag(run, "id").is_empty() {
+    if given_id(run).is_empty() {
         return Err(Failure::new("Cannot update a token without specifying the -id parameter"));
     }
     let client = run.client()?;
@@ -248,17 +283,20 @@ fn clone(run: &mut Invocation) -> Result<(), Failure> {
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     let is_own = run.flags.bool("self");
-    if !is_own && flag(run, "id").is_empty() {
+    if !is_own && given_id(run).is_empty() {
         return Err(Failure::new("Must specify the -id parameter"));
     }
     let client = run.client()?;
     let id = if is_own { "self".to_owned() } else { chosen(run, &client)? };
     let token = TOKEN.read(&client, &id)?;
+    if run.flags.bool("expanded") {
+        return expanded_token::print(run, &client, &text(&token, "AccessorID"));
+    }
     TOKEN.print(run, &token)
 }
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
-    if flag(run, "id").is_empty() {
+    if given_id(run).is_empty() {
         return Err(Failure::new("Must specify the -id parameter"));
     }
     let client = run.client()?;

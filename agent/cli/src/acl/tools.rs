@@ -16,7 +16,9 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Creates the bootstrap token, which has all permissions, and prints its secret.\n\n\
             Bootstrapping works only once. If all management tokens are lost, run this command to\n\
             get the reset index from its error message. Write that number to the file\n\
-            acl-bootstrap-reset in the leader's data directory, then run the command again.",
+            acl-bootstrap-reset in the leader's data directory, then run the command again.\n\n\
+            To choose the secret, a UUID, pass a FILE that contains it, or - for standard input.",
+        arguments: "[options] [FILE]",
         http: Http::Servers,
         flags: &[FORMAT],
         run: Some(bootstrap),
@@ -63,7 +65,19 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 fn bootstrap(run: &mut Invocation) -> Result<(), Failure> {
-    let made = run.client()?.json(Call::new("PUT", "/v1/acl/bootstrap"));
+    let mut call = Call::new("PUT", "/v1/acl/bootstrap");
+    match run.args() {
+        [] => {}
+        [file] => {
+            let secret = text_of(&if file == "-" { file.clone() } else { format!("@{file}") }, "FILE")?;
+            if secret.trim().is_empty() {
+                return Err(Failure::new(format!("{file} is empty: it must contain the secret, a UUID")));
+            }
+            call = call.json(&json!({"BootstrapSecret": secret.trim()}));
+        }
+        more => return Err(crate::command::too_many(1, more.len())),
+    }
+    let made = run.client()?.json(call);
     let made = made.map_err(|error| Failure::new(format!("Failed ACL bootstrapping: {error}")))?;
     TOKEN.print(run, &made)
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use agent_api::{RawResponse, Rejection};
 use agent_compat::go::escape_path;
-use agent_core::acl::record::MANAGEMENT_ID;
+use agent_core::acl::record::{MANAGEMENT_ID, READ_ONLY_ID};
 use agent_core::consul_snapshot::{ConsulState, Key, MeshCa};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -74,7 +74,7 @@ pub struct Report {
 /// # Errors
 /// The servers are unavailable, or the token lacks a permission.
 pub fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Result<Report, String> {
-    let ids = [((POLICY.path, MANAGEMENT_ID.to_owned()), Some(MANAGEMENT_ID.to_owned()))].into();
+    let ids = [MANAGEMENT_ID, READ_ONLY_ID].map(|id| ((POLICY.path, id.to_owned()), Some(id.to_owned()))).into();
     let mut writer = Writer { client, progress, ids, report: Report::default() };
     writer.acls(saved)?;
     progress.start("Importing the catalog", saved.registrations.len() as u64);

@@ -92,12 +92,13 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "kv import",
         synopsis: "Write keys from JSON",
-        arguments: "[DATA]",
+        arguments: "[options] [DATA]",
         about: "Imports keys from the JSON output of `kv export`. DATA is the JSON itself, @file, or - for\n\
             standard input.",
         examples: &["kv import @app.json"],
         http: Http::Servers,
         namespaced: true,
+        flags: &[FlagSpec::value("prefix", "string", "Import the keys below this prefix.")],
         run: Some(import),
         ..BASE
     },

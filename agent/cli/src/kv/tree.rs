@@ -48,7 +48,9 @@ pub fn import(run: &mut Invocation) -> Result<(), Failure> {
         [data] => data_of(data)?,
         more => return Err(Failure::new(format!("Error! Too many arguments (expected 1, got {})", more.len()))),
     };
+    let prefix = run.flags.last("prefix").unwrap_or_default().trim_matches('/').to_owned();
     for Entry { key, flags, value } in entries(&data)? {
+        let key = if prefix.is_empty() { key } else { format!("{prefix}/{}", key.trim_start_matches('/')) };
         let value = base64::decode(value.as_bytes())
             .map_err(|error| Failure::new(format!("Error base 64 decoding value for key {key}: {error}")))?;
         write(run, |kv| kv.put_with(&key, value, flags, Condition::Always))

@@ -56,7 +56,7 @@ pub const COMMANDS: &[Command] = &[
         name: "config list",
         synopsis: "List the config entries of a kind",
         about: "Lists the names of all entries of a kind.",
-        flags: &[KIND],
+        flags: &[KIND, FlagSpec::value("filter", "string", "List only the entries that match this filter expression.")],
         run: Some(names),
         ..ENTRY
     },
@@ -64,7 +64,13 @@ pub const COMMANDS: &[Command] = &[
         name: "config delete",
         synopsis: "Delete a config entry",
         about: "Deletes an entry.",
-        flags: &[KIND, NAME, CAS, INDEX],
+        flags: &[
+            KIND,
+            NAME,
+            FlagSpec::value("filename", "string", "File that defines the entry, instead of -kind and -name."),
+            CAS,
+            INDEX,
+        ],
         run: Some(delete),
         ..ENTRY
     },
@@ -91,12 +97,10 @@ fn conditional(run: &Invocation, call: Call) -> Call {
     }
 }
 
-fn write(run: &mut Invocation) -> Result<(), Failure> {
-    let [file] = run.args() else {
-        return Err(Failure::new("Must provide exactly one positional argument to specify the config entry to write"));
-    };
+/// The config entry in a file, as written and as decoded. `-` is standard input.
+fn load(file: &str) -> Result<(Value, Entry), Failure> {
     let unread = |error: Failure| Failure::new(format!("Failed to load data: Failed to read file: {}", error.message));
-    let written = match file.as_str() {
+    let written = match file {
         "-" => {
             let data = data_of("-")?;
             agent_compat::text::decode(&data)
@@ -108,6 +112,14 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
     let failed = |error: String| Failure::new(format!("Failed to decode config entry input: {error}"));
     let written = hcl::parse(&written).map_err(|error| failed(error.to_string()))?;
     let entry = Entry::read(&written).map_err(failed)?;
+    Ok((written, entry))
+}
+
+fn write(run: &mut Invocation) -> Result<(), Failure> {
+    let [file] = run.args() else {
+        return Err(Failure::new("Must provide exactly one positional argument to specify the config entry to write"));
+    };
+    let (written, entry) = load(file)?;
     let call = conditional(run, Call::new("PUT", "/v1/config").body(written.to_string().into_bytes()));
     let id = format!("{}/{}", entry.kind, entry.name);
     let answer = run.client()?.json(call);
@@ -135,7 +147,11 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
 
 fn names(run: &mut Invocation) -> Result<(), Failure> {
     let kind = required(run, "kind")?;
-    let found = run.client()?.json(Call::new("GET", format!("/v1/config/{}", escape_path(&kind))));
+    let mut call = Call::get(format!("/v1/config/{}", escape_path(&kind)));
+    if let Some(filter) = run.flags.last("filter") {
+        call = call.with("filter", filter);
+    }
+    let found = run.client()?.json(call);
     let failed = |error| Failure::new(format!("Error listing config entries for kind \"{kind}\": {error}"));
     for entry in list(&found.map_err(failed)?) {
         run.line(&text(entry, "Name"));
@@ -144,7 +160,13 @@ fn names(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
-    let (kind, name) = (required(run, "kind")?, required(run, "name")?);
+    let (kind, name) = match run.flags.last("filename") {
+        None => (required(run, "kind")?, required(run, "name")?),
+        Some(_) if run.flags.is_set("kind") || run.flags.is_set("name") => {
+            return Err(Failure::new("Specify either -filename, or -kind and -name"));
+        }
+        Some(file) => load(file).map(|(_, entry)| (entry.kind.to_owned(), entry.name))?,
+    };
     let call = conditional(run, Call::new("DELETE", path(&kind, &name)));
     let answer = run.client()?.json(call);
     let failed = |error| Failure::new(format!("Error deleting config entry {kind}/{name}: {error}"));

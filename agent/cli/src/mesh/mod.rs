@@ -2,6 +2,7 @@
 
 pub mod authority;
 pub mod config_entry;
+pub mod exports;
 pub mod intention;
 pub mod peering;
 pub mod proxy;

@@ -10,7 +10,7 @@ use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 use crate::table::columns;
 
-const PEERING: Command = Command { http: Http::Servers, ..BASE };
+const PEERING: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
 const NAME: FlagSpec = FlagSpec::value("name", "value", "Local name for the peer cluster.");
 const META: FlagSpec = FlagSpec::pair("meta", "Metadata as key=value. May be given several times.").repeated();

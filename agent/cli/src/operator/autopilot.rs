@@ -5,10 +5,11 @@
 use agent_compat::duration;
 use agent_compat::go::quote;
 use agent_compat::goflag::{FlagArgument, FlagSpec};
+use agent_http::message::json;
 use serde_json::Value;
 
 use crate::client::{Call, Client};
-use crate::command::{BASE, Command, Failure, GROUP, Invocation, text};
+use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 
 /// The rows of the table of commands.
@@ -66,6 +67,15 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("upgrade-version-tag", "value", "Ignored: accepted for compatibility."),
         ],
         run: Some(set_config),
+        ..BASE
+    },
+    Command {
+        name: "operator autopilot state",
+        synopsis: "Show the health of the servers",
+        about: "Shows the leader, the voters, the failure tolerance and the health of each server.",
+        http: Http::Servers,
+        flags: &[FlagSpec::value("format", "string", "Output format: pretty or json.")],
+        run: Some(state),
         ..BASE
     },
 ];
@@ -129,6 +139,40 @@ fn set_config(run: &mut Invocation) -> Result<(), Failure> {
     match answer.map_err(|error| Failure::new(format!("Error setting Autopilot configuration: {error}")))? {
         Value::Bool(true) => run.line("Configuration updated!"),
         _ => return Err(Failure::new("Configuration could not be atomically updated, please try again")),
+    }
+    Ok(())
+}
+
+/// `operator autopilot state`.
+fn state(run: &mut Invocation) -> Result<(), Failure> {
+    const SERVER_FIELDS: [(&str, &str); 10] = [
+        ("Name:", "Name"),
+        ("Address:", "Address"),
+        ("Version:", "Version"),
+        ("Status:", "Status"),
+        ("Node Type:", "NodeType"),
+        ("Node Status:", "NodeStatus"),
+        ("Healthy:", "Healthy"),
+        ("Last Contact:", "LastContact"),
+        ("Last Term:", "LastTerm"),
+        ("Last Index:", "LastIndex"),
+    ];
+    let is_json = run.wants_json()?;
+    let state = run.client()?.json(Call::get("/v1/operator/autopilot/state"));
+    let state = state.map_err(|error| Failure::new(format!("Error checking autopilot state: {error}")))?;
+    if is_json {
+        run.bytes(&json::encode(&state, true));
+        return Ok(());
+    }
+    for label in ["Healthy:", "Failure Tolerance:", "Optimistic Failure Tolerance:", "Leader:"] {
+        run.line(&format!("{label:30}{}", text(&state, &label.replace([' ', ':'], ""))));
+    }
+    run.line("Voters:");
+    list(&state["Voters"]).iter().filter_map(Value::as_str).for_each(|id| run.line(&format!("   {id}")));
+    run.line("Servers:");
+    for (id, server) in state["Servers"].as_object().into_iter().flatten() {
+        run.line(&format!("   {id}"));
+        SERVER_FIELDS.iter().for_each(|(label, field)| run.line(&format!("      {label:17}{}", text(server, field))));
     }
     Ok(())
 }

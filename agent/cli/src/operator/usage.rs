@@ -1,7 +1,10 @@
 //! `operator usage`: counts the nodes and services in the catalog.
 
-use crate::client::Call;
-use crate::command::{BASE, Command, Failure, GROUP, Invocation, text};
+use agent_compat::goflag::FlagSpec;
+use serde_json::{Map, Value};
+
+use crate::client::{Call, Client};
+use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 use crate::table;
 
@@ -21,6 +24,11 @@ pub const COMMANDS: &[Command] = &[
         about: "Counts the nodes, services and instances in a datacenter, including mesh instances.",
         examples: &["operator usage instances"],
         http: Http::Servers,
+        flags: &[
+            FlagSpec::bool("all-datacenters", "Count in every federated datacenter."),
+            FlagSpec::bool("billable", "Show only the regular services, without proxies, gateways and servers."),
+            FlagSpec::bool("connect", "Show only the mesh instances, by kind."),
+        ],
         run: Some(instances),
         ..BASE
     },
@@ -29,15 +37,50 @@ pub const COMMANDS: &[Command] = &[
 /// `operator usage instances`.
 fn instances(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let answer = run.client()?.json(Call::new("GET", "/v1/operator/usage"));
-    let answer = answer.map_err(|error| Failure::new(format!("Error getting usage: {error}")))?;
-    let mut rows = vec![["Datacenter", "Nodes", "Services", "Instances", "Mesh instances"].map(str::to_owned).to_vec()];
-    for (datacenter, usage) in answer["Usage"].as_object().into_iter().flatten() {
-        let mesh = usage["ConnectServiceInstances"].as_object().into_iter().flatten();
-        let mesh: u64 = mesh.filter_map(|(_, count)| count.as_u64()).sum();
-        let of = |name| text(usage, name);
-        rows.push(vec![datacenter.clone(), of("Nodes"), of("Services"), of("ServiceInstances"), mesh.to_string()]);
+    let (titles, rows): (&[&str], fn(&Value) -> Vec<Vec<String>>) =
+        match (run.flags.bool("billable"), run.flags.bool("connect")) {
+            (true, true) => return Err(Failure::new("Specify either -billable or -connect, not both")),
+            (true, false) => {
+                (&["Datacenter", "Billable instances"], |usage| vec![vec![text(usage, "BillableServiceInstances")]])
+            }
+            (false, true) => (&["Datacenter", "Type", "Instances"], mesh_rows),
+            (false, false) => (&["Datacenter", "Nodes", "Services", "Instances", "Mesh instances"], summary_rows),
+        };
+    let usage = fetch(&run.client()?, run.flags.bool("all-datacenters"));
+    let mut lines = vec![titles.iter().map(|&title| title.to_owned()).collect::<Vec<_>>()];
+    for (datacenter, usage) in usage.map_err(|error| Failure::new(format!("Error getting usage: {error}")))? {
+        lines.extend(rows(&usage).into_iter().map(|cells| [vec![datacenter.clone()], cells].concat()));
     }
-    run.line(&table::columns(&rows));
+    run.line(&table::columns(&lines));
     Ok(())
+}
+
+/// The usage by datacenter.
+fn fetch(client: &Client, all_datacenters: bool) -> Result<Map<String, Value>, String> {
+    let call = Call::get("/v1/operator/usage");
+    let calls = if all_datacenters {
+        let names = client.json(Call::get("/v1/catalog/datacenters"))?;
+        list(&names).iter().filter_map(Value::as_str).map(|name| call.clone().with("dc", name)).collect()
+    } else {
+        vec![call]
+    };
+    let mut usage = Map::new();
+    for call in calls {
+        usage.extend(client.json(call)?["Usage"].as_object().cloned().unwrap_or_default());
+    }
+    Ok(usage)
+}
+
+fn mesh_counts(usage: &Value) -> impl Iterator<Item = (&String, u64)> {
+    let kinds = usage["ConnectServiceInstances"].as_object().into_iter().flatten();
+    kinds.map(|(kind, count)| (kind, count.as_u64().unwrap_or(0)))
+}
+
+fn mesh_rows(usage: &Value) -> Vec<Vec<String>> {
+    mesh_counts(usage).map(|(kind, count)| vec![kind.clone(), count.to_string()]).collect()
+}
+
+fn summary_rows(usage: &Value) -> Vec<Vec<String>> {
+    let mesh: u64 = mesh_counts(usage).map(|(_, count)| count).sum();
+    vec![vec![text(usage, "Nodes"), text(usage, "Services"), text(usage, "ServiceInstances"), mesh.to_string()]]
 }

@@ -12,6 +12,9 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 /// The policy that allows everything. It can't be removed, and its rules can't be changed.
 pub const MANAGEMENT_ID: &str = "00000000-0000-0000-0000-000000000001";
 
+/// The built-in policy that allows every read. It cannot be deleted, and its rules cannot be changed.
+pub const READ_ONLY_ID: &str = "00000000-0000-0000-0000-000000000002";
+
 /// The token of whoever has none. It can't be removed.
 pub const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
 
@@ -45,6 +48,66 @@ service_prefix "" {
 session_prefix "" {
 	policy = "write"
 }"#;
+
+const READ_ONLY_RULES: &str = r#"
+acl = "read"
+keyring = "read"
+mesh = "read"
+operator = "read"
+peering = "read"
+agent_prefix "" { policy = "read" }
+event_prefix "" { policy = "read" }
+key_prefix "" { policy = "read" }
+node_prefix "" { policy = "read" }
+query_prefix "" { policy = "read" }
+service_prefix "" { policy = "read" intentions = "read" }
+session_prefix "" { policy = "read" }"#;
+
+/// A record that exists without a document.
+struct BuiltIn {
+    collection: Collection,
+    id: &'static str,
+    name: &'static str,
+    fields: &'static [(&'static str, &'static str)],
+}
+
+const BUILT_IN: &[BuiltIn] = &[
+    BuiltIn {
+        collection: Collection::AclPolicy,
+        id: MANAGEMENT_ID,
+        name: "global-management",
+        fields: &[("Description", "Builtin Policy that grants unlimited access"), ("Rules", MANAGEMENT_RULES)],
+    },
+    BuiltIn {
+        collection: Collection::AclPolicy,
+        id: READ_ONLY_ID,
+        name: "builtin/global-read-only",
+        fields: &[("Description", "Builtin Policy that grants read access to everything"), ("Rules", READ_ONLY_RULES)],
+    },
+    BuiltIn {
+        collection: Collection::AclToken,
+        id: ANONYMOUS_ID,
+        name: ANONYMOUS_SECRET,
+        fields: &[("Description", "Anonymous Token")],
+    },
+];
+
+impl BuiltIn {
+    fn of(collection: Collection) -> impl Iterator<Item = &'static BuiltIn> {
+        BUILT_IN.iter().filter(move |built_in| built_in.collection == collection)
+    }
+
+    fn record(&self) -> Record {
+        let members = self.fields.iter().map(|(field, text)| ((*field).to_owned(), Value::from(*text))).collect();
+        Record { members, ..Record::new(self.collection, self.id, self.name) }
+    }
+}
+
+/// The original name of the built-in policy with this ID.
+#[must_use]
+pub fn built_in_policy(id: &str) -> Option<&'static str> {
+    BuiltIn::of(Collection::AclPolicy).find(|policy| policy.id == id).map(|policy| policy.name)
+}
 
 /// The members that Consul's API has of a record, in its order.
 #[must_use]
@@ -175,25 +238,11 @@ impl Record {
         DocumentOp::Put { document: Box::new(self.document()), cas: Some(self.modify_index) }
     }
 
-    /// What is there without a document.
-    fn built_in(collection: Collection) -> Option<Record> {
-        let (id, name, members) = match collection {
-            Collection::AclPolicy => {
-                let about = "Builtin Policy that grants unlimited access";
-                (MANAGEMENT_ID, "global-management", vec![("Description", about), ("Rules", MANAGEMENT_RULES)])
-            }
-            Collection::AclToken => (ANONYMOUS_ID, ANONYMOUS_SECRET, vec![("Description", "Anonymous Token")]),
-            _ => return None,
-        };
-        let members = members.into_iter().map(|(member, text)| (member.to_owned(), text.into())).collect();
-        Some(Record { members, ..Record::new(collection, id, name) })
-    }
-
     /// The record with an id.
     #[must_use]
     pub fn by_id(state: &State, collection: Collection, id: &str) -> Option<Record> {
         let document = state.document(collection, id).value;
-        let built_in = || Record::built_in(collection).filter(|record| record.id == id);
+        let built_in = || BuiltIn::of(collection).find(|built_in| built_in.id == id).map(BuiltIn::record);
         document.as_deref().map(Record::of).or_else(built_in)
     }
 
@@ -203,7 +252,7 @@ impl Record {
         let document = state.document_named(collection, name).value;
         // Once it was changed it may have another name.
         let built_in = || {
-            let record = Record::built_in(collection).filter(|record| record.name == name)?;
+            let record = BuiltIn::of(collection).find(|built_in| built_in.name == name)?.record();
             state.document(collection, &record.id).value.is_none().then_some(record)
         };
         document.as_deref().map(Record::of).or_else(built_in)
@@ -214,10 +263,10 @@ impl Record {
     pub fn all(state: &State, collection: Collection) -> Vec<Record> {
         let mut all: Vec<Record> =
             state.document_list(collection).value.iter().map(|document| Record::of(document)).collect();
-        if let Some(built_in) = Record::built_in(collection)
-            && let Err(place) = all.binary_search_by(|record| record.id.cmp(&built_in.id))
-        {
-            all.insert(place, built_in);
+        for built_in in BuiltIn::of(collection) {
+            if let Err(place) = all.binary_search_by(|record| record.id.as_str().cmp(built_in.id)) {
+                all.insert(place, built_in.record());
+            }
         }
         all
     }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use agent_compat::go::uuid_error;
 use serde_json::{Map, Value, json};
 
-use crate::acl::record::MANAGEMENT_ID;
+use crate::acl::record::built_in_policy;
 use msgpack::{Item, Reader};
 
 /// What Consul's servers call themselves in their catalog.
@@ -130,15 +130,8 @@ impl ConsulState {
             kind::QUERY => self.queries.push(without(record, &[])),
             kind::TOKEN if record.text("AccessorID").starts_with(BUILT_IN) && no_links(record) => {}
             kind::TOKEN => self.tokens.push(without(record, &["Hash", "CreateTime", "ExpirationTTL", "Type", "Rules"])),
-            kind::POLICY if record.text("ID") == MANAGEMENT_ID => {}
-            kind::POLICY => {
-                let mut policy = without(record, &["Hash", "Syntax"]);
-                if record.text("ID").starts_with(BUILT_IN) {
-                    // `builtin/global-read-only` becomes an ordinary policy.
-                    policy["Name"] = record.text("Name").replace('/', "-").into();
-                }
-                self.policies.push(policy);
-            }
+            kind::POLICY if built_in_policy(&record.text("ID")).is_some() => {}
+            kind::POLICY => self.policies.push(without(record, &["Hash", "Syntax"])),
             kind::ROLE => self.roles.push(without(record, &["Hash"])),
             kind::BINDING_RULE => self.binding_rules.push(without(record, &[])),
             kind::AUTH_METHOD => self.auth_methods.push(without(record, &[])),

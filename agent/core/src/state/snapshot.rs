@@ -102,7 +102,10 @@ pub fn memory_estimate_of(state: &State) -> u64 {
     memory_estimate(size(state), state.records().count() as u64)
 }
 
-fn read_records(from: &mut impl Read, mut each: impl FnMut(Record) -> Result<(), String>) -> Result<u64, DecodeError> {
+pub(super) fn read_records(
+    from: &mut impl Read,
+    mut each: impl FnMut(Record) -> Result<(), String>,
+) -> Result<u64, DecodeError> {
     let mut version = [0];
     from.read_exact(&mut version).map_err(|_| DecodeError::Empty { what: WHAT })?;
     if version[0] != SNAPSHOT_VERSION {

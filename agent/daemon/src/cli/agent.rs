@@ -76,6 +76,10 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     for warning in warnings {
         invocation.eprint_line(&warning);
     }
+    let errors = super::plugin::check_configs::errors(&config, &definitions);
+    if !errors.is_empty() {
+        return Err(invalid(errors.join("\n")));
+    }
     if !invocation.flags.bool("quiet") {
         invocation.line("Configuration is valid!");
     }

@@ -14,6 +14,7 @@ mod plugin;
 pub mod raft_recover;
 pub mod raft_verify;
 mod services;
+mod unsupported;
 
 use std::io::{IsTerminal, Write};
 use std::path::Path;
@@ -75,6 +76,7 @@ pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Wr
         Request::EarlyFlags(command) => (1, help::early_flags(program, command)),
         Request::Run(command, rest) => return execute(command, rest, shell, out, err),
     };
+    let text = unsupported::explain(args).unwrap_or(text);
     let text = text.trim_end_matches('\n');
     // Nobody may be reading; that changes nothing about the exit code.
     let _ = if code == 0 { writeln!(out, "{text}") } else { writeln!(err, "{text}") };

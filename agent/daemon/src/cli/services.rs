@@ -18,8 +18,8 @@ use crate::config;
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "services",
-        synopsis: "Register and deregister services",
-        about: "Registers and deregisters services with the local agent.",
+        synopsis: "Register, deregister and export services",
+        about: "Registers and deregisters services with the local agent, and exports them to cluster peers.",
         examples: &["services register -name=web -port=80", "services deregister -id=web"],
         ..GROUP
     },
@@ -55,6 +55,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::pair("meta", "Metadata as key=value. May be given several times.").repeated(),
             FlagSpec::value("name", "string", "Name of the service."),
             FlagSpec::int("port", "Port of the service."),
+            FlagSpec::value("socket", "string", "Path of the service's Unix socket, instead of -address and -port."),
             FlagSpec::value("tag", "value", "A tag for the service. May be given several times.").repeated(),
             FlagSpec::pair("tagged-address", "A tagged address as name=host:port. May be given several times.")
                 .repeated(),
@@ -98,10 +99,14 @@ fn from_flags(run: &Invocation, name: &str) -> Result<Value, Failure> {
             host_and_port(address).map_err(|reason| Failure::new(format!("Invalid Tagged Address: {reason}")))?;
         tagged.insert(key.to_owned(), json!({ "Address": host, "Port": port }));
     }
-    Ok(json!({
+    let mut service = json!({
         "kind": flag("kind"), "id": flag("id"), "name": name, "address": flag("address"),
         "port": run.flags.int("port"), "tags": run.flags.all("tag"), "meta": meta, "tagged_addresses": tagged,
-    }))
+    });
+    if !flag("socket").is_empty() {
+        service["socket_path"] = flag("socket").into();
+    }
+    Ok(service)
 }
 
 /// The halves of `host:port`; the texts of mistakes are Go's.

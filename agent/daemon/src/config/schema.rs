@@ -102,6 +102,7 @@ static ROWS: &[Row] = &[
     Row("telemetry", Text, NotApplicable, &["prometheus_retention_time"]),
     Row("telemetry", Text, Used, &["statsd_address", "statsite_address", "dogstatsd_addr"]),
     Row("telemetry", List, Used, &["dogstatsd_tags"]),
+    Row("telemetry", Bool, NotApplicable, &["disable_per_tenancy_usage_metrics"]),
     Row("telemetry", Bool, Ignored, &["enable_host_metrics", "retry_failed_connection=true"]),
     Row(
         "telemetry",
@@ -177,6 +178,7 @@ static ROWS: &[Row] = &[
     Row("http_config", Map, Used, &["response_headers"]),
     Row("http_config", Bool, NotApplicable, &["use_cache"]),
     Row("http_config", Int, Used, &["max_header_bytes"]),
+    Row("http_config", Text, Ignored, &["read_timeout", "read_header_timeout", "write_timeout", "idle_timeout"]),
     Row("limits", Size, Used, &["memory"]),
     Row("limits", Int, Used, &["http_max_conns_per_client", "kv_max_value_size", "txn_max_req_len"]),
     Row("limits", Text, Used, &["https_handshake_timeout"]),
@@ -204,6 +206,7 @@ static ROWS: &[Row] = &[
     Row("", Int, Ignored, &["raft_snapshot_threshold=16384", "raft_trailing_logs=10240"]),
     Row("", Text, Ignored, &["raft_snapshot_interval=30s"]),
     Row("", Bool, Ignored, &["raft_prevote_disabled"]),
+    Row("raft_boltdb", Bool, NotApplicable, &["nofreelistsync"]),
     Row("raft_logstore", Text, NotApplicable, &["backend"]),
     Row("raft_logstore", Bool, NotApplicable, &["disable_log_cache"]),
     Row("raft_logstore.wal", Int, NotApplicable, &["segment_size_mb"]),
@@ -278,6 +281,8 @@ static ROWS: &[Row] = &[
     Row("connect", Any, Used, &["ca_config"]),
     Row("config_entries", Any, Used, &["bootstrap"]),
     Row("peering", Bool, Used, &["enabled"]),
+    Row("", Bool, NotApplicable, &["enable_xds_load_balancing"]),
+    Row("performance", Bool, NotApplicable, &["enable_xds_load_balancing"]),
     Row("xds", Float, Ignored, &["update_max_per_second=250"]),
     Row("", Any, Ignored, &["segments", "audit", "snapshot_agent", "cloud", "reporting"]),
 ];

@@ -21,7 +21,7 @@ mod tests;
 mod token;
 
 use agent_core::acl::login::is_name;
-use agent_core::acl::record::{ANONYMOUS_ID, MANAGEMENT_ID, Record, members};
+use agent_core::acl::record::{ANONYMOUS_ID, MANAGEMENT_ID, READ_ONLY_ID, Record, members};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::{Collection, DocumentOp, Index};
 use agent_core::state::{Command, QueryResult, Reply, State};
@@ -191,7 +191,8 @@ impl Kind {
         if name.is_empty() {
             return invalid("no Name is set");
         }
-        if !is_name(&name) {
+        // The name of a built-in policy may contain a slash.
+        if !is_name(&name) && name != record.name {
             return invalid("invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
         }
         let taken = api.store.read(|state| Record::named(state, self.collection, &name));
@@ -213,6 +214,7 @@ impl Kind {
         self.check_id(id)?;
         let forbidden = match id {
             MANAGEMENT_ID if self.collection == Collection::AclPolicy => "builtin global-management policy",
+            READ_ONLY_ID if self.collection == Collection::AclPolicy => "builtin global-read-only policy",
             ANONYMOUS_ID if self.collection == Collection::AclToken => "anonymous token",
             _ => "",
         };

@@ -1,6 +1,6 @@
 //! `/v1/acl/policy`: named sets of rules.
 
-use agent_core::acl::record::{MANAGEMENT_ID, Record};
+use agent_core::acl::record::{Record, built_in_policy};
 use agent_core::acl::rules::{Notation, validate};
 use agent_core::state::tables::Collection;
 use agent_http::message::{ApiError, Request, Response};
@@ -57,11 +57,9 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     POLICY.take_name(api, &mut policy, &fields)?;
     let rules = POLICY.text(&fields, "Rules")?;
     let datacenters = fields.strings("Datacenters").map_err(|error| POLICY.mistake(error))?;
-    if policy.id == MANAGEMENT_ID {
+    if let Some(name) = built_in_policy(&policy.id) {
         let refused = |what: &str| {
-            Err(ApiError::internal(format!(
-                "Changing the {what} the builtin global-management policy is not permitted"
-            )))
+            Err(ApiError::internal(format!("Changing the {what} the builtin {name} policy is not permitted")))
         };
         if !datacenters.is_empty() {
             return refused("Datacenters of");

@@ -325,7 +325,14 @@ func access() {
 	_, err = acl.PolicyDelete(policy.ID, nil)
 	tell("policy goes", nil, err)
 	policies, _, err := acl.PolicyList(nil)
-	tell("policies", policies, err)
+	// Consul 1.8 does not have the read-only policy.
+	var common []*api.ACLPolicyListEntry
+	for _, entry := range policies {
+		if entry.Name != "builtin/global-read-only" {
+			common = append(common, entry)
+		}
+	}
+	tell("policies", common, err)
 }
 
 func queries() {

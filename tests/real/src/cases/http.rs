@@ -130,6 +130,9 @@ fn matches(expected: &Value, got: &Value, kept: &Kept) -> bool {
         (Value::String(any), _) if any == "*" => true,
         (Value::String(text), _) => got.as_str() == Some(&fill(text, kept)),
         (Value::Array(expected), Value::Array(got)) => {
+            let has_optional_items = got.len() == expected.len();
+            let present = expected.iter().filter(|item| has_optional_items || item.get("?").is_none());
+            let expected: Vec<&Value> = present.map(|item| item.get("?").unwrap_or(item)).collect();
             expected.len() == got.len() && expected.iter().zip(got).all(|(expected, got)| matches(expected, got, kept))
         }
         (Value::Object(expected), Value::Object(got)) => {

@@ -46,7 +46,11 @@ fn links_ids_flags_and_the_mesh_ca_are_preserved() {
     assert_eq!(new.ok("GET acl/auth-method/k8s")["Config"], config);
     assert_eq!(new.list("acl/binding-rules?authmethod=k8s").len(), 1);
     for path in ["acl/policies", "acl/roles", "query", "connect/intentions"] {
-        let ids = |api: &Api| api.list(path).iter().map(|record| record["ID"].clone()).collect::<Vec<_>>();
+        let ids = |api: &Api| {
+            // Consul 1.8 does not have this policy.
+            let records = api.list(path).into_iter().filter(|record| record["Name"] != "builtin/global-read-only");
+            records.map(|record| record["ID"].clone()).collect::<Vec<_>>()
+        };
         assert_eq!(ids(&new), ids(&old), "{path}");
     }
     let imported = new.ok("GET connect/ca/roots");

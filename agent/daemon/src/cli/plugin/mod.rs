@@ -3,6 +3,7 @@
 //! This module has the shared helpers. [`push`] uploads, [`sign`] handles keys and signatures, [`show`] lists, and `oci`
 //! talks to registries.
 
+pub mod check_configs;
 pub mod compile;
 mod files;
 pub mod new;

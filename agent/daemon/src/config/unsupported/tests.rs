@@ -39,7 +39,8 @@ const ABSENT_FEATURE: &str = "
     dns_config.use_cache dns_config.cache_max_age dns_config.prefer_namespace xds.update_max_per_second
     snapshot_agent cloud reporting license_path primary_gateways primary_gateways_interval
     connect.enable_mesh_gateway_wan_federation performance.grpc_keepalive_interval
-    performance.grpc_keepalive_timeout deduplicate";
+    performance.grpc_keepalive_timeout enable_xds_load_balancing performance.enable_xds_load_balancing
+    telemetry.disable_per_tenancy_usage_metrics raft_boltdb.nofreelistsync deduplicate";
 
 /// Settings whose strictest value always applies.
 const ALREADY_STRICT: &str = "
@@ -58,7 +59,8 @@ const TUNING: &str = "
     raft_logstore.boltdb.no_freelist_sync raft_logstore.verification.enabled raft_logstore.verification.interval
     autopilot.disable_upgrade_migration autopilot.redundancy_zone_tag autopilot.upgrade_version_tag
     gossip_wan.gossip_interval gossip_wan.probe_interval gossip_wan.probe_timeout gossip_wan.gossip_nodes
-    gossip_wan.retransmit_mult gossip_wan.suspicion_mult";
+    gossip_wan.retransmit_mult gossip_wan.suspicion_mult http_config.read_timeout http_config.read_header_timeout
+    http_config.write_timeout http_config.idle_timeout";
 
 /// Settings that bound the age of DNS answers, not access to them. They cause a warning.
 const FRESHNESS: &str = "dns_config.allow_stale dns_config.max_stale";

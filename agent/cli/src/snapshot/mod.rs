@@ -1,18 +1,20 @@
 //! `snapshot`: saves, restores and inspects snapshots of the server state.
 
+mod inspect;
+
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
 use agent_api::snapshot::archive;
 use agent_compat::go;
+use agent_compat::goflag::FlagSpec;
 use agent_runtime::draft_file::Draft;
 
-use super::client::Call;
-use super::command::{BASE, Command, Failure, GROUP, Invocation, text, too_many};
+use super::client::{Call, Client};
+use super::command::{BASE, Command, Failure, GROUP, Invocation, list, text, too_many};
 use super::options::Http;
 use super::progress::Progress;
-use super::table;
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -31,6 +33,11 @@ pub const COMMANDS: &[Command] = &[
             its owner. With -stale, any server can provide the snapshot, even without a leader.",
         examples: &["snapshot save backup.snap", "snapshot save -stale backup.snap"],
         http: Http::Servers,
+        flags: &[FlagSpec::value(
+            "append-filename",
+            "value",
+            "Comma-separated parts to add to the file name before its extension: version, dc, node or status.",
+        )],
         run: Some(save),
         ..BASE
     },
@@ -49,11 +56,28 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "snapshot inspect",
         synopsis: "Verify a snapshot and show its metadata",
-        arguments: "FILE",
+        arguments: "[options] FILE",
         about: "Verifies the checksums of a snapshot file and shows its metadata. No agent is required.",
         examples: &["snapshot inspect backup.snap"],
         http: Http::No,
-        run: Some(inspect),
+        flags: &[
+            FlagSpec::value("format", "string", "Output format: pretty or json. JSON includes the size of each type."),
+            FlagSpec::uint("kvdepth", "Number of path segments by which -kvdetails groups keys. The default is 2."),
+            FlagSpec::bool("kvdetails", "Also show the size of each record type and of each key prefix."),
+            FlagSpec::value("kvfilter", "string", "Limit -kvdetails to the keys with this prefix."),
+        ],
+        run: Some(inspect::inspect),
+        ..BASE
+    },
+    Command {
+        name: "snapshot decode",
+        synopsis: "Print the records of a snapshot as JSON",
+        arguments: "FILE",
+        about: "Verifies a snapshot file and prints one JSON object per record. The output contains ACL\n\
+            tokens, private keys and KV values. No agent is required.",
+        examples: &["snapshot decode backup.snap"],
+        http: Http::No,
+        run: Some(inspect::decode),
         ..BASE
     },
 ];
@@ -77,7 +101,12 @@ pub fn open(file: &str) -> Result<File, Failure> {
 }
 
 fn save(run: &mut Invocation) -> Result<(), Failure> {
-    let (file, client) = (file(run)?, run.client()?);
+    let (mut file, client) = (file(run)?, run.client()?);
+    if let Some(parts) = run.flags.last("append-filename").filter(|parts| !parts.is_empty()) {
+        let suffix = name_suffix(&client, parts).map_err(|error| Failure::new(format!("-append-filename: {error}")))?;
+        let extension = Path::new(&file).extension().map_or(0, |extension| extension.len() + 1);
+        file.insert_str(file.len() - extension, &suffix);
+    }
     let unwritable =
         |error: io::Error| Failure::new(format!("Error writing snapshot file: open {file}: {}", go::io_error(&error)));
     let mut draft = Draft::create(Path::new(&file)).map_err(unwritable)?;
@@ -93,6 +122,31 @@ fn save(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The text that `-append-filename` adds, such as `-dc1-leader`. It describes the agent that the command calls.
+fn name_suffix(client: &Client, parts: &str) -> Result<String, String> {
+    const PARTS: [&str; 4] = ["version", "dc", "node", "status"];
+    let parts: Vec<&str> = parts.split(',').map(str::trim).collect();
+    if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part)) {
+        return Err(format!("unknown part {unknown:?}: use version, dc, node or status"));
+    }
+    let config = &client.json(Call::get("/v1/agent/self"))?["Config"];
+    let mut suffix = String::new();
+    for part in PARTS.into_iter().filter(|part| parts.contains(part)) {
+        let value = match part {
+            "version" => text(config, if config["LictorVersion"].is_string() { "LictorVersion" } else { "Version" }),
+            "dc" => text(config, "Datacenter"),
+            "node" => text(config, "NodeName"),
+            _ => {
+                let raft = client.json(Call::get("/v1/operator/raft/configuration").with("stale", ""))?;
+                let own = list(&raft["Servers"]).iter().find(|server| server["Node"] == config["NodeName"]);
+                if own.is_some_and(|server| server["Leader"] == true) { "leader" } else { "follower" }.to_owned()
+            }
+        };
+        suffix += &format!("-{}", value.replace('/', "_"));
+    }
+    Ok(suffix)
+}
+
 fn restore(run: &mut Invocation) -> Result<(), Failure> {
     let archive = open(&file(run)?)?;
     let (progress, line) = Progress::show();
@@ -100,17 +154,5 @@ fn restore(run: &mut Invocation) -> Result<(), Failure> {
     answer.map_err(|error| Failure::new(format!("Error restoring snapshot: {error}")))?;
     drop(line);
     run.line("Restored snapshot");
-    Ok(())
-}
-
-fn inspect(run: &mut Invocation) -> Result<(), Failure> {
-    let archive = open(&file(run)?)?;
-    let (progress, line) = Progress::show();
-    let meta = archive::verify_checksums(progress.reading("Verifying", &archive))
-        .map_err(|error| Failure::new(format!("Error verifying snapshot: {error}")))?;
-    drop(line);
-    let rows = ["ID", "Size", "Index", "Term", "Version"].map(|member| (member.to_owned(), text(&meta, member)));
-    run.line(&table::pairs(&rows));
-    run.line("");
     Ok(())
 }

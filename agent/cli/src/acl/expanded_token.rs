@@ -1,0 +1,48 @@
+//! `acl token read -expanded`: a token with the rules of its policies and roles.
+
+use agent_http::message::json;
+use serde_json::Value;
+
+use super::show::{Lines, Verbosity};
+use super::token::TOKEN;
+use crate::client::{Call, Client};
+use crate::command::{Failure, Invocation, list, text};
+use crate::ordered::Ordered;
+
+pub(super) fn print(run: &mut Invocation, client: &Client, id: &str) -> Result<(), Failure> {
+    let token = client.json(Call::get(format!("{}/{id}", TOKEN.one)).with("expanded", "true"));
+    let token = token.map_err(|error| Failure::new(format!("Error reading token {id:?}: {error}")))?;
+    if token.get("AgentACLDefaultPolicy").is_none() {
+        return Err(Failure::new("The servers do not support -expanded: upgrade them, or omit the flag"));
+    }
+    match run.wants_json()? {
+        true => run.bytes(&json::encode(&Ordered(&token, TOKEN.order), true)),
+        false => {
+            let verbosity = Verbosity { listed: false, meta: run.flags.bool("meta") };
+            run.bytes((TOKEN.lines)(&token, verbosity).as_bytes());
+            run.bytes(expansion(&token).as_bytes());
+        }
+    }
+    Ok(())
+}
+
+fn expansion(token: &Value) -> String {
+    let mut output = String::new();
+    for role in list(&token["ExpandedRoles"]) {
+        let mut lines = Lines::new("   ", 14);
+        lines.row("ID", &text(role, "ID"));
+        lines.row("Description", &text(role, "Description"));
+        lines.links(role);
+        output += &format!("\nRole Name: {}\n{}", text(role, "Name"), lines.text);
+    }
+    for policy in list(&token["ExpandedPolicies"]) {
+        let mut lines = Lines::new("   ", 14);
+        lines.row("ID", &text(policy, "ID"));
+        lines.row("Description", &text(policy, "Description"));
+        let rules: String = text(policy, "Rules").trim().lines().map(|line| format!("      {line}\n")).collect();
+        output += &format!("\nPolicy Name: {}\n{}   Rules:\n{rules}", text(policy, "Name"), lines.text);
+    }
+    let [agent, default, down] =
+        ["ResolvedByAgent", "AgentACLDefaultPolicy", "AgentACLDownPolicy"].map(|field| text(token, field));
+    output + &format!("\nResolved By Agent: {agent:?}\nDefault Policy: {default}\nDown Policy: {down}\n")
+}

@@ -1,0 +1,108 @@
+//! `services export` and `services exported-services`: the services that cluster peers may use.
+
+use agent_compat::goflag::FlagSpec;
+use agent_http::message::json::encode;
+use serde_json::{Value, json};
+
+use crate::client::{Call, Client};
+use crate::command::{BASE, Command, Failure, Invocation, list, text};
+use crate::options::Http;
+use crate::table;
+
+/// The rows of the table of commands.
+pub const COMMANDS: &[Command] = &[
+    Command {
+        name: "services export",
+        synopsis: "Export a service to cluster peers",
+        about: "Adds a service and its consumers to the exported-services config entry. Existing exports\n\
+            are kept.",
+        examples: &["services export -name=web -consumer-peers=east,west"],
+        http: Http::Servers,
+        namespaced: true,
+        flags: &[
+            FlagSpec::value("consumer-peers", "string", "Comma-separated names of the peers that may use the service."),
+            FlagSpec::value("name", "string", "Name of the service."),
+        ],
+        run: Some(export),
+        ..BASE
+    },
+    Command {
+        name: "services exported-services",
+        synopsis: "List the exported services",
+        about: "Lists the services that are exported to cluster peers, with their consumers.",
+        http: Http::Servers,
+        namespaced: true,
+        flags: &[
+            FlagSpec::value("filter", "string", "List only the services that match this filter expression."),
+            FlagSpec::value("format", "string", "Output format: pretty or json."),
+        ],
+        run: Some(exported),
+        ..BASE
+    },
+];
+
+fn export(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let name = run.flags.last("name").unwrap_or_default().to_owned();
+    let peers = run.flags.last("consumer-peers").unwrap_or_default().to_owned();
+    let names: Vec<&str> = peers.split(',').map(str::trim).collect();
+    if name.is_empty() || names.contains(&"") {
+        return Err(Failure::new("Must specify -name, and -consumer-peers without empty names"));
+    }
+    update_entry(&run.client()?, &name, &names)
+        .map_err(|error| Failure::new(format!("Error exporting service {name:?}: {error}")))?;
+    run.line(&format!("Successfully exported service {name:?} to cluster peers {peers:?}"));
+    Ok(())
+}
+
+fn update_entry(client: &Client, service: &str, peers: &[&str]) -> Result<(), String> {
+    let stored = client.send(Call::get("/v1/config/exported-services/default"))?.optional::<Value>()?;
+    let stored = stored.filter(Value::is_object);
+    let mut entry = stored.clone().unwrap_or_else(|| json!({"Kind": "exported-services", "Name": "default"}));
+    entry["Services"] = with_export(list(&entry["Services"]).to_vec(), service, peers).into();
+    if stored.as_ref() == Some(&entry) {
+        return Ok(());
+    }
+    let index = entry["ModifyIndex"].as_u64().unwrap_or(0);
+    match client.json(Call::new("PUT", "/v1/config").with("cas", index.to_string()).json(&entry))? {
+        Value::Bool(false) => Err("the config entry was modified concurrently: try again".to_owned()),
+        _ => Ok(()),
+    }
+}
+
+fn with_export(mut services: Vec<Value>, name: &str, peers: &[&str]) -> Vec<Value> {
+    let position = services.iter().position(|service| text(service, "Name") == name).unwrap_or_else(|| {
+        services.push(json!({"Name": name}));
+        services.len() - 1
+    });
+    let mut consumers = list(&services[position]["Consumers"]).to_vec();
+    for peer in peers {
+        if !consumers.iter().any(|consumer| text(consumer, "Peer") == *peer) {
+            consumers.push(json!({"Peer": peer}));
+        }
+    }
+    services[position]["Consumers"] = consumers.into();
+    services
+}
+
+fn exported(run: &mut Invocation) -> Result<(), Failure> {
+    run.no_args()?;
+    let is_json = run.wants_json()?;
+    let mut call = Call::get("/v1/exported-services");
+    if let Some(filter) = run.flags.last("filter") {
+        call = call.with("filter", filter);
+    }
+    let services = run.client()?.json(call);
+    let services = services.map_err(|error| Failure::new(format!("Error reading exported services: {error}")))?;
+    if is_json {
+        run.bytes(&encode(&services, true));
+        return Ok(());
+    }
+    let mut rows = vec![vec!["Service".to_owned(), "Consumer Peers".to_owned()]];
+    for service in list(&services) {
+        let peers: Vec<&str> = list(&service["Consumers"]["Peers"]).iter().filter_map(Value::as_str).collect();
+        rows.push(vec![text(service, "Service"), peers.join(", ")]);
+    }
+    run.line(&table::columns(&rows));
+    Ok(())
+}

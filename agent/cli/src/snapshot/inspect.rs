@@ -1,0 +1,128 @@
+//! `snapshot inspect` and `snapshot decode`: read a snapshot file without an agent.
+
+use std::collections::BTreeMap;
+
+use agent_api::snapshot::archive;
+use agent_core::state::inspect::{SnapshotRecord, for_each_record};
+use agent_http::message::json::encode;
+use serde_json::{Value, json};
+
+use super::{file, open};
+use crate::command::{Failure, Invocation, text};
+use crate::progress::Progress;
+use crate::table;
+
+const META_FIELDS: [&str; 5] = ["ID", "Size", "Index", "Term", "Version"];
+
+/// The number of records and their size in bytes, by name.
+#[derive(Default)]
+struct Totals(BTreeMap<String, (u64, u64)>);
+
+impl Totals {
+    fn add(&mut self, name: String, bytes: u64) {
+        let (count, sum) = self.0.entry(name).or_default();
+        (*count, *sum) = (*count + 1, *sum + bytes);
+    }
+
+    fn bytes(&self) -> u64 {
+        self.0.values().map(|(_, sum)| sum).sum()
+    }
+
+    fn largest_first(&self) -> Vec<(&String, &(u64, u64))> {
+        let mut rows: Vec<_> = self.0.iter().collect();
+        rows.sort_by_key(|(_, (_, sum))| std::cmp::Reverse(*sum));
+        rows
+    }
+
+    fn json(&self) -> Value {
+        let rows = self.largest_first().into_iter();
+        rows.map(|(name, (count, sum))| json!({"Name": name, "Count": count, "Sum": sum})).collect()
+    }
+
+    fn table(&self, title: &str) -> String {
+        let row = |name: &str, count: String, size: String| vec![name.to_owned(), count, size];
+        let mut rows = vec![row(title, "Count".to_owned(), "Size".to_owned())];
+        let largest = self.largest_first().into_iter();
+        rows.extend(largest.map(|(name, (count, sum))| row(name, count.to_string(), format!("{sum}B"))));
+        rows.push(row("Total", String::new(), format!("{}B", self.bytes())));
+        table::columns(&rows)
+    }
+}
+
+/// Verifies the archive, and returns its metadata and whether lictor saved it.
+fn verify(path: &str) -> Result<(Value, bool), Failure> {
+    let file = open(path)?;
+    let (progress, _line) = Progress::show();
+    let archive = archive::scan(progress.reading("Verifying", &file), |_, _| ());
+    let archive = archive.map_err(|error| Failure::new(format!("Error verifying snapshot: {error}")))?;
+    let is_ours = archive.is_ours();
+    Ok((archive.meta, is_ours))
+}
+
+fn read_records(path: &str, each: impl FnMut(&SnapshotRecord)) -> Result<(), Failure> {
+    let archive = archive::scan(open(path)?, |mut state, _| for_each_record(&mut state, each));
+    let count = archive.and_then(|archive| archive.state.map_err(|error| error.to_string()));
+    count.map(drop).map_err(|error| Failure::new(format!("Error decoding snapshot: {error}")))
+}
+
+fn saved_by_consul() -> Failure {
+    Failure::new(
+        "Error decoding snapshot: Consul saved this snapshot; use `lictor import-consul -dry-run` to see its content",
+    )
+}
+
+pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
+    let (path, is_json, has_details) = (file(run)?, run.wants_json()?, run.flags.bool("kvdetails"));
+    if !has_details && (run.flags.is_set("kvdepth") || run.flags.is_set("kvfilter")) {
+        return Err(Failure::new("-kvdepth and -kvfilter require -kvdetails"));
+    }
+    let (meta, is_ours) = verify(&path)?;
+    if has_details && !is_ours {
+        return Err(saved_by_consul());
+    }
+    let (types, keys) = if is_ours && (is_json || has_details) { totals(run, &path)? } else { Default::default() };
+    if is_json {
+        let meta: BTreeMap<_, _> = META_FIELDS.iter().map(|field| (field, &meta[field])).collect();
+        let report = json!({
+            "Meta": meta, "Stats": types.json(), "TotalSize": types.bytes(),
+            "StatsKV": keys.json(), "TotalSizeKV": keys.bytes(),
+        });
+        run.bytes(&encode(&report, true));
+        return Ok(());
+    }
+    run.line(&table::pairs(&META_FIELDS.map(|field| (field.to_owned(), text(&meta, field)))));
+    run.line("");
+    if has_details {
+        run.line(&format!("{}\n\n{}", types.table("Type"), keys.table("Key Name")));
+    }
+    Ok(())
+}
+
+/// The totals by record type, and with `-kvdetails` by key prefix.
+fn totals(run: &Invocation, path: &str) -> Result<(Totals, Totals), Failure> {
+    let depth = if run.flags.is_set("kvdepth") { run.flags.uint("kvdepth").max(1) } else { 2 };
+    let depth = usize::try_from(depth).unwrap_or(usize::MAX);
+    let (has_details, prefix) = (run.flags.bool("kvdetails"), run.flags.last("kvfilter").unwrap_or_default());
+    let (mut types, mut keys) = (Totals::default(), Totals::default());
+    read_records(path, |record| {
+        types.add(record.type_name(), record.size_bytes());
+        if let Some(key) = record.key().filter(|key| has_details && key.starts_with(prefix)) {
+            keys.add(key.split('/').take(depth).collect::<Vec<_>>().join("/"), record.size_bytes());
+        }
+    })?;
+    Ok((types, keys))
+}
+
+pub(super) fn decode(run: &mut Invocation) -> Result<(), Failure> {
+    let path = file(run)?;
+    let (meta, is_ours) = verify(&path)?;
+    if !is_ours {
+        return Err(saved_by_consul());
+    }
+    run.line(&json!({"Type": "SnapshotHeader", "Data": meta}).to_string());
+    read_records(&path, |record| {
+        if let Some(data) = record.data() {
+            run.line(&json!({"Type": record.type_name(), "Data": data}).to_string());
+        }
+    })
+}

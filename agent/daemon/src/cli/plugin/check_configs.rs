@@ -1,0 +1,50 @@
+//! For `lictor validate`: checks the `config` of each plugin check against the plugin's schema, as a reload does.
+//!
+//! A plugin reports its own schema, so it has to be loaded. It runs in the sandbox without grants. Precompiled files are
+//! native code and are skipped. Published plugins are skipped too, because the servers select their version.
+
+use agent_core::local::Definitions;
+use agent_core::plugin::Schema;
+use agent_local::plugin::Run;
+use agent_local::plugin::settings::Origin;
+use agent_wasm::Host;
+
+use crate::config::Config;
+
+/// Larger files are not loaded.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// One message for each check whose config is invalid.
+pub fn errors(config: &Config, definitions: &Definitions) -> Vec<String> {
+    let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
+    let runs: Vec<Run> = checks.filter_map(Run::of).collect();
+    let mut errors = Vec::new();
+    for (name, settings) in
+        config.plugins.declared.iter().filter(|(name, _)| runs.iter().any(|run| run.plugin == *name))
+    {
+        let Some(schema) = schema(config, name, &settings.origin) else { continue };
+        for run in runs.iter().filter(|run| run.plugin == name) {
+            if let Err(mistakes) = schema.check(&serde_json::from_str(run.config).unwrap_or_default()) {
+                let (check, mistakes) = (run.check, mistakes.join("; "));
+                errors
+                    .push(format!("check {check:?}: config does not match the schema of plugin {name:?}: {mistakes}"));
+            }
+        }
+    }
+    errors
+}
+
+/// `None` if the plugin has no local WebAssembly file that this binary can load.
+fn schema(config: &Config, name: &str, origin: &Origin) -> Option<Schema> {
+    let bundled = |stem: &str| config.plugins.directory.join(format!("{stem}.wasm"));
+    let paths = match origin {
+        Origin::File(path) => vec![path.clone()],
+        Origin::Bundled => vec![bundled(name), bundled(&name.replace('-', "_"))],
+        Origin::Published | Origin::Digest(_) | Origin::Hub { .. } => return None,
+    };
+    let file = paths.iter().find_map(|path| super::read(path.to_str()?, FILE_BYTES_MAX).ok())?;
+    if Host::is_compiled(&file) || !config.plugins.compile {
+        return None;
+    }
+    super::block_on(async { Ok(super::load(file).await?.description().schema.clone()) }).ok()
+}

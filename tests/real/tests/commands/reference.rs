@@ -1,0 +1,61 @@
+//! Every command, flag and setting in Consul's reference is accepted or rejected by name.
+
+use real::plugins::component;
+use serde_json::{Value, json};
+
+use super::Shell;
+
+fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
+    table.lines().filter(|line| !line.starts_with('#')).map(|line| line.split_once(':').expect("a row has a colon"))
+}
+
+#[test]
+fn every_command_and_flag_is_known_or_rejected_by_name() {
+    let shell = Shell::without_agent();
+    for (command, flags) in rows(include_str!("../../../cases/reference/commands.txt")) {
+        if flags == " !" {
+            shell.fails(command, &format!("`{command}` is not supported"));
+            continue;
+        }
+        let help = shell.ok(&format!("{command} -h"));
+        assert!(help.starts_with(&format!("Usage: lictor {command}")), "{help}");
+        let known: Vec<&str> = help.lines().filter_map(|line| line.strip_prefix("  -")?.split('=').next()).collect();
+        for flag in flags.split_whitespace() {
+            match flag.strip_prefix('!') {
+                Some(flag) => shell.fails(&format!("{command} -{flag}=x"), &format!("not defined: -{flag}")),
+                None => assert!(known.contains(&flag), "{command} lacks -{flag}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn every_setting_is_known() {
+    let mut config = json!({});
+    for (block, keys) in rows(include_str!("../../../cases/reference/settings.txt")) {
+        let block = block.split('.').filter(|name| !name.is_empty()).fold(&mut config, |block, name| &mut block[name]);
+        keys.split_whitespace().for_each(|key| block[key] = Value::Null);
+    }
+    let shell = Shell::without_agent();
+    shell.write("all.json", &config.to_string());
+    shell.write("base.hcl", r#"data_dir = "data" bind_addr = "127.0.0.1" raft_boltdb { NoFreelistSync = true }"#);
+    shell.ok("validate all.json base.hcl");
+}
+
+#[test]
+fn validate_checks_the_config_of_a_plugin_check() {
+    let shell = Shell::without_agent();
+    let write = |field: &str| {
+        let config = format!(
+            r#"data_dir = "data" bind_addr = "127.0.0.1"
+            plugin "redis" {{ path = {:?} }}
+            check {{ name = "cache" plugin = "redis" interval = "1s" config = {{ address = "db:1" {field} = "a" }} }}"#,
+            component("redis")
+        );
+        shell.write("agent.hcl", &config);
+    };
+    write("username");
+    shell.ok("validate agent.hcl");
+    write("usrname");
+    shell.fails("validate agent.hcl", "usrname");
+}
