@@ -16,7 +16,7 @@ use crate::fleet::desired::RevisionId;
 use crate::fleet::report::Report;
 use crate::state::tables::UnixMs;
 
-/// How long a site may be away. Sites need up to 90 seconds to move from a failed hub server to another one.
+/// How long a site may be away. 5,000 sites need about 100 seconds to move from a failed hub server to others.
 const RECONNECT_TIME: Duration = Duration::from_secs(120);
 
 /// How long a new problem may last, unless the wait time is shorter.
