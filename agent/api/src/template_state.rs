@@ -1,5 +1,7 @@
 //! The status of an agent's templates, as `/v1/agent/templates` reports it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use serde::Serialize;
 use tokio::sync::watch;
 
@@ -36,18 +38,21 @@ impl TemplateState {
 
 /// The status of a runner's templates, in the order of its configuration.
 #[derive(Debug, Default)]
-pub struct TemplateStates(watch::Sender<Vec<TemplateState>>);
+pub struct TemplateStates {
+    states: watch::Sender<Vec<TemplateState>>,
+    is_frozen: AtomicBool,
+}
 
 impl TemplateStates {
     /// Replaces all states.
     pub fn replace(&self, states: Vec<TemplateState>) {
-        self.0.send_replace(states);
+        self.states.send_replace(states);
     }
 
     /// Starts a run of the templates with these sources and destinations. A template keeps its error until it succeeds,
     /// because a runner restarts after a fatal error.
     pub fn begin(&self, templates: impl Iterator<Item = (String, String)>) {
-        self.0.send_modify(|states| {
+        self.states.send_modify(|states| {
             let state = |(source, destination): (String, String)| {
                 let known = states.iter().find(|known| known.source == source && known.destination == destination);
                 known.cloned().unwrap_or(TemplateState { source, destination, ..TemplateState::default() })
@@ -58,13 +63,13 @@ impl TemplateStates {
 
     /// Marks all templates as not settled, before a runner with new settings starts. Their errors stay.
     pub fn unsettle(&self) {
-        self.0.send_modify(|states| states.iter_mut().for_each(|state| state.has_result = false));
+        self.states.send_modify(|states| states.iter_mut().for_each(|state| state.has_result = false));
     }
 
     /// Records the error that stopped a runner, for each template that has no result. If all have one and none has an
     /// error, the first gets it.
     pub fn stopped(&self, reason: &str) {
-        self.0.send_modify(|states| {
+        self.states.send_modify(|states| {
             let is_unexplained = states.iter().all(|state| state.has_result && state.error.is_empty());
             for (place, state) in states.iter_mut().enumerate() {
                 if !state.has_result || is_unexplained && place == 0 {
@@ -74,18 +79,28 @@ impl TemplateStates {
         });
     }
 
+    /// Makes the runner leave all files as they are from now on. Its child process keeps running.
+    pub fn freeze(&self) {
+        self.is_frozen.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether [`TemplateStates::freeze`] has been called.
+    pub fn is_frozen(&self) -> bool {
+        self.is_frozen.load(Ordering::SeqCst)
+    }
+
     /// Changes one state.
     pub fn note(&self, place: usize, change: impl FnOnce(&mut TemplateState)) {
-        self.0.send_if_modified(|states| states.get_mut(place).map(change).is_some());
+        self.states.send_if_modified(|states| states.get_mut(place).map(change).is_some());
     }
 
     /// Locks and returns all states.
     pub fn all(&self) -> watch::Ref<'_, Vec<TemplateState>> {
-        self.0.borrow()
+        self.states.borrow()
     }
 
     /// Signals each later change.
     pub fn changes(&self) -> watch::Receiver<Vec<TemplateState>> {
-        self.0.subscribe()
+        self.states.subscribe()
     }
 }

@@ -72,6 +72,14 @@ impl OwnApi {
         }
     }
 
+    /// Resolves when the catalog has the first results of this agent's checks, or after a timeout.
+    pub async fn started(&self) {
+        let mut view = self.api.local.view();
+        while view.is_starting {
+            view = self.api.local.changed(view.version).await;
+        }
+    }
+
     /// The agent's datacenter and node name.
     pub fn identity(&self) -> (&str, &str) {
         (&self.api.identity.datacenter, &self.api.identity.node_name)

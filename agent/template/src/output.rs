@@ -57,6 +57,9 @@ impl<'a> Output<'a> {
     /// # Errors
     /// What went wrong with a template whose mistakes end everything.
     pub async fn take(&mut self, made: Vec<(usize, Product)>) -> Result<bool, String> {
+        if self.runner.states.as_ref().is_some_and(|states| states.is_frozen()) {
+            return Ok(false);
+        }
         // Of a template that was rendered twice meanwhile, the last file counts: they are written at the same time.
         let mut single = BTreeMap::new();
         for (place, product) in made {

@@ -14,9 +14,9 @@ pub struct Streak {
 }
 
 impl Streak {
-    /// Whether the latest result was a failure.
-    pub fn is_failing(&self) -> bool {
-        self.failures > 0
+    /// Whether the latest result was a success.
+    pub fn is_succeeding(&self) -> bool {
+        self.successes > 0
     }
 
     /// Counts one result and returns the status the check has now, or `None` while it stays what it was.

@@ -104,9 +104,7 @@ impl Local {
             self.view.checks.values().filter(|check| check.source == Source::Hub || uses_plugin(&check.spec));
         let probed = affected.map(|check| Arc::clone(&check.spec)).filter(|spec| spec.kind.is_probed());
         for spec in probed.collect::<Vec<_>>() {
-            self.disarm(&spec.id);
-            let stagger = self.draw(RECHECK_SPREAD);
-            self.schedule.start(now, &spec.id, Duration::from_millis(spec.interval_ms), stagger);
+            self.probe_within(now, &spec, RECHECK_SPREAD);
             self.awaited.insert(spec.id.clone());
         }
         self.is_rechecking = true;

@@ -103,6 +103,8 @@ pub struct Local {
     pub(super) was_there: bool,
     /// Whether the catalog has been compared since the agent started.
     pub(super) has_compared: bool,
+    /// The checks that the agent started with and that have no result yet.
+    pub(super) unprobed: BTreeSet<CheckId>,
     /// Alias checks.
     pub(super) aliases: BTreeSet<CheckId>,
     /// The catalog's records of nodes that alias checks mirror.
@@ -137,6 +139,7 @@ impl Local {
             parting_checks: BTreeMap::new(),
             was_there: false,
             has_compared: false,
+            unprobed: BTreeSet::new(),
             aliases: BTreeSet::new(),
             mirrored: BTreeMap::new(),
             watched: BTreeSet::new(),

@@ -61,6 +61,7 @@ impl Local {
         self.redefine_hub(now);
         self.restored.clear();
         self.kept_ports.clear();
+        self.begin_startup(now);
         result
     }
 
@@ -318,12 +319,22 @@ impl Local {
         self.watch_nodes();
     }
 
+    /// Moves the next run of a probed check to a random time within `spread`, or within its interval if that is less.
+    pub(super) fn probe_within(&mut self, now: Instant, spec: &CheckSpec, spread: Duration) {
+        let interval = Duration::from_millis(spec.interval_ms);
+        let stagger = self.draw(interval.min(spread));
+        if let Some(run) = self.schedule.start(now, &spec.id, interval, stagger) {
+            self.emit(Output::Cancel { id: spec.id.clone(), run });
+        }
+    }
+
     pub(super) fn disarm(&mut self, id: &str) {
         if let Some(run) = self.schedule.stop(id) {
             self.emit(Output::Cancel { id: id.to_owned(), run });
         }
         self.timers.cancel(&Alarm::Expire(id.to_owned()));
         self.aliases.remove(id);
+        self.unprobed.remove(id);
     }
 
     pub(super) fn remove_service(&mut self, id: &str) {

@@ -45,6 +45,7 @@ impl Local {
         if !self.schedule.finished(now, id, run) {
             return;
         }
+        self.unprobed.remove(id);
         let (Some(local), Some(track)) = (self.view.checks.get(id), self.tracks.get_mut(id)) else { return };
         let status = track.streak.record(&local.spec, outcome.status);
         let failed_at_once = std::mem::take(&mut track.is_resumed) && outcome.status == Status::Critical;

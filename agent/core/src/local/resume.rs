@@ -1,23 +1,51 @@
-//! Keeps healthy services in the catalog while their agent restarts.
+//! Keeps healthy services available across a restart of their agent.
 //!
-//! A check starts as critical, and its first probe may be a whole interval away. Syncing that status would remove a
-//! healthy service from DNS and templates. Instead, a check without a result takes its status from the catalog, and is
-//! probed soon. The service may have stopped with the agent, so that first probe ignores the failure thresholds.
+//! A check starts as critical, and its first probe would be up to a whole interval away. Syncing that status would
+//! remove a healthy service from DNS and templates. Instead, the checks that an agent starts with are probed soon, and
+//! until then take their status from the catalog. The service may have stopped with the agent, so that first probe
+//! ignores the failure thresholds.
+//!
+//! An agent that left the cluster has no records in the catalog. Its templates wait for [`LocalView::is_starting`].
+//!
+//! [`LocalView::is_starting`]: super::LocalView::is_starting
 
 use std::time::Duration;
 
 use super::anti_entropy::{Drift, Remote};
-use super::input::Output;
 use super::machine::Local;
+use super::timers::Alarm;
 use super::view::LocalCheck;
 use crate::Instant;
-use crate::health::spec::{CheckKind, Outcome};
+use crate::health::spec::Outcome;
 use crate::state::tables::Status;
 
-/// The first probes of resumed checks are spread over this time.
-const FIRST_PROBE_SPREAD: Duration = Duration::from_secs(2);
+/// The first probes are spread over at least this time.
+const SPREAD_MIN: Duration = Duration::from_secs(2);
+
+/// The spread per check, so that the first probes of many checks do not overload the host and time out.
+const SPREAD_PER_CHECK: Duration = Duration::from_millis(10);
+
+/// The longest time that an agent counts as starting. Its servers may be unreachable.
+const STARTUP_MAX: Duration = Duration::from_secs(10);
 
 impl Local {
+    /// Schedules early first probes for the checks that the agent starts with.
+    pub(super) fn begin_startup(&mut self, now: Instant) {
+        let unknown = self.view.checks.values().filter(|local| self.has_default_status(local));
+        let specs: Vec<_> = unknown.map(|local| local.spec.clone()).collect();
+        if specs.is_empty() {
+            return;
+        }
+        let spread = SPREAD_MIN.max(SPREAD_PER_CHECK.saturating_mul(u32::try_from(specs.len()).unwrap_or(u32::MAX)));
+        for spec in specs {
+            self.probe_within(now, &spec, spread);
+            self.unprobed.insert(spec.id.clone());
+        }
+        self.timers.set(Alarm::Startup, now + STARTUP_MAX);
+        self.view.is_starting = true;
+        self.changed();
+    }
+
     /// Applies the statuses in the catalog to the checks that have no result yet. For the first comparison only.
     pub(super) fn resume(&mut self, now: Instant, remote: &Remote, drift: &Drift) {
         let resumed = self.view.checks.iter().filter_map(|(id, local)| {
@@ -25,28 +53,32 @@ impl Local {
             let is_same = known.kind == check.kind
                 && known.service_id == check.service_id
                 && !drift.pending.services.contains(&check.service_id);
-            let outcome = || Outcome { status: known.status, output: known.output.clone() };
-            (is_same && known.status != Status::Critical && self.awaits_first_probe(local))
-                .then(|| (id.clone(), Duration::from_millis(local.spec.interval_ms), outcome()))
+            // A check that was registered after the start may not run for a whole interval.
+            let is_confirmed_soon = self.unprobed.contains(id) || self.tracks.get(id)?.streak.is_succeeding();
+            (is_same && is_confirmed_soon && known.status != Status::Critical && self.has_default_status(local))
+                .then(|| (id.clone(), Outcome { status: known.status, output: known.output.clone() }))
         });
-        for (id, interval, outcome) in resumed.collect::<Vec<_>>() {
+        for (id, outcome) in resumed.collect::<Vec<_>>() {
             self.set_result(now, &id, outcome);
-            self.tracks.entry(id.clone()).or_default().is_resumed = true;
-            let stagger = self.draw(interval.min(FIRST_PROBE_SPREAD));
-            if let Some(run) = self.schedule.start(now, &id, interval, stagger) {
-                self.emit(Output::Cancel { id, run });
-            }
+            self.tracks.entry(id.clone()).or_default().is_resumed = self.unprobed.remove(&id);
         }
     }
 
-    /// Whether a check is critical only because that is the default.
-    fn awaits_first_probe(&self, local: &LocalCheck) -> bool {
-        !matches!(local.spec.kind, CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed)
+    /// Ends the startup once the catalog has a status of each check that is not just the default.
+    pub(super) fn settle_startup(&mut self) {
+        let is_synced = self.has_compared && self.unprobed.is_empty() && self.pending.is_empty();
+        if self.view.is_starting && (is_synced || !self.timers.is_set(&Alarm::Startup)) {
+            self.timers.cancel(&Alarm::Startup);
+            self.view.is_starting = false;
+            self.changed();
+        }
+    }
+
+    /// Whether a probed check is critical only because that is the default.
+    fn has_default_status(&self, local: &LocalCheck) -> bool {
+        local.spec.kind.is_probed()
             && local.spec.initial_status.is_none()
             && local.check.status == Status::Critical
-            && self
-                .tracks
-                .get(&local.check.id)
-                .is_some_and(|track| track.logged.is_none() && !track.streak.is_failing())
+            && self.tracks.get(&local.check.id).is_some_and(|track| track.logged.is_none())
     }
 }

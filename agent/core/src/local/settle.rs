@@ -19,6 +19,7 @@ impl Local {
                     self.pending.checks.insert(id);
                 }
                 Alarm::Reap => self.reap(now),
+                Alarm::Startup => {}
             }
         }
         while let Some((id, run)) = self.schedule.next_due(now) {
@@ -28,6 +29,7 @@ impl Local {
         self.mirror(now);
         self.sync(now);
         self.settle_hub();
+        self.settle_startup();
     }
 
     fn sync(&mut self, now: Instant) {

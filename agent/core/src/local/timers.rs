@@ -14,6 +14,8 @@ pub(super) enum Alarm {
     Flush(CheckId),
     /// Look for services that were critical for too long.
     Reap,
+    /// The agent stops waiting for the first results of its checks.
+    Startup,
 }
 
 /// The alarms that are set.
@@ -56,6 +58,7 @@ impl Timers {
             Alarm::Expire(_) => "waiting for the next update of a TTL check",
             Alarm::Flush(_) => "waiting to write changed check output to the catalog",
             Alarm::Reap => "waiting to deregister services that stay critical for too long",
+            Alarm::Startup => "waiting for the first results of its checks",
         };
         Some((*at, reason))
     }

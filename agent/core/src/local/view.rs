@@ -56,6 +56,8 @@ pub struct LocalView {
     pub blocked: OrdSet<ServiceId>,
     /// The state of the definitions from the hub.
     pub hub: Arc<HubStatus>,
+    /// Whether the catalog still lacks the first results of the checks that the agent started with.
+    pub is_starting: bool,
 }
 
 impl LocalView {

@@ -342,6 +342,7 @@ impl Running {
     }
 
     async fn leave(&mut self, agent: &Agent) {
+        agent.freeze_templates();
         resign(agent).await;
         let drain_time = self.config.leave.drain_time;
         if agent.server().is_some() && !drain_time.is_zero() {

@@ -319,6 +319,12 @@ impl Agent {
         }
     }
 
+    /// Stops updating rendered files. An agent that leaves would otherwise render its own services as gone.
+    pub fn freeze_templates(&self) {
+        self.api.templates.freeze();
+        self.api.hub_templates.freeze();
+    }
+
     /// Replaces the running templates, unless they are unchanged.
     pub async fn render(&mut self, settings: Option<agent_template::Settings>) {
         if let (Some(running), Some(settings)) = (&self.templates, &settings)

@@ -84,6 +84,12 @@ async fn render(
     states: Arc<TemplateStates>,
     mut controls: mpsc::Receiver<Control>,
 ) {
+    // Until then, the agent's own services may be missing from the catalog.
+    tokio::select! {
+        biased;
+        () = api.started() => {}
+        _ = controls.recv() => return,
+    }
     loop {
         let (datacenter, node) = api.identity();
         let renderers = api.plugins().map(|plugins| Renderers {

@@ -189,3 +189,22 @@ fn a_failing_command_is_reported_even_if_its_file_is_current() {
     until_json(&site, "/v1/agent/templates", |all| all[1]["Rendered"].as_str().is_some_and(|time| !time.is_empty()));
     assert_eq!(fs::read_to_string(lab.path("good")).expect("it ran"), "\n", "a successful command is not repeated");
 }
+
+#[test]
+fn a_successful_retry_clears_the_problem_and_earns_the_receipt() {
+    let lab = Lab::new();
+    let hub = lab.hub("hub", "");
+    let limits = r#"fleet { template_directories = ["$LAB/out"] commands = { reload = "test -e $LAB/flag" } }"#;
+    let _site = lab.start("site", own_address(), &[], &(site_config(&[&hub], 1) + limits));
+    lab.apply(
+        &hub,
+        r#"assignment "all" { template { contents = "a" destination = "$LAB/out/late" command = "reload" } }"#,
+    );
+    assert_eq!(until_converged(&hub, 1)["ProblemCount"], 1);
+    let has_receipt =
+        || fs::read_to_string(lab.path("site/hub-template-receipts.json")).is_ok_and(|text| text.contains("late"));
+    assert!(!has_receipt());
+    lab.write("flag", "");
+    until(PATIENCE * 3, "the receipt", || has_receipt().then_some(()));
+    until_json(&hub, "/v1/site/shop", |site| site["Report"]["ProblemCount"] == 0);
+}

@@ -57,3 +57,30 @@ fn a_failed_command_shows_in_a_metric_until_a_retry_succeeds() {
     wait_for_gauge(0.0);
     assert!(!directory.path().join("flag").exists());
 }
+
+#[test]
+fn a_client_that_leaves_and_returns_does_not_render_its_healthy_service_as_gone() {
+    let directory = tempfile::tempdir().unwrap();
+    let (folder, seed, address) = (directory.path(), own_address(), own_address());
+    let mut server = Agent::start_member(folder, "s1", seed, &[], &["-server", "-bootstrap"]);
+    server.wait_for_leadership();
+    let service = std::net::TcpListener::bind((address, 0)).unwrap();
+    config_file(folder, "t", r#"{{ range service "web" }}up{{ else }}gone{{ end }}{{ keyOrDefault "k" "" }};"#);
+    let (shown, target) = (folder.display(), service.local_addr().unwrap());
+    let config = format!(
+        r#"service {{ name = "web" check {{ tcp = "{target}" interval = "1000h" }} }}
+        template {{ source = "{shown}/t" destination = "{shown}/out" command = "cat {shown}/out >>{shown}/log" }}"#
+    );
+    let config = format!("-config-file={}", config_file(folder, "agent.hcl", &config));
+    let client = Agent::start_member(folder, "c1", address, &[seed], &[&config]);
+    until(PATIENCE, "the first reload", || {
+        fs::read_to_string(folder.join("log")).ok().filter(|log| log.ends_with("up;"))
+    });
+    fs::remove_file(folder.join("log")).unwrap();
+    client.signal(Signal::TERM);
+    assert_eq!(client.wait().0, 0);
+    until(PATIENCE, "the deregistration", || get(seed, "/v1/catalog/services").get("web").is_none().then_some(()));
+    put(seed, "/v1/kv/k", "!");
+    let _client = Agent::start_member(folder, "c1", address, &[seed], &[&config]);
+    wait_for(&folder.join("log"), "up!;");
+}

@@ -272,13 +272,19 @@ fn a_restart_keeps_a_passing_check_in_the_catalog_until_its_first_probe() {
         world
     };
     let mut first = start(State::default());
-    first.pass(601 * SECOND);
+    first.pass(3 * SECOND);
+    assert!(first.local.view().is_starting);
     assert_eq!(first.in_catalog("c"), Some((Critical, String::new())), "a new check is critical");
     first.finish_run(Passing, "up");
+    assert!(!first.local.view().is_starting);
+    let mut slow = start(State::default());
+    slow.pass(11 * SECOND);
+    assert!(!slow.local.view().is_starting, "a probe that hangs does not prolong the startup");
     for result in [Passing, Critical] {
         let mut restarted = start(first.catalog.clone());
         restarted.pass(3 * SECOND);
         assert_eq!((restarted.check("c"), restarted.writes.len()), ((Passing, "up".into()), 0));
+        assert!(!restarted.local.view().is_starting);
         restarted.finish_run(result, "up");
         assert_eq!(restarted.in_catalog("c"), Some((result, "up".into())), "no threshold delays the first probe");
     }
