@@ -6,13 +6,14 @@
 mod flags;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_api::{Address, Config};
 use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::host_addresses;
 use agent_runtime::telemetry::CommandLog;
 use agent_template::settings::{Consul, load};
-use agent_template::{Control, Exit, Runner, Settings, SystemHost};
+use agent_template::{Control, Exit, Runner, STOP_SIGNALS, Settings, SystemHost};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -84,6 +85,34 @@ enum Next {
     End,
 }
 
+/// What the signals of one session have requested.
+#[derive(Default)]
+struct Intent {
+    reload: AtomicBool,
+    stop: AtomicBool,
+}
+
+impl Intent {
+    /// Records a signal, and returns the message for the runner.
+    fn record(&self, signal: Signal, settings: &Settings) -> Control {
+        if Some(signal) == settings.reload_signal {
+            self.reload.store(true, Ordering::SeqCst);
+            return Control::Stop;
+        }
+        let is_kill = Some(signal) == settings.kill_signal;
+        // During a reload, there is no child process that could act on a stop signal.
+        if is_kill || self.reload.load(Ordering::SeqCst) && STOP_SIGNALS.contains(&signal) {
+            self.stop.store(true, Ordering::SeqCst);
+        }
+        if is_kill { Control::Stop } else { Control::Signal(signal) }
+    }
+
+    /// Whether a new session follows. A stop takes precedence, in either order.
+    fn reloads(&self) -> bool {
+        self.reload.load(Ordering::SeqCst) && !self.stop.load(Ordering::SeqCst)
+    }
+}
+
 fn execute(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
     let failed = |reason: String| Failure { message: reason, code: FAILED };
     let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
@@ -105,30 +134,24 @@ fn execute(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
     let (ended, reloads) = client
         .wait_for(async {
             let (controls, mut ordered) = mpsc::channel(16);
-            let (reload, mut reloads) = mpsc::channel(1);
+            // Control messages that arrive while the child process stops are never read, so the intent is kept here.
+            let intent = Arc::new(Intent::default());
             let mut tasks = tokio::task::JoinSet::new();
             for known in signals(&settings) {
                 let mut heard = signal(SignalKind::from_raw(known.as_raw())).map_err(|error| error.to_string())?;
-                let (controls, reload, settings) = (controls.clone(), reload.clone(), settings.clone());
+                let (controls, intent, settings) = (controls.clone(), intent.clone(), settings.clone());
                 tasks.spawn(async move {
                     while heard.recv().await.is_some() {
-                        let order = match Some(known) {
-                            signal if signal == settings.reload_signal => {
-                                // One that is under way already will do.
-                                let _ = reload.try_send(());
-                                Control::Stop
-                            }
-                            signal if signal == settings.kill_signal => Control::Stop,
-                            _ => Control::Signal(known),
-                        };
-                        if controls.send(order).await.is_err() {
+                        if controls.send(intent.record(known, &settings)).await.is_err() {
                             return;
                         }
                     }
                 });
             }
             let ended = runner.run(&mut ordered).await;
-            Ok::<_, String>((ended, reloads.try_recv().is_ok()))
+            // Lets the listeners record a signal that has just arrived.
+            tokio::task::yield_now().await;
+            Ok::<_, String>((ended, intent.reloads()))
         })
         .map_err(failed)?;
     match ended {

@@ -116,6 +116,29 @@ static LEAF: Shape = Shape {
     ],
 };
 
+static PEERING: Shape = Shape {
+    name: "*dependency.Peering",
+    fields: &[
+        "ID",
+        "Name",
+        "Partition",
+        "Meta",
+        "PeeringState",
+        "PeerID",
+        "PeerServerName",
+        "PeerServerAddresses",
+        "StreamStatus",
+        "Remote",
+    ],
+};
+
+static PEERING_STREAM: Shape = Shape {
+    name: "dependency.PeeringStreamStatus",
+    fields: &["ImportedServices", "ExportedServices", "LastHeartbeat", "LastReceive", "LastSend"],
+};
+
+static PEERING_REMOTE: Shape = Shape { name: "dependency.PeeringRemoteInfo", fields: &["Partition", "Datacenter"] };
+
 /// A question to the HTTP API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiQuery {
@@ -168,6 +191,7 @@ pub fn question(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
             format!("/v1/catalog/node/{}", escape_path(if name.is_empty() { node } else { name }))
         }
         Dependency::Datacenters { .. } => "/v1/catalog/datacenters".to_owned(),
+        Dependency::Peerings => "/v1/peerings".to_owned(),
         Dependency::Roots => "/v1/agent/connect/ca/roots".to_owned(),
         Dependency::Leaf { service } => format!("/v1/agent/connect/ca/leaf/{}", escape_path(service)),
     };
@@ -223,6 +247,11 @@ pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, 
             let mut names: Vec<&str> = items().iter().filter_map(Json::as_str).collect();
             names.sort();
             Value::texts(names)
+        }
+        Dependency::Peerings => {
+            let mut peerings: Vec<Value> = items().iter().map(peering).collect();
+            peerings.sort_by_cached_key(|peering| field_text(peering, "Name"));
+            Value::list(peerings)
         }
         Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(root)),
         Dependency::Leaf { .. } => leaf(&json),
@@ -354,6 +383,24 @@ fn leaf(leaf: &Json) -> Value {
         name => text(&leaf[name]),
     });
     Value::record(&LEAF, fields.collect())
+}
+
+fn peering(peering: &Json) -> Value {
+    let strings = |json: &Json| Value::list(json.as_array().into_iter().flatten().map(text));
+    let stream = PEERING_STREAM.fields.iter().map(|name| match &peering["StreamStatus"][*name] {
+        json if name.ends_with("Services") => strings(json),
+        json => json.as_str().map_or(Value::Nil, |time| Value::Time(go::parse_time(time))),
+    });
+    let remote = PEERING_REMOTE.fields.iter().map(|name| text(&peering["Remote"][*name]));
+    let fields = PEERING.fields.iter().map(|name| match *name {
+        "Meta" => texts_by_name(&peering["Meta"]),
+        "PeeringState" => text(&peering["State"]),
+        "PeerServerAddresses" => strings(&peering[*name]),
+        "StreamStatus" => Value::record(&PEERING_STREAM, stream.clone().collect()),
+        "Remote" => Value::record(&PEERING_REMOTE, remote.clone().collect()),
+        name => text(&peering[name]),
+    });
+    Value::record(&PEERING, fields.collect())
 }
 
 fn node_of(node: &Json) -> Value {

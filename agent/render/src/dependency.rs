@@ -66,6 +66,8 @@ pub enum Dependency {
         /// The service.
         service: String,
     },
+    /// The cluster peerings.
+    Peerings,
     /// Data from Vault.
     Vault(Box<VaultQuery>),
 }
@@ -169,6 +171,15 @@ impl Dependency {
         Ok(Dependency::Nodes { datacenter: parts.datacenter, near: parts.near })
     }
 
+    /// Reads `?partition=default`.
+    ///
+    /// # Errors
+    /// As [`Dependency::key`].
+    pub fn peerings(written: &str) -> Result<Dependency, Refusal> {
+        let parts = Parts::read("list.peerings", written, "", |_| false)?;
+        if parts.datacenter.is_empty() { Ok(Dependency::Peerings) } else { Err(invalid("list.peerings", written)) }
+    }
+
     /// Reads `name@datacenter`.
     ///
     /// # Errors
@@ -205,6 +216,7 @@ impl fmt::Display for Dependency {
             Dependency::File { path, .. } => format!("file({path})"),
             Dependency::Roots => "connect.caroots".to_owned(),
             Dependency::Leaf { service } => format!("connect.caleaf({service})"),
+            Dependency::Peerings => "list.peerings".to_owned(),
             Dependency::Vault(query) => query.to_string(),
         };
         out.write_str(&text)

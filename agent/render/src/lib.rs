@@ -28,7 +28,8 @@ pub mod vault;
 
 pub use dependency::Dependency;
 pub use functions::{
-    DependencyValues, Dialect, FileToWrite, ForEach, Host, Keys, NullHost, Options, Rendering, render, render_keys,
+    CertificateRequest, DependencyValues, Dialect, FileToWrite, ForEach, Host, Issuer, KeyType, Keys, NullHost,
+    Options, Rendering, render, render_keys,
 };
 pub use language::{Delimiters, Template, TemplateError, Value};
 pub use renderer::{Renderer, Source, Step, Wait};

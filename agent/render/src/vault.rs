@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde_json::Value as Json;
 
-use super::language::{Key, Shape, Value};
+use super::language::{Key, Shape, Text, Value};
 
 /// A request of a template to Vault.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,11 +112,10 @@ fn entries(json: &Json) -> BTreeMap<Key, Value> {
     json.as_object().into_iter().flatten().map(|(name, item)| (Key::from(name), value(item))).collect()
 }
 
-/// Unlike `parseJSON`, keeps integers exact: Vault's client does not convert them to floats.
+/// Unlike `parseJSON`, keeps numbers as text, as Vault's client does.
 fn value(json: &Json) -> Value {
     match json {
-        Json::Number(number) if let Some(integer) = number.as_i64() => Value::Int(integer),
-        Json::Number(number) if let Some(integer) = number.as_u64() => Value::Uint(integer),
+        Json::Number(number) => Value::Text(Text::number(number)),
         Json::Array(items) => Value::list(items.iter().map(value)),
         Json::Object(_) => Value::map(entries(json)),
         other => super::notation::json::value_of(other),

@@ -9,9 +9,10 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use agent_compat::go::io_error;
-use agent_render::Host;
+use agent_render::{CertificateRequest, Host, Issuer, KeyType};
 use agent_runtime::dns_exchange::query_server;
 use agent_runtime::env::{Clock, SystemClock, hostname};
+use agent_tls::issue::{Names, NewKey, SigningCa, Validity, supplied};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
 use rand::RngExt;
@@ -50,6 +51,33 @@ impl Host for SystemHost {
 
     fn random(&self) -> u64 {
         rand::rng().random()
+    }
+
+    fn generate_key(&self, key_type: KeyType) -> Result<String, String> {
+        match key_type {
+            KeyType::Ecdsa => Ok(NewKey::generate()?.pem()),
+            KeyType::Ed25519 => supplied::ed25519_key(),
+        }
+    }
+
+    fn issue_certificate(&self, request: &CertificateRequest) -> Result<String, String> {
+        let CertificateRequest { common_name, addresses, dns_names, days, key, issuer } = request;
+        let (common_name, addresses, dns_names) = (common_name.clone(), addresses.clone(), dns_names.clone());
+        let names = Names { common_name, dns_names, addresses, uris: Vec::new() };
+        let from_ms = SystemClock.wall_ms();
+        let validity = Validity { from_ms, until_ms: from_ms + u64::from(*days) * 86_400_000 };
+        let subject = supplied::read_key(key)?;
+        match issuer {
+            Issuer::Subject { is_ca } => supplied::self_signed(&subject, &names, validity, *is_ca),
+            Issuer::Ca { certificate, key } => {
+                SigningCa::read(certificate.as_bytes(), key.as_bytes())?.sign(&subject.public(), &names, validity)
+            }
+        }
+    }
+
+    fn validate_certificate(&self, certificate: &str, key: &str) -> Result<(), String> {
+        agent_tls::validity_of(certificate).ok_or("the text contains no valid PEM certificate")?;
+        supplied::read_key(key).map(drop)
     }
 
     fn plugin(&self, program: &str, arguments: &[String]) -> Result<Vec<u8>, String> {

@@ -46,6 +46,6 @@ pub use host::SystemHost;
 pub use plugin::{PluginRenderer, PluginResult, PluginTemplate};
 pub use program::run_line;
 pub use receipts::Receipts;
-pub use runner::{Control, Exit, Renderers, Runner};
+pub use runner::{Control, Exit, Renderers, Runner, STOP_SIGNALS};
 pub use settings::Settings;
 pub use watcher::{DataSource, RemoteSource};

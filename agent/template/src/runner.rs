@@ -30,6 +30,9 @@ use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
 /// How much may be learned before it is taken in.
 const UPDATES_MAX: usize = 1_024;
 
+/// The signals that stop a runner that has no supervised process.
+pub const STOP_SIGNALS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::TERM];
+
 /// Why a runner stopped.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Exit {
@@ -401,8 +404,7 @@ fn contents(settings: &TemplateSettings) -> Result<String, String> {
 /// Forwards a signal to the supervised process. Returns whether the runner must stop instead.
 fn must_stop(control: Option<Control>, program: Option<&SupervisedProcess>) -> bool {
     let Some(Control::Signal(signal)) = control else { return true };
-    program.inspect(|program| program.signal(signal)).is_none()
-        && [Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal)
+    program.inspect(|program| program.signal(signal)).is_none() && STOP_SIGNALS.contains(&signal)
 }
 
 /// The exit code of the supervised program, once it ends.

@@ -202,7 +202,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     let mut all = Block::new(keys);
     let mut warnings = Vec::new();
     let consul = all.block("consul")?.map(consul).transpose()?.unwrap_or_default();
-    let vault = all.block("vault")?.map(|block| VaultSettings::decode(block, &mut warnings)).transpose()?.flatten();
+    let vault = all.block("vault")?.map(VaultSettings::decode).transpose()?.flatten();
     let wait = wait(&mut all)?;
     let delimiters = match all.block("default_delimiters")? {
         Some(mut block) => {

@@ -2,6 +2,7 @@
 
 pub(crate) mod der;
 pub mod mesh;
+pub mod supplied;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -185,18 +186,7 @@ impl SigningCa {
     }
 
     fn certify(&self, key: &impl PublicKeyData, names: &Names, validity: Validity) -> Result<String, String> {
-        let mut wanted = params(&names.common_name, validity)?;
-        for name in &names.dns_names {
-            let name = name.as_str().try_into().map_err(|_| format!("{name:?} is not a valid DNS name"))?;
-            wanted.subject_alt_names.push(SanType::DnsName(name));
-        }
-        wanted.subject_alt_names.extend(names.addresses.iter().copied().map(SanType::IpAddress));
-        for uri in &names.uris {
-            let uri = uri.as_str().try_into().map_err(|_| format!("{uri:?} is not a valid URI"))?;
-            wanted.subject_alt_names.push(SanType::URI(uri));
-        }
-        wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
-        wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let mut wanted = leaf_params(names, validity)?;
         wanted.use_authority_key_identifier_extension = true;
         let certificate = self.signed(&wanted, key, None)?;
         self.check(&certificate, names, validity)?;
@@ -236,6 +226,23 @@ impl SigningCa {
         }
         Ok(())
     }
+}
+
+/// The fields of a certificate for a server and a client.
+fn leaf_params(names: &Names, validity: Validity) -> Result<CertificateParams, String> {
+    let mut wanted = params(&names.common_name, validity)?;
+    for name in &names.dns_names {
+        let name = name.as_str().try_into().map_err(|_| format!("{name:?} is not a valid DNS name"))?;
+        wanted.subject_alt_names.push(SanType::DnsName(name));
+    }
+    wanted.subject_alt_names.extend(names.addresses.iter().copied().map(SanType::IpAddress));
+    for uri in &names.uris {
+        let uri = uri.as_str().try_into().map_err(|_| format!("{uri:?} is not a valid URI"))?;
+        wanted.subject_alt_names.push(SanType::URI(uri));
+    }
+    wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+    wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    Ok(wanted)
 }
 
 fn params(common_name: &str, validity: Validity) -> Result<CertificateParams, String> {

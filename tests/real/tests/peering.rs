@@ -72,10 +72,10 @@ fn clusters_of_one_name_see_what_the_other_exports() {
     assert_eq!((&found[0]["Service"]["Address"], &found[0]["Node"]["Node"]), (&json!("10.0.0.7"), &json!("w1")));
     assert_eq!(get(east.address, "/v1/health/service/db?peer=west"), json!([]));
     let folder = tempfile::tempdir().unwrap();
-    let text = r#"{{ range service "web?peer=west" }}{{ .Address }}{{ end }} {{ service "web" }}"#;
+    let text = r#"{{ range service "web?peer=west" }}{{ .Address }}{{ end }} {{ service "web" }} {{ range peerings }}{{ .Name }}={{ .PeeringState }}{{ end }}"#;
     let template = format!("-template={}:out", real::agent::config_file(folder.path(), "t", text));
     let (_, said) = east.command(&["template", "-once", "-dry", &template]);
-    assert!(said.contains("10.0.0.7 []"), "{said}");
+    assert!(said.contains("10.0.0.7 [] west=ACTIVE"), "{said}");
     assert_eq!(get(west.address, "/v1/catalog/service/mail?peer=east")[0]["ServiceAddress"], "10.9.0.7");
     assert_eq!(dig(&east, &["web.service.west.peer.consul"]), "10.0.0.7");
     assert_eq!(dig(&west, &["mail.service.east.peer.consul"]), "10.9.0.7");

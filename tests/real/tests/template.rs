@@ -1,5 +1,6 @@
 //! `lictor template` as users of consul-template run it: their configuration, their templates, their signals.
 
+mod certificates;
 mod connections;
 mod exec;
 mod real_vault;

@@ -27,9 +27,12 @@ use super::language::{Functions, MissingKey, Refusal, Template, TemplateError, V
 use arguments::Arguments;
 pub use confd::Keys;
 pub use each::ForEach;
+pub use sprig::crypto::{CertificateRequest, Issuer, KeyType};
 
 /// The dependency values fetched so far. A missing key has the value [`Value::Nil`].
 pub type DependencyValues = BTreeMap<Arc<Dependency>, Value>;
+
+const NO_CRYPTOGRAPHY: &str = "keys and certificates are not available on this host";
 
 /// The host facilities that template functions use.
 pub trait Host {
@@ -45,6 +48,30 @@ pub trait Host {
     /// A random number.
     fn random(&self) -> u64 {
         0
+    }
+
+    /// Generates a private key, as PEM.
+    ///
+    /// # Errors
+    /// The host has no cryptography or no randomness.
+    fn generate_key(&self, _: KeyType) -> Result<String, String> {
+        Err(NO_CRYPTOGRAPHY.to_owned())
+    }
+
+    /// Issues a certificate, as PEM.
+    ///
+    /// # Errors
+    /// A key, a name or the CA is invalid.
+    fn issue_certificate(&self, _: &CertificateRequest) -> Result<String, String> {
+        Err(NO_CRYPTOGRAPHY.to_owned())
+    }
+
+    /// Checks that a PEM certificate and a PEM key can be read.
+    ///
+    /// # Errors
+    /// One of them is invalid.
+    fn validate_certificate(&self, _certificate: &str, _key: &str) -> Result<(), String> {
+        Err(NO_CRYPTOGRAPHY.to_owned())
     }
 
     /// What a program prints that is run with these arguments.

@@ -55,6 +55,9 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(scope.read(node).unwrap_or(Value::Nil))
     }),
     variadic("nodes", 0, ANY, |scope, given| scope.read_list(Dependency::nodes(&given.strings_from(0)?.concat())?)),
+    variadic("peerings", 0, ANY, |scope, given| {
+        scope.read_list(Dependency::peerings(&given.strings_from(0)?.concat())?)
+    }),
     function("safeLs", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct, true)),
     function("safeTree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, true)),
     variadic("service", 0, ANY, |scope, given| instances(scope, given, false)),
@@ -66,7 +69,6 @@ pub const FUNCTIONS: &[Function] = &[
     variadic("exportedServices", 0, ANY, |_, _| enterprise()),
     variadic("importedServices", 0, ANY, |_, _| enterprise()),
     variadic("partitions", 0, ANY, |_, _| enterprise()),
-    variadic("peerings", 0, ANY, |_, _| Err("cluster peering is not supported yet in templates".into())),
     variadic("nomadService", 0, ANY, |_, _| nomad()),
     variadic("nomadServices", 0, ANY, |_, _| nomad()),
     variadic("nomadVar", 0, ANY, |_, _| nomad()),

@@ -8,20 +8,55 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Text, which may hold any bytes: what is in the key/value store comes out as it went in.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Text(Arc<[u8]>);
+#[derive(Clone, Default)]
+pub struct Text {
+    bytes: Arc<[u8]>,
+    is_number: bool,
+}
 
 impl Text {
+    /// Go's `json.Number`: a string for functions and comparisons, but a number in JSON, YAML and TOML.
+    #[must_use]
+    pub fn number(number: &serde_json::Number) -> Text {
+        Text { is_number: true, ..Text::from(number.to_string()) }
+    }
+
+    /// Whether this is a [`Text::number`].
+    #[must_use]
+    pub fn is_number(&self) -> bool {
+        self.is_number
+    }
+
     /// The bytes.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 
     /// The characters; what is no UTF-8 is replaced.
     #[must_use]
     pub fn chars(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(&self.0)
+        String::from_utf8_lossy(&self.bytes)
+    }
+}
+
+impl PartialEq for Text {
+    fn eq(&self, other: &Text) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl Eq for Text {}
+
+impl PartialOrd for Text {
+    fn partial_cmp(&self, other: &Text) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Text {
+    fn cmp(&self, other: &Text) -> std::cmp::Ordering {
+        self.bytes.cmp(&other.bytes)
     }
 }
 
@@ -33,7 +68,7 @@ impl fmt::Debug for Text {
 
 impl<T: AsRef<[u8]>> From<T> for Text {
     fn from(bytes: T) -> Text {
-        Text(Arc::from(bytes.as_ref()))
+        Text { bytes: Arc::from(bytes.as_ref()), is_number: false }
     }
 }
 

@@ -46,6 +46,7 @@ impl Writer {
             Value::Int(number) => self.out.push_str(&number.to_string()),
             Value::Uint(number) => self.out.push_str(&number.to_string()),
             Value::Float(number) => self.out.push_str(&float(*number)?),
+            Value::Text(text) if text.is_number() => self.out.push_str(&text.chars()),
             Value::Text(text) => self.text(&text.chars()),
             Value::Time(at) => self.text(&go::format_time(*at, "2006-01-02T15:04:05.999Z07:00")),
             Value::List(items) => self.items('[', ']', items.iter(), Self::value)?,

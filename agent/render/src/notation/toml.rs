@@ -84,6 +84,7 @@ fn plain(value: &Value, out: &mut String) -> Result<(), String> {
                 out.push_str(".0");
             }
         }
+        Value::Text(text) if text.is_number() => out.push_str(&text.chars()),
         Value::Text(text) => out.push_str(&quoted(&text.chars())),
         Value::List(items) => {
             out.push('[');

@@ -153,6 +153,7 @@ fn scalar(value: &Value, indent: usize, column: usize, out: &mut String) {
         Value::Float(number) if number.is_nan() => out.push_str(".nan"),
         Value::Float(number) if number.is_infinite() => out.push_str(if *number > 0.0 { ".inf" } else { "-.inf" }),
         Value::Float(number) => out.push_str(&format_float(*number, Notation::Shorter, None)),
+        Value::Text(text) if text.is_number() => out.push_str(&text.chars()),
         Value::Text(text) => write_text(&text.chars(), indent, column, out),
         Value::Time(at) => out.push_str(&format_time(*at, "2006-01-02T15:04:05.999Z07:00")),
         Value::List(_) | Value::Numbers(..) => out.push_str("[]"),

@@ -4,13 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::{Call, Config, HttpTransport, Transport};
+use agent_api::{Address, Call, Config, HttpTransport, RawResponse, Transport};
 use agent_compat::go::escape_path;
 use agent_render::vault::{Operation, VaultQuery};
 use serde_json::{Value as Json, json};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::timeout;
 
+use super::login::Session;
 use super::settings::VaultSettings;
 
 /// The timeout of a request, as in Vault's own client.
@@ -25,8 +26,10 @@ const MESSAGE_MAX: usize = 300;
 /// A client for one Vault server.
 pub struct Vault {
     pub(super) settings: VaultSettings,
-    /// Signals that the token file has a new token.
+    /// Signals that the token has been replaced.
     pub(super) new_tokens: watch::Sender<()>,
+    /// The result of the last login.
+    pub(super) session: Mutex<Option<Session>>,
     requests: Semaphore,
 }
 
@@ -46,7 +49,7 @@ impl VaultError {
     }
 
     /// Removes the values that were sent, which Vault may quote.
-    fn without<'a>(self, values: impl Iterator<Item = &'a String>) -> VaultError {
+    pub(super) fn without<'a>(self, values: impl Iterator<Item = &'a String>) -> VaultError {
         let VaultError::Status(status, message) = self else { return self };
         let mut values: Vec<&String> = values.filter(|value| !value.is_empty()).collect();
         values.sort_by_key(|value| std::cmp::Reverse(value.len()));
@@ -79,7 +82,8 @@ impl From<agent_api::Error> for VaultError {
 impl Vault {
     /// Opens no connection yet.
     pub fn new(settings: VaultSettings) -> Arc<Vault> {
-        Arc::new(Vault { settings, new_tokens: watch::Sender::new(()), requests: Semaphore::new(REQUESTS_MAX) })
+        let (new_tokens, requests) = (watch::Sender::new(()), Semaphore::new(REQUESTS_MAX));
+        Arc::new(Vault { settings, new_tokens, session: Mutex::default(), requests })
     }
 
     /// Runs a template's query. `None` if nothing exists at its path.
@@ -122,7 +126,31 @@ impl Vault {
     /// Sends a request with a token, and decodes the response.
     pub(super) async fn send(&self, call: Call, token: &str) -> Result<Json, VaultError> {
         let _permit = self.requests.acquire().await;
-        let VaultSettings { address, tls, namespace, user_agent, .. } = &self.settings;
+        let mut response = self.exchange(&self.settings.address, call.clone(), token).await?;
+        // A standby node that does not forward the request names the active node.
+        if response.status == 307 {
+            let location = response.headers.get("location").and_then(|value| value.to_str().ok());
+            let active = active_node(location.unwrap_or_default(), &self.settings.address)?;
+            response = self.exchange(&active, call, token).await?;
+        }
+        match (response.status, serde_json::from_slice::<Json>(&response.body)) {
+            (200, Ok(body)) => Ok(body),
+            (200, Err(_)) => Err(VaultError::Other("Vault's response is not valid JSON".to_owned())),
+            (204, _) => Ok(Json::Null),
+            (status @ 300..400, _) => {
+                Err(VaultError::Status(status, "only one redirect from a standby node is followed".to_owned()))
+            }
+            (status, body) => {
+                let body = body.unwrap_or_default();
+                let errors: Vec<&str> =
+                    body["errors"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
+                Err(VaultError::Status(status, errors.join("; ")).without([token.to_owned()].iter()))
+            }
+        }
+    }
+
+    async fn exchange(&self, address: &Address, call: Call, token: &str) -> Result<RawResponse, VaultError> {
+        let VaultSettings { tls, namespace, user_agent, .. } = &self.settings;
         // Created for each request, so that renewed certificate files are used.
         let config = Config { address: address.clone(), tls: tls.clone(), ..Config::default() };
         let mut transport = HttpTransport::new(config).await?;
@@ -136,22 +164,24 @@ impl Vault {
                 transport = transport.with_header(name, value)?;
             }
         }
+        let (target, path) = (call.target(), call.path.clone());
         let timed_out = |_| VaultError::Other(format!("Vault did not respond within {TIMEOUT:?}"));
-        let response = timeout(TIMEOUT, transport.send(call)).await.map_err(timed_out)??;
-        match (response.status, serde_json::from_slice::<Json>(&response.body)) {
-            (200, Ok(body)) => Ok(body),
-            (200, Err(_)) => Err(VaultError::Other("Vault's response is not valid JSON".to_owned())),
-            (204, _) => Ok(Json::Null),
-            (status @ 300..400, _) => {
-                Err(VaultError::Status(status, "redirects are not followed; use the active node's address".to_owned()))
-            }
-            (status, body) => {
-                let body = body.unwrap_or_default();
-                let errors: Vec<&str> =
-                    body["errors"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
-                Err(VaultError::Status(status, errors.join("; ")).without([token.to_owned()].iter()))
-            }
-        }
+        let response = timeout(TIMEOUT, transport.send(call)).await.map_err(timed_out)?;
+        // The error quotes the URL, whose query string may be secret.
+        response.map_err(|error| VaultError::Other(error.to_string().replace(&target, &path)))
+    }
+}
+
+/// The address in the `Location` header of a redirect. The token must not leave TLS.
+fn active_node(location: &str, standby: &Address) -> Result<Address, VaultError> {
+    let refused = |cause: &str| VaultError::Other(format!("did not follow Vault's redirect: {cause}"));
+    let (scheme, rest) = location.split_once("://").unwrap_or_default();
+    let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let is_host = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c));
+    match scheme {
+        "http" if standby.https => Err(refused("it leads from HTTPS to HTTP; correct api_addr on the active node")),
+        "http" | "https" if is_host => Ok(Address::parse(host, scheme == "https")?),
+        _ => Err(refused("its Location header is not an HTTP or HTTPS URL")),
     }
 }
 
@@ -171,6 +201,16 @@ fn versioned_path(path: &str, mount: &str, segment: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_redirect_leads_only_to_a_host_and_never_out_of_tls() {
+        let standby = Address::parse("https://standby:8200", true).unwrap();
+        let follow = |location| active_node(location, &standby).ok().map(|address| address.url_root());
+        assert_eq!(follow("https://[fd00::1]:8200/v1/a?b").as_deref(), Some("https://[fd00::1]:8200"));
+        for location in ["http://active:8200/v1/a", "unix:///run/x", "https://a@b/", "https:///a", "/v1/a", ""] {
+            assert_eq!(follow(location), None, "{location}");
+        }
+    }
 
     #[test]
     fn paths_of_a_versioned_engine_get_their_segment_once() {

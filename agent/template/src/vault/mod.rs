@@ -8,6 +8,7 @@
 mod certificate;
 mod client;
 mod lease;
+mod login;
 mod settings;
 mod token;
 

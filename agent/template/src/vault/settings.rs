@@ -9,9 +9,8 @@ use agent_compat::go::parse_bool;
 use crate::block::Block;
 use crate::consul::{Retry, retry};
 
-/// consul-template's settings for logging in with a Kubernetes service account.
-const KUBERNETES_KEYS: [&str; 4] =
-    ["k8s_auth_role_name", "k8s_service_account_token", "k8s_service_account_token_path", "k8s_service_mount_path"];
+/// Where Kubernetes mounts the token of a pod's service account.
+const SERVICE_ACCOUNT_TOKEN_FILE: &str = "/run/secrets/kubernetes.io/serviceaccount/token";
 
 /// How to reach Vault, and when to refresh secrets.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,7 +19,9 @@ pub struct VaultSettings {
     pub(super) tls: TlsConfig,
     pub(super) namespace: Option<String>,
     pub(super) user_agent: Option<String>,
+    /// The Vault token, or the service account token for `login`.
     pub(super) token: TokenSource,
+    pub(super) login: Option<KubernetesLogin>,
     /// Whether the configured token is a wrapping token.
     pub(super) unwrap_token: bool,
     pub(super) renew_token: bool,
@@ -29,6 +30,14 @@ pub struct VaultSettings {
     /// The fraction of its lifetime after which a secret that cannot be renewed is replaced.
     pub(super) lease_renewal_threshold: f64,
     pub(crate) retry: Retry,
+}
+
+/// A login with Vault's Kubernetes auth method.
+#[derive(Clone, Debug, PartialEq)]
+pub struct KubernetesLogin {
+    pub role: String,
+    /// The path at which the auth method is enabled.
+    pub mount: String,
 }
 
 /// Where the token comes from.
@@ -52,16 +61,18 @@ impl fmt::Debug for TokenSource {
 
 impl VaultSettings {
     /// Decodes the block. `None` if it is disabled, or if there is no address.
-    pub(crate) fn decode(mut block: Block, warnings: &mut Vec<String>) -> Result<Option<VaultSettings>, String> {
+    pub(crate) fn decode(mut block: Block) -> Result<Option<VaultSettings>, String> {
         let enabled = block.bool("enabled")?.unwrap_or(true);
         let address = text(&mut block, "address", "VAULT_ADDR")?;
         let (tls, https) = tls(block.block("ssl")?.unwrap_or_default())?;
         let file = text(&mut block, "vault_agent_token_file", "")?;
-        let (token, renews_by_default) = match (file, text(&mut block, "token", "VAULT_TOKEN")?) {
-            (Some(file), _) => (TokenSource::File(file), false),
-            (None, token) => {
+        let fixed = text(&mut block, "token", "VAULT_TOKEN")?;
+        let (token, login, renews_by_default) = match (file, fixed, kubernetes(&mut block)?) {
+            (Some(file), ..) => (TokenSource::File(file), None, false),
+            (None, None, Some((login, source))) => (source, Some(login), true),
+            (None, token, _) => {
                 let token = token.or_else(|| address.as_ref().and_then(|_| token_of_cli())).unwrap_or_default();
-                (TokenSource::Fixed(token.trim().to_owned()), !token.is_empty())
+                (TokenSource::Fixed(token.trim().to_owned()), None, !token.is_empty())
             }
         };
         let threshold = block.text("lease_renewal_threshold")?.map_or(Ok(0.9), |text| text.parse::<f64>());
@@ -71,6 +82,7 @@ impl VaultSettings {
             namespace: text(&mut block, "namespace", "VAULT_NAMESPACE")?,
             user_agent: text(&mut block, "client_user_agent", "")?,
             token,
+            login,
             unwrap_token: flag(&mut block, "unwrap_token", "VAULT_UNWRAP_TOKEN")?.unwrap_or(false),
             renew_token: flag(&mut block, "renew_token", "VAULT_RENEW_TOKEN")?.unwrap_or(renews_by_default),
             default_lease_duration: match block.duration("default_lease_duration")? {
@@ -83,13 +95,6 @@ impl VaultSettings {
                 .ok_or("vault.lease_renewal_threshold must be a number greater than 0 and at most 1")?,
             retry: retry(&mut block)?,
         };
-        for key in KUBERNETES_KEYS {
-            if block.text(key)?.is_some() {
-                warnings.push(format!(
-                    "vault.{key} has no effect: log in with Vault Agent, and set vault_agent_token_file"
-                ));
-            }
-        }
         // These only tune consul-template's own client.
         drop((block.block("transport")?, block.text("grace")?));
         block.finish()?;
@@ -97,6 +102,18 @@ impl VaultSettings {
         let address = Address::parse(&address, https).map_err(|error| format!("vault.address: {error}"))?;
         Ok(Some(VaultSettings { address, ..settings }))
     }
+}
+
+/// The `k8s_*` settings, if they name a role, with the source of the service account token.
+fn kubernetes(block: &mut Block) -> Result<Option<(KubernetesLogin, TokenSource)>, String> {
+    let role = text(block, "k8s_auth_role_name", "VAULT_K8S_AUTH_ROLE_NAME")?;
+    let mount = text(block, "k8s_service_mount_path", "VAULT_K8S_SERVICE_MOUNT_PATH")?;
+    let file = text(block, "k8s_service_account_token_path", "VAULT_K8S_SERVICE_ACCOUNT_TOKEN_PATH")?;
+    let source = match text(block, "k8s_service_account_token", "VAULT_K8S_SERVICE_ACCOUNT_TOKEN")? {
+        Some(token) => TokenSource::Fixed(token.trim().to_owned()),
+        None => TokenSource::File(file.unwrap_or_else(|| SERVICE_ACCOUNT_TOKEN_FILE.to_owned())),
+    };
+    Ok(role.map(|role| (KubernetesLogin { role, mount: mount.unwrap_or_else(|| "kubernetes".to_owned()) }, source)))
 }
 
 /// The `ssl` block, and whether an address without a scheme uses TLS.

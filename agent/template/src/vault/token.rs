@@ -35,6 +35,9 @@ static UNWRAPPED: Mutex<BTreeMap<String, String>> = Mutex::const_new(BTreeMap::n
 impl Vault {
     /// The token for requests.
     pub(super) async fn token(&self) -> Result<String, VaultError> {
+        if let Some(login) = &self.settings.login {
+            return Ok(self.session(login).await?.token);
+        }
         let configured = self.configured_token().await.map_err(VaultError::Other)?;
         if !self.settings.unwrap_token {
             return Ok(configured);
@@ -53,7 +56,7 @@ impl Vault {
         Ok(token)
     }
 
-    async fn configured_token(&self) -> Result<String, String> {
+    pub(super) async fn configured_token(&self) -> Result<String, String> {
         match self.settings.token.clone() {
             TokenSource::Fixed(token) => Ok(token),
             TokenSource::File(path) => {
@@ -70,6 +73,9 @@ impl Vault {
 
     /// Renews the token, and watches its file. Never returns.
     pub async fn maintain_token(self: Arc<Self>, report: Report) {
+        if let Some(login) = &self.settings.login {
+            return self.maintain_session(login, &report).await;
+        }
         let mut known = self.configured_token().await.ok();
         loop {
             tokio::select! {
@@ -126,7 +132,7 @@ impl Vault {
 
 /// The token in a file. Blocks.
 pub fn read_file(path: &str) -> Result<String, String> {
-    let failed = |cause: &str| format!("could not read the Vault token from {path}: {cause}");
+    let failed = |cause: &str| format!("could not read the token for Vault from {path}: {cause}");
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.map_err(|error| failed(&go::io_error(&error)))?;

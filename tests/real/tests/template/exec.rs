@@ -93,3 +93,20 @@ fn all_commands_run_before_a_failure_ends_the_command() {
     assert_eq!(said(&template(folder, own_address(), &words).output().unwrap()).0, Some(14));
     assert!(folder.join("ran").exists());
 }
+
+#[test]
+fn a_stop_signal_during_a_reload_is_not_lost() {
+    for signal in [Signal::INT, Signal::TERM] {
+        let directory = tempfile::tempdir().unwrap();
+        let (folder, log) = (directory.path(), directory.path().join("log"));
+        // The child outlasts its kill signal, so that the reload waits for it.
+        let words = ["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"];
+        let mut running = supervise(folder, &words);
+        running.signal(Signal::HUP);
+        wait_for(&log, "started\nALRM\n");
+        running.signal(signal);
+        let child = fs::read_to_string(folder.join("pid")).unwrap().trim().parse().unwrap();
+        kill_process(Pid::from_raw(child).unwrap(), Signal::TERM).unwrap();
+        assert_eq!(running.code(), Some(12));
+    }
+}

@@ -17,7 +17,7 @@ struct MockVault {
 
 impl MockVault {
     /// `respond` receives the path below `/v1/` and the number of earlier requests for it.
-    fn start(respond: fn(&str, usize) -> (u16, Value)) -> MockVault {
+    fn start(respond: impl Fn(&str, usize) -> (u16, Value) + Send + 'static) -> MockVault {
         let listener = TcpListener::bind((own_address(), 0)).expect("a free port");
         let vault = MockVault {
             url: format!("http://{}", listener.local_addr().expect("a bound socket")),
@@ -43,7 +43,11 @@ impl MockVault {
                     None => respond(path, requests.iter().filter(|line| line.starts_with(&start)).count()),
                 };
                 requests.push(format!("{start}{} {body}", header("x-vault-token: ")).trim_end().to_owned());
-                let _ = write!(stream, "HTTP/1.1 {status} X\r\nconnection: close\r\n\r\n{response}");
+                let location = response["location"].as_str().unwrap_or_default();
+                let _ = write!(
+                    stream,
+                    "HTTP/1.1 {status} X\r\nlocation: {location}\r\nconnection: close\r\n\r\n{response}"
+                );
             }
         });
         vault
@@ -68,14 +72,15 @@ fn secrets_are_read_listed_and_written() {
         "kv/metadata?list=true" => (200, json!({"data": {"keys": ["b", "a"]}})),
         "old/app" => (200, json!({"lease_duration": 60, "data": {"name": "x"}})),
         "auth/token/create" => (200, json!({"auth": {"client_token": "child"}})),
+        "auth/token/renew-self" => (400, json!({"errors": ["lease is not renewable"]})),
         _ => (404, json!({"errors": []})),
     });
     let directory = tempfile::tempdir().unwrap();
-    let text = r#"{{ with secret "kv/app?version=2" }}{{ .Data.data | toJSON }}{{ end }} {{ secrets "kv/" }} {{ secrets "none" }}
+    let text = r#"{{ with secret "kv/app?version=2" }}{{ .Data.data | toJSON }} {{ eq .Data.data.port "12345678" }}{{ end }} {{ secrets "kv/" }} {{ secrets "none" }}
 {{ with secret "auth/token/create" (printf "policies=%v" (secret "/old/app").LeaseDuration) }}{{ .Auth.ClientToken }}{{ end }}"#;
     let done = vault.template(directory.path(), text, &["-once"]).output().unwrap();
     assert_eq!(said(&done), (Some(0), String::new()));
-    wait_for(&directory.path().join("out"), "{\"password\":\"p\",\"port\":12345678} [a b] []\nchild");
+    wait_for(&directory.path().join("out"), "{\"password\":\"p\",\"port\":12345678} true [a b] []\nchild");
     assert_eq!(vault.count(r#"PUT auth/token/create t0ken {"policies":"60"}"#), 1);
     let done = vault.template(directory.path(), r#"{{ secret "kv/none" }}"#, &["-once", "-vault-retry=false"]).output();
     let (code, text) = said(&done.unwrap());
@@ -177,4 +182,75 @@ fn secrets_reach_neither_the_log_nor_the_api() {
     assert_eq!(states.matches("the details are hidden").count(), 3, "{states}");
     let all = format!("{states}{}{}", get(agent.address, "/v1/agent/self"), agent.said().join("\n"));
     assert!(!all.contains("hunter2") && !all.contains("t0ken"), "{all}");
+}
+
+#[test]
+fn one_redirect_from_a_standby_node_is_followed() {
+    let active = MockVault::start(|path, _| match path {
+        "a" => (200, json!({"data": {"v": "x"}})),
+        _ => (307, json!({"location": "unused"})),
+    });
+    let url = active.url.clone();
+    let standby = MockVault::start(move |path, _| (307, json!({"location": format!("{url}/v1/{path}")})));
+    let directory = tempfile::tempdir().unwrap();
+    let run = |text| {
+        said(
+            &standby
+                .template(directory.path(), text, &["-once", "-vault-retry=false", "-vault-renew-token=false"])
+                .output()
+                .unwrap(),
+        )
+    };
+    assert_eq!(run(r#"{{ (secret "a" "k=v").Data.v }}"#), (Some(0), String::new()));
+    wait_for(&directory.path().join("out"), "x");
+    assert_eq!(active.count(r#"PUT a t0ken {"k":"v"}"#), 1);
+    let (code, text) = run(r#"{{ secret "b" }}"#);
+    assert!(code == Some(14) && text.contains("only one redirect"), "{text}");
+}
+
+#[test]
+fn a_kubernetes_login_is_repeated_with_the_current_file_when_its_token_is_revoked() {
+    let directory = tempfile::tempdir().unwrap();
+    let folder = directory.path().to_owned();
+    config_file(&folder, "jwt", "first\n");
+    let vault = MockVault::start(move |path, count| match (path, count) {
+        ("auth/pods/login", 0) => {
+            config_file(&folder, "jwt", "second");
+            (200, json!({"auth": {"client_token": "t0", "lease_duration": 4, "renewable": true}}))
+        }
+        ("auth/pods/login", _) => (200, json!({"auth": {"client_token": "t1"}})),
+        ("a", _) => (200, json!({"data": {}})),
+        _ => (403, json!({"errors": ["permission denied"]})),
+    });
+    let mut command = vault.template(directory.path(), r#"{{ secret "a" }}"#, &[]);
+    command.env_remove("VAULT_TOKEN").envs([
+        ("VAULT_K8S_AUTH_ROLE_NAME", "web"),
+        ("VAULT_K8S_SERVICE_MOUNT_PATH", "pods"),
+        ("VAULT_K8S_SERVICE_ACCOUNT_TOKEN_PATH", "jwt"),
+    ]);
+    let _running = Running::start(command);
+    until(PATIENCE, "a read with the second token", || (vault.count("GET a t1") > 0).then_some(()));
+    let logins = ["first", "second"].map(|jwt| format!("PUT auth/pods/login  {}", json!({"role": "web", "jwt": jwt})));
+    assert_eq!(logins.map(|login| vault.count(&login)), [1, 1]);
+    assert_eq!(vault.count("PUT auth/token/renew-self t0"), 1);
+}
+
+#[test]
+fn a_connection_error_quotes_no_parameters() {
+    let directory = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind((own_address(), 0)).unwrap();
+    let vault = MockVault { url: format!("http://{}", listener.local_addr().unwrap()), requests: Arc::default() };
+    // Answers the lookup of the mount, and closes the connection of the read itself.
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            if lines.take_while(|line| !line.is_empty()).filter(|line| line.contains("/mounts/")).count() > 0 {
+                let _ = write!(stream, "HTTP/1.1 403 X\r\nconnection: close\r\n\r\n");
+            }
+        }
+    });
+    let mut command =
+        vault.template(directory.path(), r#"{{ secret "a?code=hunter2" }}"#, &["-once", "-vault-retry=false"]);
+    let (code, text) = said(&command.output().unwrap());
+    assert!(code == Some(14) && text.contains("/v1/a\"") && !text.contains("hunter2"), "{text}");
 }

@@ -1,11 +1,12 @@
 //! The Sprig functions that consul-template provides as `sprig_name`, and newer confd as `name`.
 //!
-//! All are deterministic except those in `random`, and `ago` and `durationRound`, which can read the clock. Functions
-//! that generate keys, certificates or passwords, or that encrypt, are omitted.
+//! All are deterministic except those in `crypto` and `random`, and `ago` and `durationRound`, which can read the
+//! clock. As in consul-template, Sprig's other functions that read the clock, the environment or DNS are omitted.
 
 mod alias;
 mod base32;
 pub mod convert;
+pub mod crypto;
 mod date;
 mod dict;
 pub mod list;
@@ -21,6 +22,7 @@ pub use dict::MODIFIERS;
 pub const FAMILIES: &[&[Function]] = &[
     alias::FUNCTIONS,
     convert::FUNCTIONS,
+    crypto::FUNCTIONS,
     date::FUNCTIONS,
     dict::FUNCTIONS,
     list::FUNCTIONS,

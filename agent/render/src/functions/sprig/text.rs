@@ -9,6 +9,7 @@ use super::super::{ANY, Function, function, variadic};
 use crate::language::{Refusal, TEXT_BYTES_MAX, Value, shown};
 
 pub const FUNCTIONS: &[Function] = &[
+    function("hello", 0, |_, _| Ok(Value::from("Hello!"))),
     function("abbrev", 2, |_, given| {
         let (width, text) = (size(given, 0)?, given.text(1)?);
         Ok(Value::from(abbreviated(&text, 0, width)))

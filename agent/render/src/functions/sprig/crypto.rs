@@ -1,0 +1,139 @@
+//! Sprig's functions for keys and certificates. The host does the cryptography, and each render has new results.
+
+use std::net::IpAddr;
+
+use agent_compat::go;
+
+use super::super::arguments::{Arguments, wrong_type};
+use super::super::{ANY, Function, Scope, function, variadic};
+use crate::answer::field_text;
+use crate::language::{Refusal, Shape, Value};
+
+static CERTIFICATE: Shape = Shape { name: "sprig.certificate", fields: &["Cert", "Key"] };
+
+/// The types of private keys that can be generated.
+#[derive(Clone, Copy, Debug)]
+pub enum KeyType {
+    /// ECDSA with the curve P-256.
+    Ecdsa,
+    /// Ed25519.
+    Ed25519,
+}
+
+/// A certificate that a template wants. Keys and certificates are PEM.
+pub struct CertificateRequest {
+    /// The subject's common name.
+    pub common_name: String,
+    /// The IP addresses that it is valid for.
+    pub addresses: Vec<IpAddr>,
+    /// The DNS names that it is valid for.
+    pub dns_names: Vec<String>,
+    /// Its lifetime in days.
+    pub days: u32,
+    /// The subject's private key.
+    pub key: String,
+    /// The signer.
+    pub issuer: Issuer,
+}
+
+/// The signer of a [`CertificateRequest`].
+pub enum Issuer {
+    /// The certificate is self-signed.
+    Subject {
+        /// Whether it may sign other certificates.
+        is_ca: bool,
+    },
+    /// A CA signs it.
+    Ca {
+        /// The CA's certificate.
+        certificate: String,
+        /// The CA's private key.
+        key: String,
+    },
+}
+
+pub const FUNCTIONS: &[Function] = &[
+    function("buildCustomCert", 2, |scope, given| {
+        let decoded = |place, what: &str| -> Result<String, Refusal> {
+            let bytes = go::base64::decode(given.bytes(place)?.bytes()).ok();
+            let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
+            text.ok_or_else(|| format!("the {what} is not base64-encoded PEM").into())
+        };
+        let (certificate, key) = (decoded(0, "certificate")?, decoded(1, "private key")?);
+        scope.host.validate_certificate(&certificate, &key)?;
+        Ok(Value::record(&CERTIFICATE, vec![Value::from(certificate), Value::from(key)]))
+    }),
+    function("genCA", 2, authority),
+    function("genCAWithKey", 3, authority),
+    function("genPrivateKey", 1, |scope, given| {
+        let key_type = match &*given.text(0)? {
+            "ecdsa" => KeyType::Ecdsa,
+            "ed25519" => KeyType::Ed25519,
+            _ => return Err("the key type is not supported: use \"ecdsa\" or \"ed25519\"".into()),
+        };
+        Ok(Value::from(scope.host.generate_key(key_type)?))
+    }),
+    function("genSelfSignedCert", 4, self_signed),
+    function("genSelfSignedCertWithKey", 5, self_signed),
+    function("genSignedCert", 5, signed),
+    function("genSignedCertWithKey", 6, signed),
+    variadic("bcrypt", 0, ANY, |_, _| unsupported("bcrypt")),
+    variadic("decryptAES", 0, ANY, |_, _| unsupported("AES-CBC")),
+    variadic("derivePassword", 0, ANY, |_, _| unsupported("scrypt")),
+    variadic("encryptAES", 0, ANY, |_, _| unsupported("AES-CBC")),
+    variadic("htpasswd", 0, ANY, |_, _| unsupported("bcrypt")),
+];
+
+fn unsupported(algorithm: &str) -> Result<Value, Refusal> {
+    Err(format!("{algorithm} is not supported: run an external command with the plugin function").into())
+}
+
+/// `NAME DAYS [KEY]`.
+fn authority(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Refusal> {
+    let request = CertificateRequest {
+        common_name: given.text(0)?.into_owned(),
+        addresses: Vec::new(),
+        dns_names: Vec::new(),
+        days: days(given, 1)?,
+        key: key(scope, given, 2)?,
+        issuer: Issuer::Subject { is_ca: true },
+    };
+    issue(scope, request)
+}
+
+/// `NAME ADDRESSES DNS_NAMES DAYS [KEY]`.
+fn self_signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Refusal> {
+    issue(scope, leaf(given, key(scope, given, 4)?, Issuer::Subject { is_ca: false })?)
+}
+
+/// `NAME ADDRESSES DNS_NAMES DAYS CA [KEY]`.
+fn signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Refusal> {
+    let ca = given.value(4);
+    if ca.type_name() != CERTIFICATE.name {
+        return Err(wrong_type(CERTIFICATE.name, ca));
+    }
+    let issuer = Issuer::Ca { certificate: field_text(ca, "Cert"), key: field_text(ca, "Key") };
+    issue(scope, leaf(given, key(scope, given, 5)?, issuer)?)
+}
+
+fn leaf(given: &Arguments<'_>, key: String, issuer: Issuer) -> Result<CertificateRequest, Refusal> {
+    let strings = |place| Arguments(given.list(place)?).strings_from(0);
+    let address = |text: &String| text.parse().map_err(|_| format!("{} is not an IP address", go::quote(text)));
+    let addresses = strings(1)?.iter().map(address).collect::<Result<_, String>>()?;
+    let common_name = given.text(0)?.into_owned();
+    Ok(CertificateRequest { common_name, addresses, dns_names: strings(2)?, days: days(given, 3)?, key, issuer })
+}
+
+fn days(given: &Arguments<'_>, place: usize) -> Result<u32, Refusal> {
+    u32::try_from(given.integer(place)?).map_err(|_| "the number of days is out of range".into())
+}
+
+/// The key in an argument, or else a new one. Sprig would generate an RSA key.
+fn key(scope: &Scope<'_>, given: &Arguments<'_>, place: usize) -> Result<String, Refusal> {
+    Ok(if place < given.count() { given.text(place)?.into_owned() } else { scope.host.generate_key(KeyType::Ecdsa)? })
+}
+
+fn issue(scope: &Scope<'_>, request: CertificateRequest) -> Result<Value, Refusal> {
+    let certificate = scope.host.issue_certificate(&request)?;
+    Ok(Value::record(&CERTIFICATE, vec![Value::from(certificate), Value::from(request.key)]))
+}

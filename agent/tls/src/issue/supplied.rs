@@ -1,0 +1,52 @@
+//! Keys and certificates for templates, which supply their own keys. No error quotes a key.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rcgen::{BasicConstraints, IsCa, KeyPair, KeyUsagePurpose};
+use ring::rand::{SecureRandom, SystemRandom};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{PrivateKeyDer, alg_id};
+
+use super::der::{self, Tag};
+use super::{Names, NewKey, Validity, leaf_params, words};
+use crate::files::UNSUPPORTED_KEY;
+use crate::keys::key_pair;
+
+/// Generates an Ed25519 key, as PEM. It has version 1 of PKCS#8, because OpenSSL cannot read ring's version 2.
+///
+/// # Errors
+/// The system has no randomness.
+pub fn ed25519_key() -> Result<String, String> {
+    let mut seed = [0; 32];
+    SystemRandom::new().fill(&mut seed).map_err(|_| "the system's random number generator failed")?;
+    let fields = [
+        der::encode(Tag::Integer, &[0]),
+        der::encode(Tag::Sequence, alg_id::ED25519.as_ref()),
+        der::encode(Tag::OctetString, &der::encode(Tag::OctetString, &seed)),
+    ];
+    let encoded = STANDARD.encode(der::encode(Tag::Sequence, &fields.concat()));
+    Ok(format!("-----BEGIN PRIVATE KEY-----\n{encoded}\n-----END PRIVATE KEY-----\n"))
+}
+
+/// Reads a PEM key in PKCS#8, PKCS#1 or SEC1 form.
+///
+/// # Errors
+/// The text has no key of a supported type.
+pub fn read_key(pem: &str) -> Result<NewKey, String> {
+    let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "the text contains no PEM private key")?;
+    let pair: KeyPair = key_pair(&der).map_err(|_| format!("could not use the key: {UNSUPPORTED_KEY}"))?;
+    Ok(NewKey(pair))
+}
+
+/// Issues a self-signed certificate, as PEM.
+///
+/// # Errors
+/// A name or a date is invalid.
+pub fn self_signed(key: &NewKey, names: &Names, validity: Validity, is_ca: bool) -> Result<String, String> {
+    let mut wanted = leaf_params(names, validity)?;
+    if is_ca {
+        wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        wanted.key_usages.push(KeyUsagePurpose::KeyCertSign);
+    }
+    Ok(wanted.self_signed(&key.0).map_err(words)?.pem())
+}
