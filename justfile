@@ -180,12 +180,17 @@ real *ARGS:
     cargo build --workspace --all-targets --quiet
     cargo nextest run --workspace -E 'package(real)' {{ARGS}}
 
-# Test templates against a real Vault, which micromamba installs from conda-forge. Not part of CI.
-ecosystem:
+# Run Nomad, Vault, Traefik and other programs against lictor. LICTOR=path skips the build. Needs root; not in CI.
+ecosystem *SCENARIOS:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    if [ -n "${LICTOR:-}" ]; then exec tests/ecosystem/run "$LICTOR" {{SCENARIOS}}; fi
     cargo build --workspace --all-targets --quiet
-    prefix="${LICTOR_TOOLS:-$HOME/.cache/lictor/tools}/vault-2.0.1"; \
-        [ -x "$prefix/bin/vault" ] || micromamba create -y -p "$prefix" -c conda-forge vault=2.0.1; \
-        VAULT="$prefix/bin/vault" cargo nextest run --workspace --run-ignored only -E 'test(real_vault::)'
+    tests/ecosystem/run "${CARGO_TARGET_DIR:-target}/debug/lictor" {{SCENARIOS}}
+    if [ -z "{{SCENARIOS}}" ]; then
+        VAULT="$(tests/ecosystem/install vault)/vault" tests/ecosystem/isolate \
+            cargo nextest run --offline --workspace --run-ignored only -E 'test(real_vault::)'
+    fi
 
 # Run a real cluster under load for MINUTES, with a fault every 20 seconds. SEED selects the faults. Needs root.
 faults MINUTES="30" SEED="1" CLIENTS="2":

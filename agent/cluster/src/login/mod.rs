@@ -52,7 +52,7 @@ pub fn validate(kind: &str, settings: &Map<String, Value>) -> Result<(), String>
 }
 
 struct CacheEntry {
-    /// Any update of the method evicts its keys.
+    /// Any change to the method evicts its keys.
     modify_index: Index,
     /// A restore can repeat an index with other settings.
     settings: Map<String, Value>,

@@ -60,8 +60,10 @@ fn keys_are_cached_follow_a_rotation_and_outlast_an_outage() {
     let warning = agent.wait_for_line(NO_KEYS);
     assert!(warning.contains("unexpected response code 503") && !warning.contains("hunter2"), "{warning}");
 
-    // An update evicts the cached keys.
-    root.ok(&format!("PUT acl/auth-method/m {}", root.ok("GET acl/auth-method/m")));
+    // Any change evicts the cached keys.
+    let mut method = root.ok("GET acl/auth-method/m");
+    method["Description"] = "changed".into();
+    root.ok(&format!("PUT acl/auth-method/m {method}"));
     assert_rejected(attempt(&new), NO_KEYS);
     issuer.serve("/keys", &new.published());
     eventually("login after the outage", || attempt(&new).is_ok());
