@@ -70,9 +70,9 @@ def token_review(cluster: Cluster) -> None:
     for role in ("system:auth-delegator", "get-accounts"):
         bind(role, {"kind": "ServiceAccount", "namespace": "default", "name": "reviewer"})
     reviewer = write("reviewer.jwt", jwt("reviewer") + "\n")
+    access = f"-kubernetes-host={URL} -kubernetes-ca-cert=@{CA_FILE} -kubernetes-service-account-jwt=@{reviewer}"
     for command in (
-        f"auth-method create -name=k8s -type=kubernetes -kubernetes-host={URL} -kubernetes-ca-cert=@{CA_FILE} "
-        f"-kubernetes-service-account-jwt=@{reviewer}",
+        f"auth-method create -name=k8s -type=kubernetes {access}",
         "binding-rule create -method=k8s -selector=serviceaccount.namespace==default -bind-name=${serviceaccount.name}",
     ):
         run(LICTOR, "acl", *command.split(), CONSUL_HTTP_TOKEN=cluster.root)
