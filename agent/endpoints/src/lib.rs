@@ -76,9 +76,11 @@ mod write;
 use std::pin::pin;
 use std::sync::Arc;
 
+use agent_http::message::response::names;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::telemetry::RequestId;
+use hyper::header::HeaderValue;
 
 pub use agent::process::gauges_now;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
@@ -114,6 +116,8 @@ async fn finish(api: &Api, request: &mut Request) -> Response {
     let started = tokio::time::Instant::now();
     let (mut response, route) = routes::dispatch(api, request).await;
     ui::scope::hide_secret(request, &mut response);
+    let default_policy = HeaderValue::from_static(acl::default_policy(api));
+    response.headers.insert(&names::DEFAULT_ACL_POLICY, default_policy);
     for (name, value) in &api.limits.response_headers {
         response.set_header(name, value);
     }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent_compat::go::parse_bool;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
@@ -54,8 +53,7 @@ async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     };
     let found = read(api, &options, || vec![Topic::Nodes, Topic::Services], ask).await?;
     let mut usage = BTreeMap::from([(api.identity.datacenter.clone(), json!(found.value))]);
-    let is_global = request.parameter("global").is_some_and(|value| parse_bool(value) != Some(false));
-    if is_global && !request.is_remote_origin {
+    if request.is_enabled("global") && !request.is_remote_origin {
         for (datacenter, _) in api.wan.datacenters() {
             let remote = Box::pin(remote_usage(api, request, &datacenter)).await.map_err(|why| {
                 ApiError::internal(format!("could not read the usage of datacenter {datacenter:?}: {why}"))

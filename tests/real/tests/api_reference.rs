@@ -6,7 +6,7 @@ use std::{fs, thread};
 
 use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::cases;
-use real::http::{Response, get, request};
+use real::http::{Connection, Response, get, request};
 use real::pool::until;
 use serde_json::{Value, json};
 
@@ -99,12 +99,14 @@ fn a_filtered_list_of_services_wakes_when_only_metadata_changes() {
     let first = send(address, query);
     assert_eq!(first.text().trim(), "{}");
     let blocking = format!("{query}&wait=10m&index={}", first.header("x-consul-index").unwrap());
+    let is_positive =
+        |line: &str| line.split_once("queries_blocking ").is_some_and(|(_, n)| n.parse().is_ok_and(|n: u32| n > 0));
     let second = thread::scope(|scope| {
         let second = scope.spawn(|| send(address, &blocking));
         until(PATIENCE, "the blocking query", || {
             let metrics = send(address, "GET agent/metrics?format=prometheus").text();
-            let count = metrics.lines().find_map(|line| line.strip_prefix("consul_rpc_queries_blocking "));
-            (count.is_some_and(|count| count != "0") || second.is_finished()).then_some(())
+            let is_blocking = metrics.lines().any(is_positive);
+            (is_blocking || second.is_finished()).then_some(())
         });
         register("prod");
         second.join().unwrap()
@@ -118,7 +120,7 @@ fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
     let ports = r#"ports = [{ name = "http" port = 80 }, { name = "grpc" port = 9000 default = true }]"#;
     let web = config_file(folder.path(), "web.hcl", &format!(r#"service {{ name = "web" {ports} }}"#));
     let db = config_file(folder.path(), "db.hcl", r#"service { name = "db" socket_path = "/run/db.sock" }"#);
-    let api = r#"service { name = "api" ports { name = "a" port = 1 } ports { name = "b" port = 2 } }"#;
+    let api = r#"service { name = "api" ports { name = "a" port = 1 } }"#;
     let api = config_file(folder.path(), "api.hcl", api);
     let agent = start(&[&format!("-config-file={web}")]);
     let (is_registered, output) = agent.command(&["services", "register", &db, &api]);
@@ -127,7 +129,7 @@ fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
         until(PATIENCE, name, || get(agent.address, &format!("/v1/catalog/service/{name}")).get(0).cloned())
     };
     assert_eq!(instance("web")["ServicePorts"][0], json!({"Name": "http", "Port": 80, "Default": false}));
-    assert_eq!(instance("api")["ServicePorts"][1], json!({"Name": "b", "Port": 2, "Default": false}));
+    assert_eq!(instance("api")["ServicePorts"], json!([{"Name": "a", "Port": 1, "Default": true}]));
     assert_eq!(instance("db")["ServiceSocketPath"], "/run/db.sock");
 
     let srv_port = |name: &str| {
@@ -151,4 +153,16 @@ fn the_agent_reports_the_settings_that_nomad_fingerprints() {
     assert_eq!(config["HTTPAddrs"], json!([format!("tcp://{address}:8500")]));
     assert_eq!((&config["ConnectEnabled"], &config["GRPCTLSPort"]), (&json!(false), &json!(-1)));
     assert_eq!(own["Member"]["Tags"]["segment"], "");
+}
+
+#[test]
+fn local_service_health_is_text_if_the_accept_header_starts_with_it() {
+    let agent = start(&[]);
+    write(agent.address, r#"PUT agent/service/register {"Name": "web"}"#);
+    let mut connection = Connection::open(agent.address).unwrap();
+    for (accept, start) in [("text/plain", "passing"), ("application/json, text/plain", "{")] {
+        let head = format!("GET /v1/agent/health/service/id/web HTTP/1.1\r\nHost: agent\r\nAccept: {accept}\r\n\r\n");
+        connection.send(head.as_bytes()).unwrap();
+        assert!(connection.response().unwrap().text().starts_with(start), "{accept}");
+    }
 }

@@ -77,6 +77,8 @@ fn a_hub_and_its_spokes_ask_each_other_by_name() {
     }
     let (succeeded, said) = spokes[0].command(&["rtt", "-wan", "n-west.west"]);
     assert!(succeeded && said.contains("n-west.west <-> n-east.east rtt:"), "{said}");
+    let usage = real::http::get(hub.address, "/v1/operator/usage?global");
+    assert!(all.iter().all(|(name, _)| usage["Usage"][name]["Services"].as_u64() >= Some(1)), "{usage}");
     let (_, members) = spokes[0].command(&["members", "-wan"]);
     assert!(["n-hub.hub", "n-east.east", "n-west.west"].iter().all(|name| members.contains(name)), "{members}");
 }

@@ -148,6 +148,7 @@ fn shown(config: &Config) -> Map<String, Value> {
         }))
     };
     let shown = json!({
+        "AdvertiseAddrWAN": config.wan.advertise.unwrap_or(network.advertise).to_string(),
         "BindAddr": network.bind.to_string(),
         "DNSAddrs": dns.concat(),
         "DNSPort": port(ports.dns),

@@ -160,6 +160,9 @@ fn from_files(run: &mut Invocation) -> Result<Vec<Value>, Failure> {
 /// are written without a point.
 fn for_the_api(mut service: Value) -> Value {
     drop_points(&mut service);
+    if let Some(block) = service.get_mut("ports").filter(|ports| ports.is_object()) {
+        *block = json!([block.take()]);
+    }
     for name in ["check", "checks"] {
         let checks: &mut [Value] = match service.get_mut(name) {
             Some(Value::Array(checks)) => checks,

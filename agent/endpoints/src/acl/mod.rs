@@ -117,6 +117,14 @@ fn enabled(api: &AgentApi) -> Result<(), ApiError> {
     }
 }
 
+/// The agent's `acl.default_policy`.
+pub(crate) fn default_policy(api: &AgentApi) -> &'static str {
+    match api.access.settings.default {
+        agent_core::acl::Default::Allow => "allow",
+        agent_core::acl::Default::Deny => "deny",
+    }
+}
+
 /// A kind of record, as errors speak of it.
 struct Kind {
     collection: Collection,

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use agent_api::definition::Fields;
 use agent_cluster::acl::UnknownToken;
 use agent_compat::duration;
-use agent_compat::go::{parse_bool, try_parse_time};
-use agent_core::acl::Default as DefaultPolicy;
+use agent_compat::go::try_parse_time;
 use agent_core::acl::record::Record;
 use agent_core::acl::token::{self, TokenError, TokenRequest};
 use agent_core::acl::token_cache::DownPolicy;
@@ -80,10 +79,7 @@ fn expand(api: &ServerApi, state: &State, token: &Record, view: &mut Value) {
     let policies = ids.into_iter().filter_map(|id| Record::by_id(state, Collection::AclPolicy, id));
     view["ExpandedPolicies"] = policies.map(|policy| super::policy::view(&policy, true)).collect();
     view["ExpandedRoles"] = roles.iter().map(|role| super::role::view(state, role)).collect();
-    view["AgentACLDefaultPolicy"] = Value::from(match api.access.settings.default {
-        DefaultPolicy::Allow => "allow",
-        DefaultPolicy::Deny => "deny",
-    });
+    view["AgentACLDefaultPolicy"] = super::default_policy(api).into();
     view["AgentACLDownPolicy"] = Value::from(match api.access.settings.down_policy {
         DownPolicy::Allow => "allow",
         DownPolicy::Deny => "deny",
@@ -98,7 +94,7 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
     TOKEN.check_id(id)?;
     let now_ms = api.env.clock.wall_ms();
     let sees_secret = request.authorizer.allows(Access::Write, Resource::Acl);
-    let is_expanded = request.parameter("expanded").is_some_and(|value| parse_bool(value) != Some(false));
+    let is_expanded = request.is_enabled("expanded");
     super::show(api, request, Missing::Unknown, &|state| {
         let token = token::find(state, id, now_ms)?;
         let mut view = view(state, &token, Some(if sees_secret { &token.name } else { "<hidden>" }));

@@ -41,7 +41,7 @@ fn report<'a>(api: &'a Api, request: &Request, view: &'a LocalView, local: &'a L
 }
 
 fn wants_text(request: &Request) -> bool {
-    request.parameter("format") == Some("text")
+    request.parameter("format").map_or(request.prefers_text, |format| format == "text")
 }
 
 /// An answer whose status code and reason say the same as its body.

@@ -95,7 +95,6 @@ fn debug_config(api: &Api, adjustable: &ReloadableSettings) -> Value {
     let mut config = json!({
         "ACLsEnabled": api.access.settings.enabled,
         "AdvertiseAddrLAN": identity.address,
-        "AdvertiseAddrWAN": identity.address,
         "Bootstrap": identity.bootstrap,
         "ConnectEnabled": !api.limits.mesh.connect_disabled,
         "Datacenter": identity.datacenter,

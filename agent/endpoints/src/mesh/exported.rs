@@ -39,7 +39,12 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(found.json(api, request, &Vec::from_iter(views)))
 }
 
-/// The empty result of a query for an unknown peer; `None` if the peering appears while the query blocks.
+/// Whether a peering exists and its token has been redeemed.
+fn is_established(state: &State, peer: &str) -> bool {
+    state.peer(peer).is_some_and(|peering| !peering.content.known.authority.is_empty())
+}
+
+/// The empty result of a query for an unknown peer; `None` if the peering is established while the query blocks.
 async fn of_unknown_peer(
     api: &ServerApi,
     request: &Request,
@@ -48,7 +53,8 @@ async fn of_unknown_peer(
 ) -> Result<Option<Response>, ApiError> {
     let empty = match route.pattern {
         "/v1/connect/ca/roots" => {
-            let why = format!("there is no peer {peer:?}: list the peers with `lictor peering list`");
+            let why =
+                format!("there is no established peering with {peer:?}: list the peers with `lictor peering list`");
             return Err(ApiError::internal(why));
         }
         "/v1/catalog/services" => json!({}),
@@ -58,7 +64,7 @@ async fn of_unknown_peer(
     // Any other index came from a peer that has been deleted since, so the result has already changed.
     let index = if options.index == UNKNOWN_PEER_INDEX { options.index } else { 0 };
     let query = |state: &State| {
-        let exists = state.peer(peer).is_some();
+        let exists = is_established(state, peer);
         QueryResult { index: UNKNOWN_PEER_INDEX + Index::from(exists), value: exists }
     };
     let options = ReadOptions { index, index_min: 0, ..options };
@@ -77,7 +83,7 @@ pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
         _ => request.require(Access::Read, Resource::Service(request.rest())),
     };
     authorize(request)?;
-    if api.store.read(|state| state.peer(peer).is_none()) {
+    if !api.store.read(|state| is_established(state, peer)) {
         let empty = Box::pin(of_unknown_peer(api, request, route, peer)).await?;
         if let Some(response) = empty {
             return Ok(response);

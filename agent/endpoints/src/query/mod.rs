@@ -209,6 +209,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
     if let Some(near) = request.parameter("near").filter(|near| !near.is_empty()) {
         near.clone_into(&mut query.service.near);
     }
+    query.service.connect |= request.is_enabled("connect");
     let limit = limit(request)?;
     let found = here(api, request, &query).await?;
     let mut found: Vec<Value> =

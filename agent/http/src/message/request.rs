@@ -49,6 +49,8 @@ pub struct Request {
     pub cache_control: Option<Box<CacheControl>>,
     /// Whether the `Accept` header names a Prometheus format.
     pub accepts_prometheus: bool,
+    /// Whether the `Accept` header starts with `text/plain`.
+    pub prefers_text: bool,
 }
 
 impl Request {
@@ -93,6 +95,9 @@ impl Request {
             follows: None,
             cache_control,
             accepts_prometheus: accepts_prometheus(headers),
+            prefers_text: headers
+                .get(hyper::header::ACCEPT)
+                .is_some_and(|value| value.as_bytes().starts_with(b"text/plain")),
         })
     }
 
@@ -124,6 +129,11 @@ impl Request {
     /// Whether a query parameter is there, whatever its value.
     pub fn has(&self, name: &str) -> bool {
         self.parameter(name).is_some()
+    }
+
+    /// Whether a boolean query parameter is present with any value other than false.
+    pub fn is_enabled(&self, name: &str) -> bool {
+        self.parameter(name).is_some_and(|value| go::parse_bool(value) != Some(false))
     }
 
     /// Fails unless the request's token may do it.

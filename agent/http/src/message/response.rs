@@ -9,7 +9,7 @@ use super::{Request, json};
 pub use crate::{Chunks, Content};
 
 /// How many headers most answers carry: their map is made with room for them.
-const HEADERS_OF_A_READ: usize = 6;
+const HEADERS_OF_A_READ: usize = 8;
 
 /// The names of the headers of reads.
 pub mod names {
@@ -25,6 +25,8 @@ pub mod names {
     pub static FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
     /// When the token expires, in Unix milliseconds. An agent does not serve the response from its cache after that.
     pub static TOKEN_EXPIRES: HeaderName = HeaderName::from_static("x-lictor-token-expires");
+    /// The agent's `acl.default_policy`.
+    pub static DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
     /// How fresh the answer was asked to be.
     pub static CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
 }
