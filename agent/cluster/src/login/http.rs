@@ -1,5 +1,6 @@
-//! Size-limited HTTP requests to an identity provider. The caller sets the timeout.
+//! Size-limited HTTP requests to an identity provider or the Kubernetes API. The caller sets the timeout.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::health::spec::TlsOptions;
@@ -60,6 +61,7 @@ fn for_log(url: &Url) -> &str {
 /// An HTTP/1.1 client that opens a connection for each request.
 pub struct Client {
     tls: TlsConnector,
+    options: TlsOptions,
 }
 
 impl Client {
@@ -69,13 +71,19 @@ impl Client {
     /// The remedy, to follow the name of the setting.
     pub fn new(ca_pem: &str) -> Result<Client, String> {
         if ca_pem.is_empty() {
-            return Ok(Client { tls: TlsConnector::default() });
+            return Ok(Client::with_tls(TlsConnector::default(), TlsOptions::default()));
         }
         let mut roots = TrustedRoots::none();
         if !ca_pem.contains("-----BEGIN CERTIFICATE-----") || roots.add_pem(ca_pem).is_err() {
             return Err("must contain CA certificates in PEM format".to_owned());
         }
-        Ok(Client { tls: TlsConnector::trusting(roots) })
+        Ok(Client::with_tls(TlsConnector::trusting(roots), TlsOptions::default()))
+    }
+
+    /// Connects with these TLS settings.
+    #[must_use]
+    pub fn with_tls(tls: TlsConnector, options: TlsOptions) -> Client {
+        Client { tls, options }
     }
 
     /// Fetches a public document, and follows redirects.
@@ -132,7 +140,7 @@ impl Client {
         if url.scheme() != "https" {
             return Ok(stream);
         }
-        Ok(Box::new(handshake(self.tls.client_config().await?, stream, host, &TlsOptions::default()).await?))
+        Ok(Box::new(handshake(Arc::new(self.tls.config(&self.options).await?), stream, host, &self.options).await?))
     }
 }
 

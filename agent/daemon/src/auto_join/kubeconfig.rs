@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use agent_cluster::login::http::{Client, parse_url};
 use agent_compat::{go, text};
 use agent_core::health::spec::TlsOptions;
 use agent_render::notation::{json, yaml};
@@ -23,9 +24,8 @@ const UNSUPPORTED_FIELDS: [&str; 7] = ["exec", "auth-provider", "username", "as"
 /// An API server with its credentials. It has no `Debug`, because it contains a token.
 pub(super) struct ApiServer {
     pub url: Url,
-    pub tls: TlsConnector,
-    pub tls_options: TlsOptions,
-    pub authorization: Option<String>,
+    pub client: Client,
+    pub token: Option<String>,
 }
 
 impl ApiServer {
@@ -67,8 +67,7 @@ impl ApiServer {
         {
             return Err(format!("{field} is not supported: connect directly, with a token or a client certificate"));
         }
-        let url = Url::parse(string(cluster, "server")).ok().filter(|url| matches!(url.scheme(), "https" | "http"));
-        let url = url.ok_or("server must be an https:// or http:// URL")?;
+        let url = parse_url(string(cluster, "server"), false).map_err(|remedy| format!("server {remedy}"))?;
         let mut tls = TlsConnector::default();
         if let Some(pem) = pem(cluster, "certificate-authority", directory)? {
             let mut roots = TrustedRoots::none();
@@ -89,8 +88,8 @@ impl ApiServer {
             server_name: string(cluster, "tls-server-name").to_owned(),
             skip_verify: cluster["insecure-skip-tls-verify"] == true,
         };
-        let authorization = (!token.is_empty()).then(|| format!("Bearer {}", token.trim()));
-        Ok(ApiServer { url, tls, tls_options, authorization })
+        let token = (!token.is_empty()).then(|| token.trim().to_owned());
+        Ok(ApiServer { url, client: Client::with_tls(tls, tls_options), token })
     }
 }
 

@@ -73,10 +73,10 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls)).map_err(invalid)?,
     );
+    let errors = super::plugin::check_configs::errors(&config, &definitions, &mut warnings);
     for warning in warnings {
         invocation.eprint_line(&warning);
     }
-    let errors = super::plugin::check_configs::errors(&config, &definitions);
     if !errors.is_empty() {
         return Err(invalid(errors.join("\n")));
     }

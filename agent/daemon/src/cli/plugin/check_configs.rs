@@ -1,7 +1,8 @@
 //! For `lictor validate`: checks the `config` of each plugin check against the plugin's schema, as a reload does.
 //!
 //! A plugin reports its own schema, so it has to be loaded. It runs in the sandbox without grants. Precompiled files are
-//! native code and are skipped. Published plugins are skipped too, because the servers select their version.
+//! native code and are skipped. The servers select the version of a published plugin, so a mismatch with
+//! the bundled version is only a warning.
 
 use agent_core::local::Definitions;
 use agent_core::plugin::Schema;
@@ -14,8 +15,8 @@ use crate::config::Config;
 /// Larger files are not loaded.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// One message for each check whose config is invalid.
-pub fn errors(config: &Config, definitions: &Definitions) -> Vec<String> {
+/// One error or warning for each check whose config is invalid. Returns the errors.
+pub fn errors(config: &Config, definitions: &Definitions, warnings: &mut Vec<String>) -> Vec<String> {
     let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
     let runs: Vec<Run> = checks.filter_map(Run::of).collect();
     let mut errors = Vec::new();
@@ -26,8 +27,12 @@ pub fn errors(config: &Config, definitions: &Definitions) -> Vec<String> {
         for run in runs.iter().filter(|run| run.plugin == name) {
             if let Err(mistakes) = schema.check(&serde_json::from_str(run.config).unwrap_or_default()) {
                 let (check, mistakes) = (run.check, mistakes.join("; "));
-                errors
-                    .push(format!("check {check:?}: config does not match the schema of plugin {name:?}: {mistakes}"));
+                let message =
+                    format!("check {check:?}: config does not match the schema of plugin {name:?}: {mistakes}");
+                match settings.origin {
+                    Origin::Published => warnings.push(format!("{message} (checked against the bundled version)")),
+                    _ => errors.push(message),
+                }
             }
         }
     }
@@ -39,8 +44,8 @@ fn schema(config: &Config, name: &str, origin: &Origin) -> Option<Schema> {
     let bundled = |stem: &str| config.plugins.directory.join(format!("{stem}.wasm"));
     let paths = match origin {
         Origin::File(path) => vec![path.clone()],
-        Origin::Bundled => vec![bundled(name), bundled(&name.replace('-', "_"))],
-        Origin::Published | Origin::Digest(_) | Origin::Hub { .. } => return None,
+        Origin::Bundled | Origin::Published => vec![bundled(name), bundled(&name.replace('-', "_"))],
+        Origin::Digest(_) | Origin::Hub { .. } => return None,
     };
     let file = paths.iter().find_map(|path| super::read(path.to_str()?, FILE_BYTES_MAX).ok())?;
     if Host::is_compiled(&file) || !config.plugins.compile {
