@@ -15,6 +15,7 @@ mod token;
 mod tools;
 
 use agent_compat::goflag::FlagSpec;
+use agent_core::acl::record::READ_ONLY_ID;
 use serde_json::{Map, Value, json};
 
 use super::client::{Call, Client};
@@ -158,7 +159,9 @@ impl Kind {
             return Ok(prefix.to_owned());
         }
         let all = client.json(Call::new("GET", self.all))?;
-        let mut found = list(&all).iter().map(|one| text(one, self.id)).filter(|id| id.starts_with(prefix));
+        // A prefix of zeros selects global-management, as it did before there was a second built-in policy.
+        let is_candidate = |id: &String| id.starts_with(prefix) && (self.name != "policy" || id != READ_ONLY_ID);
+        let mut found = list(&all).iter().map(|one| text(one, self.id)).filter(is_candidate);
         match (found.next(), found.next()) {
             (Some(id), None) => Ok(id),
             (Some(_), Some(_)) => Err(format!("Partial {} ID is not unique: use a longer prefix", self.name)),
