@@ -43,7 +43,11 @@ pub const COMMANDS: &[Command] = &[
         http: Http::Servers,
         flags: &[
             FlagSpec::bool("detailed", "Also show full IDs, tagged addresses and metadata."),
-            FlagSpec::value("filter", "string", "Filter expression that nodes must match."),
+            FlagSpec::value(
+                "filter",
+                "string",
+                "Filter expression that nodes must match. Use @FILE to read it from a file, or - for standard input.",
+            ),
             FlagSpec::value(
                 "near",
                 "string",
@@ -93,7 +97,8 @@ fn nodes(run: &mut Invocation) -> Result<(), Failure> {
         "" => client.api().catalog().nodes(),
         service => client.api().catalog().service_nodes(service),
     };
-    let request = with_node_meta(run, request).near(flag("near")).filter(flag("filter"));
+    let filter = crate::acl::text_of(flag("filter"), "-filter")?;
+    let request = with_node_meta(run, request).near(flag("near")).filter(filter.trim());
     let nodes = client.wait_for(request).map_err(|error| Failure::new(format!("Error listing nodes: {error}")))?;
     if nodes.is_empty() {
         run.eprint_line("No nodes match the given query - try expanding your search.");

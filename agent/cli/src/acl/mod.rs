@@ -15,7 +15,7 @@ mod token;
 mod tools;
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::acl::record::READ_ONLY_ID;
+use agent_core::acl::record::{READ_ONLY_ID, built_in_policy_id};
 use serde_json::{Map, Value, json};
 
 use super::client::{Call, Client};
@@ -157,6 +157,9 @@ impl Kind {
     fn id(&self, client: &Client, prefix: &str) -> Result<String, String> {
         if prefix.len() == 36 {
             return Ok(prefix.to_owned());
+        }
+        if let Some(id) = built_in_policy_id(prefix).filter(|_| self.name == "policy") {
+            return Ok(id.to_owned());
         }
         let all = client.json(Call::new("GET", self.all))?;
         // A prefix of zeros selects global-management, as it did before there was a second built-in policy.

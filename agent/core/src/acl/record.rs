@@ -109,6 +109,12 @@ pub fn built_in_policy(id: &str) -> Option<&'static str> {
     BuiltIn::of(Collection::AclPolicy).find(|policy| policy.id == id).map(|policy| policy.name)
 }
 
+/// The ID of the built-in policy with this original name.
+#[must_use]
+pub fn built_in_policy_id(name: &str) -> Option<&'static str> {
+    BuiltIn::of(Collection::AclPolicy).find(|policy| policy.name == name).map(|policy| policy.id)
+}
+
 /// The members that Consul's API has of a record, in its order.
 #[must_use]
 pub const fn members(collection: Collection) -> &'static [&'static str] {

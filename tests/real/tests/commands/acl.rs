@@ -54,6 +54,7 @@ fn the_read_only_policy_reads_everything_and_cannot_be_changed() {
     let shell = bootstrapped();
     shell.ok("kv put a b");
     shell.prints("acl policy read -id=0000", "global-management");
+    shell.prints("acl policy read -id=builtin/global-read-only", r#"operator = "read""#);
     shell.write("rules", r#"acl = "write""#);
     shell.fails("acl policy update -name=builtin/global-read-only -rules=@rules", "not permitted");
     shell.fails("acl policy delete -name=builtin/global-read-only", "not permitted");

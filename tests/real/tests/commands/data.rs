@@ -47,6 +47,8 @@ fn filters_and_files_select_records() {
     assert_eq!(shell.ok("config list -kind=service-defaults -filter=Name==web"), "web\n");
     shell.ok("config delete -filename=web");
     assert_eq!(shell.ok("config list -kind=service-defaults"), "db\n");
+    shell.write("filter", "Node == absent\n");
+    assert_eq!(shell.ok("catalog nodes -filter=@filter"), "");
     shell.prints("members -filter=Name==n1", "n1");
     assert_eq!(shell.run("members -filter=Name==n2"), Err(String::new()));
     shell.ok("services register -name=local -socket=/run/local.sock");
