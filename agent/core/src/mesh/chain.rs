@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::entry::{Entry, items, text_in};
 use super::namespaced::DEFAULT;
 use super::overrides::Overrides;
+use super::routing::HeaderChanges;
 use crate::state::tables::Collection;
 use crate::state::{QueryResult, State};
 
@@ -145,7 +146,8 @@ impl Compiler<'_> {
     }
 
     fn protocol_of(&self, service: &str) -> String {
-        let said = match (self.find)("service-defaults", service) {
+        let defaults = (self.find)("service-defaults", service).filter(|entry| !entry.text("Protocol").is_empty());
+        let said = match defaults {
             Some(defaults) => defaults.text("Protocol").to_owned(),
             None => {
                 let global = (self.find)("proxy-defaults", "global");
@@ -208,14 +210,14 @@ impl Compiler<'_> {
             return self.resolver(self.target(service, ""));
         }
         let splits = self.shares(service, above)?;
-        let splits = splits.into_iter().map(|(weight, next_node)| Split { weight, next_node }).collect();
         Ok(self.add(Node::Splitter { name: format!("{service}.default"), splits }))
     }
 
     /// The shares of a splitter, with those of other splitters that it leads to in their place.
-    fn shares(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<(f64, String)>, String> {
+    fn shares(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<Split>, String> {
         let Some(splitter) = (self.find)("service-splitter", service) else {
-            return Ok(vec![(100.0, self.resolver(self.target(service, ""))?)]);
+            let next_node = self.resolver(self.target(service, ""))?;
+            return Ok(vec![Split { definition: Value::Null, weight: 100.0, next_node }]);
         };
         above.push(service.to_owned());
         let mut shares = Vec::new();
@@ -224,15 +226,16 @@ impl Compiler<'_> {
             let (wanted, subset) = (text_in(split, "Service"), text_in(split, "ServiceSubset"));
             let wanted = if wanted.is_empty() { service } else { wanted };
             if wanted == service || !subset.is_empty() {
-                let next = self.resolver(self.target(wanted, subset))?;
-                shares.push((weight, next));
+                let next_node = self.resolver(self.target(wanted, subset))?;
+                shares.push(Split { definition: split_headers(split, &Value::Null), weight, next_node });
                 continue;
             }
             if above.iter().any(|one| one == wanted) {
                 return Err(format!("detected circular reference: [{} -> {wanted}]", above.join(" -> ")));
             }
-            for (part, next) in self.shares(wanted, above)? {
-                shares.push(((weight * part).round() / 100.0, next));
+            for inner in self.shares(wanted, above)? {
+                let definition = split_headers(&inner.definition, split);
+                shares.push(Split { definition, weight: (weight * inner.weight).round() / 100.0, ..inner });
             }
         }
         above.pop();
@@ -291,13 +294,15 @@ impl Compiler<'_> {
             self.changed.connect_timeout = wanted.to_owned();
         }
         let targets = resolver.as_ref().map_or(Ok(Vec::new()), |resolver| self.failover(&target, resolver))?;
+        let load_balancer = resolver.as_ref().and_then(|entry| entry.members.get("LoadBalancer")).cloned();
         let resolver = Resolver {
             connect_timeout: timeout.to_owned(),
+            request_timeout: resolver.as_ref().map_or("", |entry| entry.text("RequestTimeout")).to_owned(),
             default: resolver.is_none(),
             target: id.clone(),
             failover: (!targets.is_empty()).then_some(Failover { targets }),
         };
-        Ok(self.add(Node::Resolver { name: id, resolver }))
+        Ok(self.add(Node::Resolver { name: id, resolver, load_balancer: load_balancer.unwrap_or_default() }))
     }
 
     /// The targets to try when a target has no instance.
@@ -389,6 +394,20 @@ impl Compiler<'_> {
         }
         MeshGateway { mode: said }
     }
+}
+
+/// The header changes of a split, combined with those of the split that leads to it.
+fn split_headers(inner: &Value, outer: &Value) -> Value {
+    let combined = ["RequestHeaders", "ResponseHeaders"].into_iter().filter_map(|field| {
+        let changes = match (HeaderChanges::read(&inner[field]), HeaderChanges::read(&outer[field])) {
+            (Ok(inner), Ok(outer)) => inner.within(&outer).view(),
+            // An earlier version stored an invalid block. It stays in the chain, so that proxies reject the requests.
+            (Err(_), _) => inner[field].clone(),
+            (_, Err(_)) => outer[field].clone(),
+        };
+        (!changes.is_null()).then(|| (field.to_owned(), changes))
+    });
+    Some(combined.collect::<serde_json::Map<_, _>>()).filter(|fields| !fields.is_empty()).into()
 }
 
 /// Verifies that every chain that compiled before a change still compiles.

@@ -23,6 +23,7 @@ mod overrides;
 pub mod permission;
 pub mod proxy_policy;
 pub mod rotation;
+pub mod routing;
 mod rules;
 mod shape;
 pub mod unsupported;

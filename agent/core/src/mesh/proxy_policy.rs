@@ -138,7 +138,7 @@ impl ProxySettings {
 }
 
 /// Zero means no limit. A malformed limit allows no connections.
-fn limit(settings: &Value, path: &str) -> Option<usize> {
+pub(super) fn limit(settings: &Value, path: &str) -> Option<usize> {
     select(settings, path).into_iter().map(count).filter(|limit| *limit != Some(0)).map(Option::unwrap_or_default).min()
 }
 

@@ -54,6 +54,9 @@ pub enum Node {
         name: String,
         /// The targets and their timeout.
         resolver: Resolver,
+        /// The `LoadBalancer` of the `service-resolver` entry; null if it has none.
+        #[serde(default, skip_serializing_if = "Value::is_null")]
+        load_balancer: Value,
     },
 }
 
@@ -82,7 +85,10 @@ pub struct Route {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Split {
-    /// The percentage of connections.
+    /// The `RequestHeaders` and `ResponseHeaders` of the split; null if it has neither.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub definition: Value,
+    /// The percentage of requests.
     #[serde(serialize_with = "go_float")]
     pub weight: f64,
     /// The ID of the next node.
@@ -95,6 +101,9 @@ pub struct Split {
 pub struct Resolver {
     /// The connect timeout, as a Go duration.
     pub connect_timeout: String,
+    /// The request timeout, as a Go duration; empty for none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub request_timeout: String,
     /// Whether the service has no `service-resolver` entry.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub default: bool,

@@ -38,7 +38,7 @@ impl Chain {
         let name = service.to_owned();
         let target = Target { service: name.clone(), peer: peer.to_owned(), ..Target::default() };
         let resolver = Resolver { target: name.clone(), ..Resolver::default() };
-        let node = Node::Resolver { name: name.clone(), resolver };
+        let node = Node::Resolver { name: name.clone(), resolver, load_balancer: Default::default() };
         Chain {
             start_node: node.id(),
             nodes: [(node.id(), node)].into(),

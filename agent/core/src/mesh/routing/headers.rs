@@ -1,0 +1,88 @@
+//! Changes to the headers of a request or a response.
+
+use serde_json::{Map, Value, json};
+
+use crate::mesh::shape::FieldVisibility::IfSet;
+use crate::mesh::shape::{self, Member, Shape};
+
+const MODIFIERS: &[Member] = &[
+    Member("Add", Shape::Map(&Shape::Text), IfSet),
+    Member("Set", Shape::Map(&Shape::Text), IfSet),
+    Member("Remove", Shape::List(&Shape::Text), IfSet),
+];
+
+/// Headers that delimit messages or describe one connection. Only the proxy sets them.
+const RESERVED: [&str; 5] = ["connection", "content-length", "te", "transfer-encoding", "upgrade"];
+
+/// Header changes, which apply in the order `remove`, `set`, `add`. Names are in lowercase.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HeaderChanges {
+    /// Values that are appended to any existing ones.
+    pub add: Vec<(String, String)>,
+    /// Values that replace any existing ones.
+    pub set: Vec<(String, String)>,
+    /// Headers that are removed.
+    pub remove: Vec<String>,
+}
+
+impl HeaderChanges {
+    /// Reads a `RequestHeaders` or `ResponseHeaders` block in any spelling. Null changes nothing.
+    ///
+    /// # Errors
+    /// A field is unknown, or a header is invalid or reserved.
+    pub fn read(block: &Value) -> Result<HeaderChanges, String> {
+        let fields = Value::Object(shape::read(block, MODIFIERS)?);
+        let pairs = |field: &str| -> Result<Vec<(String, String)>, String> {
+            let pairs = fields[field].as_object().into_iter().flatten();
+            pairs.map(|(name, value)| Ok((header_name(name)?, header_value(name, value)?))).collect()
+        };
+        let removed = fields["Remove"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let remove = removed.map(header_name).collect::<Result<_, _>>()?;
+        Ok(HeaderChanges { add: pairs("Add")?, set: pairs("Set")?, remove })
+    }
+
+    /// Combines the changes of nested splitters. The inner splitter's value for a header wins.
+    #[must_use]
+    pub fn within(self, outer: &HeaderChanges) -> HeaderChanges {
+        let merge = |mut inner: Vec<(String, String)>, outer: &[(String, String)]| {
+            let is_new = |(name, _): &&(String, String)| inner.iter().all(|(own, _)| own != name);
+            let inherited: Vec<_> = outer.iter().filter(is_new).cloned().collect();
+            inner.extend(inherited);
+            inner
+        };
+        let remove = [&self.remove[..], &outer.remove[..]].concat();
+        HeaderChanges { add: merge(self.add, &outer.add), set: merge(self.set, &outer.set), remove }
+    }
+
+    /// The block as the API shows it; null if nothing changes.
+    #[must_use]
+    pub fn view(&self) -> Value {
+        let object = |pairs: &[(String, String)]| -> Map<String, Value> {
+            pairs.iter().map(|(name, value)| (name.clone(), value.as_str().into())).collect()
+        };
+        if *self == HeaderChanges::default() {
+            return Value::Null;
+        }
+        json!({"Add": object(&self.add), "Set": object(&self.set), "Remove": self.remove})
+    }
+}
+
+fn header_name(name: &str) -> Result<String, String> {
+    let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    let lowercase = name.to_ascii_lowercase();
+    if name.is_empty() || name.len() > 256 || !name.bytes().all(is_token) {
+        return Err(format!("{name:?} is not a valid header name"));
+    }
+    match RESERVED.contains(&lowercase.as_str()) {
+        true => Err(format!("header {name:?} cannot be changed, because the proxy sets it")),
+        false => Ok(lowercase),
+    }
+}
+
+fn header_value(name: &str, value: &Value) -> Result<String, String> {
+    let value = value.as_str().unwrap_or_default();
+    match value.contains(|one: char| one.is_control() && one != '\t') {
+        true => Err(format!("the value of header {name:?} must not contain control characters")),
+        false => Ok(value.to_owned()),
+    }
+}

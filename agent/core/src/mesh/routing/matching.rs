@@ -1,0 +1,227 @@
+//! Conditions on the method, path, headers and query of a request.
+
+use std::borrow::Cow;
+
+use regex::{Regex, RegexBuilder};
+use serde_json::Value;
+
+use crate::mesh::entry::{items, text_in};
+use crate::mesh::shape::FieldVisibility::IfSet;
+use crate::mesh::shape::Shape::{Flag, List, Object, Text};
+use crate::mesh::shape::{self, Member};
+
+/// The most memory for one compiled regular expression.
+const REGEX_BYTES_MAX: usize = 1 << 20;
+
+const CONDITION: &[Member] = &[
+    Member("Name", Text, IfSet),
+    Member("Present", Flag, IfSet),
+    Member("Exact", Text, IfSet),
+    Member("Prefix", Text, IfSet),
+    Member("Suffix", Text, IfSet),
+    Member("Contains", Text, IfSet),
+    Member("Regex", Text, IfSet),
+    Member("IgnoreCase", Flag, IfSet),
+    Member("Invert", Flag, IfSet),
+];
+
+const HTTP: &[Member] = &[
+    Member("PathExact", Text, IfSet),
+    Member("PathPrefix", Text, IfSet),
+    Member("PathRegex", Text, IfSet),
+    Member("CaseInsensitive", Flag, IfSet),
+    Member("Header", List(&Object(CONDITION)), IfSet),
+    Member("QueryParam", List(&Object(CONDITION)), IfSet),
+    Member("Methods", List(&Text), IfSet),
+];
+
+/// A request without its body.
+pub trait RequestHead {
+    /// The method.
+    fn method(&self) -> &str;
+    /// The path, without the query.
+    fn path(&self) -> &str;
+    /// The query, without the question mark; empty if there is none.
+    fn query(&self) -> &str;
+    /// The values of a header, joined by commas. `name` is in lowercase.
+    fn header(&self, name: &str) -> Option<Cow<'_, str>>;
+
+    /// The first value of a query parameter, not decoded.
+    fn parameter(&self, name: &str) -> Option<&str> {
+        let mut pairs = self.query().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
+    }
+}
+
+/// A condition on a string.
+#[derive(Clone, Debug)]
+pub enum TextMatch {
+    /// Any value.
+    Present,
+    /// Exactly this value.
+    Exact(String),
+    /// A value that starts with this string.
+    Prefix(String),
+    /// A value that ends with this string.
+    Suffix(String),
+    /// A value that contains this string.
+    Contains(String),
+    /// A value that the expression matches. See [`TextMatch::regex`].
+    Regex(Regex),
+}
+
+impl TextMatch {
+    /// A regular expression that must match the whole value.
+    ///
+    /// # Errors
+    /// The expression is invalid or too large.
+    pub fn regex(pattern: &str) -> Result<TextMatch, String> {
+        let build = |pattern: &str| RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
+        // Compiling the pattern by itself rejects one that would close the group, such as `a)|(b`.
+        let anchored = build(pattern).and_then(|_| build(&format!("^(?:{pattern})$")));
+        anchored.map(TextMatch::Regex).map_err(|error| format!("invalid regular expression {pattern:?}: {error}"))
+    }
+
+    /// Whether a value satisfies the condition. `ignore_case` does not apply to regular expressions.
+    #[must_use]
+    pub fn matches(&self, value: &str, ignore_case: bool) -> bool {
+        let bytes = value.as_bytes();
+        let same = |part: &[u8], wanted: &str| match ignore_case {
+            true => part.eq_ignore_ascii_case(wanted.as_bytes()),
+            false => part == wanted.as_bytes(),
+        };
+        match self {
+            TextMatch::Present => true,
+            TextMatch::Exact(wanted) => same(bytes, wanted),
+            TextMatch::Prefix(wanted) => bytes.get(..wanted.len()).is_some_and(|start| same(start, wanted)),
+            TextMatch::Suffix(wanted) => {
+                bytes.len().checked_sub(wanted.len()).is_some_and(|start| same(&bytes[start..], wanted))
+            }
+            TextMatch::Contains(wanted) => {
+                wanted.is_empty() || bytes.windows(wanted.len()).any(|part| same(part, wanted))
+            }
+            TextMatch::Regex(regex) => regex.is_match(value),
+        }
+    }
+
+    /// Reads the one condition among the fields whose names start with `prefix`.
+    fn read(fields: &Value, prefix: &str) -> Result<Option<TextMatch>, String> {
+        let given = |name: &str| fields[format!("{prefix}{name}")].as_str().map(str::to_owned);
+        let conditions = [
+            (fields["Present"] == true).then_some(TextMatch::Present),
+            given("Exact").map(TextMatch::Exact),
+            given("Prefix").map(TextMatch::Prefix),
+            given("Suffix").map(TextMatch::Suffix),
+            given("Contains").map(TextMatch::Contains),
+            given("Regex").map(|pattern| TextMatch::regex(&pattern)).transpose()?,
+        ];
+        let mut conditions = conditions.into_iter().flatten();
+        match (conditions.next(), conditions.next()) {
+            (only, None) => Ok(only),
+            _ => Err("more than one kind of match is set: keep only one".to_owned()),
+        }
+    }
+}
+
+/// A condition on a header or a query parameter.
+#[derive(Clone, Debug)]
+pub struct HeaderMatch {
+    /// The name. A header name is in lowercase.
+    pub name: String,
+    /// The condition on the value.
+    pub value: TextMatch,
+    /// Whether the case of the value is ignored.
+    pub ignore_case: bool,
+    /// Whether the condition is negated. As in Consul, a missing header satisfies only a negated `Present`.
+    pub invert: bool,
+}
+
+impl HeaderMatch {
+    fn read(fields: &Value) -> Result<HeaderMatch, String> {
+        let name = text_in(fields, "Name");
+        if name.is_empty() {
+            return Err("Name is required".to_owned());
+        }
+        let value = TextMatch::read(fields, "")?;
+        Ok(HeaderMatch {
+            name: name.to_owned(),
+            value: value.ok_or("set one of Present, Exact, Prefix, Suffix, Contains or Regex")?,
+            ignore_case: fields["IgnoreCase"] == true,
+            invert: fields["Invert"] == true,
+        })
+    }
+
+    fn accepts(&self, value: Option<&str>) -> bool {
+        match value {
+            Some(value) => self.value.matches(value, self.ignore_case) != self.invert,
+            None => self.invert && matches!(self.value, TextMatch::Present),
+        }
+    }
+}
+
+/// Conditions that must all hold. The default matches every request.
+#[derive(Clone, Debug, Default)]
+pub struct RequestMatch {
+    /// The condition on the path.
+    pub path: Option<TextMatch>,
+    /// Whether the case of the path is ignored.
+    pub ignore_path_case: bool,
+    /// The allowed methods; empty for all.
+    pub methods: Vec<String>,
+    /// The conditions on headers.
+    pub headers: Vec<HeaderMatch>,
+    /// The conditions on query parameters.
+    pub query: Vec<HeaderMatch>,
+}
+
+impl RequestMatch {
+    /// Reads an `HTTP` block in any spelling. Null matches every request.
+    ///
+    /// # Errors
+    /// A field is unknown or invalid.
+    pub fn read(http: &Value) -> Result<RequestMatch, String> {
+        let fields = Value::Object(shape::read(http, HTTP)?);
+        let conditions = |list: &str| -> Result<Vec<HeaderMatch>, String> {
+            let each = items(fields.get(list)).iter().enumerate();
+            each.map(|(index, one)| HeaderMatch::read(one).map_err(|why| format!("{list}[{index}]: {why}"))).collect()
+        };
+        let mut headers = conditions("Header")?;
+        headers.iter_mut().for_each(|header| header.name.make_ascii_lowercase());
+        let methods = items(fields.get("Methods")).iter().filter_map(Value::as_str);
+        Ok(RequestMatch {
+            path: TextMatch::read(&fields, "Path").map_err(|why| format!("Path: {why}"))?,
+            ignore_path_case: fields["CaseInsensitive"] == true,
+            methods: methods.map(str::to_owned).collect(),
+            headers,
+            query: conditions("QueryParam")?,
+        })
+    }
+
+    /// Whether a request satisfies every condition.
+    #[must_use]
+    pub fn matches(&self, request: &dyn RequestHead) -> bool {
+        let is_method = |method: &String| method.eq_ignore_ascii_case(request.method());
+        self.path.as_ref().is_none_or(|path| path.matches(request.path(), self.ignore_path_case))
+            && (self.methods.is_empty() || self.methods.iter().any(is_method))
+            && self.headers.iter().all(|header| header.accepts(header_value(request, &header.name).as_deref()))
+            && self.query.iter().all(|parameter| parameter.accepts(request.parameter(&parameter.name)))
+    }
+
+    /// Replaces the matched prefix of a path that satisfies the conditions. `None` if the match has no prefix.
+    #[must_use]
+    pub fn rewrite(&self, path: &str, replacement: &str) -> Option<String> {
+        let (TextMatch::Exact(prefix) | TextMatch::Prefix(prefix)) = self.path.as_ref()? else { return None };
+        Some(format!("{replacement}{}", path.get(prefix.len()..)?))
+    }
+}
+
+/// The value of a header, including the pseudo-headers of HTTP/2.
+fn header_value<'a>(request: &'a dyn RequestHead, name: &str) -> Option<Cow<'a, str>> {
+    match name {
+        ":authority" => request.header("host"),
+        ":method" => Some(request.method().into()),
+        ":path" if request.query().is_empty() => Some(request.path().into()),
+        ":path" => Some(format!("{}?{}", request.path(), request.query()).into()),
+        _ => request.header(name),
+    }
+}

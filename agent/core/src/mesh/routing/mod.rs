@@ -1,0 +1,85 @@
+//! The routing decisions of a proxy: which route a request takes, which instance serves it, and whether it is retried.
+//!
+//! A [`RouteTable`] is compiled once for each version of a discovery chain. Random numbers and the time are inputs.
+
+mod balancer;
+mod framing;
+mod headers;
+mod matching;
+mod outlier;
+mod policy;
+mod settings;
+mod table;
+
+use std::time::Duration;
+
+use agent_compat::duration;
+use serde_json::Value;
+
+pub use balancer::{Affinity, Candidate, Draw, LoadBalancer, stable_hash};
+pub use framing::FramingScanner;
+pub use headers::HeaderChanges;
+pub use matching::{HeaderMatch, RequestHead, RequestMatch, TextMatch};
+pub use outlier::{InstanceHealth, PassiveHealthCheck};
+pub use policy::{Outcome, RetryPolicy, RoutePolicy, is_idempotent};
+pub use settings::{ExposedPath, InboundSettings, UpstreamSettings};
+pub use table::{Resolution, RouteTable, Selection, Share};
+
+use super::shape::select;
+
+/// The application protocol of a service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Protocol {
+    /// Opaque bytes.
+    #[default]
+    Tcp,
+    /// HTTP/1.1, including WebSocket.
+    Http,
+    /// HTTP/2, including gRPC.
+    Http2,
+}
+
+impl Protocol {
+    /// Reads a protocol name; `None` if it is empty. An unknown protocol is forwarded as TCP.
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Protocol> {
+        match name.to_ascii_lowercase().as_str() {
+            "" => None,
+            "http" => Some(Protocol::Http),
+            "http2" | "grpc" => Some(Protocol::Http2),
+            _ => Some(Protocol::Tcp),
+        }
+    }
+}
+
+/// The string at a path; empty if there is none.
+pub(super) fn text<'a>(value: &'a Value, path: &str) -> &'a str {
+    select(value, path).into_iter().find_map(Value::as_str).unwrap_or_default()
+}
+
+/// Whether the flag at a path is set.
+pub(super) fn flag(value: &Value, path: &str) -> bool {
+    select(value, path).into_iter().any(|flag| *flag == true || *flag == "true")
+}
+
+/// The positive number at a path.
+pub(super) fn number(value: &Value, path: &str) -> Option<usize> {
+    select(value, path).into_iter().find_map(super::proxy_policy::count).filter(|number| *number > 0)
+}
+
+/// The positive duration at a path, written as a string or in nanoseconds. It is capped so that no deadline overflows.
+pub(super) fn duration_at(value: &Value, path: &str) -> Option<Duration> {
+    let nanoseconds = |value: &Value| value.as_i64().or_else(|| duration::parse(value.as_str()?).ok());
+    let found = select(value, path).into_iter().find_map(nanoseconds)?;
+    u64::try_from(found).ok().filter(|found| *found > 0).map(|found| Duration::from_nanos(found).min(DURATION_MAX))
+}
+
+/// The positive number of milliseconds at a path.
+pub(super) fn milliseconds(value: &Value, path: &str) -> Option<Duration> {
+    number(value, path).map(|ms| Duration::from_millis(ms as u64).min(DURATION_MAX))
+}
+
+const DURATION_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+#[cfg(test)]
+mod tests;

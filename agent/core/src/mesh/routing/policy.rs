@@ -1,0 +1,154 @@
+//! The rewrites, timeouts and retries of one route.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::{HeaderChanges, duration_at, flag, number, text};
+use crate::mesh::proxy_policy::count;
+use crate::mesh::shape::select;
+
+/// The most retries of one request, whatever is configured.
+const RETRIES_MAX: usize = 16;
+
+/// The gRPC status codes that `RetryOn` can name.
+const GRPC_CODES: [(&str, u8); 5] =
+    [("cancelled", 1), ("deadline-exceeded", 4), ("resource-exhausted", 8), ("internal", 13), ("unavailable", 14)];
+
+/// How a route treats its requests.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RoutePolicy {
+    /// Replaces the matched prefix of the path.
+    pub prefix_rewrite: Option<String>,
+    /// The time for the whole exchange, including retries and the response body.
+    pub request_timeout: Option<Duration>,
+    /// The longest time without data in either direction.
+    pub idle_timeout: Option<Duration>,
+    /// When a request is sent again.
+    pub retry: RetryPolicy,
+    /// The changes to the request.
+    pub request_headers: HeaderChanges,
+    /// The changes to the response.
+    pub response_headers: HeaderChanges,
+}
+
+impl RoutePolicy {
+    /// Reads the `Destination` of a route.
+    ///
+    /// # Errors
+    /// The rewrite or a header change is invalid.
+    pub fn read(destination: &Value) -> Result<RoutePolicy, String> {
+        let headers = |field: &str| HeaderChanges::read(&destination[field]).map_err(|why| format!("{field}: {why}"));
+        let rewrite = text(destination, "PrefixRewrite");
+        let is_path = |byte: u8| byte.is_ascii_graphic() && !b"?#".contains(&byte);
+        if !rewrite.is_empty() && (!rewrite.starts_with('/') || !rewrite.bytes().all(is_path)) {
+            return Err(format!("PrefixRewrite {rewrite:?} must be a percent-encoded path that starts with '/'"));
+        }
+        Ok(RoutePolicy {
+            prefix_rewrite: (!rewrite.is_empty()).then(|| rewrite.to_owned()),
+            request_timeout: duration_at(destination, "RequestTimeout"),
+            idle_timeout: duration_at(destination, "IdleTimeout"),
+            retry: RetryPolicy::read(destination),
+            request_headers: headers("RequestHeaders")?,
+            response_headers: headers("ResponseHeaders")?,
+        })
+    }
+}
+
+/// The result of one attempt to send a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// No connection could be opened, so nothing was sent.
+    ConnectFailure,
+    /// The instance is known not to have processed the request.
+    Refused,
+    /// The connection failed before the response. The instance may have processed the request.
+    Reset,
+    /// The instance responded.
+    Response {
+        /// The HTTP status.
+        status: u16,
+        /// The `grpc-status` header.
+        grpc_status: Option<u8>,
+        /// Whether the response has the `x-envoy-ratelimited` header.
+        rate_limited: bool,
+    },
+}
+
+impl Outcome {
+    /// Whether the attempt counts against the instance and as an error of the upstream.
+    #[must_use]
+    pub fn is_failure(self) -> bool {
+        match self {
+            // The gRPC codes that stand for a 5xx status.
+            Outcome::Response { status, grpc_status, .. } => {
+                status >= 500 || matches!(grpc_status, Some(2 | 4 | 12..=15))
+            }
+            _ => true,
+        }
+    }
+}
+
+/// The configured retries. They apply to every method. The default retries nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RetryPolicy {
+    /// The most retries after the first attempt.
+    pub retries: usize,
+    /// The conditions, by their names in `RetryOn`.
+    pub conditions: Vec<String>,
+    /// Further HTTP statuses that are retried.
+    pub statuses: Vec<u16>,
+}
+
+impl RetryPolicy {
+    /// Reads `NumRetries`, which defaults to 1, and the `RetryOn` fields.
+    #[must_use]
+    pub fn read(fields: &Value) -> RetryPolicy {
+        let named = select(fields, "RetryOn").into_iter().filter_map(Value::as_str);
+        let connect = flag(fields, "RetryOnConnectFailure").then_some("connect-failure");
+        let statuses = select(fields, "RetryOnStatusCodes").into_iter().filter_map(count);
+        RetryPolicy {
+            retries: number(fields, "NumRetries").unwrap_or(1),
+            conditions: named.chain(connect).map(str::to_owned).collect(),
+            statuses: statuses.filter_map(|status| u16::try_from(status).ok()).collect(),
+        }
+    }
+
+    /// Whether a request that has been retried `retried` times is sent again.
+    #[must_use]
+    pub fn allows(&self, outcome: Outcome, retried: usize) -> bool {
+        let is_listed = matches!(outcome, Outcome::Response { status, .. } if self.statuses.contains(&status));
+        retried < self.retries.min(RETRIES_MAX)
+            && (is_listed || self.conditions.iter().any(|condition| is_met(condition, outcome)))
+    }
+
+    /// The delay before a retry: a random part of 25 ms, doubled for each earlier retry, up to 250 ms.
+    #[must_use]
+    pub fn backoff(retried: usize, random: u64) -> Duration {
+        Duration::from_millis(random % (25_u64 << retried.min(4)).min(250))
+    }
+}
+
+fn is_met(condition: &str, outcome: Outcome) -> bool {
+    let Outcome::Response { status, grpc_status, rate_limited } = outcome else {
+        return matches!(
+            (condition, outcome),
+            ("5xx" | "gateway-error" | "reset", _)
+                | ("connect-failure", Outcome::ConnectFailure)
+                | ("refused-stream", Outcome::Refused)
+        );
+    };
+    match condition {
+        "5xx" => status >= 500,
+        "gateway-error" => matches!(status, 502..=504),
+        "retriable-4xx" => status == 409,
+        "envoy-ratelimited" => rate_limited,
+        _ => grpc_status.is_some_and(|code| GRPC_CODES.contains(&(condition, code))),
+    }
+}
+
+/// Whether sending a request twice has the same effect as sending it once (RFC 9110, section 9.2.2).
+#[must_use]
+pub fn is_idempotent(method: &str) -> bool {
+    matches!(method, "GET" | "HEAD" | "OPTIONS" | "TRACE" | "PUT" | "DELETE")
+}

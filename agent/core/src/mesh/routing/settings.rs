@@ -1,0 +1,130 @@
+//! The settings of a proxy's two directions. A registration, `service-defaults` and `proxy-defaults` each provide some
+//! of them, in any spelling.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::{PassiveHealthCheck, Protocol, milliseconds, number, text};
+use crate::mesh::proxy_policy::limit;
+use crate::mesh::shape::select;
+
+/// The settings for traffic to one upstream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UpstreamSettings {
+    /// Overrides the protocol of the discovery chain.
+    pub protocol: Option<Protocol>,
+    /// Overrides the connect timeout of the discovery chain.
+    pub connect_timeout: Option<Duration>,
+    /// The most open connections.
+    pub max_connections: Option<usize>,
+    /// The most requests that wait for a connection.
+    pub max_pending_requests: Option<usize>,
+    /// The most requests in flight.
+    pub max_concurrent_requests: Option<usize>,
+    /// Ejects failing instances.
+    pub passive_health_check: Option<PassiveHealthCheck>,
+}
+
+impl UpstreamSettings {
+    /// Reads the `Config` of an upstream, or one block of `UpstreamConfig`.
+    #[must_use]
+    pub fn read(block: &Value) -> UpstreamSettings {
+        UpstreamSettings {
+            protocol: Protocol::parse(text(block, "Protocol")),
+            connect_timeout: milliseconds(block, "ConnectTimeoutMs"),
+            max_connections: limit(block, "Limits.MaxConnections"),
+            max_pending_requests: limit(block, "Limits.MaxPendingRequests"),
+            max_concurrent_requests: limit(block, "Limits.MaxConcurrentRequests"),
+            passive_health_check: PassiveHealthCheck::of(block),
+        }
+    }
+
+    /// Takes the settings that are not set from `defaults`.
+    #[must_use]
+    pub fn or(self, defaults: UpstreamSettings) -> UpstreamSettings {
+        UpstreamSettings {
+            protocol: self.protocol.or(defaults.protocol),
+            connect_timeout: self.connect_timeout.or(defaults.connect_timeout),
+            max_connections: self.max_connections.or(defaults.max_connections),
+            max_pending_requests: self.max_pending_requests.or(defaults.max_pending_requests),
+            max_concurrent_requests: self.max_concurrent_requests.or(defaults.max_concurrent_requests),
+            passive_health_check: self.passive_health_check.or(defaults.passive_health_check),
+        }
+    }
+}
+
+/// The settings for traffic to the local service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InboundSettings {
+    /// The protocol of the service.
+    pub protocol: Option<Protocol>,
+    /// The most open connections from other services.
+    pub max_connections: Option<usize>,
+    /// How long a caller may take for the TLS handshake.
+    pub handshake_timeout: Option<Duration>,
+    /// How long the service may take to accept a connection.
+    pub connect_timeout: Option<Duration>,
+    /// How long the service may take for a whole response.
+    pub request_timeout: Option<Duration>,
+    /// How long a request may go without data in either direction.
+    pub idle_timeout: Option<Duration>,
+}
+
+impl InboundSettings {
+    /// Reads a `service-defaults` entry, or the `Config` of a proxy or of `proxy-defaults`.
+    #[must_use]
+    pub fn read(block: &Value) -> InboundSettings {
+        InboundSettings {
+            protocol: Protocol::parse(text(block, "Protocol")),
+            max_connections: limit(block, "MaxInboundConnections"),
+            handshake_timeout: milliseconds(block, "HandshakeTimeoutMs"),
+            connect_timeout: milliseconds(block, "LocalConnectTimeoutMs"),
+            request_timeout: milliseconds(block, "LocalRequestTimeoutMs"),
+            idle_timeout: milliseconds(block, "LocalIdleTimeoutMs"),
+        }
+    }
+
+    /// Takes the settings that are not set from `defaults`.
+    #[must_use]
+    pub fn or(self, defaults: InboundSettings) -> InboundSettings {
+        InboundSettings {
+            protocol: self.protocol.or(defaults.protocol),
+            max_connections: self.max_connections.or(defaults.max_connections),
+            handshake_timeout: self.handshake_timeout.or(defaults.handshake_timeout),
+            connect_timeout: self.connect_timeout.or(defaults.connect_timeout),
+            request_timeout: self.request_timeout.or(defaults.request_timeout),
+            idle_timeout: self.idle_timeout.or(defaults.idle_timeout),
+        }
+    }
+}
+
+/// A path of the local service that is reachable without mTLS, usually for a health check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExposedPath {
+    /// The port of the plaintext listener.
+    pub listener_port: u16,
+    /// The exact path.
+    pub path: String,
+    /// The port of the local service.
+    pub local_port: u16,
+    /// The protocol of the local service on that port.
+    pub protocol: Protocol,
+}
+
+impl ExposedPath {
+    /// Reads the `Paths` of an `Expose` block. An incomplete path is not exposed.
+    #[must_use]
+    pub fn read_all(expose: &Value) -> Vec<ExposedPath> {
+        let read = |block: &Value| {
+            let port = |field: &str| u16::try_from(number(block, field)?).ok();
+            Some(ExposedPath {
+                listener_port: port("ListenerPort")?,
+                path: Some(text(block, "Path")).filter(|path| path.starts_with('/'))?.to_owned(),
+                local_port: port("LocalPathPort")?,
+                protocol: Protocol::parse(text(block, "Protocol")).unwrap_or(Protocol::Http),
+            })
+        };
+        select(expose, "Paths").into_iter().filter_map(read).collect()
+    }
+}

@@ -1,0 +1,164 @@
+//! A discovery chain, flattened for routing requests and connections.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::balancer::fraction;
+use super::{HeaderChanges, LoadBalancer, Protocol, RequestHead, RequestMatch, RoutePolicy, duration_at};
+use crate::mesh::chain::{Chain, Destination, Node, Split};
+
+/// The routes of one upstream.
+#[derive(Clone, Debug, Default)]
+pub struct RouteTable {
+    /// The protocol of the chain.
+    pub protocol: Protocol,
+    /// Every destination of the chain. A [`Resolution`] refers to them by index.
+    pub destinations: Vec<Destination>,
+    routes: Vec<Route>,
+}
+
+/// An invalid part fails the requests that reach it, because skipping it would send them to the wrong service.
+#[derive(Clone, Debug)]
+struct Route {
+    conditions: Result<RequestMatch, String>,
+    policy: Result<RoutePolicy, String>,
+    shares: Vec<Share>,
+}
+
+/// One alternative of a route.
+#[derive(Clone, Debug)]
+pub struct Share {
+    weight: f64,
+    /// The splitter's changes to the request and to the response.
+    headers: Result<[HeaderChanges; 2], String>,
+    /// The instances.
+    pub resolution: Resolution,
+}
+
+/// The destinations of a resolver, and how their instances are used.
+#[derive(Clone, Debug, Default)]
+pub struct Resolution {
+    /// The primary destination and then its failover destinations, as indexes into [`RouteTable::destinations`].
+    pub destinations: Vec<usize>,
+    /// How long an instance may take to accept a connection.
+    pub connect_timeout: Option<Duration>,
+    /// The timeout for routes that have none.
+    pub request_timeout: Option<Duration>,
+    /// Selects the instance.
+    pub balancer: LoadBalancer,
+}
+
+/// The routing decision for one request.
+#[derive(Debug)]
+pub struct Selection<'a> {
+    /// The policy of the matching route.
+    pub policy: &'a RoutePolicy,
+    /// The new path, if the route rewrites it.
+    pub path: Option<String>,
+    /// The changes to the request, in order.
+    pub request_headers: [&'a HeaderChanges; 2],
+    /// The changes to the response, in order.
+    pub response_headers: [&'a HeaderChanges; 2],
+    /// The instances.
+    pub resolution: &'a Resolution,
+}
+
+impl RouteTable {
+    /// Flattens a chain.
+    #[must_use]
+    pub fn compile(chain: &Chain) -> RouteTable {
+        let route = |definition: &Value, next: &str| Route {
+            conditions: RequestMatch::read(&definition["Match"]["HTTP"]),
+            policy: RoutePolicy::read(&definition["Destination"]),
+            shares: shares(chain, next),
+        };
+        let routes = match chain.nodes.get(&chain.start_node) {
+            Some(Node::Router { routes, .. }) => {
+                routes.iter().map(|one| route(&one.definition, &one.next_node)).collect()
+            }
+            _ => vec![route(&Value::Null, &chain.start_node)],
+        };
+        let destinations = chain.targets.values().map(Destination::from).collect();
+        RouteTable { protocol: Protocol::parse(&chain.protocol).unwrap_or_default(), destinations, routes }
+    }
+
+    /// The table of an upstream to which config entries do not apply: a peer's service or a prepared query.
+    #[must_use]
+    pub fn direct(destination: Destination) -> RouteTable {
+        let resolution = Resolution { destinations: vec![0], ..Resolution::default() };
+        let shares = vec![Share { weight: 100.0, headers: Ok(Default::default()), resolution }];
+        let route = Route { conditions: Ok(RequestMatch::default()), policy: Ok(RoutePolicy::default()), shares };
+        RouteTable { protocol: Protocol::Tcp, destinations: vec![destination], routes: vec![route] }
+    }
+
+    /// Routes a TCP connection, which has no request to match and takes the last route.
+    #[must_use]
+    pub fn route_connection(&self, random: u64) -> Option<&Resolution> {
+        Some(&by_weight(&self.routes.last()?.shares, random)?.resolution)
+    }
+
+    /// Routes a request. `random` selects the split.
+    ///
+    /// # Errors
+    /// The request reaches an invalid route, which an earlier version may have stored.
+    pub fn route_request(&self, request: &dyn RequestHead, random: u64) -> Result<Selection<'_>, String> {
+        for (index, route) in self.routes.iter().enumerate() {
+            let invalid = |why: &String| format!("Routes[{index}] of the service-router is invalid: {why}");
+            let conditions = route.conditions.as_ref().map_err(invalid)?;
+            // The last route also takes `OPTIONS *`, which has no path.
+            if index + 1 < self.routes.len() && !conditions.matches(request) {
+                continue;
+            }
+            let policy = route.policy.as_ref().map_err(invalid)?;
+            let Some(share) = by_weight(&route.shares, random) else { break };
+            let [request_headers, response_headers] =
+                share.headers.as_ref().map_err(|why| format!("the service-splitter is invalid: {why}"))?;
+            return Ok(Selection {
+                policy,
+                path: policy.prefix_rewrite.as_ref().and_then(|prefix| conditions.rewrite(request.path(), prefix)),
+                request_headers: [request_headers, &policy.request_headers],
+                response_headers: [response_headers, &policy.response_headers],
+                resolution: &share.resolution,
+            });
+        }
+        Err("the discovery chain has no destination".to_owned())
+    }
+}
+
+/// The alternatives behind a splitter or a resolver. A chain has no nested splitters.
+fn shares(chain: &Chain, id: &str) -> Vec<Share> {
+    let share = |weight, definition: &Value, id: &str| {
+        let read = |field: &str| HeaderChanges::read(&definition[field]).map_err(|why| format!("{field}: {why}"));
+        let headers = read("RequestHeaders").and_then(|request| Ok([request, read("ResponseHeaders")?]));
+        Some(Share { weight, headers, resolution: resolution(chain, id)? })
+    };
+    let of_split = |split: &Split| share(split.weight, &split.definition, &split.next_node);
+    match chain.nodes.get(id) {
+        Some(Node::Splitter { splits, .. }) => splits.iter().filter_map(of_split).collect(),
+        _ => share(100.0, &Value::Null, id).into_iter().collect(),
+    }
+}
+
+fn resolution(chain: &Chain, id: &str) -> Option<Resolution> {
+    let Node::Resolver { resolver, load_balancer, .. } = chain.nodes.get(id)? else { return None };
+    let failover = resolver.failover.iter().flat_map(|failover| &failover.targets);
+    let targets = std::iter::once(&resolver.target).chain(failover);
+    let duration = |text: &str| duration_at(&text.into(), "");
+    Some(Resolution {
+        destinations: targets.filter_map(|id| chain.targets.keys().position(|known| known == id)).collect(),
+        connect_timeout: duration(&resolver.connect_timeout),
+        request_timeout: duration(&resolver.request_timeout),
+        balancer: LoadBalancer::read(load_balancer),
+    })
+}
+
+/// A share with weight 0 is never selected.
+fn by_weight(shares: &[Share], random: u64) -> Option<&Share> {
+    let mut remaining = fraction(random) * shares.iter().map(|share| share.weight).sum::<f64>();
+    let selected = shares.iter().find(|share| {
+        remaining -= share.weight;
+        remaining < 0.0
+    });
+    selected.or_else(|| shares.iter().rfind(|share| share.weight > 0.0))
+}

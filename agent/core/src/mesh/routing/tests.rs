@@ -1,0 +1,185 @@
+use std::borrow::Cow;
+
+use serde_json::json;
+
+use super::*;
+use crate::Instant;
+use crate::mesh::Entry;
+use crate::mesh::chain::{ChainRequest, compile};
+
+struct Request(&'static str, &'static str, &'static [(&'static str, &'static str)]);
+
+impl RequestHead for Request {
+    fn method(&self) -> &str {
+        self.0
+    }
+
+    fn path(&self) -> &str {
+        self.1.split_once('?').map_or(self.1, |(path, _)| path)
+    }
+
+    fn query(&self) -> &str {
+        self.1.split_once('?').map_or("", |(_, query)| query)
+    }
+
+    fn header(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.2.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).into())
+    }
+}
+
+fn table(entries: &[Value]) -> RouteTable {
+    let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
+    let entries: Vec<Entry> =
+        entries.iter().chain([&defaults]).map(|one| Entry::read(one).expect("an entry")).collect();
+    let find = |kind: &str, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
+    let request = ChainRequest { service: "web", datacenter: "dc1", here: "dc1", ..ChainRequest::default() };
+    let chain = compile(&find, &request).expect("a consistent chain");
+    // Proxies on client agents receive the chain as JSON.
+    RouteTable::compile(&serde_json::from_value(json!(chain)).expect("a chain"))
+}
+
+fn targets(table: &RouteTable, resolution: &Resolution) -> Vec<String> {
+    let destinations = resolution.destinations.iter().map(|index| &table.destinations[*index]);
+    destinations.map(|to| format!("{}.{}", to.service, to.datacenter)).collect()
+}
+
+#[test]
+fn every_condition_of_a_match_must_hold() {
+    let request = Request("GET", "/Api/v1?debug&user=ann", &[("x-team", "Blue-7"), ("host", "web")]);
+    for (http, expected) in [
+        (json!(null), true),
+        (json!({"path_prefix": "/Api"}), true),
+        (json!({"PathPrefix": "/api"}), false),
+        (json!({"PathPrefix": "/api", "CaseInsensitive": true}), true),
+        (json!({"PathExact": "/Api/v1", "Methods": ["POST", "GET"]}), true),
+        (json!({"PathExact": "/Api/v1", "Methods": ["POST"]}), false),
+        (json!({"PathRegex": "/Api"}), false),
+        (json!({"PathRegex": "/x|/Api/v[0-9]"}), true),
+        (json!({"Header": {"Name": "X-Team", "Suffix": "-7"}}), true),
+        (json!({"Header": {"Name": "x-team", "Contains": "LUE", "IgnoreCase": true}}), true),
+        (json!({"Header": {"Name": "x-team", "Prefix": "Blue", "Invert": true}}), false),
+        (json!({"Header": {"Name": "x-other", "Present": true, "Invert": true}}), true),
+        (json!({"Header": {"Name": "x-other", "Exact": "a", "Invert": true}}), false),
+        (json!({"Header": {"Name": ":authority", "Exact": "web"}}), true),
+        (json!({"QueryParam": [{"Name": "debug", "Present": true}, {"Name": "user", "Regex": "a.*"}]}), true),
+        (json!({"QueryParam": {"Name": "user", "Exact": "bob"}}), false),
+    ] {
+        assert_eq!(RequestMatch::read(&http).unwrap().matches(&request), expected, "{http}");
+    }
+    for invalid in [json!({"PathRegex": "a)|(b"}), json!({"Path": "/"}), json!({"Header": {"Name": "a"}})] {
+        assert!(RequestMatch::read(&invalid).is_err(), "{invalid}");
+    }
+}
+
+#[test]
+fn a_request_passes_the_router_the_splitters_and_the_resolver() {
+    let set = |name: &str| json!({"set": {name: "1"}});
+    let table = table(&[
+        json!({"Kind": "service-router", "Name": "web", "Routes": [{
+            "Match": {"HTTP": {"PathPrefix": "/admin/"}},
+            "Destination": {"Service": "admin", "PrefixRewrite": "/", "RequestTimeout": "2s"},
+        }]}),
+        json!({"Kind": "service-splitter", "Name": "web", "Splits": [
+            {"Weight": 0, "Service": "off"},
+            {"Weight": 10, "Service": "new", "RequestHeaders": set("X-Outer")},
+            {"Weight": 90},
+        ]}),
+        json!({"Kind": "service-splitter", "Name": "new", "Splits": {"Weight": 100, "RequestHeaders": set("X-Inner")}}),
+        json!({"Kind": "service-resolver", "Name": "web", "RequestTimeout": "3s", "Failover": {"*": {"Datacenters": "dc2"}}}),
+    ]);
+    let admin = table.route_request(&Request("GET", "/admin/users", &[]), 0).unwrap();
+    assert_eq!(targets(&table, admin.resolution), ["admin.dc1"]);
+    assert_eq!((admin.path.as_deref(), admin.policy.request_timeout), (Some("/users"), Some(Duration::from_secs(2))));
+
+    let canary = table.route_request(&Request("GET", "/", &[]), 0).unwrap();
+    assert_eq!(targets(&table, canary.resolution), ["new.dc1"]);
+    assert_eq!(canary.request_headers[0].view()["Set"], json!({"x-inner": "1", "x-outer": "1"}));
+
+    let stable = table.route_connection(u64::MAX).unwrap();
+    assert_eq!(targets(&table, stable), ["web.dc1", "web.dc2"]);
+    assert_eq!(stable.request_timeout, Some(Duration::from_secs(3)));
+}
+
+#[test]
+fn an_invalid_stored_route_fails_the_requests_that_reach_it() {
+    let routes = [json!({"PathExact": "/ok"}), json!({"PathRegex": "("})].map(|http| json!({"Match": {"HTTP": http}}));
+    let table = table(&[json!({"Kind": "service-router", "Name": "web", "Routes": routes})]);
+    assert!(table.route_request(&Request("GET", "/ok", &[]), 0).is_ok());
+    assert!(table.route_request(&Request("GET", "/", &[]), 0).unwrap_err().contains("Routes[1]"));
+    assert!(HeaderChanges::read(&json!({"Set": {"Content-Length": "0"}})).is_err());
+    assert!(HeaderChanges::read(&json!({"Add": {"a": "b\r\nc: d"}})).is_err());
+}
+
+#[test]
+fn only_configured_conditions_are_retried() {
+    let status = |status, grpc_status| Outcome::Response { status, grpc_status, rate_limited: false };
+    let outcomes =
+        [Outcome::ConnectFailure, Outcome::Reset, status(500, None), status(503, None), status(200, Some(14))];
+    for (fields, expected) in [
+        (json!({"NumRetries": 3}), [false; 5]),
+        (json!({"RetryOnConnectFailure": true}), [true, false, false, false, false]),
+        (json!({"RetryOn": ["gateway-error"]}), [true, true, false, true, false]),
+        (json!({"RetryOn": ["unavailable"], "RetryOnStatusCodes": [500]}), [false, false, true, false, true]),
+    ] {
+        let policy = RetryPolicy::read(&fields);
+        assert_eq!(outcomes.map(|outcome| policy.allows(outcome, 0)), expected, "{fields}");
+        assert!(outcomes.iter().all(|outcome| !policy.allows(*outcome, 1)));
+    }
+}
+
+fn candidates(weights: &[u32]) -> Vec<Candidate> {
+    let candidate =
+        |(index, weight): (usize, &u32)| Candidate { id: stable_hash(&index.to_string()), weight: *weight, active: 0 };
+    weights.iter().enumerate().map(candidate).collect()
+}
+
+fn draw(turn: u64) -> Draw {
+    Draw { turn, random: stable_hash(&format!("random {turn}")), hash: Some(stable_hash(&format!("user {turn}"))) }
+}
+
+#[test]
+fn every_policy_follows_the_weights() {
+    for policy in ["round_robin", "random", "least_request", "maglev"] {
+        let (balancer, candidates) = (LoadBalancer::read(&json!({"Policy": policy})), candidates(&[1, 3]));
+        let light = (0..4000).filter(|turn| balancer.pick(&candidates, draw(*turn)) == Some(0)).count();
+        assert!((900..1100).contains(&light), "{policy}: {light}");
+        assert_eq!(balancer.pick(&[], draw(0)), None);
+    }
+}
+
+#[test]
+fn least_request_avoids_a_busy_instance_and_a_hash_moves_only_with_its_instance() {
+    let mut all = candidates(&[1; 4]);
+    all[2].active = 9;
+    let [least, hash] = ["least_request", "ring_hash"].map(|policy| LoadBalancer::read(&json!({"Policy": policy})));
+    for turn in 0..500 {
+        assert_ne!(least.pick(&all, draw(turn)), Some(2));
+        let before = hash.pick(&all, draw(turn));
+        assert!(before == Some(3) || hash.pick(&all[..3], draw(turn)) == before);
+    }
+}
+
+#[test]
+fn a_created_cookie_has_the_hash_of_the_request_that_returns_it() {
+    let policy = json!({"Field": "cookie", "FieldValue": "id", "CookieConfig": {"TTL": "1m", "Path": "/"}});
+    let balancer = LoadBalancer::read(&json!({"Policy": "maglev", "HashPolicies": [policy]}));
+    let first = balancer.affinity(Some(&Request("GET", "/", &[])), None, 255);
+    assert_eq!(first.cookies, ["id=00000000000000ff; Max-Age=60; Path=/; HttpOnly"]);
+    let second = balancer.affinity(Some(&Request("GET", "/", &[("cookie", "a=b; id=00000000000000ff")])), None, 1);
+    assert_eq!((second.hash, second.cookies.len()), (first.hash, 0));
+    assert_eq!(balancer.affinity(None, None, 1), Affinity::default());
+}
+
+#[test]
+fn consecutive_failures_eject_an_instance_for_a_growing_time() {
+    let check = PassiveHealthCheck::read(&json!({"max_failures": 2, "base_ejection_time": "10s"}));
+    let at = |seconds| Instant::from_start(Duration::from_secs(seconds));
+    let mut health = InstanceHealth::default();
+    let due = [true, false, true, true].map(|failed| health.record(&check, failed, at(0), 99));
+    assert_eq!(due, [false, false, false, true]);
+    assert_eq!([0, 11, 100].map(|now| health.eject(&check, at(now)).as_secs()), [10, 20, 10]);
+    assert_eq!([109, 110].map(|now| health.is_ejected(at(now))), [true, false]);
+    assert_eq!([(0, 2), (1, 2), (1, 20)].map(|(ejected, total)| check.may_eject(ejected, total)), [true, false, true]);
+    let off = PassiveHealthCheck::read(&json!({"MaxFailures": 1, "EnforcingConsecutive5xx": 0}));
+    assert!(!InstanceHealth::default().record(&off, true, at(0), 0));
+}
