@@ -17,7 +17,7 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// What this version understands.
-pub const LEVEL: Level = ROLLOUTS;
+pub const LEVEL: Level = GATEWAYS;
 
 /// From here on agents speak TLS to each other where that is configured, and know of invitations.
 pub const TLS: Level = 1;
@@ -42,6 +42,9 @@ pub const ALERTS: Level = 7;
 
 /// From here on servers understand the desired state of a fleet. Client agents never see its commands.
 pub const ROLLOUTS: Level = 8;
+
+/// From here on servers understand JWT providers and API gateways, and the proxies of client agents normalize requests.
+pub const GATEWAYS: Level = 9;
 
 /// The gossip tag with an agent's level. Not one of Consul's.
 pub const LEVEL_TAG: &str = "level";

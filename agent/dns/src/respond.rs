@@ -106,6 +106,7 @@ pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u
         Question::Node { .. }
         | Question::Service { .. }
         | Question::Connect { .. }
+        | Question::Ingress { .. }
         | Question::Query { .. }
         | Question::OfPeer { .. } => {
             let recursion_available = !view.config.recursors.is_empty();

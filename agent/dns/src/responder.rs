@@ -52,6 +52,7 @@ impl DnsResponder {
             Question::Node { datacenter: Some(named), .. }
             | Question::Service { datacenter: Some(named), .. }
             | Question::Connect { datacenter: Some(named), .. }
+            | Question::Ingress { datacenter: Some(named), .. }
             | Question::Query { datacenter: Some(named), .. }
                 if !named.eq_ignore_ascii_case(&self.datacenter) =>
             {

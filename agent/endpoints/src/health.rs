@@ -1,7 +1,6 @@
 //! `/v1/health`: health checks and the health of service instances.
 
 use agent_core::filter::Family;
-use agent_core::state::QueryResult;
 use agent_core::state::tables::fold;
 use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
@@ -19,7 +18,6 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/health/state/" => state),
     route!(GET "/v1/health/service/" => service).reaching(Reach::Peers),
     route!(GET "/v1/health/connect/" => connect).reaching(Reach::Peers),
-    route!(GET "/v1/health/ingress/" => ingress),
 ];
 
 /// The checks of a node and of its services.
@@ -58,13 +56,4 @@ async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     let options = ReadOptions::parse(api, request)?;
     let subject = Subject::MeshHealth(named(request, "service name")?.to_owned());
     Ok(mark_cached(request, list(api, request, &options, Family::Health, subject).await?))
-}
-
-/// The ingress gateways of a service: none, since there are no gateways to configure.
-async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let options = ReadOptions::parse(api, request)?;
-    named(request, "service name")?;
-    listing::parse(api, request, &options, Family::Health).await?;
-    let found = read(api, &options, Vec::new, |_| QueryResult { index: 1, value: [(); 0] }).await?;
-    Ok(mark_cached(request, answer(api, request, &found, &found.value)))
 }

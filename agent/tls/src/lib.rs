@@ -7,6 +7,7 @@
 //! | [`AgentTls`] | RPC between the agents of one datacenter |
 //! | [`WanTls`] | QUIC between datacenters and peers |
 //! | [`mesh`] | mTLS between services |
+//! | [`gateway`] | TLS termination at a gateway |
 //! | [`issue`] | creating CAs and signing certificates |
 //!
 //! # Design
@@ -31,6 +32,7 @@ mod defect;
 mod explain;
 pub mod files;
 mod first_bytes;
+pub mod gateway;
 pub mod issue;
 mod keys;
 pub mod mesh;

@@ -103,11 +103,11 @@ fn outgoing(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ClientConfi
     builder.with_custom_certificate_verifier(verifier).with_client_auth_cert(own.chain.clone(), own.key.clone_key())
 }
 
-fn versions(allowed: &TlsParameters) -> Vec<&'static SupportedProtocolVersion> {
+pub(super) fn versions(allowed: &TlsParameters) -> Vec<&'static SupportedProtocolVersion> {
     [allowed.tls13.then_some(&TLS13), allowed.tls12.then_some(&TLS12)].into_iter().flatten().collect()
 }
 
-fn provider(allowed: &TlsParameters) -> Arc<CryptoProvider> {
+pub(super) fn provider(allowed: &TlsParameters) -> Arc<CryptoProvider> {
     let (mut provider, names) = (ring::default_provider(), &allowed.cipher_suites);
     provider.cipher_suites.retain(|suite| {
         suite.tls13().is_some() || names.is_empty() || names.iter().any(|name| suite.suite().as_str() == Some(name))

@@ -4,8 +4,9 @@ use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use agent_compat::hcl;
 use agent_core::mesh::entry::{Entry, order};
-use agent_core::mesh::unsupported::warnings;
+use agent_core::mesh::report;
 use agent_http::message::json;
+use agent_http::message::response::names::WARNING;
 use serde_json::Value;
 
 use super::text_of_file;
@@ -39,7 +40,8 @@ pub const COMMANDS: &[Command] = &[
         name: "config write",
         synopsis: "Create or update a config entry",
         arguments: "[options] FILE",
-        about: "Creates or updates a config entry from an HCL or JSON file. Use - to read standard input.",
+        about: "Creates or updates a config entry from an HCL or JSON file. Use - to read standard input. \
+                Prints a warning for each field that is stored but has no effect.",
         flags: &[CAS, INDEX],
         run: Some(write),
         ..ENTRY
@@ -122,14 +124,18 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
     let (written, entry) = load(file)?;
     let call = conditional(run, Call::new("PUT", "/v1/config").body(written.to_string().into_bytes()));
     let id = format!("{}/{}", entry.kind, entry.name);
-    let answer = run.client()?.json(call);
-    match answer.map_err(|error| Failure::new(format!("Error writing config entry {id}: {error}")))? {
+    let failed = |error: String| Failure::new(format!("Error writing config entry {id}: {error}"));
+    let response = run.client()?.execute(call).map_err(failed)?;
+    match response.json::<Value>().map_err(|error| failed(error.to_string()))? {
         Value::Bool(false) => Err(Failure::new(format!(
             "Error writing config entry {id}: the entry's index does not match -modify-index"
         ))),
         _ => {
             run.line(&format!("Config entry written: {id}"));
-            for warning in warnings(&entry) {
+            let sent = response.headers.get_all(&WARNING).into_iter().filter_map(|warning| warning.to_str().ok());
+            let sent: Vec<String> = sent.map(str::to_owned).collect();
+            // A server of version 0.6 sends no warnings.
+            for warning in if sent.is_empty() { report::of_entry(&entry) } else { sent } {
                 run.eprint_line(&format!("Warning: {warning}"));
             }
             Ok(())

@@ -4,15 +4,20 @@ use std::time::Duration;
 
 use agent_compat::go::format_time;
 use agent_core::level;
-use agent_core::mesh::{Entry, chain, check, intention, unsupported};
+use agent_core::mesh::{Entry, chain, check, intention, report};
+use agent_core::state::Refusal;
 use agent_core::state::tables::Index;
 use agent_http::message::ApiError;
+use agent_raft::consensus::WriteError;
 use serde_json::Value;
 
 use crate::{Server, ServerError};
 
 /// The retry interval while there is no leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a write waits for the leader to raise the feature level.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a config entry was not changed.
 #[derive(Debug, thiserror::Error)]
@@ -46,11 +51,27 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
         intention::identify(&mut entry, before.as_ref(), &now, || server.env.uuid());
     }
     check_chains(server, &entry, Some(&entry))?;
+    require_level(server, &entry).await?;
     let is_written = server.write_documents(vec![entry.put(cas)]).await?;
     if is_written {
-        report_unsupported(&entry);
+        log_warnings(server, &entry);
     }
     Ok(is_written)
+}
+
+/// Rejects an entry that an older agent would ignore. Replication does not wait for this level, because an entry that
+/// it held back would also hold back every later intention.
+async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
+    if entry.level() <= level::MESH || server.levels.reached(entry.level()) {
+        return Ok(());
+    }
+    let reached = tokio::time::timeout(LEVEL_TIMEOUT, server.levels.reach(entry.level())).await;
+    reached.map_err(|_| WriteError::NoLeader)?.map_err(|older| ServerError::Refused(Refusal::Other(older.to_string())))
+}
+
+/// The parts of an entry that do not behave as written.
+pub fn warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
+    server.read(|state| report::warnings(entry, &|kind, name| Entry::find(state, kind, name)))
 }
 
 /// Deletes an entry. Returns false if `cas` does not match.
@@ -76,10 +97,10 @@ pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
     // Invalid entries were reported when the configuration was loaded.
     let read = |written| Entry::read(written).and_then(|mut entry| check(&mut entry).map(|()| entry)).ok();
     let mut entries: Vec<Entry> = configured.iter().filter_map(read).collect();
-    server.levels.until(level::MESH).await;
     // Routers and splitters depend on the protocol that the defaults set.
-    entries.sort_by_key(|entry| chain::KINDS.iter().position(|kind| *kind == entry.kind));
+    entries.sort_by_key(|entry| (entry.level(), chain::KINDS.iter().position(|kind| *kind == entry.kind)));
     for entry in entries {
+        server.levels.until(entry.level()).await;
         while let Err(error) = create(server, &entry).await {
             if server.consensus.has_leader() {
                 tracing::warn!(kind = entry.kind, name = entry.name, %error, "could not write a config entry from config_entries.bootstrap");
@@ -103,12 +124,11 @@ pub async fn report_stored(server: Server<'_>) {
     while server.barrier().await.is_err() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    server.read(|state| Entry::list(state, None)).iter().for_each(report_unsupported);
+    server.read(|state| Entry::list(state, None)).iter().for_each(|entry| log_warnings(server, entry));
 }
 
-/// Logs the fields of a stored entry that do not behave as written.
-fn report_unsupported(entry: &Entry) {
-    for problem in unsupported::check(entry).err().into_iter().chain(unsupported::warnings(entry)) {
+fn log_warnings(server: Server<'_>, entry: &Entry) {
+    for problem in warnings(server, entry) {
         tracing::warn!(kind = entry.kind, name = entry.name, "config entry: {problem}");
     }
 }

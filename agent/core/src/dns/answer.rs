@@ -96,6 +96,7 @@ pub fn answer_within(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) 
     if let Question::Node { datacenter: Some(named), .. }
     | Question::Service { datacenter: Some(named), .. }
     | Question::Connect { datacenter: Some(named), .. }
+    | Question::Ingress { datacenter: Some(named), .. }
     | Question::Query { datacenter: Some(named), .. } = question
         && !is_here(view, Some(named))
         && !matches!(kind, Kind::Axfr | Kind::Soa | Kind::Ns)
@@ -139,6 +140,7 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
             service::answer(view, name, tag, scope)
         }
         Question::Connect { name, datacenter } if is_here(view, datacenter) => service::connect(view, name, scope),
+        Question::Ingress { name, datacenter } if is_here(view, datacenter) => service::ingress(view, name, scope),
         Question::Query { name, datacenter } if is_here(view, datacenter) => service::of_query(view, name, scope),
         Question::OfPeer { peer, name, tag, connect } if depth == 0 => {
             service::of_peer(view, peer, (name, tag), connect)
@@ -152,6 +154,7 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
         Question::Node { .. }
         | Question::Service { .. }
         | Question::Connect { .. }
+        | Question::Ingress { .. }
         | Question::Query { .. }
         | Question::OfPeer { .. }
         | Question::Reverse(_)

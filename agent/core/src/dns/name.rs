@@ -5,6 +5,7 @@
 //! hex.addr[.dc].domain              reversed.in-addr.arpa               nibbles.ip6.arpa
 //! name.connect[.dc].domain          [tag.]name.service.peer.peer.domain, and the same with connect
 //! [tag.]name.service.portname.port[.dc].domain
+//! name.ingress[.dc].domain
 //! ```
 //!
 //! Tags and node names may contain dots. Nothing is looked up here.
@@ -40,6 +41,13 @@ pub enum Question<'n> {
         /// Its name.
         name: &'n str,
         /// The data centre, if one was named.
+        datacenter: Option<&'n str>,
+    },
+    /// The healthy ingress gateways of a service.
+    Ingress {
+        /// The service name.
+        name: &'n str,
+        /// The datacenter, if one was named.
         datacenter: Option<&'n str>,
     },
     /// What a prepared query finds.
@@ -110,7 +118,7 @@ fn parse_inside(inside: &str, kind: Kind) -> Question<'_> {
             "addr" => return with_datacenter(back, |_| address(front)),
             "query" => return with_datacenter(back, |datacenter| query(front, datacenter)),
             "connect" => return with_datacenter(back, |datacenter| connect(front, datacenter)),
-            "ingress" => return Question::Unknown,
+            "ingress" => return with_datacenter(back, |datacenter| ingress(front, datacenter)),
             // The word `service` may be left out of an RFC 2782 name.
             _ if kind == Kind::Srv && label.starts_with('_') => {
                 return with_port(&inside[..end], back);
@@ -156,6 +164,11 @@ fn node<'n>(name: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
 fn connect<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
     let name = front.rsplit('.').next().unwrap_or_default();
     if name.is_empty() { Question::Unknown } else { Question::Connect { name, datacenter } }
+}
+
+fn ingress<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
+    let name = front.rsplit('.').next().unwrap_or_default();
+    if name.is_empty() { Question::Unknown } else { Question::Ingress { name, datacenter } }
 }
 
 fn query<'n>(name: &'n str, datacenter: Option<&'n str>) -> Question<'n> {

@@ -33,10 +33,19 @@ pub(super) fn of_named_port(view: &View<'_>, name: &str, tag: Option<&str>, port
 
 /// Where a service is reached through the mesh.
 pub(super) fn connect(view: &View<'_>, name: &str, scope: Scope) -> Answer {
+    on_behalf_of(view, name, view.state.mesh_instances(name), scope)
+}
+
+/// Where a service is reached from outside the mesh.
+pub(super) fn ingress(view: &View<'_>, name: &str, scope: Scope) -> Answer {
+    on_behalf_of(view, name, view.state.ingress_instances(name), scope)
+}
+
+/// The answer with the proxies or gateways of a service.
+fn on_behalf_of(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>, scope: Scope) -> Answer {
     if !view.shows(Resource::Service(name)) {
         return missing(view);
     }
-    let mut instances = view.state.mesh_instances(name);
     instances.retain(|instance| is_healthy(view, instance));
     of_instances(view, visible(view, instances), view.config.service_ttl_s(name), scope)
 }

@@ -4,7 +4,9 @@ use serde_json::{Map, Value};
 
 use super::kinds::KINDS;
 use super::namespaced::{DEFAULT, Namespaced};
-use super::shape;
+use super::normalization::Normalization;
+use super::{gateway, jwt_provider, shape};
+use crate::level::{self, Level};
 use crate::replication::records::SOURCE;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
@@ -162,6 +164,28 @@ impl Entry {
         let all = state.document_list(Collection::ConfigEntry).value;
         let entries = all.iter().filter_map(|document| Entry::of(document));
         entries.filter(|entry| kind.is_none_or(|kind| entry.kind == kind)).collect()
+    }
+
+    /// The feature level at which every agent understands the entry and enforces its restrictions.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let restricts = |http: &Value| Normalization::parse(http).is_ok_and(Normalization::restricts);
+        match self.kind {
+            gateway::API | gateway::HTTP_ROUTE | gateway::TCP_ROUTE | jwt_provider::KIND => level::GATEWAYS,
+            gateway::INLINE_CERTIFICATE | gateway::FILE_CERTIFICATE => level::GATEWAYS,
+            "mesh" if self.members.get("HTTP").is_some_and(restricts) => level::GATEWAYS,
+            _ => level::MESH,
+        }
+    }
+
+    /// As [`Entry::view`], with a placeholder for a private key.
+    #[must_use]
+    pub fn redacted_view(&self) -> Value {
+        let mut view = self.view();
+        if self.kind == gateway::INLINE_CERTIFICATE {
+            view["PrivateKey"] = "hidden".into();
+        }
+        view
     }
 
     /// As the API shows it.

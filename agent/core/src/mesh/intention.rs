@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use agent_compat::go::error_list;
 use serde_json::{Value, json};
 
+use super::access::canonical_permissions;
 use super::entry::{Entry, text_in};
 use super::namespaced::{DEFAULT, Namespaced};
 use super::shape::select;
@@ -35,8 +36,10 @@ pub struct Intention {
     pub destination: Namespaced,
     /// `allow` or `deny`; empty where it depends on the request.
     pub action: String,
-    /// The field with a condition that proxies cannot evaluate. Such an intention denies.
-    pub unsupported: Option<&'static str>,
+    /// The field with a condition that a connection cannot satisfy by itself.
+    pub condition: Option<&'static str>,
+    /// The HTTP permissions, under the field names of the API.
+    pub permissions: Vec<Value>,
     /// The description.
     pub description: String,
     /// User-defined metadata.
@@ -62,17 +65,26 @@ fn is_same(one: &str, other: &str) -> bool {
 }
 
 impl Intention {
-    fn of(entry: &Entry, source: &Value) -> Intention {
+    pub(super) fn of(entry: &Entry, source: &Value) -> Intention {
         let text = |member: &str| text_in(source, member).to_owned();
-        let (action, unsupported) = (text("Action"), unsupported::condition(entry, source));
+        let foreign = unsupported::foreign_source(source);
+        let http =
+            [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !select(source, "Permissions").is_empty())];
+        let condition = foreign.or(http.into_iter().find_map(|(field, is_set)| is_set.then_some(field)));
+        // Native applications evaluate the action themselves, so the API must not report a conditional `allow`.
+        let action = match text_in(source, "Action") {
+            "allow" if foreign.is_some() => "deny",
+            "allow" if condition.is_some() => "",
+            action => action,
+        };
         Intention {
             id: text("LegacyID"),
             source: Namespaced::new(text_in(source, "Namespace"), text_in(source, "Name")),
             peer: text("Peer"),
             destination: Namespaced::of_entry(&entry.name),
-            // Native applications evaluate the action themselves, so the API must not report `allow`.
-            action: if unsupported.is_some() && action == "allow" { "deny".to_owned() } else { action },
-            unsupported,
+            action: action.to_owned(),
+            condition,
+            permissions: canonical_permissions(source).unwrap_or_default(),
             description: text("Description"),
             meta: source
                 .get("LegacyMeta")
@@ -271,27 +283,30 @@ pub struct Decision {
     pub reason: String,
 }
 
-/// Authorizes a connection. `otherwise` applies if no intention matches.
+/// The names of the entries that apply to a destination, the most specific first.
+pub(super) fn entry_names(destination: &Namespaced) -> [String; 3] {
+    [destination.entry(), Namespaced::new(&destination.namespace, ALL).entry(), Namespaced::new(ALL, ALL).entry()]
+}
+
+/// Authorizes a connection for a caller that does not authorize its requests: a native application, or a proxy of
+/// version 0.6. An intention with HTTP conditions therefore denies. `otherwise` applies if no intention matches.
 #[must_use]
 pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Namespaced, otherwise: bool) -> Decision {
-    let of_namespace = Namespaced::new(&destination.namespace, ALL);
-    let names = [destination.entry(), of_namespace.entry(), Namespaced::new(ALL, ALL).entry()];
+    let find = |kind: &str, name: &str| Entry::find(state, kind, name);
     let denied = |field: &str, place: &str| Decision {
         allowed: false,
-        reason: format!("Denied because {place} uses {field}, which is not supported"),
+        reason: format!("Denied because {place} uses {field}, which cannot be evaluated for a connection"),
     };
-    for (kind, name) in [("service-defaults", destination.name.as_str()), ("proxy-defaults", "global")] {
-        if Entry::find(state, kind, name).is_some_and(|entry| unsupported::has_external_authorization(&entry)) {
-            return denied("EnvoyExtensions", &Entry::id(kind, name));
-        }
+    if let Some(reason) = unsupported::external_authorization(&find, &destination.name) {
+        return Decision { allowed: false, reason };
     }
-    for entry in names.iter().filter_map(|name| Entry::find(state, KIND, name)) {
+    for entry in entry_names(destination).iter().filter_map(|name| find(KIND, name)) {
         // The requirement protects the destination, including from sources that the entry does not list.
         if unsupported::requires_jwt(&entry) {
             return denied("JWT", &Entry::id(KIND, &entry.name));
         }
         let Some(one) = best_match(&entry, source, peer) else { continue };
-        return match one.unsupported {
+        return match one.condition {
             Some(field) => denied(field, one.line().trim_start()),
             None => Decision { allowed: one.action == "allow", reason: format!("Matched intention: {}", one.line()) },
         };
@@ -330,10 +345,8 @@ pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
         if !seen.insert(names) {
             return Err(format!("Sources[{place}] defines {:?} more than once", text_in(source, "Name")));
         }
-        let mut one = Intention::of(entry, source);
-        if !permissions.is_empty() {
-            one.action = "deny".to_owned();
-        }
+        let action = if permissions.is_empty() { action } else { "deny" };
+        let one = Intention { action: action.to_owned(), ..Intention::of(entry, source) };
         one.check().map_err(|wrong| format!("Sources[{place}]: {wrong}"))?;
         let mut source = source.clone();
         source["Precedence"] = one.precedence().into();

@@ -1,12 +1,13 @@
 //! The kinds of config entries and their fields, as named in the API of Consul 1.8 and later.
 //!
-//! Fields that only Envoy implements are stored and returned unchanged.
+//! Fields that only Envoy implements are stored and returned unchanged. [`super::report`] names them.
 
+use super::gateway::shapes::{API_GATEWAY, CERTIFICATE, HTTP_ROUTE, TCP_ROUTE};
 use super::shape::FieldVisibility::{Always, IfSet};
 use super::shape::Shape::{Any, Duration, Flag, Integer, List, Map, Number, Object, Text};
 use super::shape::{Member, Shape};
 
-const TEXTS: Shape = List(&Text);
+pub(super) const TEXTS: Shape = List(&Text);
 
 const MESH_GATEWAY: Shape = Object(&[Member("Mode", Text, IfSet)]);
 
@@ -56,6 +57,18 @@ const PROXY_DEFAULTS: &[Member] = &[
     Member("PrioritizeByLocality", Any, IfSet),
 ];
 
+pub(super) const HEADER_MATCH: Shape = Object(&[
+    Member("Name", Text, Always),
+    Member("Present", Flag, IfSet),
+    Member("Exact", Text, IfSet),
+    Member("Prefix", Text, IfSet),
+    Member("Suffix", Text, IfSet),
+    Member("Contains", Text, IfSet),
+    Member("Regex", Text, IfSet),
+    Member("IgnoreCase", Flag, IfSet),
+    Member("Invert", Flag, IfSet),
+]);
+
 const ROUTE_MATCH: Shape = Object(&[Member(
     "HTTP",
     Object(&[
@@ -63,21 +76,7 @@ const ROUTE_MATCH: Shape = Object(&[Member(
         Member("PathPrefix", Text, IfSet),
         Member("PathRegex", Text, IfSet),
         Member("CaseInsensitive", Flag, IfSet),
-        Member(
-            "Header",
-            List(&Object(&[
-                Member("Name", Text, Always),
-                Member("Present", Flag, IfSet),
-                Member("Exact", Text, IfSet),
-                Member("Prefix", Text, IfSet),
-                Member("Suffix", Text, IfSet),
-                Member("Contains", Text, IfSet),
-                Member("Regex", Text, IfSet),
-                Member("IgnoreCase", Flag, IfSet),
-                Member("Invert", Flag, IfSet),
-            ])),
-            IfSet,
-        ),
+        Member("Header", List(&HEADER_MATCH), IfSet),
         Member(
             "QueryParam",
             List(&Object(&[
@@ -268,12 +267,81 @@ const MESH: &[Member] = &[
     Member("TLS", Any, IfSet),
     Member("HTTP", Any, IfSet),
     Member("Peering", Any, IfSet),
+    Member("ValidateClusters", Flag, IfSet),
+];
+
+const JWKS_CERTIFICATES: Shape = Object(&[
+    Member("CaCertificateProviderInstance", Any, IfSet),
+    Member(
+        "TrustedCA",
+        Object(&[
+            Member("Filename", Text, IfSet),
+            Member("EnvironmentVariable", Text, IfSet),
+            Member("InlineString", Text, IfSet),
+            Member("InlineBytes", Text, IfSet),
+        ]),
+        IfSet,
+    ),
+]);
+
+const REMOTE_JWKS: Shape = Object(&[
+    Member("URI", Text, IfSet),
+    Member("RequestTimeoutMs", Integer, IfSet),
+    Member("CacheDuration", Duration, IfSet),
+    Member("FetchAsynchronously", Flag, IfSet),
+    Member("UseSNI", Flag, IfSet),
+    Member("RetryPolicy", Any, IfSet),
+    Member(
+        "JWKSCluster",
+        Object(&[
+            Member("DiscoveryType", Text, IfSet),
+            Member("ConnectTimeout", Duration, IfSet),
+            Member("TLSCertificates", JWKS_CERTIFICATES, IfSet),
+        ]),
+        IfSet,
+    ),
+]);
+
+const JWT_LOCATION: Shape = Object(&[
+    Member(
+        "Header",
+        Object(&[Member("Name", Text, IfSet), Member("ValuePrefix", Text, IfSet), Member("Forward", Flag, IfSet)]),
+        IfSet,
+    ),
+    Member("QueryParam", Object(&[Member("Name", Text, IfSet)]), IfSet),
+    Member("Cookie", Object(&[Member("Name", Text, IfSet)]), IfSet),
+]);
+
+const JWT_PROVIDER: &[Member] = &[
+    Member(
+        "JSONWebKeySet",
+        Object(&[
+            Member("Local", Object(&[Member("JWKS", Text, IfSet), Member("Filename", Text, IfSet)]), IfSet),
+            Member("Remote", REMOTE_JWKS, IfSet),
+        ]),
+        IfSet,
+    ),
+    Member("Issuer", Text, IfSet),
+    Member("Audiences", TEXTS, IfSet),
+    Member("Locations", List(&JWT_LOCATION), IfSet),
+    Member(
+        "Forwarding",
+        Object(&[Member("HeaderName", Text, IfSet), Member("PadForwardPayloadHeader", Flag, IfSet)]),
+        IfSet,
+    ),
+    Member("ClockSkewSeconds", Integer, IfSet),
+    Member("CacheConfig", Any, IfSet),
 ];
 
 /// The kinds, by name, with the members that only they have.
 pub(super) const KINDS: &[(&str, &[Member])] = &[
+    ("api-gateway", API_GATEWAY),
     ("exported-services", EXPORTED_SERVICES),
+    ("file-system-certificate", CERTIFICATE),
+    ("http-route", HTTP_ROUTE),
     ("ingress-gateway", INGRESS_GATEWAY),
+    ("inline-certificate", CERTIFICATE),
+    ("jwt-provider", JWT_PROVIDER),
     ("mesh", MESH),
     ("proxy-defaults", PROXY_DEFAULTS),
     ("service-defaults", SERVICE_DEFAULTS),
@@ -281,5 +349,6 @@ pub(super) const KINDS: &[(&str, &[Member])] = &[
     ("service-resolver", SERVICE_RESOLVER),
     ("service-router", SERVICE_ROUTER),
     ("service-splitter", SERVICE_SPLITTER),
+    ("tcp-route", TCP_ROUTE),
     ("terminating-gateway", TERMINATING_GATEWAY),
 ];

@@ -8,20 +8,29 @@
 //! intentions with peering and the default policy.
 //!
 //! [`permission`] lists the ACL permissions that an entry requires. [`proxy_policy`] reads the restrictions that
-//! proxies enforce, and [`unsupported`] finds those that they cannot enforce.
+//! proxies enforce, and [`unsupported`] finds those that they cannot enforce. [`report`] names the fields that have no
+//! effect.
+//!
+//! [`access`] authorizes HTTP requests, with [`jwt_provider`] and after [`normalization`]. [`gateway`] compiles the
+//! listeners of gateways.
 
+pub mod access;
 pub mod authority;
 pub mod authorization;
 pub mod ca_config;
 pub mod chain;
 pub mod entry;
+pub mod gateway;
 pub mod intention;
+pub mod jwt_provider;
 mod kinds;
 pub mod leaf;
 pub mod namespaced;
+pub mod normalization;
 mod overrides;
 pub mod permission;
 pub mod proxy_policy;
+pub mod report;
 pub mod rotation;
 pub mod routing;
 mod rules;

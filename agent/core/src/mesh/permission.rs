@@ -1,8 +1,8 @@
 //! The ACL permissions required to read or change a config entry.
 
 use super::entry::Entry;
-use super::intention;
 use super::namespaced::Namespaced;
+use super::{gateway, intention, jwt_provider};
 use crate::acl::{Access, Resource};
 use crate::state::State;
 use crate::state::tables::fold;
@@ -41,7 +41,9 @@ fn may_access(allows: &PermissionCheck<'_>, access: Access, kind: &str, name: &s
         (intention::KIND, _) => allows(access, Resource::Intention(&Namespaced::of_entry(name).name)),
         ("proxy-defaults" | "mesh", Access::Read) => true,
         ("proxy-defaults" | "mesh" | "exported-services", _)
-        | ("ingress-gateway" | "terminating-gateway", Access::Write) => allows(access, Resource::Mesh),
+        | (gateway::HTTP_ROUTE | gateway::TCP_ROUTE | jwt_provider::KIND, _)
+        | (gateway::INLINE_CERTIFICATE | gateway::FILE_CERTIFICATE, _)
+        | (gateway::INGRESS | gateway::API | gateway::TERMINATING, Access::Write) => allows(access, Resource::Mesh),
         _ => allows(access, Resource::Service(name)),
     };
     // Entry IDs fold Unicode case, while service names fold only ASCII: the Kelvin sign addresses the entry for "k".

@@ -57,7 +57,19 @@ impl TlsPolicy {
 }
 
 impl TlsParameters {
-    fn read(fields: &Value) -> Result<TlsParameters, String> {
+    /// Reads the parameters for a leaf certificate of the mesh.
+    pub(super) fn read(fields: &Value) -> Result<TlsParameters, String> {
+        TlsParameters::with_suites(fields, &CIPHER_SUITES)
+    }
+
+    /// Reads the parameters for a certificate whose key may be ECDSA or RSA.
+    pub(super) fn for_any_key(fields: &Value) -> Result<TlsParameters, String> {
+        let rsa = CIPHER_SUITES.map(|name| name.replace("ECDSA", "RSA"));
+        let usable: Vec<&str> = CIPHER_SUITES.into_iter().chain(rsa.iter().map(String::as_str)).collect();
+        TlsParameters::with_suites(fields, &usable)
+    }
+
+    fn with_suites(fields: &Value, usable: &[&str]) -> Result<TlsParameters, String> {
         let minor_version = |field: &str, automatic: u8| match fields[field].as_str() {
             None | Some("TLS_AUTO") => Ok(automatic),
             Some("TLSv1_0") => Ok(0),
@@ -73,9 +85,9 @@ impl TlsParameters {
         }
         let names = select(fields, "CipherSuites").into_iter().filter_map(Value::as_str);
         let cipher_suites: Vec<String> = names.map(str::to_owned).collect();
-        let is_usable = cipher_suites.iter().any(|name| CIPHER_SUITES.contains(&name.as_str()));
+        let is_usable = cipher_suites.iter().any(|name| usable.contains(&name.as_str()));
         if tls12 && !cipher_suites.is_empty() && !is_usable {
-            return Err(format!("CipherSuites must include one of {}", CIPHER_SUITES.join(", ")));
+            return Err(format!("CipherSuites must include one of {}", usable.join(", ")));
         }
         Ok(TlsParameters { tls12, tls13, cipher_suites })
     }

@@ -6,7 +6,9 @@ use agent_compat::duration;
 use serde_json::Value;
 
 use super::entry::{Entry, items, text_in};
-use super::{intention, unsupported};
+use super::jwt_provider::{self, Provider};
+use super::routing::{HeaderChanges, RequestMatch, RoutePolicy};
+use super::{gateway, intention, unsupported};
 use crate::filter::{Family, Filter};
 
 /// The sum of the weights of a splitter.
@@ -37,8 +39,29 @@ pub fn check(entry: &mut Entry) -> Result<(), String> {
         "ingress-gateway" => ingress(entry),
         "terminating-gateway" => terminating(entry),
         "exported-services" => exported(entry),
+        jwt_provider::KIND => Provider::read(entry).map(drop),
+        gateway::API
+        | gateway::HTTP_ROUTE
+        | gateway::TCP_ROUTE
+        | gateway::INLINE_CERTIFICATE
+        | gateway::FILE_CERTIFICATE => gateway::check(entry),
         _ => Ok(()),
+    }?;
+    check_routing(entry)
+}
+
+/// Rejects a route or a split that proxies could not apply.
+pub(super) fn check_routing(entry: &Entry) -> Result<(), String> {
+    for (place, route) in entry.list_of("Routes").iter().enumerate() {
+        RequestMatch::read(&route["Match"]["HTTP"]).map_err(|why| format!("Routes[{place}].Match.HTTP: {why}"))?;
+        RoutePolicy::read(&route["Destination"]).map_err(|why| format!("Routes[{place}].Destination: {why}"))?;
     }
+    for (place, split) in entry.list_of("Splits").iter().enumerate() {
+        for field in ["RequestHeaders", "ResponseHeaders"] {
+            HeaderChanges::read(&split[field]).map_err(|why| format!("Splits[{place}].{field}: {why}"))?;
+        }
+    }
+    Ok(())
 }
 
 fn given(object: &Value, members: &[&str]) -> usize {
@@ -210,6 +233,9 @@ fn resolver(entry: &mut Entry) -> Result<(), String> {
 fn ingress(entry: &mut Entry) -> Result<(), String> {
     let mut ports = BTreeSet::new();
     for listener in entry.members.get_mut("Listeners").and_then(Value::as_array_mut).into_iter().flatten() {
+        if !listener.is_object() {
+            return Err("each item of Listeners must be an object".to_owned());
+        }
         let port = listener.get("Port").and_then(Value::as_i64).unwrap_or(0);
         if !ports.insert(port) {
             return Err(format!("port {port} declared on two listeners"));

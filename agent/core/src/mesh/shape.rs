@@ -65,7 +65,7 @@ struct Reader {
 }
 
 /// `connect_timeout`, `ConnectTimeout` and `connecttimeout` are one name.
-fn is_same(written: &str, name: &str) -> bool {
+pub(super) fn is_same(written: &str, name: &str) -> bool {
     let letters = written.bytes().filter(|byte| *byte != b'_');
     letters.map(|byte| byte.to_ascii_lowercase()).eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
 }

@@ -1,11 +1,13 @@
 //! Restrictions in config entries that proxies cannot enforce.
 //!
 //! An intention with such a condition is stored and denies, because rejecting it could leave the destination open.
-//! Other restrictions are rejected by [`check`]. The tests classify every field of every kind.
+//! Other restrictions are rejected by [`check`]. The tests classify every field of the kinds that configure sidecars.
 
 use serde_json::Value;
 
+use super::chain::EntryLookup;
 use super::entry::{Entry, text_in};
+use super::normalization::Normalization;
 use super::proxy_policy::{TlsPolicy, count};
 use super::shape::select;
 
@@ -14,19 +16,9 @@ const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
 /// Envoy extensions that can reject requests.
 const FILTERS: [&str; 4] = [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
-const NO_HTTP: &str =
-    "remove the field and enforce the restriction in the service, because lictor's proxies do not parse HTTP";
-
 /// Rejected fields: the path, the values that restrict nothing, and the remedy.
-const REJECTED: [(&str, &[&str], &str); 7] = [
-    ("RateLimits.InstanceLevel.*", &[], NO_HTTP),
-    ("HTTP.SanitizeXForwardedClientCert", &["false"], NO_HTTP),
-    ("HTTP.Incoming.RequestNormalization.HeadersWithUnderscoresAction", &["ALLOW"], NO_HTTP),
-    (
-        "HTTP.Incoming.RequestNormalization.PathWithEscapedSlashesAction",
-        &["IMPLEMENTATION_SPECIFIC_DEFAULT", "KEEP_UNCHANGED"],
-        NO_HTTP,
-    ),
+const REJECTED: [(&str, &[&str], &str); 4] = [
+    ("RateLimits.InstanceLevel.*", &[], "remove the field and limit the rate in the service"),
     ("Config.BindAddress", &["0.0.0.0", "::"], "set proxy.config.bind_address in each service definition"),
     ("Redirect.SamenessGroup", &[], "set Peer instead"),
     ("Failover.*.SamenessGroup", &[], "list the peers in Targets instead"),
@@ -37,17 +29,6 @@ const TARGETS: [&str; 5] = ["Routes.Destination", "Splits", "Redirect", "Failove
 
 const CONNECTION_LIMITS: [&str; 3] =
     ["MaxInboundConnections", "Config.MaxInboundConnections", "UpstreamConfig.*.Limits.MaxConnections"];
-
-/// Fields that apply only to HTTP routing or transparent proxying, which proxies do not offer.
-const INAPPLICABLE: [&str; 7] = [
-    "TransparentProxy.MeshDestinationsOnly",
-    "UpstreamConfig.*.Limits.MaxConcurrentRequests",
-    "UpstreamConfig.*.Limits.MaxPendingRequests",
-    "Routes.Destination.RequestHeaders",
-    "Routes.Destination.ResponseHeaders",
-    "Splits.RequestHeaders",
-    "Splits.ResponseHeaders",
-];
 
 /// Rejects an entry with a restriction that would not be enforced.
 ///
@@ -76,7 +57,10 @@ pub fn check(entry: &Entry) -> Result<(), String> {
     }
     match entry.kind {
         "exported-services" => reject("Services.Namespace", &["default", "*"], use_default),
-        "mesh" => entry.members.get("TLS").map_or(Ok(()), |tls| TlsPolicy::read(tls).map(drop)),
+        "mesh" => {
+            entry.members.get("TLS").map(TlsPolicy::read).transpose()?;
+            entry.members.get("HTTP").map(Normalization::parse).transpose().map(drop)
+        }
         _ => entry.members.get("EnvoyExtensions").map_or(Ok(()), check_extensions),
     }
 }
@@ -98,40 +82,13 @@ pub fn check_extensions(extensions: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// The ways in which an accepted entry behaves differently from what it says.
-#[must_use]
-pub fn warnings(entry: &Entry) -> Vec<String> {
-    if requires_jwt(entry) {
-        let name = &entry.name;
-        return vec![format!(
-            "JWT is not supported, so this entry denies all connections to {name:?}: remove the JWT field and verify \
-             JWTs in the service itself"
-        )];
-    }
-    let denied = entry.list_of("Sources").iter().filter_map(|source| {
-        let (field, name) = (condition(entry, source)?, text_in(source, "Name"));
-        Some(format!(
-            "{field} is not supported, so this entry denies all connections from {name:?}: set only Name, Peer and \
-             Action in each source"
-        ))
-    });
-    let ignored = INAPPLICABLE.iter().filter(|path| !entry.select(path).is_empty());
-    denied
-        .chain(ignored.map(|path| {
-            format!("{path} has no effect: lictor's proxies only forward TCP connections to configured upstreams")
-        }))
-        .collect()
-}
-
-/// The field that makes an intention depend on something that proxies cannot evaluate.
-pub(super) fn condition(entry: &Entry, source: &Value) -> Option<&'static str> {
-    let conditions = [
-        ("JWT", requires_jwt(entry)),
-        ("Permissions", !select(source, "Permissions").is_empty()),
+/// The field by which an intention names a source that lictor cannot identify.
+pub(super) fn foreign_source(source: &Value) -> Option<&'static str> {
+    let fields = [
         ("Partition", !matches!(text_in(source, "Partition"), "" | "default")),
         ("SamenessGroup", !text_in(source, "SamenessGroup").is_empty()),
     ];
-    conditions.into_iter().find_map(|(field, is_set)| is_set.then_some(field))
+    fields.into_iter().find_map(|(field, is_set)| is_set.then_some(field))
 }
 
 /// Whether an intentions entry has a `JWT` field other than an empty block.
@@ -139,9 +96,13 @@ pub(super) fn requires_jwt(entry: &Entry) -> bool {
     entry.select("JWT").into_iter().any(|jwt| !jwt.is_object() || !select(jwt, "*").is_empty())
 }
 
-/// Whether an entry stored by an earlier version delegates authorization to another service.
-pub(super) fn has_external_authorization(entry: &Entry) -> bool {
-    entry.select("EnvoyExtensions.Name").into_iter().any(|name| name == EXTERNAL_AUTHORIZATION)
+/// Why all connections to a service are denied, if an entry stored by an earlier version delegates their authorization.
+pub(super) fn external_authorization(find: &EntryLookup<'_>, service: &str) -> Option<String> {
+    let delegates =
+        |entry: &Entry| entry.select("EnvoyExtensions.Name").iter().any(|name| *name == EXTERNAL_AUTHORIZATION);
+    let entry =
+        [find("service-defaults", service), find("proxy-defaults", "global")].into_iter().flatten().find(delegates)?;
+    Some(format!("Denied because {} uses EnvoyExtensions, which is not supported", Entry::id(entry.kind, &entry.name)))
 }
 
 #[cfg(test)]

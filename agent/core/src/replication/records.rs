@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::acl::enforcement::{BOOTSTRAP_ID, is_bootstrapped};
 use crate::acl::record::Record;
+use crate::mesh::gateway::INLINE_CERTIFICATE;
 use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Command, QueryResult, State};
@@ -39,13 +40,20 @@ pub fn news(state: &State, collections: &[Collection], since: Index) -> QueryRes
     let lists: Vec<_> = collections.iter().map(|collection| state.document_list(*collection)).collect();
     let index = lists.iter().map(|list| list.index).max().unwrap_or(1);
     let since = if since > index { 0 } else { since };
-    let records = || lists.iter().flat_map(|list| &list.value).filter(|document| !is_local(&Record::of(document)));
+    let records = || lists.iter().flat_map(|list| &list.value).filter(|document| is_replicated(document));
     let is_complete =
         since == 0 || collections.iter().any(|collection| state.documents_removed_index(*collection) > since);
     let all = is_complete.then(|| records().map(|document| (document.collection, document.id.clone())).collect());
     let changed = records().filter(|document| document.modify_index > since).map(|document| Document::clone(document));
     let changed = changed.collect();
     QueryResult { index, value: RecordChanges { all, changed } }
+}
+
+/// Local tokens and the private keys of gateways stay in their datacenter.
+fn is_replicated(document: &Document) -> bool {
+    let has_key =
+        document.collection == Collection::ConfigEntry && document.id.split('/').next() == Some(INLINE_CERTIFICATE);
+    !has_key && !is_local(&Record::of(document))
 }
 
 /// Whether a token is for its own data centre alone.

@@ -53,7 +53,7 @@ impl Subject {
     fn includes(&self, service: &Service) -> bool {
         match self {
             Subject::Service(name) => service.name.eq_ignore_ascii_case(name),
-            Subject::Connect(name) => service.mesh_service_name().is_some_and(|own| own.eq_ignore_ascii_case(name)),
+            Subject::Connect(name) => service.serves_in_mesh(name),
         }
     }
 }

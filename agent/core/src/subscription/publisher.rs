@@ -12,7 +12,7 @@ use crate::Instant;
 use crate::acl::{Access, ResolvedToken, Resource};
 use crate::state::State;
 use crate::state::catalog::{HealthInstance, NodeTable};
-use crate::state::tables::{Index, ServiceName};
+use crate::state::tables::{Collection, Index, ServiceName};
 use crate::watch::Topic;
 
 /// The subjects whose versions are remembered.
@@ -60,8 +60,8 @@ impl Version {
 #[derive(Debug)]
 struct History {
     latest: Arc<Version>,
-    /// The indexes of the catalog tables when `latest` was last compared with the state.
-    checked: [Index; 3],
+    /// The indexes of the catalog and the config entries when `latest` was last compared with the state.
+    checked: [Index; 4],
     /// With the time when each was replaced, oldest first.
     earlier: VecDeque<(Instant, Arc<Version>)>,
     polled: Instant,
@@ -94,7 +94,8 @@ impl Publisher {
 
     /// The version of a subject in `state`, which must not be older than that of an earlier call.
     pub fn latest(&mut self, now: Instant, state: &State, subject: &Subject) -> Arc<Version> {
-        let checked = [state.indexes.nodes, state.indexes.services, state.indexes.checks];
+        let entries = state.documents_changed(Collection::ConfigEntry);
+        let checked = [state.indexes.nodes, state.indexes.services, state.indexes.checks, entries];
         let Some(history) = self.subjects.get_mut(subject) else {
             self.make_room();
             let latest = Arc::new(Version::of(state, subject));

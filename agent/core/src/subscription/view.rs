@@ -11,8 +11,9 @@ use imbl::OrdMap;
 
 use super::publisher::Version;
 use super::{Base, Cursor, InstanceKey, InstanceRecords, Subject, Update, digest, key_of};
+use crate::mesh::gateway::TERMINATING;
 use crate::state::State;
-use crate::state::tables::{Check, Index};
+use crate::state::tables::{Check, Index, fold};
 
 /// The approximate memory of a record without its text, including its entries in the state's indexes, in bytes.
 const RECORD_BYTES: usize = 512;
@@ -77,17 +78,21 @@ impl View {
         };
         match &base {
             Base::Empty | Base::Resume { unchanged: None, .. } => {}
-            Base::Delta { removed } => removed.iter().for_each(|key| view.remove(key)),
+            Base::Delta { removed } => removed.iter().for_each(|key| view.remove(subject, key)),
             Base::Resume { unchanged: Some(unchanged), .. } => {
                 let unchanged: BTreeSet<_> = unchanged.iter().collect();
-                view.entries.clone().keys().filter(|key| !unchanged.contains(key)).for_each(|key| view.remove(key));
+                view.entries
+                    .clone()
+                    .keys()
+                    .filter(|key| !unchanged.contains(key))
+                    .for_each(|key| view.remove(subject, key));
             }
         }
         for instance in instances {
             if !is_valid(subject, &instance) {
                 return Err(UpdateError::Invalid);
             }
-            view.insert(instance);
+            view.insert(subject, instance);
             if view.bytes > bytes_max {
                 return Err(UpdateError::TooLarge);
             }
@@ -130,8 +135,9 @@ impl View {
         }
     }
 
-    fn remove(&mut self, key: &InstanceKey) {
+    fn remove(&mut self, subject: &Subject, key: &InstanceKey) {
         let (node, id) = key;
+        Arc::make_mut(&mut self.state).speakers.remove(&(fold(subject.name()), node.clone(), id.clone()));
         self.uncount(key);
         self.drop_checks(node, |check| check.service_id == *id);
         Arc::make_mut(&mut self.state).drop_service(node, id);
@@ -141,7 +147,7 @@ impl View {
         }
     }
 
-    fn insert(&mut self, instance: InstanceRecords) {
+    fn insert(&mut self, subject: &Subject, instance: InstanceRecords) {
         let (key, bytes) = (key_of(&instance.service), bytes_of(&instance));
         let InstanceRecords { node, service, checks } = instance;
         let address = if service.address.is_empty() { &node.address } else { &service.address };
@@ -156,7 +162,11 @@ impl View {
             Arc::make_mut(&mut self.state).store_node(node);
         }
         if self.state.services.get(&key) != Some(&service) {
-            Arc::make_mut(&mut self.state).store_service(service);
+            let state = Arc::make_mut(&mut self.state);
+            // A view has no config entries, so the index records that the server has linked the gateway.
+            if state.store_service(service).kind == TERMINATING && matches!(subject, Subject::Connect(_)) {
+                state.speakers.insert((fold(subject.name()), key.0.clone(), key.1.clone()), ());
+            }
         }
         for check in checks {
             if self.state.checks.get(&(key.0.clone(), check.id.clone())) != Some(&check) {

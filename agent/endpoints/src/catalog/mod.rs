@@ -11,7 +11,6 @@ use agent_core::state::QueryResult;
 use agent_core::state::catalog::Listing;
 use agent_core::state::tables::fold;
 use agent_core::watch::Topic;
-use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
@@ -30,7 +29,6 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/catalog/connect/" => connect).reaching(Reach::Peers),
     route!(GET "/v1/catalog/node/" => node),
     route!(GET "/v1/catalog/node-services/" => node_services),
-    route!(GET "/v1/catalog/gateway-services/" => gateway_services),
 ];
 
 /// The rest of the path, which must name something.
@@ -157,15 +155,4 @@ async fn node_services(api: &ServerApi, request: &Request) -> Result<Response, A
         },
     };
     Ok(answer(api, request, &found, &view))
-}
-
-/// What a gateway serves: nothing, since there are no gateways to configure.
-async fn gateway_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let options = ReadOptions::parse(api, request)?;
-    let name = named(request, "gateway name")?;
-    if !request.authorizer.allows(Access::Read, Resource::Service(name)) {
-        return Err(ApiError::denied());
-    }
-    let found = read(api, &options, Vec::new, |_| QueryResult { index: 1, value: () }).await?;
-    Ok(answer(api, request, &found, &found.value))
 }

@@ -5,14 +5,17 @@ use agent_cluster::mesh::config_entry;
 use agent_core::filter::{Family, Filter, JsonRow};
 use agent_core::mesh::check;
 use agent_core::mesh::entry::{Entry, kind, order};
+use agent_core::mesh::gateway::INLINE_CERTIFICATE;
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
-use agent_http::message::authorize::Authorizer;
+use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::decode::first_value;
+use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
-use serde_json::json;
+use hyper::header::HeaderValue;
+use serde_json::{Value, json};
 
 use super::{may_read, require_write};
 use crate::ServerApi;
@@ -24,7 +27,12 @@ pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/config" => put).reaching(Reach::Primary),
     route!(GET "/v1/config/" => show),
     route!(DELETE "/v1/config/" => delete).reaching(Reach::Primary),
+    route!(GET "/v1/internal/ui/config-warnings" => all_warnings),
 ];
+
+/// The most warning headers in a response, and the most characters in each. Clients limit the size of headers.
+const WARNINGS_MAX: usize = 24;
+const WARNING_CHARS_MAX: usize = 320;
 
 async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
@@ -34,8 +42,62 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_write(api, request, &entry)?;
     let cas = uint(request, "cas")?;
     check(&mut entry).map_err(ApiError::internal)?;
-    let done = config_entry::put(api.server(), entry, cas).await?;
-    Ok(Response::json(request, api.limits.pretty, &done))
+    if entry.kind == INLINE_CERTIFICATE {
+        agent_tls::gateway::certificate(entry.text("Certificate"), entry.text("PrivateKey"))
+            .map_err(ApiError::internal)?;
+    }
+    let done = config_entry::put(api.server(), entry.clone(), cas).await?;
+    Ok(with_warnings(api, &entry, Response::json(request, api.limits.pretty, &done)))
+}
+
+/// Adds a header for each part of an entry that does not behave as written. The body stays as Consul's clients expect it.
+fn with_warnings(api: &ServerApi, entry: &Entry, mut response: Response) -> Response {
+    let mut warnings = config_entry::warnings(api.server(), entry);
+    if warnings.len() > WARNINGS_MAX {
+        let omitted = warnings.drain(WARNINGS_MAX - 1..).count();
+        warnings.push(format!("{omitted} more warnings are in the server's log and on the Mesh page of the web UI"));
+    }
+    for warning in warnings {
+        let printable = warning.chars().map(|one| if one.is_ascii_graphic() || one == ' ' { one } else { '?' });
+        if let Ok(value) = HeaderValue::try_from(printable.take(WARNING_CHARS_MAX).collect::<String>()) {
+            response.headers.append(&names::WARNING, value);
+        }
+    }
+    response
+}
+
+/// An entry as a token may see it. Only a token that could replace a private key may read it.
+fn view(token: &Authorizer, entry: &Entry) -> Value {
+    let has_key = entry.kind == INLINE_CERTIFICATE;
+    if has_key && !token.allows(Access::Write, Resource::Mesh) { entry.redacted_view() } else { entry.view() }
+}
+
+async fn read_all(
+    api: &ServerApi,
+    options: &ReadOptions,
+    kind: Option<&str>,
+) -> Result<ReadResult<Vec<Entry>>, ApiError> {
+    let topics = || vec![Topic::documents(Collection::ConfigEntry)];
+    let query = |state: &State| QueryResult {
+        index: state.documents_changed(Collection::ConfigEntry).max(1),
+        value: Entry::list(state, kind),
+    };
+    read(api, options, topics, query).await
+}
+
+/// The readable entries that have warnings.
+async fn all_warnings(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let found = read_all(api, &ReadOptions::parse(api, request)?, None).await?;
+    let mut views = Vec::new();
+    for entry in found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name)) {
+        let warnings = config_entry::warnings(api.server(), entry);
+        if !warnings.is_empty() {
+            views.push(json!({"Kind": entry.kind, "Name": entry.name, "Warnings": warnings}));
+        }
+        // Compiling regular expressions and key sets takes time.
+        tokio::task::consume_budget().await;
+    }
+    Ok(found.json(api, request, &views))
 }
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -45,19 +107,15 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let kind = if wanted.is_empty() { None } else { Some(kind(wanted).map_err(ApiError::internal)?) };
     let Some(kind) = kind.filter(|_| !name.is_empty()) else {
         let filter = list_filter(request, kind)?;
-        let topics = || vec![Topic::documents(Collection::ConfigEntry)];
-        let ask = |state: &State| QueryResult {
-            index: state.documents_changed(Collection::ConfigEntry).max(1),
-            value: Entry::list(state, kind),
-        };
-        let found = read(api, &options, topics, ask).await?;
+        let found = read_all(api, &options, kind).await?;
         let seen = found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name));
-        let views: Vec<_> = seen.map(Entry::view).filter(|view| filter.matches(&JsonRow(view))).collect();
+        let views = seen.map(|entry| view(&request.authorizer, entry));
+        let views: Vec<_> = views.filter(|view| filter.matches(&JsonRow(view))).collect();
         return Ok(found.json(api, request, &views));
     };
     let found = read_entry(api, &request.authorizer, &options, kind, name).await?;
     Ok(match &found.value {
-        Some(entry) => found.json(api, request, &entry.view()),
+        Some(entry) => with_warnings(api, entry, found.json(api, request, &view(&request.authorizer, entry))),
         None => {
             let why = format!("Config entry not found for {kind:?} / {name:?}");
             found.with_headers(Response::text(StatusCode::NOT_FOUND, why))

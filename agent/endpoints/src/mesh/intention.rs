@@ -80,6 +80,9 @@ fn view(one: &Intention) -> Value {
     if !one.peer.is_empty() {
         view["SourcePeer"] = one.peer.as_str().into();
     }
+    if !one.permissions.is_empty() {
+        view["Permissions"] = one.permissions.clone().into();
+    }
     view
 }
 

@@ -4,6 +4,7 @@ mod authority;
 mod chain;
 mod config_entry;
 pub(super) mod exported;
+mod gateway;
 mod intention;
 mod issuer;
 mod leaf;
@@ -30,6 +31,7 @@ pub(super) const ROUTES: &[&[Route]] = &[
     exported::ROUTES,
     intention::ROUTES,
     chain::ROUTES,
+    gateway::ROUTES,
     authority::ROUTES,
     leaf::ROUTES,
     peering::ROUTES,

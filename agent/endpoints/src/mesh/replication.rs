@@ -2,6 +2,7 @@
 
 use agent_cluster::acl::TokenUse;
 use agent_core::mesh::entry::{Entry, kind};
+use agent_core::mesh::gateway::INLINE_CERTIFICATE;
 use agent_core::mesh::intention::{self, Intention};
 use agent_core::mesh::namespaced::Namespaced;
 use agent_core::replication::records::ENTRIES;
@@ -36,7 +37,12 @@ async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 /// The primary datacenter, if a write must be forwarded there. Entries that were created locally stay local.
 pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.replication.entries_from().filter(|_| !request.is_remote_origin)?;
-    let stored = about(api, request).and_then(|(kind, name)| api.store.read(|state| Entry::find(state, kind, &name)));
+    let changed = about(api, request);
+    // Private keys are not replicated.
+    if changed.as_ref().is_some_and(|(kind, _)| *kind == INLINE_CERTIFICATE) {
+        return None;
+    }
+    let stored = changed.and_then(|(kind, name)| api.store.read(|state| Entry::find(state, kind, &name)));
     let is_primarys = match stored {
         Some(entry) => !entry.source.is_empty(),
         None => creates_in_primary(api, request.authorizer.token()),

@@ -6,7 +6,7 @@ use std::io::Read;
 use std::time::Duration;
 
 use agent_cluster::leader::levels::OutdatedAgents;
-use agent_core::level::{FLEET, MESH, RECOVERY, ROLLOUTS};
+use agent_core::level::{FLEET, GATEWAYS, MESH, RECOVERY, ROLLOUTS};
 use agent_core::state::restore::{CHUNK_LENGTH, ORIGINAL_SIZE_BYTES_MAX, PIECE_BYTES, RestoreChunk};
 use agent_core::state::{Command, snapshot};
 use agent_http::message::{ApiError, Request, Response};
@@ -121,6 +121,7 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
 /// that prevent [`RECOVERY`].
 async fn raise_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
+        api.levels.reach(GATEWAYS).await.err()?;
         api.levels.reach(ROLLOUTS).await.err()?;
         api.levels.reach(FLEET).await.err()?;
         let older = api.levels.reach(RECOVERY).await.err()?;

@@ -27,6 +27,8 @@ pub mod names {
     pub static TOKEN_EXPIRES: HeaderName = HeaderName::from_static("x-lictor-token-expires");
     /// The agent's `acl.default_policy`.
     pub static DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
+    /// A part of a config entry that does not behave as written. The header can be repeated.
+    pub static WARNING: HeaderName = HeaderName::from_static("x-lictor-warning");
     /// How fresh the answer was asked to be.
     pub static CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
 }

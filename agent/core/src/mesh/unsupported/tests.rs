@@ -26,15 +26,17 @@ const UNRESTRICTIVE: &str = "AccessLogs BalanceInboundConnections CaseInsensitiv
     Destination Exact FailoverPolicy Header IdleTimeout IgnoreCase Invert LegacyCreateTime LegacyID LegacyMeta
     LegacyUpdateTime LoadBalancer LocalConnectTimeoutMs LocalRequestTimeoutMs Match MeshGateway Methods Mode NumRetries
     PathExact PathPrefix PathRegex Peering Policy Precedence Prefix PrefixRewrite Present PrioritizeByLocality
-    QueryParam Regex RequestTimeout RetryOn RetryOnConnectFailure RetryOnStatusCodes Suffix";
+    QueryParam Regex RequestTimeout RetryOn RetryOnConnectFailure RetryOnStatusCodes Suffix ValidateClusters";
 
-/// Kinds that configure only listeners which lictor does not have.
-const GATEWAYS: [&str; 2] = ["ingress-gateway", "terminating-gateway"];
+/// The kinds that do not configure sidecars. `gateway::tests` and `access::tests` cover their restrictions.
+const OTHER_KINDS: &str =
+    "api-gateway file-system-certificate http-route ingress-gateway inline-certificate jwt-provider
+    tcp-route terminating-gateway";
 
 #[test]
 fn every_field_is_classified() {
     let mut fields = BTreeSet::new();
-    for (_, members) in KINDS.iter().filter(|(kind, _)| !GATEWAYS.contains(kind)) {
+    for (_, members) in KINDS.iter().filter(|(kind, _)| !OTHER_KINDS.split_whitespace().any(|other| other == *kind)) {
         collect(&Shape::Object(members), &mut fields);
     }
     let classified =
@@ -50,7 +52,7 @@ fn an_unenforceable_restriction_is_rejected_by_name() {
         ("proxy-defaults", "EnvoyExtensions", json!({"Name": "other", "Required": true})),
         ("proxy-defaults", "Config", json!({"bind_address": "10.0.0.1"})),
         ("proxy-defaults", "Config", json!({"max_inbound_connections": "many"})),
-        ("mesh", "HTTP", json!({"SanitizeXForwardedClientCert": true})),
+        ("mesh", "HTTP", json!({"Incoming": {"RequestNormalization": {"HeadersWithUnderscoresAction": "drop"}}})),
         ("mesh", "TLS", json!({"Incoming": {"TLSMinVersion": "TLSv9"}})),
         ("service-resolver", "Redirect", json!({"Service": "db", "Partition": "team"})),
         ("service-resolver", "Failover", json!({"*": {"Targets": [{"Namespace": "team"}]}})),
@@ -71,8 +73,7 @@ fn values_that_restrict_nothing_are_accepted() {
         ("service-resolver", "Redirect", json!({"Service": "db", "Namespace": "default"})),
         ("service-intentions", "JWT", json!({"Providers": []})),
     ] {
-        let entry = entry(kind, field, &value);
-        assert_eq!((check(&entry), warnings(&entry)), (Ok(()), Vec::new()), "{field}");
+        assert_eq!(check(&entry(kind, field, &value)), Ok(()), "{field}");
     }
 }
 

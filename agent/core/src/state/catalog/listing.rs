@@ -121,6 +121,12 @@ impl Listing<'_> {
         QueryResult { index: state.mesh_index(service), value }
     }
 
+    /// The ingress gateways of a service, with their health. Topics and index: [`State::ingress_changes`].
+    pub fn ingress_health(&self, state: &State, service: &str) -> Vec<HealthInstance> {
+        let found = if self.can_read_service(service) { state.ingress_instances(service) } else { Vec::new() };
+        self.select_health(found, &[])
+    }
+
     /// Proxies are listed only to a token that may read their destination.
     fn mesh_capable(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         if self.can_read_service(service) { state.mesh_instances(service) } else { Vec::new() }

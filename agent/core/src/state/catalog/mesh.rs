@@ -1,11 +1,12 @@
-//! Finds the mesh-capable instances of a service: proxies and native instances.
+//! Finds the mesh-capable instances of a service: proxies, native instances and terminating gateways.
 
 use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
 use super::{HealthInstance, fold_name};
-use crate::state::tables::{Index, Service, ServiceName, State};
+use crate::mesh::gateway::TERMINATING;
+use crate::state::tables::{Collection, Index, Service, ServiceName, State};
 use crate::state::write::Write;
 use crate::watch::Topic;
 
@@ -22,6 +23,12 @@ impl Service {
     pub fn mesh_service_name(&self) -> Option<ServiceName> {
         let destination = self.proxy_destination().map(|name| fold_name(&name));
         destination.or_else(|| self.connect_native.then(|| fold_name(&self.name)))
+    }
+
+    /// Whether an instance that is registered under one of [`State::mesh_names`] accepts connections for the service.
+    #[must_use]
+    pub fn serves_in_mesh(&self, service: &str) -> bool {
+        self.kind == TERMINATING || self.mesh_service_name().is_some_and(|own| own.eq_ignore_ascii_case(service))
     }
 
     /// The destination service of a proxy, as registered.
@@ -50,14 +57,17 @@ impl State {
     /// What a list of the instances that speak for a service depends on: any change of it wakes one of these.
     #[must_use]
     pub fn mesh_topics(&self, service: &str) -> Vec<Topic> {
-        self.mesh_names(service).into_iter().map(Topic::Service).chain([Topic::SPEAKERS]).collect()
+        // The wildcard of a terminating gateway covers a service while it is registered.
+        let links = [Topic::documents(Collection::ConfigEntry), Topic::ServiceInstances(fold_name(service))];
+        self.mesh_names(service).into_iter().map(Topic::Service).chain([Topic::SPEAKERS]).chain(links).collect()
     }
 
     /// When such a list last changed, or later: any instance may begin or end to speak for the service.
     #[must_use]
     pub fn mesh_index(&self, service: &str) -> Index {
         let names = self.mesh_names(service);
-        names.iter().map(|name| self.service_index(name)).max().unwrap_or(1).max(self.indexes.services)
+        let links = self.indexes.services.max(self.entries_index(TERMINATING)).max(1);
+        names.iter().map(|name| self.service_index(name)).fold(links, Index::max)
     }
 
     /// The folded names under which the instances are registered that speak the mesh protocol for a service.
@@ -67,7 +77,7 @@ impl State {
         let from = (service.clone(), String::new(), String::new());
         let speakers = self.speakers.range(from..).map(|(key, ())| key).take_while(|(of, ..)| *of == service);
         let instances = speakers.filter_map(|(_, node, id)| self.services.find(node, id));
-        instances.map(|instance| fold_name(&instance.name)).collect()
+        instances.map(|instance| fold_name(&instance.name)).chain(self.gateways_of(TERMINATING, &service)).collect()
     }
 
     /// The instances that speak the mesh protocol for a service, with their health, by node and id.
@@ -75,8 +85,7 @@ impl State {
     pub fn mesh_instances(&self, service: &str) -> Vec<HealthInstance> {
         let (names, service) = (self.mesh_names(service), fold_name(service));
         let found = names.iter().flat_map(|name| self.health_instances(name, &[]).value);
-        let mut found: Vec<HealthInstance> =
-            found.filter(|one| one.service.mesh_service_name().as_ref() == Some(&service)).collect();
+        let mut found: Vec<HealthInstance> = found.filter(|one| one.service.serves_in_mesh(&service)).collect();
         found.sort_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));
         found
     }

@@ -1,0 +1,176 @@
+//! The intentions of one destination, compiled so that its proxy authorizes connections and requests without a server.
+//!
+//! [`ServiceIntentions::access`] decides a connection. If the decision depends on the request, the proxy calls
+//! [`RequestRules::authorize`] for every request. A rule that cannot be read denies.
+
+mod request;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::chain::EntryLookup;
+use super::entry::{Entry, text_in};
+use super::intention::{self, Decision, Intention};
+use super::jwt_provider::{self, Provider, RemoteJwks};
+use super::namespaced::Namespaced;
+use super::unsupported;
+
+pub use request::{Denial, RequestRules};
+pub(super) use request::{JwtRequirement, Permission, canonical_permissions};
+
+/// The decision for a connection.
+#[derive(Clone)]
+pub enum Access {
+    /// The connection and all its requests are allowed.
+    Allow,
+    /// The connection is denied, for this reason.
+    Deny(String),
+    /// Each request must be authorized. A proxy that does not parse the connection as HTTP must reject it.
+    PerRequest(Arc<RequestRules>),
+}
+
+/// The providers that the intentions name and that exist, by lowercase name.
+type Providers = BTreeMap<String, Provider>;
+
+/// All intentions that apply to one destination service.
+pub struct ServiceIntentions {
+    /// The entries for the service and for the wildcards, the most specific first.
+    entries: Vec<EntryRules>,
+    providers: Arc<Providers>,
+    /// Why every connection is denied.
+    closed: Option<String>,
+}
+
+struct EntryRules {
+    /// Applies to every source, including those that the entry does not list.
+    jwt: Result<Option<Arc<JwtRequirement>>, String>,
+    sources: Vec<Source>,
+}
+
+struct Source {
+    intention: Intention,
+    /// The members of a sameness group are unknown, so any peer may be one.
+    matches_any_peer: bool,
+    rule: Rule,
+}
+
+enum Rule {
+    Allow,
+    Permissions(Arc<[Permission]>),
+    Deny(String),
+}
+
+impl ServiceIntentions {
+    /// Compiles the intentions of a destination.
+    #[must_use]
+    pub fn read(find: &EntryLookup<'_>, service: &str) -> ServiceIntentions {
+        let destination = Namespaced::new("", service);
+        let found = intention::entry_names(&destination).into_iter().filter_map(|name| find(intention::KIND, &name));
+        let entries: Vec<EntryRules> = found.map(|entry| EntryRules::read(&entry)).collect();
+        let mut providers = Providers::new();
+        for name in entries.iter().flat_map(EntryRules::providers) {
+            if !providers.contains_key(name)
+                && let Some(Ok(provider)) = find(jwt_provider::KIND, name).as_ref().map(Provider::read)
+            {
+                providers.insert(name.to_owned(), provider);
+            }
+        }
+        let closed = unsupported::external_authorization(find, service);
+        ServiceIntentions { entries, providers: Arc::new(providers), closed }
+    }
+
+    /// The key sets that the proxy must fetch.
+    #[must_use]
+    pub fn remote_jwks(&self) -> Vec<RemoteJwks> {
+        self.providers.values().filter_map(Provider::remote).cloned().collect()
+    }
+
+    /// Decides a connection from a service. `peer` is empty for this cluster. `default` applies if nothing matches.
+    #[must_use]
+    pub fn access(&self, source: &str, peer: &str, default: &Decision) -> Access {
+        if let Some(reason) = &self.closed {
+            return Access::Deny(reason.clone());
+        }
+        let (source, mut required, mut matched) = (Namespaced::new("", source), Vec::new(), None);
+        for entry in &self.entries {
+            match &entry.jwt {
+                Ok(jwt) => required.extend(jwt.clone()),
+                Err(reason) => return Access::Deny(reason.clone()),
+            }
+            matched = entry.best_match(&source, peer);
+            if matched.is_some() {
+                break;
+            }
+        }
+        let permissions = match matched {
+            Some(Rule::Deny(reason)) => return Access::Deny(reason.clone()),
+            None if !default.allowed => return Access::Deny(default.reason.clone()),
+            Some(Rule::Permissions(permissions)) => Some(Arc::clone(permissions)),
+            Some(Rule::Allow) | None => None,
+        };
+        // The service trusts a payload header, so no caller may send one.
+        let forwards_payload = self.providers.values().any(|provider| provider.payload_header.is_some());
+        if permissions.is_none() && required.is_empty() && !forwards_payload {
+            return Access::Allow;
+        }
+        Access::PerRequest(Arc::new(RequestRules {
+            allows_unmatched: permissions.is_none() || default.allowed,
+            permissions: permissions.unwrap_or_default(),
+            required,
+            providers: Arc::clone(&self.providers),
+        }))
+    }
+}
+
+impl EntryRules {
+    fn read(entry: &Entry) -> EntryRules {
+        let jwt = JwtRequirement::of_entry(entry).map(|jwt| jwt.map(Arc::new));
+        EntryRules {
+            jwt: jwt.map_err(|why| format!("Denied because {} is invalid: {why}", Entry::id(entry.kind, &entry.name))),
+            sources: entry.list_of("Sources").iter().map(|source| Source::read(entry, source)).collect(),
+        }
+    }
+
+    fn providers(&self) -> impl Iterator<Item = &str> {
+        let permissions = self.sources.iter().flat_map(|source| match &source.rule {
+            Rule::Permissions(permissions) => &permissions[..],
+            Rule::Allow | Rule::Deny(_) => &[],
+        });
+        let own = self.jwt.iter().flatten().map(|jwt| &**jwt);
+        own.chain(permissions.filter_map(|permission| permission.jwt.as_ref())).flat_map(JwtRequirement::providers)
+    }
+
+    /// The rule of the matching source with the highest precedence. The stricter rule wins a tie.
+    fn best_match(&self, source: &Namespaced, peer: &str) -> Option<&Rule> {
+        let matching = self.sources.iter().filter(|one| {
+            one.intention.source.covers(source)
+                && (one.matches_any_peer || one.intention.peer.eq_ignore_ascii_case(peer))
+        });
+        let strictness = |rule: &Rule| match rule {
+            Rule::Allow => 0,
+            Rule::Permissions(_) => 1,
+            Rule::Deny(_) => 2,
+        };
+        matching.max_by_key(|one| (one.intention.precedence(), strictness(&one.rule))).map(|one| &one.rule)
+    }
+}
+
+impl Source {
+    fn read(entry: &Entry, fields: &Value) -> Source {
+        let intention = Intention::of(entry, fields);
+        let rule = match (unsupported::foreign_source(fields), Permission::of_source(fields)) {
+            (Some(field), _) => {
+                Rule::Deny(format!("Denied because the intention uses {field}, which is not supported"))
+            }
+            (None, Err(why)) => Rule::Deny(format!("Denied because the intention is invalid: {why}")),
+            (None, Ok(permissions)) if !permissions.is_empty() => Rule::Permissions(permissions.into()),
+            (None, Ok(_)) if text_in(fields, "Action") == "allow" => Rule::Allow,
+            (None, Ok(_)) => Rule::Deny(format!("Matched intention: {}", intention.line())),
+        };
+        Source { intention, matches_any_peer: !text_in(fields, "SamenessGroup").is_empty(), rule }
+    }
+}

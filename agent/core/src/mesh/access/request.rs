@@ -1,0 +1,251 @@
+//! Authorizes one HTTP request by the permissions and JWT requirements of an intention.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::Providers;
+use crate::mesh::entry::{Entry, items, text_in};
+use crate::mesh::jwt_provider::{KeyLookup, VerifiedToken, includes};
+use crate::mesh::kinds::{HEADER_MATCH, TEXTS};
+use crate::mesh::normalization::lenient_reading;
+use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch};
+use crate::mesh::shape::FieldVisibility::IfSet;
+use crate::mesh::shape::Shape::{List, Object, Text};
+use crate::mesh::shape::{self, Member, Shape};
+use crate::state::tables::UnixMs;
+
+const CLAIM: Shape = Object(&[Member("Path", TEXTS, IfSet), Member("Value", Text, IfSet)]);
+
+const PROVIDER: Shape = Object(&[Member("Name", Text, IfSet), Member("VerifyClaims", List(&CLAIM), IfSet)]);
+
+const JWT: &[Member] = &[Member("Providers", List(&PROVIDER), IfSet)];
+
+const HTTP: Shape = Object(&[
+    Member("PathExact", Text, IfSet),
+    Member("PathPrefix", Text, IfSet),
+    Member("PathRegex", Text, IfSet),
+    Member("Header", List(&HEADER_MATCH), IfSet),
+    Member("Methods", TEXTS, IfSet),
+]);
+
+const PERMISSION: &[Member] =
+    &[Member("Action", Text, IfSet), Member("HTTP", HTTP, IfSet), Member("JWT", Object(JWT), IfSet)];
+
+/// Why a request is not forwarded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Denial {
+    /// 401 if the request lacks a valid JWT, and otherwise 403.
+    pub status: u16,
+    /// The reason. It contains no part of a token.
+    pub reason: String,
+}
+
+/// The rules for the requests of one source service.
+pub struct RequestRules {
+    pub(super) required: Vec<Arc<JwtRequirement>>,
+    /// The first one that matches decides.
+    pub(super) permissions: Arc<[Permission]>,
+    pub(super) allows_unmatched: bool,
+    pub(super) providers: Arc<Providers>,
+}
+
+/// One item of `Permissions`.
+pub(in crate::mesh) struct Permission {
+    allows: bool,
+    http: RequestMatch,
+    pub jwt: Option<JwtRequirement>,
+}
+
+/// A `JWT` block. A request satisfies it with a token of any one provider.
+pub(in crate::mesh) struct JwtRequirement(Vec<ProviderClaims>);
+
+struct ProviderClaims {
+    /// In lowercase.
+    provider: String,
+    /// The path and the value of each claim that the token must have.
+    claims: Vec<(Vec<String>, String)>,
+}
+
+/// The permissions of a source under the field names of the API. They are stored as written.
+pub(in crate::mesh) fn canonical_permissions(source: &Value) -> Result<Vec<Value>, String> {
+    let read = |(place, written)| {
+        shape::read(written, PERMISSION).map(Value::Object).map_err(|why| format!("Permissions[{place}]: {why}"))
+    };
+    shape::select(source, "Permissions").into_iter().enumerate().map(read).collect()
+}
+
+impl Permission {
+    /// Reads the permissions of a source, of which there may be none.
+    pub fn of_source(source: &Value) -> Result<Vec<Permission>, String> {
+        let written = canonical_permissions(source)?;
+        if !written.is_empty() && !text_in(source, "Action").is_empty() {
+            return Err("Action must be omitted if Permissions are specified".to_owned());
+        }
+        let read = |(place, fields)| Permission::read(fields).map_err(|why| format!("Permissions[{place}].{why}"));
+        written.iter().enumerate().map(read).collect()
+    }
+
+    fn read(fields: &Value) -> Result<Permission, String> {
+        let allows = match text_in(fields, "Action") {
+            "allow" => true,
+            "deny" => false,
+            _ => return Err("Action must be allow or deny".to_owned()),
+        };
+        // A deny with such a path would never match.
+        for field in ["PathExact", "PathPrefix"] {
+            if fields["HTTP"][field].as_str().is_some_and(|path| !path.starts_with('/')) {
+                return Err(format!("HTTP.{field} must start with a slash"));
+            }
+        }
+        let http = RequestMatch::read(&fields["HTTP"]).map_err(|why| format!("HTTP: {why}"))?;
+        Ok(Permission { allows, http, jwt: JwtRequirement::read(&fields["JWT"])? })
+    }
+}
+
+impl JwtRequirement {
+    /// Reads the `JWT` field of a `service-intentions` entry.
+    pub fn of_entry(entry: &Entry) -> Result<Option<JwtRequirement>, String> {
+        let Some(written) = entry.members.get("JWT") else { return Ok(None) };
+        JwtRequirement::read(&Value::Object(shape::read(written, JWT).map_err(|why| format!("JWT: {why}"))?))
+    }
+
+    fn read(fields: &Value) -> Result<Option<JwtRequirement>, String> {
+        let claim = |claim: &Value| {
+            let path: Vec<String> =
+                items(claim.get("Path")).iter().map(|key| key.as_str().unwrap_or_default().to_owned()).collect();
+            match path.is_empty() {
+                true => Err("JWT.Providers.VerifyClaims.Path must name a claim".to_owned()),
+                false => Ok((path, text_in(claim, "Value").to_owned())),
+            }
+        };
+        let mut providers = Vec::new();
+        for provider in items(fields.get("Providers")) {
+            let claims = items(provider.get("VerifyClaims")).iter().map(claim).collect::<Result<_, _>>()?;
+            match text_in(provider, "Name") {
+                "" => return Err("JWT.Providers.Name must name a jwt-provider entry".to_owned()),
+                name => providers.push(ProviderClaims { provider: name.to_lowercase(), claims }),
+            }
+        }
+        Ok((!providers.is_empty()).then_some(JwtRequirement(providers)))
+    }
+
+    pub fn providers(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|one| one.provider.as_str())
+    }
+}
+
+impl RequestRules {
+    /// Authorizes a request whose path has been normalized. Returns the changes to make to its headers.
+    ///
+    /// # Errors
+    /// The request is denied.
+    pub fn authorize(
+        &self,
+        request: &dyn RequestHead,
+        keys: &KeyLookup<'_>,
+        now_ms: UnixMs,
+    ) -> Result<HeaderChanges, Denial> {
+        let mut tokens = Tokens { providers: &self.providers, request, keys, now_ms, verified: BTreeMap::new() };
+        for requirement in &self.required {
+            tokens.satisfy(requirement)?;
+        }
+        self.permit(request, &mut tokens)?;
+        // Many servers read `//admin` or `/public/..%2Fadmin` as `/admin`, so that reading must be allowed too.
+        if let Some(path) = lenient_reading(request.path()) {
+            self.permit(&WithPath { request, path }, &mut tokens)?;
+        }
+        Ok(tokens.header_changes())
+    }
+
+    fn permit(&self, request: &dyn RequestHead, tokens: &mut Tokens<'_>) -> Result<(), Denial> {
+        let mut unsatisfied = None;
+        for (place, permission) in self.permissions.iter().enumerate().filter(|(_, one)| one.http.matches(request)) {
+            match (permission.jwt.as_ref().map_or(Ok(()), |jwt| tokens.satisfy(jwt)), permission.allows) {
+                (Ok(()), true) => return Ok(()),
+                (Ok(()), false) => return Err(forbidden(format!("Permissions[{place}] denies the request"))),
+                (Err(denial), true) => unsatisfied = Some(denial),
+                (Err(_), false) => {}
+            }
+        }
+        // The default policy must not admit a request that a permission allows only with a token.
+        match unsatisfied {
+            Some(denial) => Err(denial),
+            None if self.allows_unmatched => Ok(()),
+            None => Err(forbidden("no permission matches the request, and the default policy is deny".to_owned())),
+        }
+    }
+}
+
+fn forbidden(reason: String) -> Denial {
+    Denial { status: 403, reason }
+}
+
+/// The tokens of one request. Each provider verifies at most one signature.
+struct Tokens<'a> {
+    providers: &'a Providers,
+    request: &'a dyn RequestHead,
+    keys: &'a KeyLookup<'a>,
+    now_ms: UnixMs,
+    verified: BTreeMap<&'a str, Result<VerifiedToken, String>>,
+}
+
+impl Tokens<'_> {
+    fn satisfy(&mut self, requirement: &JwtRequirement) -> Result<(), Denial> {
+        let Tokens { providers, request, keys, now_ms, .. } = *self;
+        let mut denial = Denial { status: 401, reason: "the intention's jwt-provider entry does not exist".to_owned() };
+        for ProviderClaims { provider, claims } in &requirement.0 {
+            let Some((name, provider)) = providers.get_key_value(provider) else { continue };
+            let token = self.verified.entry(name.as_str()).or_insert_with(|| provider.verify(request, keys, now_ms));
+            let has = |token: &VerifiedToken, (path, value): &(Vec<String>, String)| {
+                includes(path.iter().fold(&token.claims, |parent, key| &parent[key.as_str()]), value)
+            };
+            match &*token {
+                Ok(token) if claims.iter().all(|claim| has(token, claim)) => return Ok(()),
+                Ok(_) => denial = forbidden("the JWT lacks a required claim".to_owned()),
+                Err(reason) if denial.status == 401 => denial.reason.clone_from(reason),
+                Err(_) => {}
+            }
+        }
+        Err(denial)
+    }
+
+    fn header_changes(self) -> HeaderChanges {
+        let mut changes = HeaderChanges::default();
+        for (name, provider) in self.providers {
+            let token = self.verified.get(name.as_str()).and_then(|token| token.as_ref().ok());
+            changes.remove.extend(token.and_then(|token| token.consumed_header.clone()));
+            changes.remove.extend(provider.payload_header.clone());
+            changes.set.extend(provider.payload_header.clone().zip(token.map(|token| token.payload.clone())));
+        }
+        // A header that is set is replaced anyway, so the order in which the changes are applied does not matter.
+        changes.remove.retain(|name| changes.set.iter().all(|(set, _)| set != name));
+        changes
+    }
+}
+
+/// A request with another path.
+struct WithPath<'a> {
+    request: &'a dyn RequestHead,
+    path: String,
+}
+
+impl RequestHead for WithPath<'_> {
+    fn method(&self) -> &str {
+        self.request.method()
+    }
+
+    fn path(&self) -> &str {
+        &self.path
+    }
+
+    fn query(&self) -> &str {
+        self.request.query()
+    }
+
+    fn header(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.request.header(name)
+    }
+}

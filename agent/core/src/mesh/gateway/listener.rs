@@ -1,0 +1,163 @@
+//! The compiled listeners of an ingress or API gateway, and how they route a request.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use crate::mesh::proxy_policy::TlsParameters;
+use crate::mesh::routing::{RequestHead, RequestMatch, RoutePolicy, TextMatch, UpstreamSettings};
+
+/// One port of a gateway.
+pub struct Listener {
+    /// The TCP port.
+    pub port: u16,
+    /// How TLS is terminated; `None` for plaintext.
+    pub tls: Option<ListenerTls>,
+    /// Where traffic goes.
+    pub routes: Routes,
+}
+
+/// The TLS settings of a listener.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ListenerTls {
+    /// The allowed versions and cipher suites.
+    pub parameters: TlsParameters,
+    /// A client gets the first one that is valid for its server name, or else the first one.
+    pub certificates: Vec<Certificate>,
+}
+
+/// The source of a listener's certificate.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Certificate {
+    /// The gateway's leaf certificate from the mesh CA.
+    Mesh,
+    /// An `inline-certificate` entry.
+    Inline {
+        /// The certificate and its intermediates, as PEM.
+        chain: String,
+        /// The private key, as PEM.
+        key: String,
+    },
+    /// A `file-system-certificate` entry.
+    Files {
+        /// The path of the certificate and its intermediates.
+        chain: String,
+        /// The path of the private key.
+        key: String,
+    },
+}
+
+/// The routes of a listener.
+pub enum Routes {
+    /// Every connection goes to one service.
+    Tcp(Box<Backend>),
+    /// Each request is routed by its host and then by the rules of that host.
+    Http(VirtualHosts),
+}
+
+/// A service to which a gateway forwards traffic.
+#[derive(Clone, Debug, Default)]
+pub struct Backend {
+    /// The service name.
+    pub service: String,
+    /// The limits and the passive health check.
+    pub settings: UpstreamSettings,
+    /// The rewrite, header changes, timeouts and retries.
+    pub policy: RoutePolicy,
+    /// Whether a wildcard added the service. Most of those never receive a request.
+    pub from_wildcard: bool,
+    pub(super) weight: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Rule {
+    pub conditions: RequestMatch,
+    pub backends: Vec<Backend>,
+}
+
+/// The rules of an HTTP listener by host pattern: `a.b`, `*.b`, `a.*` or `*`.
+#[derive(Default)]
+pub struct VirtualHosts(BTreeMap<String, Vec<Rule>>);
+
+impl Routes {
+    /// Every backend. A service can appear more than once.
+    #[must_use]
+    pub fn backends(&self) -> Vec<&Backend> {
+        match self {
+            Routes::Tcp(backend) => vec![backend],
+            Routes::Http(hosts) => hosts.0.values().flatten().flat_map(|rule| &rule.backends).collect(),
+        }
+    }
+}
+
+impl VirtualHosts {
+    /// Adds a rule after those that are at least as specific.
+    pub(super) fn add(&mut self, pattern: &str, rule: Rule) {
+        let rules = self.0.entry(host_name(pattern)).or_default();
+        rules.insert(rules.partition_point(|earlier| earlier.rank() <= rule.rank()), rule);
+    }
+
+    /// Selects the backend of a request and, if the route rewrites it, the new path. `random` selects by weight.
+    #[must_use]
+    pub fn route(&self, request: &dyn RequestHead, random: u64) -> Option<(&Backend, Option<String>)> {
+        let rules = self.rules(&host_name(&request.header("host").unwrap_or_default()))?;
+        let rule = rules.iter().find(|rule| rule.conditions.matches(request))?;
+        let backend = rule.by_weight(random)?;
+        match &backend.policy.prefix_rewrite {
+            Some(replacement) => Some((backend, Some(rule.rewrite(request.path(), replacement)?))),
+            None => Some((backend, None)),
+        }
+    }
+
+    /// The rules of the most specific pattern. A request never falls through to those of another host.
+    fn rules(&self, host: &str) -> Option<&Vec<Rule>> {
+        let suffixes = host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..]));
+        let prefixes = host.rmatch_indices('.').map(|(dot, _)| format!("{}*", &host[..=dot]));
+        let by_wildcard = || suffixes.chain(prefixes).find_map(|pattern| self.0.get(&pattern));
+        self.0.get(host).or_else(|| (host.len() <= HOST_BYTES_MAX).then(by_wildcard)?).or_else(|| self.0.get("*"))
+    }
+}
+
+/// The longest DNS name.
+const HOST_BYTES_MAX: usize = 253;
+
+/// A host in lowercase, without a port or a final dot.
+pub(super) fn host_name(host: &str) -> String {
+    let name = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
+    name.map_or(host, |(name, _)| name).trim_end_matches('.').to_ascii_lowercase()
+}
+
+impl Rule {
+    /// The precedence of the Kubernetes Gateway API; the lowest rank wins.
+    fn rank(&self) -> Reverse<(u8, usize, bool, usize, usize)> {
+        let RequestMatch { path, methods, headers, query, .. } = &self.conditions;
+        let (kind, length) = match path {
+            Some(TextMatch::Exact(path)) => (3, path.len()),
+            Some(TextMatch::Prefix(path)) if path != "/" => (2, path.len()),
+            Some(TextMatch::Regex(_)) => (1, 0),
+            _ => (0, 0),
+        };
+        Reverse((kind, length, !methods.is_empty(), headers.len(), query.len()))
+    }
+
+    fn by_weight(&self, random: u64) -> Option<&Backend> {
+        let weight = |backend: &Backend| u64::from(backend.weight.max(1));
+        let mut remaining = random.checked_rem(self.backends.iter().map(weight).sum())?;
+        self.backends.iter().find(|backend| {
+            let is_selected = remaining < weight(backend);
+            remaining = remaining.saturating_sub(weight(backend));
+            is_selected
+        })
+    }
+
+    /// Replaces the matched prefix. `None` if the result would leave the replacement, as `/api../x` could.
+    fn rewrite(&self, path: &str, replacement: &str) -> Option<String> {
+        let prefix = match &self.conditions.path {
+            Some(TextMatch::Exact(_) | TextMatch::Regex(_)) => path,
+            Some(TextMatch::Prefix(prefix)) => prefix.trim_end_matches('/'),
+            _ => "",
+        };
+        let rest = path.get(prefix.len()..)?;
+        let start = if rest.starts_with('/') { replacement.trim_end_matches('/') } else { replacement };
+        Some(format!("{start}{rest}")).filter(|path| path.split('/').all(|segment| segment != ".."))
+    }
+}

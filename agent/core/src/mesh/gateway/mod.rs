@@ -1,0 +1,96 @@
+//! The rules of the gateways that an agent runs.
+//!
+//! A server collects the config entries of one gateway in a [`Snapshot`]. The agent compiles an `ingress-gateway` entry,
+//! or an `api-gateway` entry with its routes, into the same [`Listener`]s. [`Link`]s list the services of a gateway, for
+//! the catalog and for terminating gateways.
+
+mod api;
+mod http_route;
+mod ingress;
+mod links;
+mod listener;
+pub(super) mod shapes;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+
+use serde_json::Value;
+
+use super::chain::EntryLookup;
+use super::entry::{Entry, items, text_in};
+
+pub use links::Link;
+pub use listener::{Backend, Certificate, Listener, ListenerTls, Routes, VirtualHosts};
+pub use snapshot::Snapshot;
+
+/// The kind of an ingress gateway's service and config entry.
+pub const INGRESS: &str = "ingress-gateway";
+/// The kind of an API gateway's service and config entry.
+pub const API: &str = "api-gateway";
+/// The kind of a terminating gateway's service and config entry.
+pub const TERMINATING: &str = "terminating-gateway";
+/// The kinds of gateways.
+pub const KINDS: [&str; 3] = [INGRESS, API, TERMINATING];
+
+/// The kind of the entries that route HTTP requests at an API gateway.
+pub const HTTP_ROUTE: &str = "http-route";
+/// The kind of the entries that route TCP connections at an API gateway.
+pub const TCP_ROUTE: &str = "tcp-route";
+/// The kind of the entries that contain a certificate and its private key.
+pub const INLINE_CERTIFICATE: &str = "inline-certificate";
+/// The kind of the entries that name the files of a certificate and its private key.
+pub const FILE_CERTIFICATE: &str = "file-system-certificate";
+
+/// Validates an entry of one of the API gateway's kinds, and fills in its defaults.
+pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
+    match entry.kind {
+        API => api::check(entry),
+        HTTP_ROUTE | TCP_ROUTE => api::check_route(entry),
+        _ => api::certificate(&entry.view()).map(drop),
+    }
+}
+
+/// The parts of an entry that a gateway does not serve, given the other entries.
+pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+    match entry.kind {
+        INGRESS => ingress::problems(entry, find),
+        API => api::problems(entry, find),
+        HTTP_ROUTE | TCP_ROUTE => api::route_problems(entry, find),
+        _ => Vec::new(),
+    }
+}
+
+/// The DNS names in the leaf certificate of an ingress gateway. There are none unless a listener uses TLS.
+#[must_use]
+pub fn certificate_names(entry: &Entry, datacenter: &str) -> Vec<String> {
+    ingress::certificate_names(&entry.view(), datacenter)
+}
+
+/// The protocol of a service, by name.
+pub(super) fn protocol(find: &EntryLookup<'_>, service: &str) -> String {
+    let own = find("service-defaults", service).map(|entry| entry.text("Protocol").to_lowercase());
+    let global = || Some(text_in(find("proxy-defaults", "global")?.members.get("Config")?, "protocol").to_lowercase());
+    let is_set = |protocol: &String| !protocol.is_empty();
+    own.filter(is_set).or_else(global).filter(is_set).unwrap_or_else(|| "tcp".to_owned())
+}
+
+fn list<'a>(fields: &'a Value, name: &str) -> &'a [Value] {
+    items(fields.get(name))
+}
+
+fn texts<'a>(fields: &'a Value, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    list(fields, name).iter().filter_map(Value::as_str)
+}
+
+fn port(listener: &Value) -> Result<u16, String> {
+    let port = listener["Port"].as_u64().and_then(|port| u16::try_from(port).ok());
+    port.filter(|port| *port > 0).ok_or_else(|| "Port must be between 1 and 65535".to_owned())
+}
+
+/// Rejects a reference to another namespace or partition, which must not reach the local service of that name.
+fn check_tenancy(reference: &Value) -> Result<(), String> {
+    match ["Namespace", "Partition"].into_iter().find(|field| !matches!(text_in(reference, field), "" | "default")) {
+        Some(field) => Err(format!("{field} is not supported: remove the field or use \"default\"")),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,94 @@
+//! Everything that an agent needs from the servers to run one gateway.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{API, INGRESS, Link, Listener, TERMINATING, api, ingress, list, protocol};
+use crate::mesh::entry::{Entry, text_in};
+use crate::mesh::normalization::Normalization;
+use crate::mesh::shape::select;
+use crate::state::tables::Collection;
+use crate::state::{QueryResult, State};
+use crate::watch::Topic;
+
+/// The configuration of one gateway. It can contain private keys, and so has no `Debug`.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Snapshot {
+    /// The gateway's entry; null if there is none.
+    gateway: Value,
+    /// The `mesh` entry; null if there is none.
+    mesh: Value,
+    /// The routes and certificates of an API gateway.
+    entries: Vec<Value>,
+    /// The services of the gateway.
+    pub links: Vec<Link>,
+}
+
+impl Snapshot {
+    /// The listeners of an ingress or API gateway, or why one stays closed.
+    #[must_use]
+    pub fn listeners(&self) -> Vec<Result<Listener, String>> {
+        match text_in(&self.gateway, "Kind") {
+            INGRESS => ingress::listeners(&self.gateway, &self.links),
+            API => api::listeners(&self.gateway, &self.entries),
+            _ => Vec::new(),
+        }
+    }
+
+    /// How requests are normalized before they are routed.
+    #[must_use]
+    pub fn normalization(&self) -> Normalization {
+        Normalization::read(&self.mesh)
+    }
+
+    /// The names for which an ingress gateway needs a certificate from the mesh CA. Another list needs a new one.
+    #[must_use]
+    pub fn certificate_names(&self) -> Vec<String> {
+        if self.gateway["Kind"] == INGRESS { ingress::certificate_names(&self.gateway, "") } else { Vec::new() }
+    }
+}
+
+impl State {
+    /// The configuration of a gateway. Topics: [`State::gateway_topics`].
+    #[must_use]
+    pub fn gateway_snapshot(&self, kind: &str, name: &str) -> QueryResult<Snapshot> {
+        let view = |kind: &str, name: &str| Entry::find(self, kind, name).as_ref().map(Entry::view);
+        let gateway = self.gateway_entry(kind, name).as_ref().map(Entry::view).unwrap_or_default();
+        let mut entries = Vec::new();
+        if kind == API {
+            let listeners = list(&gateway, "Listeners");
+            entries
+                .extend(self.routes().filter(|route| listeners.iter().any(|one| api::is_bound(route, &gateway, one))));
+            let references = select(&gateway, "Listeners.TLS.Certificates").into_iter();
+            entries.extend(references.filter_map(|one| view(text_in(one, "Kind"), text_in(one, "Name"))));
+        }
+        let index = match self.has_wildcard(kind, name) {
+            true => self.gateway_links_index(),
+            false => self.documents_changed(Collection::ConfigEntry),
+        };
+        let (mesh, mut links) = (view("mesh", "global").unwrap_or_default(), self.gateway_links(kind, name));
+        for link in links.iter_mut().filter(|_| kind == TERMINATING) {
+            link.protocol = protocol(&|kind, name| Entry::find(self, kind, name), &link.service);
+        }
+        QueryResult { index, value: Snapshot { gateway, mesh, entries, links } }
+    }
+
+    /// The topics of a gateway's configuration. Only a gateway with a wildcard depends on the catalog.
+    #[must_use]
+    pub fn gateway_topics(&self, kind: &str, name: &str) -> Vec<Topic> {
+        match self.has_wildcard(kind, name) {
+            true => Topic::gateway_links(),
+            false => vec![Topic::documents(Collection::ConfigEntry)],
+        }
+    }
+
+    fn has_wildcard(&self, kind: &str, name: &str) -> bool {
+        Entry::find(self, kind, name).is_some_and(|entry| {
+            ["Services.Name", "Listeners.Services.Name"]
+                .iter()
+                .flat_map(|path| entry.select(path))
+                .any(|one| one == "*")
+        })
+    }
+}

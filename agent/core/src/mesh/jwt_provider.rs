@@ -1,0 +1,271 @@
+//! The `jwt-provider` entry: where a request carries a JSON Web Token, and how a proxy verifies the token.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_compat::duration;
+use agent_compat::go::parse_query;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+
+use super::entry::{Entry, items, text_in};
+use super::routing::RequestHead;
+use crate::acl::jwt::Jwt;
+pub use crate::acl::key_set::KeySet;
+use crate::state::tables::UnixMs;
+
+/// The kind of the entry.
+pub const KIND: &str = "jwt-provider";
+
+const DEFAULT_CLOCK_SKEW_S: u64 = 30;
+const DEFAULT_CACHE: Duration = Duration::from_secs(300);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The shortest time for which a remote key set is cached.
+const CACHE_MIN: Duration = Duration::from_secs(1);
+
+/// Finds the key set that a proxy has fetched for a provider.
+pub type KeyLookup<'a> = dyn Fn(&str) -> Option<Arc<KeySet>> + 'a;
+
+/// A key set that a proxy must fetch.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RemoteJwks {
+    /// The name of the provider.
+    pub provider: String,
+    /// The `http` or `https` URL.
+    pub uri: String,
+    /// How long the key set is used before it is fetched again.
+    pub cache: Duration,
+    /// The time limit of one fetch.
+    pub timeout: Duration,
+    /// The trusted CAs as PEM; empty for those of the system.
+    pub ca_pem: String,
+}
+
+enum Keys {
+    Inline(Arc<KeySet>),
+    Remote(RemoteJwks),
+    /// The field that names a source which proxies cannot read. No token is valid.
+    Unsupported(&'static str),
+}
+
+enum Location {
+    Header { name: String, prefix: String, is_forwarded: bool },
+    Query(String),
+    Cookie(String),
+}
+
+/// A validated `jwt-provider` entry.
+pub(super) struct Provider {
+    issuer: String,
+    audiences: Vec<String>,
+    keys: Keys,
+    locations: Vec<Location>,
+    skew_s: u64,
+    /// The header in which the service receives the token's payload.
+    pub payload_header: Option<String>,
+    pads_payload: bool,
+}
+
+/// A valid token.
+pub(super) struct VerifiedToken {
+    pub claims: Value,
+    /// The payload in base64url.
+    pub payload: String,
+    /// The header that carried the token, unless the service is to receive that header.
+    pub consumed_header: Option<String>,
+}
+
+impl Provider {
+    pub fn read(entry: &Entry) -> Result<Provider, String> {
+        let fields = Value::Object(entry.members.clone());
+        let mut locations: Vec<Location> =
+            entry.list_of("Locations").iter().map(Location::read).collect::<Result<_, _>>()?;
+        if locations.is_empty() {
+            let (name, prefix) = ("authorization".to_owned(), "Bearer ".to_owned());
+            locations.push(Location::Header { name, prefix, is_forwarded: false });
+            locations.push(Location::Query("access_token".to_owned()));
+        }
+        let forwarding = fields.get("Forwarding");
+        let payload_header = forwarding.map(|fields| header_name(fields, "HeaderName", "Forwarding")).transpose()?;
+        let skew_s = fields.get("ClockSkewSeconds").map_or(Some(DEFAULT_CLOCK_SKEW_S), Value::as_u64);
+        Ok(Provider {
+            issuer: entry.text("Issuer").to_owned(),
+            audiences: entry.list_of("Audiences").iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+            keys: Keys::read(&entry.name, &fields["JSONWebKeySet"])?,
+            locations,
+            skew_s: skew_s.ok_or("ClockSkewSeconds must not be negative")?,
+            payload_header,
+            pads_payload: fields["Forwarding"]["PadForwardPayloadHeader"] == true,
+        })
+    }
+
+    pub fn remote(&self) -> Option<&RemoteJwks> {
+        if let Keys::Remote(remote) = &self.keys { Some(remote) } else { None }
+    }
+
+    /// The field because of which no token is valid.
+    pub fn unsupported(&self) -> Option<&'static str> {
+        if let Keys::Unsupported(field) = self.keys { Some(field) } else { None }
+    }
+
+    /// Verifies the token in the first location that has one. An error never contains the token.
+    pub fn verify(
+        &self,
+        request: &dyn RequestHead,
+        fetched: &KeyLookup<'_>,
+        now_ms: UnixMs,
+    ) -> Result<VerifiedToken, String> {
+        let mut found = self.locations.iter().filter_map(|location| Some((location, location.token(request)?)));
+        let (location, token) = found.next().ok_or("the request has no JWT")?;
+        // The service could read the unverified one.
+        if found.any(|(_, other)| other != token) {
+            return Err("the request has several different JWTs".to_owned());
+        }
+        let keys = match &self.keys {
+            Keys::Inline(keys) => Arc::clone(keys),
+            Keys::Remote(remote) => fetched(&remote.provider).ok_or("the provider's key set could not be fetched")?,
+            Keys::Unsupported(field) => return Err(format!("the provider uses {field}, which is not supported")),
+        };
+        let jwt = Jwt::parse(&token).map_err(|_| "the JWT is malformed")?;
+        if !jwt.is_signed_by(&keys) {
+            return Err("no key of the provider has signed the JWT".to_owned());
+        }
+        let claims = Value::Object(jwt.claims);
+        self.check_claims(&claims, now_ms / 1000)?;
+        let mut payload = token.split('.').nth(1).unwrap_or_default().to_owned();
+        while self.pads_payload && !payload.len().is_multiple_of(4) {
+            payload.push('=');
+        }
+        let consumed_header = match location {
+            Location::Header { name, is_forwarded: false, .. } => Some(name.clone()),
+            Location::Header { .. } | Location::Query(_) | Location::Cookie(_) => None,
+        };
+        Ok(VerifiedToken { claims, payload, consumed_header })
+    }
+
+    fn check_claims(&self, claims: &Value, now_s: u64) -> Result<(), &'static str> {
+        if !self.issuer.is_empty() && claims["iss"] != self.issuer.as_str() {
+            return Err("the JWT has the wrong issuer");
+        }
+        if !self.audiences.is_empty() && !self.audiences.iter().any(|audience| includes(&claims["aud"], audience)) {
+            return Err("the JWT has the wrong audience");
+        }
+        let time = |name: &str| {
+            let seconds = claims.get(name).map(|value| value.as_f64().ok_or("a time in the JWT is not a number"));
+            seconds.transpose().map(|seconds| seconds.map(|seconds| seconds as u64))
+        };
+        if time("exp")?.is_some_and(|until| now_s > until.saturating_add(self.skew_s)) {
+            return Err("the JWT has expired");
+        }
+        if time("nbf")?.is_some_and(|from| now_s.saturating_add(self.skew_s) < from) {
+            return Err("the JWT is not valid yet");
+        }
+        Ok(())
+    }
+}
+
+/// Whether a claim is this string, or a list that contains it.
+pub(super) fn includes(claim: &Value, wanted: &str) -> bool {
+    claim == wanted || items(Some(claim)).iter().any(|item| item == wanted)
+}
+
+fn header_name(fields: &Value, field: &str, parent: &str) -> Result<String, String> {
+    let name = text_in(fields, field);
+    match !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+        true => Ok(name.to_ascii_lowercase()),
+        false => Err(format!("{parent}.{field} must be a valid HTTP header name")),
+    }
+}
+
+impl Location {
+    fn read(fields: &Value) -> Result<Location, String> {
+        let name = |fields: &Value| match text_in(fields, "Name") {
+            "" => Err("each item of Locations must have a Name".to_owned()),
+            name => Ok(name.to_owned()),
+        };
+        match ["Header", "QueryParam", "Cookie"].map(|field| fields.get(field)) {
+            [Some(header), None, None] => Ok(Location::Header {
+                name: header_name(header, "Name", "Locations.Header")?,
+                prefix: text_in(header, "ValuePrefix").to_owned(),
+                is_forwarded: header["Forward"] == true,
+            }),
+            [None, Some(parameter), None] => name(parameter).map(Location::Query),
+            [None, None, Some(cookie)] => name(cookie).map(Location::Cookie),
+            _ => Err("each item of Locations must set exactly one of Header, QueryParam and Cookie".to_owned()),
+        }
+    }
+
+    /// The token. Repeated values are joined by commas, which makes the token invalid.
+    fn token(&self, request: &dyn RequestHead) -> Option<String> {
+        let values: Vec<String> = match self {
+            Location::Header { name, prefix, .. } => {
+                let value = request.header(name)?;
+                let (start, token) = value.split_at_checked(prefix.len())?;
+                return start.eq_ignore_ascii_case(prefix).then(|| token.trim().to_owned());
+            }
+            Location::Query(name) => {
+                parse_query(request.query())?.into_iter().filter(|(key, _)| key == name).map(|pair| pair.1).collect()
+            }
+            Location::Cookie(name) => {
+                let cookies = request.header("cookie")?;
+                let pairs = cookies.split([';', ',']).filter_map(|cookie| cookie.trim().split_once('='));
+                pairs.filter(|(key, _)| key == name).map(|(_, value)| value.trim_matches('"').to_owned()).collect()
+            }
+        };
+        (!values.is_empty()).then(|| values.join(","))
+    }
+}
+
+impl Keys {
+    fn read(provider: &str, fields: &Value) -> Result<Keys, String> {
+        match (fields.get("Local"), fields.get("Remote")) {
+            (Some(local), None) => Keys::local(local).map_err(|why| format!("JSONWebKeySet.Local{why}")),
+            (None, Some(remote)) => Keys::remote(provider, remote).map_err(|why| format!("JSONWebKeySet.Remote{why}")),
+            _ => Err("JSONWebKeySet must set exactly one of Local and Remote".to_owned()),
+        }
+    }
+
+    fn local(fields: &Value) -> Result<Keys, String> {
+        match (text_in(fields, "JWKS"), text_in(fields, "Filename")) {
+            ("", "") => Err(" must set JWKS".to_owned()),
+            ("", _) => Ok(Keys::Unsupported("JSONWebKeySet.Local.Filename")),
+            (encoded, "") => {
+                let encoded: String = encoded.split_whitespace().collect();
+                let json = STANDARD.decode(encoded).map_err(|_| ".JWKS must be a key set in base64")?;
+                match KeySet::parse(&json).map_err(|why| format!(".JWKS: {why}"))? {
+                    keys if keys.is_empty() => Err(".JWKS has no RSA, P-256, P-384 or Ed25519 signing key".to_owned()),
+                    keys => Ok(Keys::Inline(Arc::new(keys))),
+                }
+            }
+            _ => Err(" must not set both JWKS and Filename".to_owned()),
+        }
+    }
+
+    fn remote(provider: &str, fields: &Value) -> Result<Keys, String> {
+        let uri = text_in(fields, "URI");
+        if !uri.starts_with("https://") && !uri.starts_with("http://") {
+            return Err(".URI must be an https or http URL".to_owned());
+        }
+        let certificates = &fields["JWKSCluster"]["TLSCertificates"];
+        let trusted = &certificates["TrustedCA"];
+        let ca_pem = match text_in(trusted, "InlineString") {
+            "" => String::from_utf8(STANDARD.decode(text_in(trusted, "InlineBytes")).unwrap_or_default()),
+            pem => Ok(pem.to_owned()),
+        };
+        let ca_pem = ca_pem.unwrap_or_default();
+        // Falling back to the CAs of the system would trust more than the entry says.
+        if ca_pem.is_empty() && !super::shape::select(certificates, "*.*").is_empty() {
+            return Ok(Keys::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without InlineString"));
+        }
+        let cache_ns = duration::parse(text_in(fields, "CacheDuration")).ok().and_then(|ns| u64::try_from(ns).ok());
+        Ok(Keys::Remote(RemoteJwks {
+            provider: provider.to_owned(),
+            uri: uri.to_owned(),
+            cache: cache_ns.map_or(DEFAULT_CACHE, Duration::from_nanos).max(CACHE_MIN),
+            timeout: fields["RequestTimeoutMs"].as_u64().map_or(DEFAULT_TIMEOUT, Duration::from_millis),
+            ca_pem,
+        }))
+    }
+}

@@ -1,0 +1,291 @@
+//! Request normalization: the `HTTP` field of the `mesh` entry.
+//!
+//! A proxy matches intentions and routes against the normalized path, and forwards that path. The service therefore
+//! receives exactly the path that was authorized.
+
+use std::borrow::Cow;
+
+use serde_json::Value;
+
+use super::shape::FieldVisibility::IfSet;
+use super::shape::Shape::{Flag, Object, Text};
+use super::shape::{self, Member};
+
+const NORMALIZATION: &[Member] = &[
+    Member("InsecureDisablePathNormalization", Flag, IfSet),
+    Member("MergeSlashes", Flag, IfSet),
+    Member("PathWithEscapedSlashesAction", Text, IfSet),
+    Member("HeadersWithUnderscoresAction", Text, IfSet),
+];
+
+const HTTP: &[Member] = &[
+    Member("SanitizeXForwardedClientCert", Flag, IfSet),
+    Member("Incoming", Object(&[Member("RequestNormalization", Object(NORMALIZATION), IfSet)]), IfSet),
+];
+
+/// How a proxy rewrites or rejects a request before it matches the request against any rule.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Normalization {
+    /// Whether the service receives no `x-forwarded-client-cert` header.
+    pub sanitize_client_cert: bool,
+    keeps_path: bool,
+    merges_slashes: bool,
+    escaped_slashes: EscapedSlashes,
+    underscores: HeaderAction,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum EscapedSlashes {
+    #[default]
+    Keep,
+    Reject,
+    Redirect,
+    Unescape,
+}
+
+/// What happens to a request header.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum HeaderAction {
+    /// The header is forwarded.
+    #[default]
+    Keep,
+    /// The header is removed.
+    Drop,
+    /// The request is rejected with status 400.
+    Reject,
+}
+
+/// Why a request is not forwarded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PathError {
+    /// The request is rejected with status 400, for this reason.
+    Invalid(&'static str),
+    /// The client is redirected to this path with status 307.
+    Redirect(String),
+}
+
+impl Normalization {
+    /// The settings for an entry that cannot be read. Version 0.6 stored the field without validation.
+    const STRICTEST: Normalization = Normalization {
+        sanitize_client_cert: true,
+        keeps_path: false,
+        merges_slashes: true,
+        escaped_slashes: EscapedSlashes::Reject,
+        underscores: HeaderAction::Reject,
+    };
+
+    /// Reads the fields of the `mesh` entry. Null stands for an entry that does not exist.
+    #[must_use]
+    pub fn read(mesh: &Value) -> Normalization {
+        Normalization::parse(&mesh["HTTP"]).unwrap_or(Normalization::STRICTEST)
+    }
+
+    /// Reads the `HTTP` field.
+    pub(super) fn parse(http: &Value) -> Result<Normalization, String> {
+        let http = Value::Object(shape::read(http, HTTP).map_err(|why| format!("HTTP: {why}"))?);
+        let fields = &http["Incoming"]["RequestNormalization"];
+        let unknown = |field: &str, known: &str| {
+            format!("HTTP.Incoming.RequestNormalization.{field} has the unknown value {}: use {known}", fields[field])
+        };
+        let escaped_slashes = match fields["PathWithEscapedSlashesAction"].as_str() {
+            None | Some("IMPLEMENTATION_SPECIFIC_DEFAULT" | "KEEP_UNCHANGED") => EscapedSlashes::Keep,
+            Some("REJECT_REQUEST") => EscapedSlashes::Reject,
+            Some("UNESCAPE_AND_REDIRECT") => EscapedSlashes::Redirect,
+            Some("UNESCAPE_AND_FORWARD") => EscapedSlashes::Unescape,
+            Some(_) => {
+                let known = "KEEP_UNCHANGED, REJECT_REQUEST, UNESCAPE_AND_REDIRECT or UNESCAPE_AND_FORWARD";
+                return Err(unknown("PathWithEscapedSlashesAction", known));
+            }
+        };
+        let underscores = match fields["HeadersWithUnderscoresAction"].as_str() {
+            None | Some("ALLOW") => HeaderAction::Keep,
+            Some("DROP_HEADER") => HeaderAction::Drop,
+            Some("REJECT_REQUEST") => HeaderAction::Reject,
+            Some(_) => return Err(unknown("HeadersWithUnderscoresAction", "ALLOW, DROP_HEADER or REJECT_REQUEST")),
+        };
+        Ok(Normalization {
+            sanitize_client_cert: http["SanitizeXForwardedClientCert"] == true,
+            keeps_path: fields["InsecureDisablePathNormalization"] == true,
+            merges_slashes: fields["MergeSlashes"] == true,
+            escaped_slashes,
+            underscores,
+        })
+    }
+
+    /// Whether the settings restrict requests in a way that a proxy of version 0.6 would ignore.
+    pub(super) fn restricts(self) -> bool {
+        self.sanitize_client_cert
+            || self.escaped_slashes != EscapedSlashes::Keep
+            || self.underscores != HeaderAction::Keep
+    }
+
+    /// What happens to the request header with this name.
+    #[must_use]
+    pub fn header(&self, name: &str) -> HeaderAction {
+        if name.contains('_') { self.underscores } else { HeaderAction::Keep }
+    }
+
+    /// Normalizes a path that has no query, as in section 6.2.2 of RFC 3986. Backslashes become slashes.
+    ///
+    /// # Errors
+    /// The request must not be forwarded.
+    pub fn path<'a>(&self, path: &'a str) -> Result<Cow<'a, str>, PathError> {
+        if path == "*" || path.starts_with('/') && is_plain(path) {
+            return Ok(Cow::Borrowed(path));
+        }
+        if !path.starts_with('/') {
+            return Err(PathError::Invalid("the request path must start with a slash"));
+        }
+        let mut normal = path.to_owned();
+        if !self.keeps_path {
+            normal = normalize_escapes(path).replace('\\', "/");
+            if normal.contains("%00") {
+                return Err(PathError::Invalid("the request path contains an escaped null character"));
+            }
+        }
+        let unescaped = unescape_slashes(&normal);
+        let has_escaped_slash = unescaped != normal;
+        match self.escaped_slashes {
+            EscapedSlashes::Reject if has_escaped_slash => {
+                return Err(PathError::Invalid("the request path contains an escaped slash"));
+            }
+            EscapedSlashes::Redirect | EscapedSlashes::Unescape => normal = unescaped,
+            EscapedSlashes::Keep | EscapedSlashes::Reject => {}
+        }
+        if !self.keeps_path {
+            normal = remove_dot_segments(&normal);
+        }
+        if has_escaped_slash && self.escaped_slashes == EscapedSlashes::Redirect {
+            // A location that starts with two slashes would name another host.
+            return Err(PathError::Redirect(merge_slashes(&normal.replace('\\', "/"))));
+        }
+        Ok(Cow::Owned(if self.merges_slashes { merge_slashes(&normal) } else { normal }))
+    }
+}
+
+/// The path as a lenient server reads it, if that differs: with escaped slashes decoded, `;parameters` removed and
+/// slashes merged.
+pub(super) fn lenient_reading(path: &str) -> Option<String> {
+    if !path.starts_with('/') || is_plain(path) && !path.contains(';') {
+        return None;
+    }
+    let unescaped = unescape_slashes(&normalize_escapes(path).replace('\\', "/"));
+    let segments: Vec<&str> = unescaped.split('/').map(|segment| segment.split(';').next().unwrap_or("")).collect();
+    Some(remove_dot_segments(&merge_slashes(&segments.join("/")))).filter(|reading| reading != path)
+}
+
+/// Whether no setting changes the path. This is the common case, and needs no allocation.
+fn is_plain(path: &str) -> bool {
+    !path.contains(['%', '\\']) && !path.contains("/.") && !path.contains("//")
+}
+
+/// Decodes the escapes of unreserved characters, and writes the others in uppercase. A stray percent sign is escaped,
+/// because it could otherwise form a new escape with the decoded characters after it.
+fn normalize_escapes(path: &str) -> String {
+    let mut parts = path.split('%');
+    let mut normal = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let digits = part.get(..2).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        let Some((digits, byte)) = digits.and_then(|digits| Some((digits, u8::from_str_radix(digits, 16).ok()?)))
+        else {
+            normal.extend(["%25", part]);
+            continue;
+        };
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            normal.push(char::from(byte));
+        } else {
+            normal.extend(["%", &digits.to_ascii_uppercase()]);
+        }
+        normal.push_str(&part[2..]);
+    }
+    normal
+}
+
+fn unescape_slashes(path: &str) -> String {
+    ["%2F", "%2f", "%5C", "%5c"].iter().fold(path.to_owned(), |path, escape| path.replace(escape, "/"))
+}
+
+fn merge_slashes(path: &str) -> String {
+    let mut merged = String::with_capacity(path.len());
+    for character in path.chars() {
+        if character != '/' || !merged.ends_with('/') {
+            merged.push(character);
+        }
+    }
+    merged
+}
+
+/// Resolves `.` and `..` in a path that starts with a slash.
+fn remove_dot_segments(path: &str) -> String {
+    let mut kept = Vec::new();
+    for segment in path.split('/').skip(1) {
+        match segment {
+            "." => {}
+            ".." => kept.truncate(kept.len().saturating_sub(1)),
+            _ => kept.push(segment),
+        }
+    }
+    if path.ends_with("/.") || path.ends_with("/..") {
+        kept.push("");
+    }
+    format!("/{}", kept.join("/"))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+
+    fn with(field: &str, value: impl Into<Value>) -> Normalization {
+        Normalization::read(&json!({"HTTP": [{"incoming": [{"request_normalization": {field: value.into()}}]}]}))
+    }
+
+    #[test]
+    fn paths_are_normalized_by_default() {
+        for (path, expected) in [
+            ("/a/b", "/a/b"),
+            ("*", "*"),
+            ("/a/./b/../c", "/a/c"),
+            ("/../../admin", "/admin"),
+            ("/a/%2e%2E/%61dmin", "/admin"),
+            ("/a\\..\\admin", "/admin"),
+            ("/a/..", "/"),
+            ("/a/b/.", "/a/b/"),
+            ("/.well-known//x%2fy%c3%a4", "/.well-known//x%2Fy%C3%A4"),
+            ("/%%32e%%32e/é%", "/%252e%252e/é%25"),
+        ] {
+            assert_eq!(Normalization::default().path(path).as_deref(), Ok(expected), "{path}");
+        }
+        for path in ["", "admin", "/a%00"] {
+            assert!(matches!(Normalization::default().path(path), Err(PathError::Invalid(_))), "{path}");
+        }
+    }
+
+    #[test]
+    fn the_mesh_entry_selects_how_slashes_and_underscores_are_treated() {
+        let slashes = |action: &str| with("PathWithEscapedSlashesAction", action);
+        assert_eq!(with("MergeSlashes", true).path("//a///b/").as_deref(), Ok("/a/b/"));
+        assert_eq!(with("InsecureDisablePathNormalization", true).path("/a/../%62").as_deref(), Ok("/a/../%62"));
+        assert_eq!(slashes("UNESCAPE_AND_FORWARD").path("/a/..%2fb%5Cc").as_deref(), Ok("/b/c"));
+        assert!(matches!(slashes("REJECT_REQUEST").path("/a%2fb"), Err(PathError::Invalid(_))));
+        assert_eq!(slashes("UNESCAPE_AND_REDIRECT").path("/%2fhost"), Err(PathError::Redirect("/host".to_owned())));
+        let dropping = with("HeadersWithUnderscoresAction", "DROP_HEADER");
+        assert_eq!([dropping.header("x_a"), dropping.header("x-a")], [HeaderAction::Drop, HeaderAction::Keep]);
+        assert_eq!(with("HeadersWithUnderscoresAction", "drop"), Normalization::STRICTEST);
+        assert_eq!(Normalization::read(&Value::Null), Normalization::default());
+    }
+
+    proptest! {
+        #[test]
+        fn a_normalized_path_is_stable_and_has_no_dot_segment(path in "/(/|\\.|%2e|%2F|%|%32|e|\\\\|a){0,12}") {
+            for settings in [Normalization::default(), with("PathWithEscapedSlashesAction", "UNESCAPE_AND_FORWARD")] {
+                let normal = settings.path(&path).expect("the path has no null character");
+                let again = settings.path(&normal).expect("the path has no null character");
+                prop_assert_eq!(&again, &normal);
+                prop_assert!(normal.split('/').all(|segment| segment != "." && segment != ".."));
+            }
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Reports every part of a stored config entry that does not behave as written.
+//!
+//! [`EFFECTIVE`] lists the fields that take effect. Every other field is reported, so a new or misspelled field inside a
+//! free-form block cannot go unnoticed.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::access::{JwtRequirement, Permission};
+use super::chain::EntryLookup;
+use super::entry::{Entry, text_in};
+use super::intention::{self, ALL};
+use super::jwt_provider::{self, Provider};
+use super::shape::{is_same, select};
+use super::{gateway, rules, unsupported};
+
+/// The paths that take effect, by kind. A path covers everything below it. `*` is any field, and `a|b` is either one.
+const EFFECTIVE: [(&str, &str); 16] = [
+    ("api-gateway", "*"),
+    ("exported-services", "Services.Name Services.Consumers.Peer"),
+    ("file-system-certificate", "*"),
+    ("http-route", "*"),
+    (
+        "ingress-gateway",
+        "TLS Listeners Defaults.MaxConnections|MaxPendingRequests|MaxConcurrentRequests|PassiveHealthCheck",
+    ),
+    ("inline-certificate", "*"),
+    (
+        "jwt-provider",
+        "Issuer|Audiences|Locations|Forwarding|ClockSkewSeconds JSONWebKeySet.Local
+        JSONWebKeySet.Remote.URI|RequestTimeoutMs|CacheDuration|FetchAsynchronously|UseSNI
+        JSONWebKeySet.Remote.JWKSCluster.TLSCertificates",
+    ),
+    ("mesh", "TLS|HTTP"),
+    (
+        "proxy-defaults",
+        "Expose.Paths AccessLogs.Enabled Config.Protocol|MaxInboundConnections|HandshakeTimeoutMs
+        Config.LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs",
+    ),
+    (
+        "service-defaults",
+        "Protocol|MaxInboundConnections|LocalConnectTimeoutMs|LocalRequestTimeoutMs Expose.Paths
+        UpstreamConfig.Overrides.Name|Peer UpstreamConfig.Defaults|Overrides.Protocol|ConnectTimeoutMs
+        UpstreamConfig.Defaults|Overrides.Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
+        UpstreamConfig.Defaults|Overrides.PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx
+        UpstreamConfig.Defaults|Overrides.PassiveHealthCheck.MaxEjectionPercent|BaseEjectionTime",
+    ),
+    ("service-intentions", "*"),
+    (
+        "service-resolver",
+        "DefaultSubset|Subsets|Redirect|ConnectTimeout|RequestTimeout
+        Failover.*.Service|ServiceSubset|Datacenters|Targets LoadBalancer.Policy|LeastRequestConfig|HashPolicies",
+    ),
+    ("service-router", "*"),
+    ("service-splitter", "*"),
+    ("tcp-route", "*"),
+    ("terminating-gateway", "*"),
+];
+
+/// Values that describe what proxies do anyway.
+const DEFAULTS: [(&str, &str); 5] = [
+    ("Namespace", "default"),
+    ("Namespace", "*"),
+    ("Partition", "default"),
+    ("Mode", "direct"),
+    ("MutualTLSMode", "strict"),
+];
+
+const NO_TRANSPARENT_PROXY: &str = "transparent proxying is not supported, so list the upstreams in the registration";
+const NO_MESH_GATEWAY: &str = "the servers relay connections to other datacenters and peers, not mesh gateways";
+const ALWAYS_MTLS: &str = "proxies always require mTLS";
+
+/// Why a field has no effect, by the first of these names in its path.
+const REASONS: [(&str, &str); 11] = [
+    ("MeshGateway", NO_MESH_GATEWAY),
+    ("Peering", NO_MESH_GATEWAY),
+    ("Mode", NO_TRANSPARENT_PROXY),
+    ("TransparentProxy", NO_TRANSPARENT_PROXY),
+    ("Destination", NO_TRANSPARENT_PROXY),
+    ("MutualTLSMode", ALWAYS_MTLS),
+    ("AllowEnablingPermissiveMutualTLS", ALWAYS_MTLS),
+    ("AccessLogs", "access logs go to the agent's log, in its format"),
+    ("Checks", "the agent runs health checks directly, not through the proxy"),
+    ("Consumers", "only Peer is supported"),
+    ("BindAddress", "set proxy.config.bind_address in each service definition"),
+];
+
+/// The warnings that depend only on the entry.
+#[must_use]
+pub fn of_entry(entry: &Entry) -> Vec<String> {
+    let mut warnings: Vec<String> = unsupported::check(entry).err().into_iter().collect();
+    warnings.extend(ineffective_fields(entry).iter().map(|path| {
+        let known = REASONS.iter().find(|(name, _)| path.split('.').any(|field| is_same(field, name)));
+        format!("{path} has no effect: {}", known.map_or("lictor's proxy does not implement it", |(_, why)| why))
+    }));
+    let invalid = rules::check_routing(entry).err();
+    warnings.extend(invalid.map(|why| format!("requests that reach an invalid route or split fail: {why}")));
+    warnings.extend(header_variables(entry));
+    match entry.kind {
+        intention::KIND => warnings.extend(denying_sources(entry)),
+        jwt_provider::KIND => warnings.extend(unusable_provider(entry)),
+        gateway::TERMINATING => warnings.extend(unused_tls_settings(entry)),
+        _ => {}
+    }
+    warnings.iter().map(|warning| one_line(warning)).collect()
+}
+
+/// All warnings, including those that depend on other entries.
+#[must_use]
+pub fn warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+    let others = if entry.kind == intention::KIND { unmet_needs(entry, find) } else { gateway::problems(entry, find) };
+    of_entry(entry).into_iter().chain(others.iter().map(|warning| one_line(warning))).collect()
+}
+
+fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// The paths of the fields that are set but not listed in [`EFFECTIVE`].
+fn ineffective_fields(entry: &Entry) -> BTreeSet<String> {
+    let listed = EFFECTIVE.iter().find(|(kind, _)| *kind == entry.kind).map_or("", |(_, paths)| paths);
+    let patterns: Vec<&str> = listed.split_whitespace().chain(["Meta"]).collect();
+    let mut found = BTreeSet::new();
+    for (name, value) in &entry.members {
+        collect(name, value, "", &patterns, &mut found);
+    }
+    found
+}
+
+/// Visits one field. `patterns` are relative to its parent.
+fn collect(name: &str, value: &Value, parent: &str, patterns: &[&str], found: &mut BTreeSet<String>) {
+    let matching = patterns.iter().filter_map(|pattern| {
+        let (names, rest) = pattern.split_once('.').unwrap_or((pattern, ""));
+        names.split('|').any(|known| known == "*" || is_same(name, known)).then_some(rest)
+    });
+    let below: Vec<&str> = matching.collect();
+    if below.contains(&"")
+        || !is_set(value)
+        || DEFAULTS.iter().any(|(field, usual)| is_same(name, field) && value == usual)
+    {
+        return;
+    }
+    let path = if parent.is_empty() { name.to_owned() } else { format!("{parent}.{name}") };
+    for item in select(value, "") {
+        match item.as_object().filter(|_| !below.is_empty()) {
+            Some(fields) => fields.iter().for_each(|(name, value)| collect(name, value, &path, &below, found)),
+            None => drop(found.insert(path.clone())),
+        }
+    }
+}
+
+fn is_set(value: &Value) -> bool {
+    select(value, "").into_iter().any(|item| item.as_object().is_none_or(|fields| fields.values().any(is_set)))
+}
+
+/// Envoy replaces `%NAME%` in a header value.
+fn header_variables(entry: &Entry) -> BTreeSet<String> {
+    let parents =
+        ["Routes.Destination.*", "Splits.*", "Listeners.Services.*", "Rules.*.Headers", "Rules.Services.*.Headers"];
+    let paths = parents.iter().flat_map(|parent| ["Add", "Set"].map(|field| format!("{parent}.{field}.*")));
+    let is_variable = |value: &&str| {
+        let name = value.split_once('%').and_then(|(_, rest)| rest.split_once('%')).map_or("", |(name, _)| name);
+        name.bytes().take_while(u8::is_ascii_uppercase).count() > 2
+    };
+    let values = paths.flat_map(|path| entry.select(&path)).filter_map(Value::as_str).filter(is_variable);
+    values.map(|value| format!("the header value {value:?} is sent as written: variables have no effect")).collect()
+}
+
+fn denying_sources(entry: &Entry) -> Vec<String> {
+    if let Err(why) = JwtRequirement::of_entry(entry) {
+        return vec![format!("this entry denies all connections to {:?}, because it is invalid: {why}", entry.name)];
+    }
+    let denied = entry.list_of("Sources").iter().filter_map(|source| {
+        let why = match unsupported::foreign_source(source) {
+            Some(field) => format!("{field} is not supported: remove the field"),
+            None => format!("the source is invalid: {}", Permission::of_source(source).err()?),
+        };
+        Some(format!("this entry denies all connections from {:?}, because {why}", text_in(source, "Name")))
+    });
+    denied.collect()
+}
+
+/// The protocol and the providers that HTTP conditions need.
+fn unmet_needs(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+    let (name, mut warnings) = (&entry.name, Vec::new());
+    let uses =
+        [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !entry.select("Sources.Permissions").is_empty())];
+    for (field, _) in uses.into_iter().filter(|(_, is_used)| *is_used) {
+        if name == ALL {
+            warnings.push(format!("{field} denies all matching connections to services whose protocol is tcp"));
+        } else if !["http", "http2", "grpc"].contains(&gateway::protocol(find, name).as_str()) {
+            warnings.push(format!(
+                "{field} applies to HTTP requests, so this entry denies all matching connections to {name:?}: set \
+                 Protocol to http, http2 or grpc in its service-defaults entry"
+            ));
+        }
+    }
+    let paths = ["JWT.Providers.Name", "Sources.Permissions.JWT.Providers.Name"];
+    let providers: BTreeSet<&str> =
+        paths.iter().flat_map(|path| entry.select(path)).filter_map(Value::as_str).collect();
+    for provider in providers.into_iter().filter(|provider| find(jwt_provider::KIND, provider).is_none()) {
+        warnings
+            .push(format!("the jwt-provider entry {provider:?} does not exist, so proxies accept none of its JWTs"));
+    }
+    warnings
+}
+
+fn unusable_provider(entry: &Entry) -> Option<String> {
+    let why = match Provider::read(entry) {
+        Ok(provider) => format!("{} is not supported: put the content into the entry", provider.unsupported()?),
+        Err(why) => why,
+    };
+    Some(format!("proxies accept no JWT of this provider, because {why}"))
+}
+
+fn unused_tls_settings(entry: &Entry) -> impl Iterator<Item = String> {
+    let plaintext =
+        entry.list_of("Services").iter().filter(|one| one.get("SNI").is_some() && one.get("CAFile").is_none());
+    plaintext.map(|one| format!("SNI has no effect for service {}: set CAFile to connect with TLS", one["Name"]))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::mesh::kinds::KINDS;
+
+    fn entry(kind: &str, mut fields: Value) -> Entry {
+        (fields["Kind"], fields["Name"]) = (kind.into(), "web".into());
+        Entry::read(&fields).expect("a well-formed entry")
+    }
+
+    #[test]
+    fn every_kind_lists_its_effective_fields() {
+        assert_eq!(KINDS.iter().map(|kind| kind.0).collect::<Vec<_>>(), EFFECTIVE.map(|kind| kind.0));
+    }
+
+    #[test]
+    fn exactly_the_fields_without_effect_are_named() {
+        let limits = json!({"defaults": [{"limits": {"max_connections": 5, "max_conections": 5}}]});
+        for (kind, fields, expected) in [
+            ("service-defaults", json!({"Protocol": "http", "Mode": "direct", "Meta": {"a": "b"}}), ""),
+            ("service-defaults", json!({"Mode": "transparent", "MeshGateway": {"Mode": "local"}}), "MeshGateway Mode"),
+            ("service-defaults", json!({"UpstreamConfig": limits}), "UpstreamConfig.defaults.limits.max_conections"),
+            ("proxy-defaults", json!({"Config": {"protocol": "http", "envoy_x": "1"}}), "Config.envoy_x"),
+            ("proxy-defaults", json!({"AccessLogs": {"Enabled": true, "Path": "/x"}}), "AccessLogs.Path"),
+            ("mesh", json!({"TransparentProxy": {"MeshDestinationsOnly": false}, "Peering": {"A": true}}), "Peering"),
+            (
+                "service-resolver",
+                json!({"Failover": {"*": {"Service": "a", "Policy": {"Mode": "x"}}}}),
+                "Failover.*.Policy",
+            ),
+            (
+                "exported-services",
+                json!({"Services": {"Name": "a", "Consumers": {"Partition": "b"}}}),
+                "Services.Consumers.Partition",
+            ),
+        ] {
+            let found: Vec<String> = ineffective_fields(&entry(kind, fields)).into_iter().collect();
+            assert_eq!(found.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn an_intention_that_denies_more_than_it_says_is_reported() {
+        let http = entry("service-defaults", json!({"Protocol": "http"}));
+        let with_http = |kind: &str, _: &str| (kind == http.kind).then(|| http.clone());
+        let permitting =
+            |http: Value| json!({"Sources": {"Name": "a", "Permissions": {"Action": "allow", "HTTP": http}}});
+        let valid = entry(intention::KIND, permitting(json!({"PathPrefix": "/"})));
+        assert_eq!(warnings(&valid, &with_http), Vec::<String>::new());
+        assert!(warnings(&valid, &|_, _| None)[0].contains("set Protocol to http"));
+        for (fields, expected) in [
+            (permitting(json!({"PathPrefx": "/"})), "invalid config key \"HTTP.PathPrefx\""),
+            (permitting(json!({"PathPrefix": "admin"})), "Permissions[0].HTTP.PathPrefix must start with a slash"),
+            (json!({"JWT": {"Providers": {"Name": "idp"}}}), "the jwt-provider entry \"idp\" does not exist"),
+            (json!({"Sources": {"Name": "a", "Partition": "b"}}), "Partition is not supported"),
+        ] {
+            let found = warnings(&entry(intention::KIND, fields), &with_http);
+            assert!(found.len() == 1 && found[0].contains(expected), "{found:?}");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The endpoints that list the services of a gateway, the gateways of a service, and a gateway's configuration.
+
+use agent_core::filter::Family;
+use agent_core::mesh::gateway::{self, Link};
+use agent_core::state::{QueryResult, State};
+use agent_core::watch::Topic;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use serde_json::{Value, json};
+
+use crate::ServerApi;
+use crate::catalog::{answer, listing, mark_cached, named};
+use crate::read::{ReadOptions, read};
+use crate::routes::{Reach, Route, route};
+use crate::view::HealthView;
+
+pub(super) const ROUTES: &[Route] = &[
+    route!(GET "/v1/catalog/gateway-services/" => services),
+    route!(GET "/v1/health/ingress/" => ingress),
+    route!(GET "/v1/internal/connect/gateway/" => configuration).reaching(Reach::Ours),
+];
+
+/// The services of the gateways with one name.
+async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    let name = named(request, "gateway name")?;
+    if !request.authorizer.allows(Access::Read, Resource::Service(name)) {
+        return Err(ApiError::denied());
+    }
+    let query = |state: &State| {
+        let of_kind = |kind: &'static str| state.gateway_links(kind, name).into_iter().map(move |link| (kind, link));
+        let value: Vec<(&str, Link)> = gateway::KINDS.into_iter().flat_map(of_kind).collect();
+        QueryResult { index: state.gateway_links_index(), value }
+    };
+    let found = read(api, &options, Topic::gateway_links, query).await?;
+    let visible = found.value.iter().filter(|(_, link)| may_read(request, link));
+    let views: Vec<Value> = visible.map(|(kind, link)| view(name, kind, link)).collect();
+    // Consul responds with null instead of an empty list.
+    Ok(answer(api, request, &found, &Some(views).filter(|views| !views.is_empty())))
+}
+
+fn may_read(request: &Request, link: &Link) -> bool {
+    request.authorizer.allows(Access::Read, Resource::Service(&link.service))
+}
+
+fn view(gateway: &str, kind: &str, link: &Link) -> Value {
+    let mut view = json!({
+        "Gateway": {"Name": gateway}, "Service": {"Name": link.service}, "GatewayKind": kind,
+        "CreateIndex": link.indexes[0], "ModifyIndex": link.indexes[1],
+    });
+    for (field, value, unset) in [
+        ("Port", json!(link.port), json!(0)),
+        ("Protocol", json!(link.protocol), json!("")),
+        ("Hosts", json!(link.hosts), json!([])),
+        ("CAFile", json!(link.ca_file), json!("")),
+        ("CertFile", json!(link.cert_file), json!("")),
+        ("KeyFile", json!(link.key_file), json!("")),
+        ("SNI", json!(link.sni), json!("")),
+        ("FromWildcard", json!(link.from_wildcard), json!(false)),
+    ] {
+        if value != unset {
+            view[field] = value;
+        }
+    }
+    view
+}
+
+/// The instances of the ingress gateways of a service.
+async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    let service = named(request, "service name")?;
+    let listing = listing::parse(api, request, &options, Family::Health).await?;
+    let topics = || api.store.read(|state| state.ingress_changes(service).0);
+    let query = |state: &State| QueryResult {
+        index: state.ingress_changes(service).1,
+        value: listing.ingress_health(state, service),
+    };
+    let found = read(api, &options, topics, query).await?;
+    let views: Vec<_> = found.value.iter().map(|one| HealthView::new(one, &listing.datacenter)).collect();
+    Ok(mark_cached(request, answer(api, request, &found, &views)))
+}
+
+/// What an agent needs to run a gateway, including the private keys of its listeners.
+async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let options = ReadOptions::parse(api, request)?;
+    let (kind, name) = request.rest().split_once('/').unwrap_or_default();
+    if !gateway::KINDS.contains(&kind) || name.is_empty() {
+        return Err(ApiError::bad_request("the path must end with the kind and the name of a gateway"));
+    }
+    request.require(Access::Write, Resource::Service(name))?;
+    let topics = || api.store.read(|state| state.gateway_topics(kind, name));
+    let mut found = read(api, &options, topics, |state| state.gateway_snapshot(kind, name)).await?;
+    // A terminating gateway needs each service's leaf certificate. A wildcard covers only what the token can serve.
+    let access = if kind == gateway::TERMINATING { Access::Write } else { Access::Read };
+    let can_serve = |link: &Link| request.authorizer.allows(access, Resource::Service(&link.service));
+    found.value.links.retain(|link| !link.from_wildcard || can_serve(link));
+    Ok(found.json(api, request, &found.value))
+}

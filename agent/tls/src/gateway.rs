@@ -1,0 +1,62 @@
+//! TLS termination at a gateway, for clients outside the mesh.
+
+use std::sync::Arc;
+
+use agent_core::mesh::proxy_policy::TlsParameters;
+use rustls::ServerConfig;
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+
+use super::OwnCertificate;
+use super::files::unusable;
+use super::mesh::{provider, versions};
+
+/// Selects the first certificate that is valid for the client's server name, or else the first one.
+#[derive(Debug)]
+struct ByServerName(Vec<(CertificateDer<'static>, Arc<SingleCertAndKey>)>);
+
+impl ResolvesServerCert for ByServerName {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let name = hello.server_name().and_then(|name| ServerName::try_from(name.to_owned()).ok());
+        let is_valid = |leaf: &CertificateDer<'_>, name: &ServerName<'_>| {
+            ParsedCertificate::try_from(leaf).is_ok_and(|leaf| verify_server_name(&leaf, name).is_ok())
+        };
+        let matching = name.and_then(|name| self.0.iter().find(|(leaf, _)| is_valid(leaf, &name)));
+        matching.or(self.0.first())?.1.resolve(hello)
+    }
+}
+
+/// Reads a certificate and its key from PEM.
+///
+/// # Errors
+/// They are malformed or do not belong together. The error contains no part of the key.
+pub fn certificate(chain: &str, key: &str) -> Result<OwnCertificate, String> {
+    let own = OwnCertificate::of_pem(chain, key).map_err(|_| "Certificate and PrivateKey must be valid PEM")?;
+    resolver(&own).map(|_| own)
+}
+
+fn resolver(own: &OwnCertificate) -> Result<Arc<SingleCertAndKey>, String> {
+    own.resolver().map_err(|error| unusable(&error, "Certificate", "PrivateKey"))
+}
+
+/// The configuration of a listener that offers the protocols in `alpn`.
+///
+/// # Errors
+/// A certificate cannot be used, or the parameters allow no handshake.
+pub fn server_config(
+    certificates: &[OwnCertificate],
+    allowed: &TlsParameters,
+    alpn: &[&str],
+) -> Result<Arc<ServerConfig>, String> {
+    let mut choices = Vec::new();
+    for own in certificates {
+        choices.extend(own.chain.first().cloned().zip(Some(resolver(own)?)));
+    }
+    let builder = ServerConfig::builder_with_provider(provider(allowed)).with_protocol_versions(&versions(allowed));
+    let builder = builder.map_err(|error| error.to_string())?.with_no_client_auth();
+    let mut config = builder.with_cert_resolver(Arc::new(ByServerName(choices)));
+    config.alpn_protocols = alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+    Ok(Arc::new(config))
+}
