@@ -9,13 +9,14 @@ use super::routes::{Handler, Route};
 
 /// Routes without a rate limit. Operators need the first four during an overload. If the others failed, a flood of
 /// requests would keep cached authorization decisions in use after a revocation.
-const UNLIMITED: [&str; 6] = [
+const UNLIMITED: [&str; 7] = [
     "/v1/snapshot/part",
     "/v1/status/",
     "/v1/operator/raft/",
     "/v1/operator/autopilot/",
     "/v1/internal/acl/",
     "/v1/agent/connect/authorize",
+    "/v1/internal/connect/policy/",
 ];
 
 /// Admits a request that enters the cluster at this agent.

@@ -127,6 +127,8 @@ pub struct AgentApi {
     pub backup: ArcSwapOption<BackupStatus>,
     /// The cached leaf certificates.
     pub leaves: LeafCertificates,
+    /// The metrics of the proxies and gateways that run in this agent.
+    pub proxies: Arc<agent_proxy::ProxyMetrics>,
 }
 
 /// The handler context of a server.

@@ -292,6 +292,7 @@ async fn server(
         next_events: NextEvents::default(),
         backup: arc_swap::ArcSwapOption::empty(),
         leaves: Default::default(),
+        proxies: Arc::default(),
     };
     let (wan, levels) = (Wan::alone(Env::real()), Arc::new(FeatureLevels::new(Arc::clone(&store))));
     let fleet = wan.attach_fleet(agent_cluster::wan::FleetDeps {

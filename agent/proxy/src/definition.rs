@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use agent_api::definition::Proxy;
-use agent_core::mesh::proxy_policy::{inbound_limit, upstream_limit};
+use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
 use agent_runtime::dial::joined;
 use serde_json::Value;
 
@@ -25,18 +25,20 @@ pub struct ProxySpec {
 }
 
 /// The listener for mTLS connections from other services.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inbound {
     /// The bind address, as `IP:PORT`.
     pub listen: String,
     /// The address of the local service, as `HOST:PORT`.
     pub local: String,
-    /// The connection limit in the registration.
-    pub connections_max: Option<usize>,
+    /// The settings in the registration.
+    pub config: InboundSettings,
+    /// The exposed paths in the registration.
+    pub exposed: Vec<ExposedPath>,
 }
 
 /// A service that the proxied service connects to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Upstream {
     /// The service name.
     pub service: String,
@@ -46,8 +48,20 @@ pub struct Upstream {
     pub peer: String,
     /// The local bind address, as `IP:PORT`.
     pub listen: String,
-    /// The connection limit in the registration.
-    pub connections_max: Option<usize>,
+    /// Whether `service` is the name or ID of a prepared query.
+    pub is_prepared_query: bool,
+    /// The settings in the registration.
+    pub config: UpstreamSettings,
+}
+
+impl Upstream {
+    /// The name in metrics and logs.
+    pub(crate) fn label(&self) -> String {
+        match or(&self.peer, &self.datacenter) {
+            "" => self.service.clone(),
+            location => format!("{}@{location}", self.service),
+        }
+    }
 }
 
 fn or<'a>(text: &'a str, otherwise: &'a str) -> &'a str {
@@ -69,9 +83,8 @@ impl ProxySpec {
         let own_address = address.parse::<IpAddr>().map_or(EVERYWHERE, |_| address);
         let listen = joined(or(&bind, own_address), or(&own_port, &port.to_string()));
         let local = joined(or(&proxy.local_service_address, HERE), proxy.local_service_port);
-        let upstreams = proxy.upstreams.iter().filter(|upstream| upstream.destination_type != "prepared_query");
         // Earlier versions stored upstreams for other namespaces, and Unix socket upstreams as port 0.
-        let upstreams = upstreams.filter(|upstream| {
+        let upstreams = proxy.upstreams.iter().filter(|upstream| {
             upstream.local_bind_port != 0 && matches!(upstream.destination_namespace.as_str(), "" | "default")
         });
         ProxySpec {
@@ -79,7 +92,8 @@ impl ProxySpec {
             inbound: (proxy.local_service_port > 0).then_some(Inbound {
                 listen,
                 local,
-                connections_max: inbound_limit(&config),
+                config: InboundSettings::read(&config),
+                exposed: ExposedPath::read_all(&proxy.expose.clone().into()),
             }),
             upstreams: upstreams
                 .map(|upstream| Upstream {
@@ -87,7 +101,8 @@ impl ProxySpec {
                     datacenter: upstream.datacenter.clone(),
                     peer: upstream.destination_peer.clone(),
                     listen: joined(or(&upstream.local_bind_address, HERE), upstream.local_bind_port),
-                    connections_max: upstream_limit(&upstream.config.clone().unwrap_or_default().into()),
+                    is_prepared_query: upstream.destination_type == "prepared_query",
+                    config: UpstreamSettings::read(&upstream.config.clone().unwrap_or_default().into()),
                 })
                 .collect(),
         }
@@ -104,14 +119,16 @@ mod tests {
             "Config": {"bind_port": 9000, "max_inbound_connections": 3}, "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191, "Datacenter": "dc2",
             "Config": {"limits": {"max_connections": 4}}}, {"DestinationName": "socket"}]}"#;
         let [service, datacenter, listen] = ["db", "dc2", "127.0.0.1:9191"].map(str::to_owned);
+        let config = UpstreamSettings { max_connections: Some(4), ..UpstreamSettings::default() };
         let expected = ProxySpec {
             service: "web".to_owned(),
             inbound: Some(Inbound {
                 listen: "0.0.0.0:9000".to_owned(),
                 local: "[::1]:80".to_owned(),
-                connections_max: Some(3),
+                config: InboundSettings { max_connections: Some(3), ..InboundSettings::default() },
+                exposed: Vec::new(),
             }),
-            upstreams: vec![Upstream { service, datacenter, peer: String::new(), listen, connections_max: Some(4) }],
+            upstreams: vec![Upstream { service, datacenter, listen, config, ..Upstream::default() }],
         };
         assert_eq!(ProxySpec::new("web.example", 21000, proxy), expected);
         assert_eq!(ProxySpec::new("", 21000, r#"{"DestinationServiceName": "web"}"#).inbound, None);

@@ -1,10 +1,13 @@
 //! A [`ProxySource`] over the HTTP API of a lictor or Consul agent.
 
+use std::sync::Arc;
+
 use agent_api::health::{CheckStatus, ServiceEntry};
-use agent_api::{BlockingQuery, Call, Client, Error, RawResponse, Rejection};
+use agent_api::{BlockingQuery, Call, Client, Error, RawResponse, Rejection, Response};
 use agent_compat::go::escape_path;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
+use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::wan::target::RemoteTarget;
@@ -46,6 +49,20 @@ impl ProxySource for HttpSource {
             call = call.with("passing", "");
         }
         self.0.request(call, decode_instances).filter(&destination.filter).watch()
+    }
+
+    fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)> {
+        let call = Call::get(format!("/v1/query/{}/execute", escape_path(name))).with("connect", "true");
+        let request = Arc::new(self.0.request(call, decode_query_result).datacenter(datacenter));
+        // The endpoint cannot block. Index 0 makes the query poll.
+        BlockingQuery::from_fn(move |_, _| {
+            let request = Arc::clone(&request);
+            Box::pin(async move { Ok(Response { index: 0, value: request.send().await?.value }) })
+        })
+    }
+
+    fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>> {
+        self.0.request(get("/v1/internal/connect/policy", service), |raw| raw.optional()).watch()
     }
 
     fn intention_changes(&self, service: &str) -> BlockingQuery<()> {
@@ -102,8 +119,31 @@ fn decode_settings(raw: RawResponse) -> Result<ProxySettings, Error> {
 
 fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
     let entries = raw.json::<Option<Vec<ServiceEntry>>>()?.into_iter().flatten();
-    let healthy = entries.filter(|entry| entry.status() != CheckStatus::Critical);
-    Ok(healthy.map(|entry| Endpoint { host: entry.address().to_owned(), port: entry.service.port }).collect())
+    Ok(entries.filter(|entry| entry.status() != CheckStatus::Critical).map(endpoint).collect())
+}
+
+/// The query has already applied its own health rules.
+fn decode_query_result(raw: RawResponse) -> Result<(Destination, Vec<Endpoint>), Error> {
+    let Some(QueryBody { service, datacenter, nodes }) = raw.optional()? else {
+        tracing::warn!("the prepared query of an upstream does not exist");
+        return Ok(Default::default());
+    };
+    let endpoints = nodes.into_iter().flatten().map(endpoint).collect();
+    Ok((Destination { service, datacenter, ..Destination::default() }, endpoints))
+}
+
+fn endpoint(entry: ServiceEntry) -> Endpoint {
+    let weights = &entry.service.weights;
+    let weight = if entry.status() == CheckStatus::Passing { weights.passing } else { weights.warning };
+    Endpoint { host: entry.address().to_owned(), port: entry.service.port, weight }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct QueryBody {
+    service: String,
+    datacenter: String,
+    nodes: Option<Vec<ServiceEntry>>,
 }
 
 #[derive(Deserialize)]

@@ -1,13 +1,20 @@
 //! The interfaces between a proxy and its agent.
 
+use std::time::Duration;
+
 use agent_api::{BlockingQuery, Error};
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
+use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::wan::target::RemoteTarget;
 use agent_runtime::env::{BoxFuture, Stream};
 use serde::Deserialize;
+use tokio::sync::watch;
+
+/// How long traffic waits for the first result of a query.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Everything that a proxy reads from its agent.
 ///
@@ -27,6 +34,13 @@ pub trait ProxySource: Send + Sync {
 
     /// Watches the healthy mesh instances of a destination that the token may read.
     fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>>;
+
+    /// Polls a prepared query for mesh instances. The result also names their service and datacenter.
+    fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)>;
+
+    /// Watches everything that authorizes the callers of a service; `None` if the server is too old to provide it.
+    /// Requires `service:write` and `intentions:read`.
+    fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>>;
 
     /// Yields a new index whenever the intentions for a service may have changed. Requires `intentions:read`.
     fn intention_changes(&self, service: &str) -> BlockingQuery<()>;
@@ -67,12 +81,14 @@ pub struct LeafCertificate {
 }
 
 /// The address at which an instance accepts mesh connections.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {
     /// An IP address or host name.
     pub host: String,
     /// The TCP port.
     pub port: u16,
+    /// Its share of the traffic, relative to the other instances.
+    pub weight: u32,
 }
 
 /// The next result of a query, after any number of retries. `name` identifies the query in the log.
@@ -83,6 +99,17 @@ pub(crate) async fn next_value<T>(query: &mut BlockingQuery<T>, name: &str) -> T
             Err(error) => log_failure(name, &error),
         }
     }
+}
+
+/// The latest published value; `None` if the first one does not arrive in time.
+pub(crate) async fn latest<T: Clone>(rx: &watch::Receiver<Option<T>>) -> Option<T> {
+    let current = rx.borrow().clone();
+    if current.is_some() {
+        return current;
+    }
+    let mut rx = rx.clone();
+    // Boxed, because every request passes here and few have to wait.
+    Box::pin(tokio::time::timeout(LOAD_TIMEOUT, rx.wait_for(Option::is_some))).await.ok()?.ok()?.clone()
 }
 
 pub(crate) fn log_failure(query: &str, error: &Error) {

@@ -1,21 +1,27 @@
 //! Authorization and trust against a scripted agent, in virtual time.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use agent_api::{Call, Client, Error, RawResponse, Transport};
+use agent_core::mesh::access::Access;
 use agent_core::mesh::authority::SpiffeId;
-use agent_runtime::env::BoxFuture;
+use agent_runtime::env::{BoxFuture, Env};
 use agent_tls::issue::{self, Names, Validity};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::*;
+use crate::identity::Identity;
+use crate::inbound::authorizer::{Authorizer, MeshClient};
 
 const AUTHORIZE: &str = "/v1/agent/connect/authorize";
 const INTENTIONS: &str = "/v1/connect/intentions/match";
+const POLICY: &str = "/v1/internal/connect/policy/db";
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The response for each path. A blocking query waits until the index differs.
@@ -56,32 +62,69 @@ fn service(name: &str) -> SpiffeId {
     SpiffeId { trust_domain: "a.consul".to_owned(), datacenter: "dc1".to_owned(), service: name.to_owned() }
 }
 
+fn client(name: &str, peer: &str) -> MeshClient {
+    MeshClient { id: service(name), peer: peer.to_owned() }
+}
+
+fn is_denied(access: &Access, _revision: u64) -> bool {
+    matches!(access, Access::Deny(_))
+}
+
+async fn allows(authorizer: &Authorizer, client: &MeshClient) -> Result<bool, String> {
+    authorizer.access(client).await.map(|(access, revision)| !is_denied(&access, revision))
+}
+
+/// The authorizer of `db` on an agent that provides no inbound policy, and the client `web`.
+async fn without_policy() -> (Agent, Authorizer, MeshClient) {
+    let agent = Agent::default();
+    let authorizer = Authorizer::start(agent.source(), "db");
+    agent.set(POLICY, 404, 0, Value::Null).await;
+    (agent, authorizer, client("web", ""))
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_policy_authorizes_new_callers_during_an_outage_until_the_token_is_rejected() {
+    let agent = Agent::default();
+    let authorizer = Authorizer::start(agent.source(), "db");
+    let entry =
+        json!({"Kind": "service-intentions", "Name": "db", "Fields": {"Sources": [{"Name": "api", "Action": "deny"}]}});
+    agent.set(POLICY, 200, 1, json!({"DefaultAllow": true, "Entries": [entry]})).await;
+    agent.decide(500, 0, false).await;
+    agent.set(POLICY, 500, 0, Value::Null).await;
+    for (name, peer, expected) in [("web", "", true), ("api", "", false), ("web", "deleted", false)] {
+        assert_eq!(allows(&authorizer, &client(name, peer)).await, Ok(expected), "{name} {peer}");
+    }
+
+    agent.decide(403, 0, true).await;
+    agent.set(POLICY, 403, 0, Value::Null).await;
+    assert_eq!(allows(&authorizer, &client("web", "")).await, Ok(false));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_deny_while_the_local_service_is_dialed_closes_the_connection() {
-    let (agent, mut tasks, web) = (Agent::default(), JoinSet::new(), service("web"));
-    let authorizer = InboundAuthorizer::new(&mut tasks, agent.source(), "db");
+    let (agent, authorizer, web) = without_policy().await;
     agent.decide(200, 1, true).await;
-    let revoked = authorizer.admit(&web, "").await.unwrap().expect("allowed");
+    assert!(allows(&authorizer, &web).await.unwrap());
     agent.decide(200, 2, false).await;
-    assert!(timeout(MINUTE, revoked).await.is_ok());
+    assert!(timeout(MINUTE, authorizer.until(&web, is_denied)).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn cached_decisions_survive_an_outage_but_not_a_token_that_was_deleted_during_it() {
-    let (agent, mut tasks, web) = (Agent::default(), JoinSet::new(), service("web"));
-    let authorizer = InboundAuthorizer::new(&mut tasks, agent.source(), "db");
+    let (agent, authorizer, web) = without_policy().await;
     agent.decide(200, 1, true).await;
-    let mut revoked = Box::pin(authorizer.admit(&web, "").await.unwrap().expect("allowed"));
+    assert!(allows(&authorizer, &web).await.unwrap());
+    let mut revoked = Box::pin(authorizer.until(&web, is_denied));
 
     agent.decide(500, 0, false).await;
     assert!(timeout(MINUTE, &mut revoked).await.is_err());
-    assert!(authorizer.admit(&web, "").await.unwrap().is_some());
-    assert!(authorizer.admit(&service("api"), "").await.is_err());
-    assert!(authorizer.admit(&web, "east").await.is_err());
+    assert!(allows(&authorizer, &web).await.unwrap());
+    assert!(allows(&authorizer, &client("api", "")).await.is_err());
+    assert!(allows(&authorizer, &client("web", "east")).await.is_err());
 
     agent.decide(403, 0, true).await;
     assert!(timeout(MINUTE, revoked).await.is_ok());
-    assert!(authorizer.admit(&web, "").await.unwrap().is_none());
+    assert!(!allows(&authorizer, &web).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]

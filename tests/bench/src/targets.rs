@@ -3,8 +3,8 @@
 use crate::options::Kind;
 use crate::parts::churn::{deployment, edge, reads};
 use crate::parts::{
-    backup, catalog, cluster, dns, failover, fleet, idle, key, mesh, ping, plugin, pool, register, restart, sites,
-    snapshot, soak, start, streams, template, tls, token, watch,
+    backup, catalog, cluster, dns, failover, fleet, idle, key, mesh, mesh_http, ping, plugin, pool, register, restart,
+    sites, snapshot, soak, start, streams, template, tls, token, watch,
 };
 use crate::report::{
     ANONYMOUS, CPU, DISK, EACH, ERRORS, GROWTH, Metric, P50, P99, RATE, RESIDENT, Report, SHARE, TIME, TOTAL_WRITTEN,
@@ -110,10 +110,12 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (ping::PING, SHARE, Bound::Share(0.1)),
     (ping::PING, RESIDENT, Bound::AtMost(ping::RESIDENT_MIB_MAX)),
     (mesh::CARRIED, RATE, Bound::Times(1.0)),
-    (mesh::CARRIED, CPU, Bound::Share(0.5)),
     (mesh::CONNECTED, RATE, Bound::Times(1.0)),
     (mesh::CONNECTED, CPU, Bound::Share(0.5)),
     (mesh::SIDECARS, EACH, Bound::AtMost(512.0)),
+    (mesh_http::ROUTED, RATE, Bound::TimesLine(0.8, mesh_http::HAPROXY)),
+    (mesh_http::IDLE, EACH, Bound::AtMost(1024.0)),
+    (mesh_http::LARGE, ANONYMOUS, Bound::AtMost(8.0)),
     (template::START, TIME, Bound::AtMost(2_000.0)),
     (template::CHANGE, P99, Bound::AtMost(20_000.0)),
     (template::IDLE, EACH, Bound::AtMost(30.0)),

@@ -34,6 +34,7 @@ mod manual;
 mod measurements;
 mod mesh;
 mod mesh_ca;
+mod mesh_http;
 mod monitoring;
 mod moving;
 mod mutual_tls;

@@ -117,7 +117,7 @@ fn our_proxy_reaches_a_service_behind_one_of_consul() {
 }
 
 /// A root that somebody brings, with its key.
-fn another_root() -> Value {
+pub(crate) fn another_root() -> Value {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let made = Command::new(Binary::Lictor.path()).args(["tls", "ca", "create"]).current_dir(folder.path()).output();
     assert!(made.expect("the binary can be started").status.success());

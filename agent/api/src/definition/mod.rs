@@ -23,7 +23,7 @@ pub use listeners::decode_listeners;
 pub use proxy::{MeshGateway, Proxy, Upstream};
 pub use service::{decode_service, tagged_addresses, validate_proxy};
 pub use sidecar::decode_services;
-pub use warnings::warnings_of;
+pub use warnings::{invalid_sidecars, warnings_of};
 
 /// The shortest time between two runs of a check, in milliseconds.
 pub const INTERVAL_MS_MIN: u64 = 1_000;

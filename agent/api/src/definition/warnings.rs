@@ -11,6 +11,16 @@ pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<
     proxies_left_out(services, source).into_iter().chain(durations).collect()
 }
 
+/// The ID of each service in a file whose `sidecar_service` is invalid, with the error.
+pub fn invalid_sidecars(services: &[Value]) -> Vec<(String, String)> {
+    let defaults = super::Defaults::file();
+    let invalid = |service: &Value| {
+        let error = super::sidecar::mistake(service, &defaults)?.to_string();
+        Some((super::decode_service(service, &defaults).ok()?.service.id, error.trim_end().to_owned()))
+    };
+    services.iter().filter_map(invalid).collect()
+}
+
 fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
     let defaults = super::Defaults { source };
     let wrong = services.iter().filter_map(|service| {

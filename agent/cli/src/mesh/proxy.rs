@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_proxy::{HttpSource, Inbound, ProxySpec, Upstream};
+use agent_proxy::{Host, HttpSource, Inbound, ProxySpec, Upstream};
 use agent_runtime::env::{Env, SystemClock};
 use agent_runtime::telemetry::{Level, LogOptions, LogStream};
 use serde_json::{Value, json};
@@ -74,13 +74,7 @@ fn upstream(written: &str) -> Result<Upstream, Failure> {
     let (service, address) = written.split_once(':').ok_or_else(refused)?;
     let listen = if address.contains(':') { address.to_owned() } else { format!("127.0.0.1:{address}") };
     let is_address = listen.parse::<std::net::SocketAddr>().is_ok();
-    let found = Upstream {
-        service: service.to_owned(),
-        datacenter: String::new(),
-        peer: String::new(),
-        listen,
-        connections_max: None,
-    };
+    let found = Upstream { service: service.to_owned(), listen, ..Upstream::default() };
     if is_address && !service.is_empty() { Ok(found) } else { Err(refused()) }
 }
 
@@ -108,7 +102,7 @@ fn wanted(run: &Invocation, client: &Client) -> Result<ProxySpec, Failure> {
             ));
         }
         (listen, local) => {
-            Some(Inbound { listen: whole(listen, "0.0.0.0"), local: whole(local, "127.0.0.1"), connections_max: None })
+            Some(Inbound { listen: whole(listen, "0.0.0.0"), local: whole(local, "127.0.0.1"), ..Inbound::default() })
         }
     };
     let upstreams = run.flags.all("upstream").iter().map(|written| upstream(written)).collect::<Result<_, _>>()?;
@@ -170,7 +164,9 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
             api.send(call).await.and_then(RawResponse::ok).map_err(failed)?;
         }
         let stop = async { _ = signals.next().await };
-        let ended = agent_proxy::run(Arc::new(HttpSource(api.clone())), None, &Env::real(), &what, stop).await;
+        let source = Arc::new(HttpSource(api.clone()));
+        let host = Host { env: Env::real(), source, dialer: None, metrics: Arc::default() };
+        let ended = agent_proxy::run(&host, &what, stop).await;
         if let Some(service) = &registration {
             let path = format!("/v1/agent/service/deregister/{}", escape_path(&text(service, "ID")));
             if let Err(error) = api.send(Call::new("PUT", path)).await.and_then(RawResponse::ok) {

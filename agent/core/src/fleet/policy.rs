@@ -2,10 +2,11 @@
 //!
 //! A policy selects sites by label, so one write covers a whole fleet, including sites that join later.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::registry::Site;
 use super::wire::{Caller, RuleSet};
 use super::{Labels, check_selector, is_name, is_name_byte, load, selects, store, unwritten};
 use crate::acl::rules::{Grant, Kind, Notation, Rule, parse, validate};
@@ -184,10 +185,22 @@ impl Policies {
 /// mesh certificates, so it can claim any service name that an intention allows.
 pub fn forbids_connection(state: &State, datacenter: &str, service: &str) -> bool {
     let name = datacenter.to_ascii_lowercase();
-    state.site(&name).map(|record| record.content.known).is_some_and(|site| {
-        site.removed
-            || site.device.is_some() && !Policies::compile(state).at_hub((&name, &site.labels)).exports(service)
-    })
+    state
+        .site(&name)
+        .is_some_and(|record| is_forbidden(&Policies::compile(state), &name, &record.content.known, service))
+}
+
+/// Every site for which [`forbids_connection`] holds.
+pub fn forbidden_sites(state: &State, service: &str) -> BTreeSet<String> {
+    let policies = Policies::compile(state);
+    let forbids = |name: &&str| {
+        state.site(name).is_some_and(|record| is_forbidden(&policies, name, &record.content.known, service))
+    };
+    state.site_documents().map(|(name, _)| name).filter(forbids).map(str::to_owned).collect()
+}
+
+fn is_forbidden(policies: &Policies, name: &str, site: &Site, service: &str) -> bool {
+    site.removed || site.device.is_some() && !policies.at_hub((name, &site.labels)).exports(service)
 }
 
 impl Caller {

@@ -3,8 +3,8 @@
 //! A router leads to splitters, a splitter to resolvers, and a resolver to a target: the instances of a service in one
 //! datacenter or peer. Nodes and targets have Consul's names and format.
 
+mod destination;
 mod graph;
-mod routing;
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,8 @@ use super::routing::HeaderChanges;
 use crate::state::tables::Collection;
 use crate::state::{QueryResult, State};
 
+pub use destination::Destination;
 pub use graph::{Chain, Failover, MeshGateway, Node, Resolver, Route, Split, Subset, Target};
-pub use routing::Destination;
 
 /// The default connect timeout.
 const CONNECT_TIMEOUT: &str = "5s";

@@ -21,6 +21,7 @@ pub mod ca_config;
 pub mod chain;
 pub mod entry;
 pub mod gateway;
+pub mod inbound;
 pub mod intention;
 pub mod jwt_provider;
 mod kinds;

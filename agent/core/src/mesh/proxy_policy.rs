@@ -1,9 +1,11 @@
-//! The restrictions that proxies enforce besides intentions: TLS parameters and connection limits.
+//! The settings that proxies take from config entries, including TLS parameters and limits.
 //!
 //! These fields are stored as written, so every reader accepts all the spellings that Consul does.
 
 use serde_json::Value;
 
+use super::normalization::Normalization;
+use super::routing::{ExposedPath, InboundSettings, UpstreamSettings, flag, text};
 use super::shape::FieldVisibility::IfSet;
 use super::shape::Shape::{List, Object, Text};
 use super::shape::{self, Member, Shape, select};
@@ -93,59 +95,58 @@ impl TlsParameters {
     }
 }
 
-/// The inbound connection limit in a `service-defaults` entry, or in the `Config` of a proxy or of `proxy-defaults`.
-#[must_use]
-pub fn inbound_limit(settings: &Value) -> Option<usize> {
-    limit(settings, "MaxInboundConnections")
-}
-
-/// The connection limit in the `Config` of an upstream.
-#[must_use]
-pub fn upstream_limit(settings: &Value) -> Option<usize> {
-    limit(settings, "Limits.MaxConnections")
-}
-
 /// The settings that a proxy takes from one `mesh`, `proxy-defaults` or `service-defaults` entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ProxySettings {
     /// The TLS policy. An entry stored by an earlier version may be invalid: the proxy then rejects connections.
     pub tls: Result<TlsPolicy, String>,
-    /// The limit on inbound connections.
-    pub inbound_limit: Option<usize>,
-    upstream_default: Option<usize>,
-    upstream_overrides: Vec<UpstreamLimit>,
+    /// How requests are normalized.
+    pub normalization: Normalization,
+    /// The settings for inbound traffic.
+    pub inbound: InboundSettings,
+    /// The paths that are reachable without mTLS.
+    pub exposed: Vec<ExposedPath>,
+    /// Whether requests are logged.
+    pub access_logs: bool,
+    upstream_defaults: UpstreamSettings,
+    upstream_overrides: Vec<UpstreamOverride>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct UpstreamLimit {
+struct UpstreamOverride {
     service: String,
     peer: String,
-    limit: usize,
+    settings: UpstreamSettings,
 }
 
 impl ProxySettings {
     /// Reads the fields of an entry. Null stands for an entry that does not exist.
     #[must_use]
     pub fn read(entry: &Value) -> ProxySettings {
-        let upstream = |settings: &Value| {
-            let text =
-                |field| select(settings, field).into_iter().find_map(Value::as_str).unwrap_or_default().to_owned();
-            Some(UpstreamLimit { service: text("Name"), peer: text("Peer"), limit: upstream_limit(settings)? })
+        let upstream = |block: &Value| UpstreamOverride {
+            service: text(block, "Name").to_owned(),
+            peer: text(block, "Peer").to_owned(),
+            settings: UpstreamSettings::read(block),
         };
+        let defaults = select(entry, "UpstreamConfig.Defaults").into_iter().map(UpstreamSettings::read);
         ProxySettings {
             tls: TlsPolicy::read(&entry["TLS"]),
-            inbound_limit: inbound_limit(entry).or_else(|| inbound_limit(&entry["Config"])),
-            upstream_default: select(entry, "UpstreamConfig.Defaults").into_iter().find_map(upstream_limit),
-            upstream_overrides: select(entry, "UpstreamConfig.Overrides").into_iter().filter_map(upstream).collect(),
+            normalization: Normalization::read(entry),
+            inbound: InboundSettings::read(entry).or(InboundSettings::read(&entry["Config"])),
+            exposed: ExposedPath::read_all(&entry["Expose"]),
+            access_logs: flag(entry, "AccessLogs.Enabled"),
+            upstream_defaults: defaults.fold(UpstreamSettings::default(), UpstreamSettings::or),
+            upstream_overrides: select(entry, "UpstreamConfig.Overrides").into_iter().map(upstream).collect(),
         }
     }
 
-    /// The limit on connections to one upstream.
+    /// The settings for one upstream.
     #[must_use]
-    pub fn upstream_limit(&self, service: &str, peer: &str) -> Option<usize> {
+    pub fn upstream(&self, service: &str, peer: &str) -> UpstreamSettings {
         let matches =
-            |one: &&UpstreamLimit| one.service.eq_ignore_ascii_case(service) && one.peer.eq_ignore_ascii_case(peer);
-        self.upstream_overrides.iter().find(matches).map(|one| one.limit).or(self.upstream_default)
+            |one: &&UpstreamOverride| one.service.eq_ignore_ascii_case(service) && one.peer.eq_ignore_ascii_case(peer);
+        let overrides = self.upstream_overrides.iter().filter(matches).map(|one| one.settings);
+        overrides.fold(UpstreamSettings::default(), UpstreamSettings::or).or(self.upstream_defaults)
     }
 }
 
@@ -188,8 +189,8 @@ mod tests {
             "Overrides": [{"Name": "DB", "Limits": {"MaxConnections": 9}}],
         }});
         let limits = [("db", ""), ("db", "east"), ("log", "")]
-            .map(|(name, peer)| ProxySettings::read(&entry).upstream_limit(name, peer));
+            .map(|(name, peer)| ProxySettings::read(&entry).upstream(name, peer).max_connections);
         assert_eq!(limits, [Some(9), Some(5), Some(5)]);
-        assert_eq!(ProxySettings::read(&Value::Null).upstream_limit("db", ""), None);
+        assert_eq!(ProxySettings::read(&Value::Null).upstream("db", "").max_connections, None);
     }
 }

@@ -120,7 +120,7 @@ async fn live(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &LogStr
 }
 
 async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &LogStream) -> Result<End, String> {
-    let LoadedConfig { config, warnings, ignored, definitions, watches, templates } = loaded;
+    let LoadedConfig { config, warnings, ignored, definitions, watches, templates, .. } = loaded;
     let manager = ServiceManager::from_environment()?;
     let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
     let on_damage = OnDamage::Repair { expects_other_voters };
@@ -305,9 +305,10 @@ impl Running {
     async fn read_again(&mut self, agent: &mut Agent) -> Result<(), String> {
         let given = self.given.clone();
         let loaded = tokio::task::spawn_blocking(move || config::load(&given)).await;
-        let LoadedConfig { config, warnings, ignored, definitions, watches, templates } = loaded
+        let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars } = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
             .map_err(|error| error.with_hints())?;
+        super::sidecars::keep_registered(&agent.local().view(), &invalid_sidecars)?;
         let (old, new) = (Reloadable::of(&self.config), Reloadable::of(&config));
         let diff = config::reloadable_diff(&self.config, &config);
         let summary = diff.config.summary(&ignored, &diff.ignored);

@@ -219,6 +219,7 @@ impl Agent {
             subscriptions: Subscriptions::new(&env, views),
             backup: arc_swap::ArcSwapOption::empty(),
             leaves: Default::default(),
+            proxies: Arc::default(),
             env,
             identity: settings.identity.clone(),
             limits: settings.limits.clone(),

@@ -1,70 +1,54 @@
-//! Runs the proxies of an agent's services (`connect { sidecars = true }`), and restarts a proxy when its registration
-//! changes.
+//! Runs the proxies of an agent's services (`connect { sidecars = true }`), and passes them changes to their
+//! registrations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use agent_core::local::sidecar::PROXY;
+use agent_core::local::LocalView;
+use agent_core::local::sidecar::{PROXY, SUFFIX};
 use agent_endpoints::Api;
 use agent_endpoints::mesh::AgentSource;
-use agent_proxy::{ProxySpec, run};
-use tokio::task::{AbortHandle, JoinSet};
+use agent_proxy::{ProxySpec, run_sidecar};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
-/// The first backoff after a proxy fails to listen. It is short because the previous proxy is about to release the
-/// port.
-const PAUSE: Duration = Duration::from_millis(10);
-
-/// The longest backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
-
-/// The configuration and token with which a proxy was started.
-type Launch = (ProxySpec, String);
+/// The service ID, the proxied service and the token. A change to any of them replaces the proxy.
+type ProxyKey = (String, String, String);
 
 /// Runs the proxies for as long as it is polled.
 pub async fn supervise(api: Arc<Api>) {
     let mut tasks = JoinSet::new();
-    let mut running: BTreeMap<String, (Launch, AbortHandle)> = BTreeMap::new();
+    // Dropping a sender makes its proxy drain.
+    let mut running: BTreeMap<ProxyKey, watch::Sender<ProxySpec>> = BTreeMap::new();
     let mut view = api.local.view();
     loop {
-        let proxies = view.services.values().filter(|known| known.service.kind == PROXY);
-        let wanted: BTreeMap<&str, Launch> = proxies
-            .map(|known| {
-                let spec = ProxySpec::new(&known.service.address, known.service.port, &known.service.proxy_json);
-                (known.service.id.as_str(), (spec, known.token.clone()))
-            })
-            .collect();
-        running.retain(|id, (launch, task)| {
-            let stays = wanted.get(id.as_str()) == Some(launch);
-            if !stays {
-                task.abort();
-            }
-            stays
-        });
-        // Wait for stopped proxies to release their ports.
-        while tasks.len() > running.len() {
-            tasks.join_next().await;
-        }
-        for (id, launch) in wanted {
-            running.entry(id.to_owned()).or_insert_with(|| {
-                let task = tasks.spawn(keep_running(Arc::clone(&api), launch.clone()));
-                (launch, task)
+        let mut before = std::mem::take(&mut running);
+        for known in view.services.values().filter(|known| known.service.kind == PROXY) {
+            let spec = ProxySpec::new(&known.service.address, known.service.port, &known.service.proxy_json);
+            let key = (known.service.id.clone(), spec.service.clone(), known.token.clone());
+            let tx = before.remove(&key).unwrap_or_else(|| {
+                let (tx, rx) = watch::channel(spec.clone());
+                tasks.spawn(run_sidecar(AgentSource::new(Arc::clone(&api), &known.token).into_host(), rx));
+                tx
             });
+            if *tx.borrow() != spec {
+                tx.send_replace(spec);
+            }
+            running.insert(key, tx);
         }
+        drop(before);
+        while tasks.try_join_next().is_some() {}
         view = api.local.changed(view.version).await;
     }
 }
 
-async fn keep_running(api: Arc<Api>, (spec, token): Launch) {
-    let source = Arc::new(AgentSource::new(Arc::clone(&api), &token));
-    let mut pause = PAUSE;
-    loop {
-        if let Err(error) = run(source.clone(), Some(source.clone()), &api.env, &spec, std::future::pending()).await
-            && pause >= Duration::from_secs(1)
-        {
-            tracing::warn!(service = spec.service, %error, "could not start the sidecar proxy; retrying");
-        }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+/// Rejects a reload that would remove a registered proxy only because its new definition is invalid.
+///
+/// # Errors
+/// Names the service and the error in its definition.
+pub fn keep_registered(view: &LocalView, invalid: &[(String, String)]) -> Result<(), String> {
+    match invalid.iter().find(|(id, _)| view.services.contains_key(&format!("{id}{SUFFIX}"))) {
+        Some((id, error)) => Err(format!("the sidecar_service of service {id:?} is invalid: {error}")),
+        None => Ok(()),
     }
 }

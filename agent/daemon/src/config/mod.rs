@@ -78,6 +78,8 @@ impl ConfigError {
 pub struct LoadedConfig {
     /// The values.
     pub config: Config,
+    /// The IDs of the services whose `sidecar_service` is invalid and was left out, each with the error.
+    pub invalid_sidecars: Vec<(String, String)>,
     /// Warnings for the operator, such as skipped files and ignored keys.
     pub warnings: Vec<String>,
     /// The keys that are set but have no effect. Each also has a warning.
@@ -226,7 +228,8 @@ fn finish(
     warnings.extend(ignored.iter().map(|path| format!("key {path:?} is accepted but not implemented yet: ignored")));
     let written = (document.definitions("services"), document.definitions("checks"));
     warnings.extend(definition::warnings_of(&written.0, &written.1, Source::File));
-    Ok(LoadedConfig { config, warnings, ignored, definitions: Definitions { services, checks }, watches, templates })
+    let (definitions, invalid_sidecars) = (Definitions { services, checks }, definition::invalid_sidecars(&written.0));
+    Ok(LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars })
 }
 
 /// The blocks of consul-template, which mean the same in the agent's own files.

@@ -68,6 +68,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
         Api::Client(client) => found.push(gauges::plain("client.servers", client.servers.count() as f64)),
     }
     found.extend(api.subscriptions.gauges());
+    found.extend(api.proxies.gauges());
     found.extend(gauges::of_certificates(api));
     found.extend(gauges::of_templates(api));
     found.extend(api.backup.load().iter().flat_map(|status| status.gauges()));

@@ -7,7 +7,6 @@ pub(super) mod summary;
 pub(super) mod write;
 
 use agent_core::filter::Family;
-use agent_core::state::QueryResult;
 use agent_core::state::catalog::Listing;
 use agent_core::state::tables::fold;
 use agent_core::watch::Topic;

@@ -5,6 +5,7 @@ mod chain;
 mod config_entry;
 pub(super) mod exported;
 mod gateway;
+mod inbound;
 mod intention;
 mod issuer;
 mod leaf;
@@ -30,6 +31,7 @@ pub(super) const ROUTES: &[&[Route]] = &[
     config_entry::ROUTES,
     exported::ROUTES,
     intention::ROUTES,
+    inbound::ROUTES,
     chain::ROUTES,
     gateway::ROUTES,
     authority::ROUTES,

@@ -28,7 +28,8 @@ pub fn check_peering(api: &AgentApi, request: &Request) -> Result<(), ApiError> 
 /// Adds a client agent's default deny to an authorization request that it forwards to a server.
 pub fn forward_default_policy(api: &AgentApi, request: &mut Request) {
     if api.limits.mesh.default_intention_policy == Some(DefaultPolicy::Deny)
-        && matches!(request.path.as_str(), "/v1/agent/connect/authorize" | "/v1/connect/intentions/check")
+        && (matches!(request.path.as_str(), "/v1/agent/connect/authorize" | "/v1/connect/intentions/check")
+            || request.path.starts_with("/v1/internal/connect/policy/"))
     {
         request.raw_query = Some(format!("{DEFAULT_DENY}&{}", request.raw_query.as_deref().unwrap_or_default()));
     }

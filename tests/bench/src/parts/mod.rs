@@ -10,6 +10,7 @@ pub mod fleet;
 pub mod idle;
 pub mod key;
 pub mod mesh;
+pub mod mesh_http;
 pub mod ping;
 pub mod plugin;
 pub mod pool;
@@ -97,6 +98,7 @@ pub const PARTS: &[Part] = &[
     part("ping", "500 ping checks every 10 s: the plugin here, check_ping in Consul", BOTH, ping::ping),
     part("proxies", "16 clients through two proxies of the service mesh", BOTH, mesh::proxies),
     part("sidecars", "ten proxies that the agent runs itself", &[Kind::Lictor], mesh::sidecars),
+    part("mesh-http", "routed HTTP with mTLS, 32 clients, beside HAProxy", &[Kind::Lictor], mesh_http::routed),
     part("template", "1 000 templates over 10 000 keys, rendered by the agent", &[Kind::Lictor], template::template),
     part("failover", "kill -9 of the leader of three servers", BOTH, failover::failover),
     Part {

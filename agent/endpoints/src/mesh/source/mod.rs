@@ -14,16 +14,17 @@ use agent_cluster::acl::TokenUse;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
+use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::state::tables::Index;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Resource};
-use agent_proxy::{Endpoint, HttpSource, LeafCertificate, ProxySource, RemoteDialer};
+use agent_proxy::{Endpoint, Host, HttpSource, LeafCertificate, ProxySource, RemoteDialer};
 use agent_runtime::env::{BoxFuture, Stream};
 
-use self::queries::{ChainQuery, InstancesQuery, IntentionsQuery, Query, SettingsQuery};
+use self::queries::{ChainQuery, InstancesQuery, IntentionsQuery, PolicyQuery, Query, SettingsQuery};
 use super::authority::read_ca;
 use super::settings::connection_policy;
 use super::{issuer, require};
@@ -45,6 +46,12 @@ impl AgentSource {
     pub fn new(api: Arc<Api>, token: &str) -> AgentSource {
         let forwarded = HttpSource(OwnApi::new(Arc::clone(&api)).with_token(token).client());
         AgentSource { api, token: token.into(), forwarded }
+    }
+
+    /// Everything that a proxy or gateway with this token needs from the agent.
+    pub fn into_host(self) -> Host {
+        let (env, metrics, source) = (self.api.env.clone(), Arc::clone(&self.api.proxies), Arc::new(self));
+        Host { env, source: source.clone(), dialer: Some(source), metrics }
     }
 
     fn token(&self) -> String {
@@ -121,6 +128,14 @@ impl ProxySource for AgentSource {
         local.unwrap_or_else(|| self.forwarded.instances(destination))
     }
 
+    fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)> {
+        self.forwarded.prepared_query(name, datacenter)
+    }
+
+    fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>> {
+        self.watch(PolicyQuery(service.to_owned())).unwrap_or_else(|| self.forwarded.inbound_policy(service))
+    }
+
     fn intention_changes(&self, service: &str) -> BlockingQuery<()> {
         self.watch(IntentionsQuery(service.to_owned())).unwrap_or_else(|| self.forwarded.intention_changes(service))
     }
@@ -169,7 +184,7 @@ impl RemoteDialer for AgentSource {
         endpoint: &'a Endpoint,
     ) -> BoxFuture<'a, Result<Box<dyn Stream>, String>> {
         Box::pin(async move {
-            let Endpoint { host, port } = endpoint;
+            let Endpoint { host, port, .. } = endpoint;
             let proxy =
                 ProxyAddress { service: service.into(), host: host.into(), port: *port, token: self.token().into() };
             match &*self.api {

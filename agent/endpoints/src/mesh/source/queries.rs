@@ -6,6 +6,7 @@ use std::time::Duration;
 use agent_api::Response;
 use agent_core::filter::{Family, Filter};
 use agent_core::mesh::chain::{Chain, ChainRequest, Destination};
+use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::namespaced::Namespaced;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::state::catalog::{HealthInstance, Listing, Near};
@@ -21,7 +22,9 @@ use crate::ServerApi;
 use crate::identify::{authorizer, fingerprint, permissions_changed};
 use crate::mesh::chain::read_chain;
 use crate::mesh::config_entry::read_entry;
+use crate::mesh::inbound::read_policy;
 use crate::mesh::require;
+use crate::mesh::settings::connection_policy;
 use crate::read::{ReadOptions, ReadResult, read};
 
 /// A read on behalf of a token.
@@ -109,6 +112,22 @@ impl Query for ChainQuery {
     }
 }
 
+/// As `/v1/internal/connect/policy/SERVICE`.
+pub(super) struct PolicyQuery(pub String);
+
+impl Query for PolicyQuery {
+    type Value = Option<InboundPolicy>;
+
+    async fn read(
+        &self,
+        api: &ServerApi,
+        token: &Authorizer,
+        options: &ReadOptions,
+    ) -> Result<ReadResult<Option<InboundPolicy>>, ApiError> {
+        Ok(read_policy(api, token, options, connection_policy(api), &self.0).await?.map(Some))
+    }
+}
+
 /// As `/v1/connect/intentions/match` for a destination, without the intentions themselves.
 pub(super) struct IntentionsQuery(pub String);
 
@@ -169,7 +188,9 @@ pub(in crate::mesh) async fn read_instances(
 
 /// The address of an instance, which defaults to that of its node.
 pub(in crate::mesh) fn endpoint(instance: &HealthInstance) -> Endpoint {
-    let HealthInstance { node, service, .. } = instance;
+    let HealthInstance { node, service, checks } = instance;
     let host = if service.address.is_empty() { &node.address } else { &service.address };
-    Endpoint { host: host.clone(), port: service.port }
+    let is_passing = checks.iter().all(|check| check.status == Status::Passing);
+    let weight = if is_passing { service.weights.passing } else { service.weights.warning };
+    Endpoint { host: host.clone(), port: service.port, weight }
 }

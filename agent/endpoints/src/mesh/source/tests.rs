@@ -98,6 +98,7 @@ async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
         assert_eq!(source.authorize(connection).await, source.forwarded.authorize(connection).await);
     }
     agreed(source, |source| source.chain("db", "dc3")).await;
+    agreed(source, |source| source.inbound_policy("db")).await;
     (
         agreed(source, |source| source.leaf("db")).await.is_some(),
         agreed(source, |source| source.chain("db", "")).await.is_some(),

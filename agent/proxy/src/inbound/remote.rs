@@ -1,4 +1,7 @@
-//! Authorizes inbound connections, and caches the decisions for outages of the servers.
+//! Has the servers authorize each caller, and caches the decisions for outages.
+//!
+//! This is the fallback for servers that provide no inbound policy: Consul, and lictor before 0.7. They deny every
+//! caller whose intention depends on the request.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,13 +26,14 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 const DECISIONS_MAX: usize = 4_096;
 
 /// Decides which clients a service accepts.
-pub(crate) struct InboundAuthorizer {
-    pub service: String,
+pub(super) struct RemoteAuthorizer {
+    service: String,
     source: Arc<dyn ProxySource>,
     /// Counts the changes that invalidate all decisions.
-    generation: watch::Receiver<u64>,
+    pub generation: watch::Receiver<u64>,
     /// The last decision for each client and peer. During an outage it applies until the generation changes.
     decisions: Mutex<BTreeMap<(String, String), CachedDecision>>,
+    _task: JoinSet<()>,
 }
 
 #[derive(Clone, Copy)]
@@ -39,26 +43,14 @@ struct CachedDecision {
     allowed: bool,
 }
 
-impl InboundAuthorizer {
-    pub fn new(tasks: &mut JoinSet<()>, source: Arc<dyn ProxySource>, service: &str) -> Self {
-        let (tx, generation) = watch::channel(0);
-        tasks.spawn(count_changes(source.intention_changes(service), tx));
-        InboundAuthorizer { service: service.to_owned(), source, generation, decisions: Mutex::default() }
+impl RemoteAuthorizer {
+    pub fn start(source: Arc<dyn ProxySource>, service: &str) -> Self {
+        let ((tx, generation), mut task) = (watch::channel(0), JoinSet::new());
+        task.spawn(count_changes(source.intention_changes(service), tx));
+        RemoteAuthorizer { service: service.to_owned(), source, generation, decisions: Mutex::default(), _task: task }
     }
 
-    /// Authorizes a client. If it is allowed, returns a future that resolves once it no longer is.
-    pub async fn admit(&self, client: &SpiffeId, peer: &str) -> Result<Option<impl Future<Output = ()>>, Error> {
-        // Subscribing first covers a change between the decision and the first poll of the future.
-        let mut generation = self.generation.clone();
-        generation.mark_unchanged();
-        let revoked = async move {
-            // An outage closes no connection.
-            while generation.changed().await.is_ok() && self.allows(client, peer).await != Ok(false) {}
-        };
-        Ok(self.allows(client, peer).await?.then_some(revoked))
-    }
-
-    async fn allows(&self, client: &SpiffeId, peer: &str) -> Result<bool, Error> {
+    pub async fn allows(&self, client: &SpiffeId, peer: &str) -> Result<bool, Error> {
         let (key, generation) = ((client.uri(), peer.to_owned()), *self.generation.borrow());
         let cached = self.decisions().get(&key).copied().filter(|cached| cached.generation == generation);
         let allowed = match cached {
@@ -82,9 +74,7 @@ impl InboundAuthorizer {
         let service = self.service.as_str();
         match self.source.authorize(Connection { target: service, client, peer }).await {
             Ok(decision) if decision.allowed => return Ok(true),
-            Ok(decision) => {
-                tracing::info!(service, from = client.uri(), reason = decision.reason, "Connection refused")
-            }
+            Ok(decision) => tracing::debug!(service, from = client.uri(), reason = decision.reason, "caller denied"),
             // Not an outage: a cached decision would outlive every later deny intention.
             Err(error) if is_denial(&error) => {
                 tracing::warn!(
@@ -118,6 +108,6 @@ async fn count_changes(mut query: BlockingQuery<()>, generation: watch::Sender<u
     }
 }
 
-fn is_denial(error: &Error) -> bool {
+pub(super) fn is_denial(error: &Error) -> bool {
     error.rejection().is_some_and(Rejection::is_denial)
 }

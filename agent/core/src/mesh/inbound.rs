@@ -1,0 +1,205 @@
+//! Everything that a proxy needs to authorize the callers of one service without a server.
+//!
+//! [`InboundRules`] makes the same decisions as [`ConnectionPolicy::authorize`], from an [`InboundPolicy`] instead of
+//! the whole state. The policy carries config entries as they are stored, so a proxy applies its own version's rules.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::access::{Access, ServiceIntentions};
+use super::authority::SpiffeId;
+use super::authorization::ConnectionPolicy;
+use super::entry::{self, Entry};
+use super::intention::Decision;
+use super::jwt_provider::RemoteJwks;
+use crate::fleet::policy::forbidden_sites;
+use crate::peering::PEERING_DISABLED;
+use crate::state::State;
+use crate::state::tables::{Collection, Index};
+use crate::watch::Topic;
+
+/// The collections with intentions, peerings, the local trust domain and sites.
+const COLLECTIONS: [Collection; 4] =
+    [Collection::ConfigEntry, Collection::Authority, Collection::MeshAuthority, Collection::Site];
+
+/// The part of the state that decides about the callers of one service. The default denies every caller.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct InboundPolicy {
+    /// The decision for a caller that matches no intention.
+    pub default_allow: bool,
+    /// The reason for that decision.
+    pub default_reason: String,
+    /// Whether `peering.enabled` is false.
+    pub peering_disabled: bool,
+    /// The peers, by trust domain in lowercase.
+    pub peers: BTreeMap<String, PeerAccess>,
+    /// The sites that no site policy grants access to the service.
+    pub forbidden_sites: BTreeSet<String>,
+    /// The number of all sites.
+    pub site_count: u32,
+    /// The config entries that the intentions of the service depend on.
+    pub entries: Vec<PolicyEntry>,
+}
+
+/// A peer as one service sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct PeerAccess {
+    /// The name of the peer.
+    pub name: String,
+    /// Whether the service is exported to it.
+    pub exported: bool,
+}
+
+/// A stored config entry.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct PolicyEntry {
+    kind: String,
+    name: String,
+    fields: Map<String, Value>,
+}
+
+impl InboundPolicy {
+    /// Collects the policy of a service.
+    #[must_use]
+    pub fn of(state: &State, settings: &ConnectionPolicy, service: &str) -> InboundPolicy {
+        let entries = RefCell::new(BTreeMap::new());
+        let find = |kind: &str, name: &str| {
+            let entry = Entry::find(state, kind, name)?;
+            let copy = PolicyEntry { kind: kind.to_owned(), name: entry.name.clone(), fields: entry.members.clone() };
+            entries.borrow_mut().insert(Entry::id(kind, name), copy);
+            Some(entry)
+        };
+        // Reading the intentions records the entries that they need.
+        let _ = ServiceIntentions::read(&find, service);
+        let peers = state.peers().into_iter().filter_map(|peer| {
+            let trust_domain = peer.content.known.trust_domain.to_ascii_lowercase();
+            let name = state.peer_of(&trust_domain)?.name;
+            Some((trust_domain, PeerAccess { exported: state.exports(&name, service), name }))
+        });
+        let Decision { allowed, reason } = settings.default_decision();
+        InboundPolicy {
+            default_allow: allowed,
+            default_reason: reason,
+            peering_disabled: settings.peering_disabled,
+            peers: peers.collect(),
+            forbidden_sites: forbidden_sites(state, service),
+            site_count: u32::try_from(state.site_documents().count()).unwrap_or(u32::MAX),
+            entries: entries.into_inner().into_values().collect(),
+        }
+    }
+
+    /// The index of the last change that may affect a policy.
+    #[must_use]
+    pub fn index(state: &State) -> Index {
+        COLLECTIONS.iter().map(|collection| state.documents_changed(*collection)).max().unwrap_or(0).max(1)
+    }
+
+    /// The topics that signal such a change.
+    #[must_use]
+    pub fn topics() -> Vec<Topic> {
+        COLLECTIONS.into_iter().map(Topic::documents).collect()
+    }
+}
+
+/// A compiled [`InboundPolicy`].
+pub struct InboundRules {
+    /// The key sets that the proxy must fetch.
+    pub remote_jwks: Arc<[RemoteJwks]>,
+    service: String,
+    default: Decision,
+    peering_disabled: bool,
+    peers: BTreeMap<String, PeerAccess>,
+    forbidden_sites: BTreeSet<String>,
+    intentions: ServiceIntentions,
+}
+
+impl InboundRules {
+    /// Compiles the policy of a service.
+    #[must_use]
+    pub fn new(policy: &InboundPolicy, service: &str) -> InboundRules {
+        let find = |kind: &str, name: &str| {
+            let found = policy.entries.iter().find(|one| Entry::id(&one.kind, &one.name) == Entry::id(kind, name))?;
+            Some(Entry { members: found.fields.clone(), ..Entry::new(entry::kind(kind).ok()?, &found.name) })
+        };
+        let intentions = ServiceIntentions::read(&find, service);
+        InboundRules {
+            remote_jwks: intentions.remote_jwks().into(),
+            service: service.to_owned(),
+            default: Decision { allowed: policy.default_allow, reason: policy.default_reason.clone() },
+            peering_disabled: policy.peering_disabled,
+            peers: policy.peers.clone(),
+            forbidden_sites: policy.forbidden_sites.clone(),
+            intentions,
+        }
+    }
+
+    /// The access of a caller. `verified_peer` is the peer whose roots verified its certificate, or empty.
+    #[must_use]
+    pub fn access(&self, client: &SpiffeId, verified_peer: &str) -> Access {
+        let (service, datacenter) = (&self.service, &client.datacenter);
+        let peer = self.peers.get(&client.trust_domain.to_ascii_lowercase());
+        let name = peer.map_or("", |peer| &peer.name);
+        match peer {
+            // Without this check, the services of a deleted peer would count as local services with the same names.
+            _ if !verified_peer.is_empty() && name != verified_peer => {
+                Access::Deny(format!("the peering with {verified_peer} was deleted"))
+            }
+            Some(_) if self.peering_disabled => Access::Deny(PEERING_DISABLED.to_owned()),
+            Some(peer) if !peer.exported => Access::Deny(format!("{service} is not exported to peer {name}")),
+            None if self.forbidden_sites.contains(&datacenter.to_ascii_lowercase()) => {
+                Access::Deny(format!("no site policy grants datacenter {datacenter} access to service {service}"))
+            }
+            _ => self.intentions.access(&client.service, name, &self.default),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::acl::Default as DefaultPolicy;
+    use crate::mesh::authorization::Connection;
+    use crate::peering::{Peer, put};
+    use crate::state::document::Content;
+    use crate::state::{Command, Proposal, apply};
+
+    #[test]
+    fn a_proxy_decides_as_the_servers_do() {
+        let east = Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() };
+        let sources = json!([{"Name": "web", "Action": "allow"}, {"Name": "api", "Peer": "east", "Action": "allow"}]);
+        let entries = [
+            json!({"Kind": "exported-services", "Services": {"Name": "db", "Consumers": {"Peer": "east"}}}),
+            json!({"Kind": "service-intentions", "Name": "DB", "Sources": sources}),
+            json!({"Kind": "service-intentions", "Name": "*", "Sources": {"Name": "api", "Action": "deny"}}),
+        ];
+        let mut ops = vec![put("east", &Content::new(east), 0)];
+        ops.extend(entries.map(|entry| Entry::read(&entry).unwrap().put(None)));
+        let mut state = State::default();
+        apply(&mut state, 1, &Proposal { id: 1, now_ms: 1, command: Command::Documents(ops) });
+
+        let open = ConnectionPolicy::default();
+        let closed = ConnectionPolicy { acl_default: Some(DefaultPolicy::Deny), ..open };
+        let callers = [("local", ""), ("east", "east"), ("EAST", ""), ("west", "west"), ("west", "east")];
+        for settings in [open, closed, ConnectionPolicy { peering_disabled: true, ..open }] {
+            for (target, source) in [("db", "web"), ("db", "api"), ("db", "other"), ("log", "web"), ("log", "api")] {
+                let policy = serde_json::from_value(json!(InboundPolicy::of(&state, &settings, target))).unwrap();
+                for (domain, peer) in callers {
+                    let client =
+                        &SpiffeId::parse(&format!("spiffe://{domain}.consul/ns/default/dc/dc1/svc/{source}")).unwrap();
+                    let is_allowed = matches!(InboundRules::new(&policy, target).access(client, peer), Access::Allow);
+                    let expected = settings.authorize(&state, Connection { target, client, peer });
+                    assert_eq!(is_allowed, expected.allowed, "{client:?} to {target}: {}", expected.reason);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! What all listeners and upstreams of one service share: its identity and its config entries.
+
+use std::sync::Arc;
+
+use agent_core::mesh::proxy_policy::ProxySettings;
+use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
+use agent_runtime::env::Env;
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode, Uri};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::identity::Identity;
+use crate::listener::Caller;
+use crate::source::{ProxySource, RemoteDialer, latest, next_value};
+use crate::{ProxyMetrics, Upstream};
+
+/// What a process provides to its proxies and gateways. Cheap to clone.
+#[derive(Clone)]
+pub struct Host {
+    /// The clock, network and source of randomness.
+    pub env: Env,
+    /// Certificates, config entries and the catalog.
+    pub source: Arc<dyn ProxySource>,
+    /// Without a dialer, proxies connect to remote instances directly.
+    pub dialer: Option<Arc<dyn RemoteDialer>>,
+    /// Receives the metrics of upstreams.
+    pub metrics: Arc<ProxyMetrics>,
+}
+
+/// The state of one service's proxy. Dropping it stops its queries.
+pub(crate) struct Context {
+    pub host: Host,
+    pub service: String,
+    pub identity: Identity,
+    pub settings: watch::Receiver<Option<Arc<Settings>>>,
+    _tasks: JoinSet<()>,
+}
+
+/// The config entries that apply to a service. `service-defaults` wins over `proxy-defaults`.
+#[derive(Clone)]
+pub(crate) struct Settings {
+    service: ProxySettings,
+    proxy: ProxySettings,
+    pub mesh: ProxySettings,
+}
+
+impl Context {
+    pub fn start(host: &Host, service: &str) -> Arc<Context> {
+        let mut tasks = JoinSet::new();
+        let identity = Identity::watch(&mut tasks, Arc::clone(&host.source), service);
+        let (tx, settings) = watch::channel(None);
+        tasks.spawn(publish(Arc::clone(&host.source), service.to_owned(), tx));
+        Arc::new(Context { host: host.clone(), service: service.to_owned(), identity, settings, _tasks: tasks })
+    }
+
+    /// The current settings. No traffic is forwarded before they are loaded, because they contain restrictions.
+    pub async fn settings(&self) -> Result<Arc<Settings>, &'static str> {
+        latest(&self.settings).await.ok_or("timed out waiting for the config entries of the proxy")
+    }
+}
+
+impl Settings {
+    /// The settings for inbound traffic. Those in the registration win.
+    pub fn inbound(&self, registered: InboundSettings) -> InboundSettings {
+        registered.or(self.service.inbound).or(self.proxy.inbound)
+    }
+
+    /// The settings for an upstream. Those in the registration win.
+    pub fn upstream(&self, upstream: &Upstream) -> UpstreamSettings {
+        upstream.config.or(self.service.upstream(&upstream.service, &upstream.peer))
+    }
+
+    /// The exposed paths, if the registration has none.
+    pub fn exposed(&self) -> &[ExposedPath] {
+        if self.service.exposed.is_empty() { &self.proxy.exposed } else { &self.service.exposed }
+    }
+
+    /// Starts the access log entry of a request, if the log is enabled.
+    pub fn access_entry(&self, head: &Parts) -> Option<AccessEntry> {
+        let entry = || AccessEntry { method: head.method.clone(), uri: head.uri.clone(), started: Instant::now() };
+        self.proxy.access_logs.then(entry)
+    }
+}
+
+/// A request that is logged once its response starts.
+pub(crate) struct AccessEntry {
+    method: Method,
+    uri: Uri,
+    started: Instant,
+}
+
+impl AccessEntry {
+    /// The query is omitted because it may contain secrets.
+    pub fn write(&self, from: &str, to: &str, caller: &Caller, status: StatusCode) {
+        let client = caller.address.map(|address| address.to_string()).unwrap_or_default();
+        let (method, path, status) = (self.method.as_str(), self.uri.path(), status.as_u16());
+        let duration_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(from, to, client, method, path, status, duration_ms, "Proxy request");
+    }
+}
+
+async fn publish(source: Arc<dyn ProxySource>, name: String, tx: watch::Sender<Option<Arc<Settings>>>) {
+    let mut service_query = source.settings("service-defaults", &name);
+    let (mut proxy_query, mut mesh_query) =
+        (source.settings("proxy-defaults", "global"), source.settings("mesh", "global"));
+    let name = format!("service-defaults of {name}");
+    let (service, proxy, mesh) = tokio::join!(
+        next_value(&mut service_query, &name),
+        next_value(&mut proxy_query, "proxy-defaults"),
+        next_value(&mut mesh_query, "mesh config entry"),
+    );
+    let mut settings = Settings { service, proxy, mesh };
+    loop {
+        tx.send_replace(Some(Arc::new(settings.clone())));
+        tokio::select! {
+            biased;
+            next = next_value(&mut service_query, &name) => settings.service = next,
+            next = next_value(&mut proxy_query, "proxy-defaults") => settings.proxy = next,
+            next = next_value(&mut mesh_query, "mesh config entry") => settings.mesh = next,
+        }
+    }
+}

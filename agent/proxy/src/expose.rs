@@ -1,0 +1,47 @@
+//! Exposed paths: a plaintext listener that forwards only the listed paths, for health checks and metrics scrapers.
+
+use std::sync::Arc;
+
+use agent_core::mesh::routing::{ExposedPath, InboundSettings};
+use agent_runtime::dial::joined;
+use hyper::header::{CONNECTION, UPGRADE};
+use hyper::{Request, Response, StatusCode};
+
+use crate::Context;
+use crate::http::{Body, reply};
+use crate::inbound::{LocalService, PlainAddress, remove_identity_headers};
+
+/// The paths of one listener.
+pub(crate) struct Exposed {
+    pub paths: Vec<ExposedPath>,
+    /// The host of the local service.
+    pub host: String,
+    service: String,
+    /// One for each path.
+    targets: Vec<LocalService>,
+}
+
+impl Exposed {
+    pub fn new(context: &Context, host: &str, paths: Vec<ExposedPath>) -> Exposed {
+        let target = |path: &ExposedPath| {
+            let address = PlainAddress(context.host.env.clone(), joined(host, path.local_port));
+            let config = InboundSettings { protocol: Some(path.protocol), ..InboundSettings::default() };
+            LocalService::new(Arc::new(address), config)
+        };
+        let targets = paths.iter().map(target).collect();
+        Exposed { paths, host: host.to_owned(), service: context.service.clone(), targets }
+    }
+
+    pub async fn send(&self, request: Request<Body>) -> Response<Body> {
+        let (mut head, body) = request.into_parts();
+        let Some(index) = self.paths.iter().position(|exposed| exposed.path == head.uri.path()) else {
+            return reply(StatusCode::NOT_FOUND, "this path is not exposed");
+        };
+        remove_identity_headers(&mut head.headers);
+        // An upgraded connection could reach other paths.
+        head.headers.remove(UPGRADE);
+        head.headers.remove(CONNECTION);
+        let target = &self.targets[index];
+        target.send(&self.service, &target.config, head, body).await
+    }
+}

@@ -1,0 +1,107 @@
+//! The body of a request or response. It streams frames, including trailers, and buffers nothing.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use hyper::body::{Frame, Incoming, SizeHint};
+
+use super::replay::Replay;
+use super::{BoxError, Deadline};
+
+/// A streaming body. The default is empty.
+#[derive(Default)]
+pub(crate) struct Body {
+    source: Source,
+    deadline: Option<Deadline>,
+    held: Vec<Box<dyn Send + Sync>>,
+}
+
+#[derive(Default)]
+enum Source {
+    #[default]
+    Empty,
+    Bytes(Bytes),
+    Incoming(Incoming),
+    Replay(Replay),
+}
+
+impl Body {
+    fn new(source: Source) -> Body {
+        Body { source, deadline: None, held: Vec::new() }
+    }
+
+    /// Keeps a value, such as a pooled connection, until the body ends or is dropped.
+    pub fn hold(&mut self, value: impl Send + Sync + 'static) {
+        self.held.push(Box::new(value));
+    }
+
+    /// Makes the body fail at a deadline.
+    pub fn set_deadline(&mut self, deadline: Option<Deadline>) {
+        self.deadline = deadline;
+    }
+}
+
+impl From<String> for Body {
+    fn from(text: String) -> Body {
+        Body::new(Source::Bytes(text.into()))
+    }
+}
+
+impl From<Incoming> for Body {
+    fn from(incoming: Incoming) -> Body {
+        Body::new(Source::Incoming(incoming))
+    }
+}
+
+impl From<Replay> for Body {
+    fn from(replay: Replay) -> Body {
+        Body::new(Source::Replay(replay))
+    }
+}
+
+impl hyper::body::Body for Body {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let Body { source, deadline, .. } = self.get_mut();
+        let polled = match source {
+            Source::Empty => Poll::Ready(None),
+            Source::Bytes(bytes) => {
+                let frame = Frame::data(std::mem::take(bytes));
+                *source = Source::Empty;
+                Poll::Ready(Some(Ok(frame)))
+            }
+            Source::Incoming(incoming) => Pin::new(incoming).poll_frame(cx).map_err(BoxError::from),
+            Source::Replay(replay) => replay.poll_frame(cx),
+        };
+        let Some(deadline) = deadline else { return polled };
+        if polled.is_ready() {
+            deadline.activity().touch();
+        }
+        match deadline.poll_expired(cx) {
+            Poll::Ready(()) => Poll::Ready(Some(Err("the request timed out".into()))),
+            Poll::Pending => polled,
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.source {
+            Source::Empty => true,
+            Source::Bytes(_) => false,
+            Source::Incoming(incoming) => incoming.is_end_stream(),
+            Source::Replay(replay) => replay.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.source {
+            Source::Empty => SizeHint::with_exact(0),
+            Source::Bytes(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Source::Incoming(incoming) => incoming.size_hint(),
+            // The `Content-Length` header of the request applies.
+            Source::Replay(_) => SizeHint::default(),
+        }
+    }
+}

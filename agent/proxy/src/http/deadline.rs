@@ -1,0 +1,71 @@
+//! The total and idle timeouts of one exchange.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use crate::lock;
+
+/// When data last moved in either direction.
+#[derive(Clone)]
+pub(crate) struct Activity(Arc<Mutex<Instant>>);
+
+impl Activity {
+    pub fn touch(&self) {
+        *lock(&self.0) = Instant::now();
+    }
+}
+
+/// Expires at a fixed time, or after a time without activity.
+pub(crate) struct Deadline {
+    end: Option<Instant>,
+    idle: Option<Duration>,
+    activity: Activity,
+    sleep: Pin<Box<Sleep>>,
+}
+
+impl Deadline {
+    /// A deadline that starts now; `None` if neither timeout is set.
+    pub fn new(total: Option<Duration>, idle: Option<Duration>) -> Option<Deadline> {
+        let first = total.into_iter().chain(idle).min()?;
+        let now = Instant::now();
+        let activity = Activity(Arc::new(Mutex::new(now)));
+        Some(Deadline {
+            end: total.map(|total| now + total),
+            idle,
+            activity,
+            sleep: Box::pin(sleep_until(now + first)),
+        })
+    }
+
+    pub(super) fn activity(&self) -> &Activity {
+        &self.activity
+    }
+
+    pub(super) fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            ready!(self.sleep.as_mut().poll(cx));
+            let idle_end = self.idle.map(|idle| *lock(&self.activity.0) + idle);
+            match self.end.into_iter().chain(idle_end).min() {
+                Some(next) if next > Instant::now() => self.sleep.as_mut().reset(next),
+                _ => return Poll::Ready(()),
+            }
+        }
+    }
+}
+
+/// The output of a future; `None` if the deadline expires first.
+pub(crate) async fn within<T>(deadline: &mut Option<Deadline>, future: impl Future<Output = T>) -> Option<T> {
+    let expired = poll_fn(|cx| deadline.as_mut().map_or(Poll::Pending, |deadline| deadline.poll_expired(cx)));
+    let output = tokio::select! {
+        biased;
+        output = future => Some(output),
+        () = expired => None,
+    };
+    deadline.iter().for_each(|deadline| deadline.activity.touch());
+    output
+}

@@ -1,0 +1,28 @@
+//! HTTP/1.1 and HTTP/2 for proxies and gateways: a server for any stream, a connection pool, and streaming bodies.
+//!
+//! Between the two, a request has one form whatever its version: a path without a host, one `Host` header, and no
+//! hop-by-hop headers except those of an upgrade.
+
+mod body;
+mod deadline;
+mod message;
+mod pool;
+mod replay;
+mod server;
+
+pub(crate) use body::Body;
+pub(crate) use deadline::{Deadline, within};
+pub(crate) use message::{Head, apply, closing, host, is_upgrade, normalize, reply, set_path};
+pub(crate) use pool::{Connect, Failure, FailureLog, Outgoing, Pool, STREAMS_PER_CONNECTION};
+pub(crate) use server::{Handler, serve};
+
+/// The largest request or response head, and the most that an HTTP/1.1 connection buffers in each direction.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// The most that one HTTP/2 stream buffers in each direction.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+
+/// Covers the windows of all streams of a pooled connection, so that slow readers cannot stall the other streams.
+const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (STREAMS_PER_CONNECTION as u32 + 28);
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;

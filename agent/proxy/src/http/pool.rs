@@ -1,0 +1,350 @@
+//! The HTTP connections to one address.
+
+use std::error::Error as _;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use agent_core::mesh::routing::{Outcome, Protocol, is_idempotent};
+use agent_runtime::env::{BoxFuture, Stream};
+use hyper::body::{Body as _, Incoming};
+use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, TRANSFER_ENCODING};
+use hyper::http::request::Parts;
+use hyper::{Request, Response, StatusCode, Uri, Version};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::time::{Instant, sleep};
+
+use super::message::accept_response;
+use super::replay::Recording;
+use super::{
+    Body, CONNECTION_WINDOW_BYTES, Deadline, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, closing, host, is_upgrade, reply,
+};
+use crate::lock;
+
+/// The most requests that share an HTTP/2 connection. Servers should allow at least this many (RFC 9113).
+pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
+
+/// An unused connection is closed after one to two times this period.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often a request is sent again after a pooled connection turned out to be closed.
+const RESENDS_MAX: usize = 2;
+
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Opens connections to one address.
+pub(crate) trait Connect: Send + Sync {
+    /// `timeout` limits the TCP connection attempt.
+    fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>>;
+}
+
+/// A request that may be sent several times.
+pub(crate) struct Outgoing {
+    head: Parts,
+    /// `None` if the body is empty.
+    body: Option<Recording>,
+    is_http2: bool,
+}
+
+impl Outgoing {
+    /// Prepares a request for a service that speaks `protocol`. The other proxy may forward plain TCP, so the request
+    /// must already have the version that the service understands. `service` is the host if the request names none.
+    pub fn new(
+        mut head: Parts,
+        body: Body,
+        protocol: Protocol,
+        service: &str,
+        deadline: Option<&Deadline>,
+    ) -> Outgoing {
+        let kind = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+        let is_grpc = head.version == Version::HTTP_2
+            && kind.strip_prefix(b"application/grpc").is_some_and(|rest| !rest.starts_with(b"-"));
+        let is_http2 = !is_upgrade(&head) && (protocol == Protocol::Http2 || is_grpc);
+        if host(&head).is_empty() {
+            head.headers.insert(HOST, HeaderValue::try_from(service).unwrap_or(HeaderValue::from_static("localhost")));
+        }
+        let activity = deadline.map(|deadline| deadline.activity().clone());
+        Outgoing { head, body: (!body.is_end_stream()).then(|| Recording::new(body, activity)), is_http2 }
+    }
+
+    pub fn is_http2(&self) -> bool {
+        self.is_http2
+    }
+
+    /// Whether the whole body is still available for another attempt.
+    pub fn can_resend(&self) -> bool {
+        self.body.as_ref().is_none_or(Recording::can_replay)
+    }
+
+    /// Whether an attempt failed because of the client's body.
+    pub fn is_aborted(&self) -> bool {
+        self.body.as_ref().is_some_and(Recording::has_failed)
+    }
+
+    fn is_idempotent(&self) -> bool {
+        is_idempotent(self.head.method.as_str())
+    }
+
+    fn request(&self) -> Result<Request<Body>, String> {
+        let mut head = self.head.clone();
+        let body = match &self.body {
+            Some(recording) => recording.replay().ok_or("the request body is too large to send again")?.into(),
+            None => Body::default(),
+        };
+        if self.is_http2 {
+            let target = head.uri.path_and_query().cloned().ok_or("the request has no path")?;
+            let uri = Uri::builder().scheme("http").authority(host(&head)).path_and_query(target).build();
+            head.uri = uri.map_err(|error| format!("the Host header is invalid: {error}"))?;
+            head.headers.remove(HOST);
+        } else if self.body.is_some() && !head.headers.contains_key(CONTENT_LENGTH) {
+            // Without the header, hyper would drop the body of a GET request.
+            head.headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
+        head.version = if self.is_http2 { Version::HTTP_2 } else { Version::HTTP_11 };
+        Ok(Request::from_parts(head, body))
+    }
+}
+
+/// Limits the warnings about one service, because an outage fails every request.
+#[derive(Default)]
+pub(crate) struct FailureLog(Mutex<Option<Instant>>);
+
+impl FailureLog {
+    fn is_due(&self) -> bool {
+        let mut last = lock(&self.0);
+        let is_due = last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            *last = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+/// Why an attempt got no response.
+pub(crate) struct Failure {
+    pub outcome: Outcome,
+    pub error: String,
+}
+
+impl Failure {
+    pub fn unreachable(error: String) -> Failure {
+        Failure { outcome: Outcome::ConnectFailure, error }
+    }
+
+    /// Logs the failure. The response omits the details, because a gateway's clients must not learn addresses.
+    pub fn into_response(self, service: &str, outgoing: &Outgoing, log: &FailureLog) -> Response<Body> {
+        if outgoing.is_aborted() {
+            return closing(reply(StatusCode::BAD_REQUEST, "the request body is incomplete or malformed"));
+        }
+        if log.is_due() {
+            tracing::warn!(service, error = self.error, "could not forward a request");
+        }
+        match self.outcome {
+            Outcome::Reset => reply(StatusCode::BAD_GATEWAY, "the service sent no valid response"),
+            _ => reply(StatusCode::SERVICE_UNAVAILABLE, "no instance of the service is reachable"),
+        }
+    }
+
+    fn of(error: &TrySendError<Request<Body>>) -> Failure {
+        // A GOAWAY frame fails only the streams that the server has not processed.
+        let is_unprocessed = |cause: &h2::Error| match cause.reason() {
+            Some(h2::Reason::REFUSED_STREAM) => cause.is_remote(),
+            Some(h2::Reason::NO_ERROR) => cause.is_remote() && cause.is_go_away(),
+            _ => false,
+        };
+        let cause = error.error().source();
+        let is_refused =
+            error.message().is_some() || cause.and_then(|cause| cause.downcast_ref()).is_some_and(is_unprocessed);
+        Failure {
+            outcome: if is_refused { Outcome::Refused } else { Outcome::Reset },
+            error: cause.map_or_else(|| error.error().to_string(), |cause| format!("{}: {cause}", error.error())),
+        }
+    }
+}
+
+/// Reusable connections. Dropping the pool closes each of them after its last response.
+#[derive(Default)]
+pub(crate) struct Pool {
+    connections: Arc<Mutex<Connections>>,
+    /// Lets concurrent requests share one new HTTP/2 connection. Holds the time and error of the last failed attempt.
+    opening: tokio::sync::Mutex<Option<(Instant, String)>>,
+    /// A non-idempotent request uses no HTTP/1.1 connection that has been idle for longer.
+    reuse_limit: Option<Duration>,
+}
+
+#[derive(Default)]
+struct Connections {
+    /// The idle HTTP/1.1 connections, the most recently used one last.
+    idle: Vec<(Instant, http1::SendRequest<Body>)>,
+    /// The HTTP/2 connections. Each request in flight holds a reference.
+    shared: Vec<(Instant, Arc<http2::SendRequest<Body>>)>,
+    has_reaper: bool,
+}
+
+/// A connection that one request uses.
+enum Lease {
+    /// Returns to the pool when it is dropped.
+    Http1(Option<http1::SendRequest<Body>>, Weak<Mutex<Connections>>),
+    Http2(Arc<http2::SendRequest<Body>>),
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if let Lease::Http1(sender, pool) = self
+            && let (Some(sender), Some(pool)) = (sender.take().filter(|sender| !sender.is_closed()), pool.upgrade())
+        {
+            let mut connections = lock(&pool);
+            connections.idle.push((Instant::now(), sender));
+            connections.start_reaper(&pool);
+        }
+    }
+}
+
+impl Pool {
+    /// A pool for an application. Many close idle connections after 2 to 5 seconds, which could race with a request
+    /// that cannot be retried.
+    pub fn for_application() -> Pool {
+        Pool { reuse_limit: Some(Duration::from_secs(1)), ..Pool::default() }
+    }
+
+    /// The number of idle HTTP/1.1 connections.
+    pub fn idle(&self) -> usize {
+        lock(&self.connections).idle.len()
+    }
+
+    /// Closes the oldest idle HTTP/1.1 connections, except `keep` of them. Returns how many remain.
+    pub fn trim(&self, keep: usize) -> usize {
+        let idle = &mut lock(&self.connections).idle;
+        idle.drain(..idle.len().saturating_sub(keep));
+        idle.len()
+    }
+
+    /// Sends a request. If a pooled connection turns out to be closed, the request is sent again only if it is
+    /// idempotent or is known not to have been processed.
+    pub async fn send(
+        &self,
+        to: &dyn Connect,
+        timeout: Duration,
+        outgoing: &Outgoing,
+    ) -> Result<Response<Body>, Failure> {
+        let mut resends = 0;
+        loop {
+            let pooled = if outgoing.is_http2 || resends == 0 { self.take(outgoing) } else { None };
+            let is_reused = pooled.is_some();
+            let lease = match pooled {
+                Some(lease) => lease,
+                None => Box::pin(self.open(to, timeout, outgoing)).await.map_err(Failure::unreachable)?,
+            };
+            let failure = match exchange(lease, outgoing).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
+            };
+            let is_safe = failure.outcome == Outcome::Refused || is_reused && resends == 0 && outgoing.is_idempotent();
+            if !is_safe || resends == RESENDS_MAX || !outgoing.can_resend() {
+                return Err(failure);
+            }
+            resends += 1;
+        }
+    }
+
+    fn take(&self, outgoing: &Outgoing) -> Option<Lease> {
+        let mut connections = lock(&self.connections);
+        if outgoing.is_http2 {
+            connections.shared.retain(|(_, sender)| !sender.is_closed());
+            let mut shared = connections.shared.iter_mut();
+            let (used, sender) = shared.find(|(_, sender)| Arc::strong_count(sender) <= STREAMS_PER_CONNECTION)?;
+            *used = Instant::now();
+            return Some(Lease::Http2(Arc::clone(sender)));
+        }
+        connections.idle.retain(|(_, sender)| !sender.is_closed());
+        let newest = connections.idle.iter().rposition(|(_, sender)| sender.is_ready())?;
+        let (used, sender) = connections.idle.remove(newest);
+        let is_stale = !outgoing.is_idempotent() && self.reuse_limit.is_some_and(|limit| used.elapsed() > limit);
+        (!is_stale).then(|| Lease::Http1(Some(sender), Arc::downgrade(&self.connections)))
+    }
+
+    async fn open(&self, to: &dyn Connect, timeout: Duration, outgoing: &Outgoing) -> Result<Lease, String> {
+        if !outgoing.is_http2 {
+            let sender = open_http1(to.connect(timeout).await?).await.map_err(|error| error.to_string())?;
+            return Ok(Lease::Http1(Some(sender), Arc::downgrade(&self.connections)));
+        }
+        let queued = Instant::now();
+        let mut last_failure = self.opening.lock().await;
+        if let Some(lease) = self.take(outgoing) {
+            return Ok(lease);
+        }
+        // Otherwise each queued request would wait for its own timeout, one after another.
+        if let Some((_, error)) = last_failure.as_ref().filter(|(at, _)| *at > queued) {
+            return Err(error.clone());
+        }
+        let opened = async { open_http2(to.connect(timeout).await?).await.map_err(|error| error.to_string()) };
+        let sender = Arc::new(opened.await.inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?);
+        let mut connections = lock(&self.connections);
+        connections.shared.push((Instant::now(), Arc::clone(&sender)));
+        connections.start_reaper(&self.connections);
+        Ok(Lease::Http2(sender))
+    }
+}
+
+impl Connections {
+    /// Closes unused connections. The task ends with the last connection, so an idle proxy has no timer.
+    fn start_reaper(&mut self, pool: &Arc<Mutex<Connections>>) {
+        // A lease may be dropped while the runtime shuts down.
+        if self.has_reaper || tokio::runtime::Handle::try_current().is_err() {
+            return;
+        }
+        self.has_reaper = true;
+        let pool = Arc::downgrade(pool);
+        tokio::spawn(async move {
+            loop {
+                sleep(IDLE_TIMEOUT).await;
+                if !pool.upgrade().is_some_and(|pool| lock(&pool).reap()) {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Returns whether any connection remains.
+    fn reap(&mut self) -> bool {
+        self.idle.retain(|(used, _)| used.elapsed() < IDLE_TIMEOUT);
+        self.shared.retain(|(used, sender)| used.elapsed() < IDLE_TIMEOUT || Arc::strong_count(sender) > 1);
+        self.has_reaper = !self.idle.is_empty() || !self.shared.is_empty();
+        self.has_reaper
+    }
+}
+
+async fn exchange(mut lease: Lease, outgoing: &Outgoing) -> Result<Response<Body>, Failure> {
+    let invalid = |error: String| Failure { outcome: Outcome::Reset, error };
+    let request = outgoing.request().map_err(invalid)?;
+    let sent: Result<Response<Incoming>, _> = match &mut lease {
+        Lease::Http1(Some(sender), _) => sender.try_send_request(request).await,
+        Lease::Http1(None, _) => return Err(invalid("the connection is closed".to_owned())),
+        Lease::Http2(sender) => http2::SendRequest::clone(sender).try_send_request(request).await,
+    };
+    let mut response = sent.map_err(|error| Failure::of(&error))?.map(Body::from);
+    accept_response(&mut response).map_err(|why| invalid(why.to_owned()))?;
+    response.body_mut().hold(lease);
+    Ok(response)
+}
+
+/// The connection's task ends when the sender is dropped and the last response is complete.
+async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<http1::SendRequest<Body>> {
+    let mut builder = http1::Builder::new();
+    builder.max_buf_size(HEAD_BYTES_MAX).preserve_header_case(true);
+    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection.with_upgrades());
+    Ok(sender)
+}
+
+async fn open_http2(stream: Box<dyn Stream>) -> hyper::Result<http2::SendRequest<Body>> {
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_send_buf_size(HEAD_BYTES_MAX)
+        .max_header_list_size(HEAD_BYTES_MAX as u32);
+    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    Ok(sender)
+}

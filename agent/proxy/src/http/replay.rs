@@ -1,0 +1,122 @@
+//! Records the start of a request body while it streams, so that a retry can send it again.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::Bytes;
+use hyper::body::{Body as _, Frame};
+
+use super::deadline::Activity;
+use super::{Body, BoxError};
+use crate::lock;
+
+/// A request is not retried once more than this has been read from its body.
+const RECORDED_BYTES_MAX: usize = 64 << 10;
+
+/// Bounds the recording of a body that arrives in tiny frames, each of which keeps a read buffer alive.
+const RECORDED_FRAMES_MAX: usize = 32;
+
+/// A request body that several attempts can read, one after another.
+pub(super) struct Recording(Arc<Mutex<State>>);
+
+/// The body as one attempt reads it. It fails when a later attempt starts.
+pub(crate) struct Replay {
+    state: Arc<Mutex<State>>,
+    attempt: usize,
+    position: usize,
+}
+
+struct State {
+    source: Body,
+    activity: Option<Activity>,
+    /// The frames so far; `None` once they no longer fit.
+    frames: Option<Vec<Frame<Bytes>>>,
+    bytes: usize,
+    attempt: usize,
+    has_ended: bool,
+    has_failed: bool,
+    reader: Option<Waker>,
+}
+
+impl Recording {
+    pub fn new(source: Body, activity: Option<Activity>) -> Recording {
+        let frames = Some(Vec::new());
+        let state =
+            State { source, activity, frames, bytes: 0, attempt: 0, has_ended: false, has_failed: false, reader: None };
+        Recording(Arc::new(Mutex::new(state)))
+    }
+
+    /// The body from its start; `None` if that is no longer available.
+    pub fn replay(&self) -> Option<Replay> {
+        let mut state = lock(&self.0);
+        state.frames.as_ref()?;
+        state.attempt += 1;
+        state.reader.take().into_iter().for_each(Waker::wake);
+        Some(Replay { state: Arc::clone(&self.0), attempt: state.attempt, position: 0 })
+    }
+
+    pub fn can_replay(&self) -> bool {
+        lock(&self.0).frames.is_some()
+    }
+
+    /// Whether the client aborted the body or sent a malformed one.
+    pub fn has_failed(&self) -> bool {
+        lock(&self.0).has_failed
+    }
+}
+
+impl Replay {
+    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let mut state = lock(&self.state);
+        if state.attempt != self.attempt {
+            return Poll::Ready(Some(Err("the request was retried on another connection".into())));
+        }
+        let frame = match state.frames.as_ref().and_then(|frames| frames.get(self.position)) {
+            Some(recorded) => Some(Ok(copy(recorded))),
+            None => ready!(state.poll_source(cx)),
+        };
+        self.position += 1;
+        Poll::Ready(frame)
+    }
+
+    pub(super) fn is_end_stream(&self) -> bool {
+        let state = lock(&self.state);
+        let is_caught_up = state.frames.as_ref().is_none_or(|frames| self.position >= frames.len());
+        state.attempt == self.attempt && is_caught_up && (state.has_ended || state.source.is_end_stream())
+    }
+}
+
+impl State {
+    fn poll_source(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        let Poll::Ready(frame) = Pin::new(&mut self.source).poll_frame(cx) else {
+            self.reader = Some(cx.waker().clone());
+            return Poll::Pending;
+        };
+        self.activity.iter().for_each(Activity::touch);
+        match &frame {
+            None => self.has_ended = true,
+            Some(Err(_)) => (self.frames, self.has_failed) = (None, true),
+            Some(Ok(frame)) => {
+                self.bytes = self.bytes.saturating_add(frame.data_ref().map_or(0, Bytes::len));
+                match &mut self.frames {
+                    Some(frames) if self.bytes <= RECORDED_BYTES_MAX && frames.len() < RECORDED_FRAMES_MAX => {
+                        frames.push(copy(frame));
+                    }
+                    _ => self.frames = None,
+                }
+            }
+        }
+        Poll::Ready(frame)
+    }
+}
+
+fn copy(frame: &Frame<Bytes>) -> Frame<Bytes> {
+    match frame.trailers_ref() {
+        Some(trailers) => Frame::trailers(trailers.clone()),
+        None => Frame::data(frame.data_ref().cloned().unwrap_or_default()),
+    }
+}

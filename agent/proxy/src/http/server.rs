@@ -1,0 +1,225 @@
+//! Serves one connection as HTTP/1.1 or HTTP/2, depending on its first bytes.
+
+use std::convert::Infallible;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use agent_core::mesh::routing::FramingScanner;
+use agent_runtime::env::{BoxFuture, Stream};
+use agent_tls::PrefixedStream;
+use hyper::body::Incoming;
+use hyper::header::CONNECTION;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper::upgrade::{self, OnUpgrade};
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::message::accept_request;
+use super::{Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, closing, is_upgrade, reply};
+use crate::listener::{Caller, Shutdown};
+use crate::{forward, lock};
+
+/// How long an HTTP/1.1 connection may wait for its next request. Pools close their idle connections much earlier.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How long an idle HTTP/1.1 connection stays open after a shutdown. Closing it at once would race with a request that
+/// is about to be sent, which the client could not safely retry.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// The most concurrent requests on one HTTP/2 connection.
+const STREAMS_MAX: u32 = 1024;
+
+/// The longest method name.
+const METHOD_BYTES_MAX: usize = 32;
+
+/// Responds to requests.
+pub(crate) trait Handler: Send + Sync {
+    /// A response with `Connection: close` ends the connection gracefully, in either version.
+    fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>>;
+}
+
+/// The state that the requests of one connection share.
+struct Connection {
+    handler: Arc<dyn Handler>,
+    caller: Caller,
+    shutdown: Shutdown,
+    close: Notify,
+    scanner: Mutex<FramingScanner>,
+    requests: AtomicU64,
+    /// The two sides of an accepted upgrade, and the body that holds the upstream's resources.
+    tunnel: Mutex<Option<(OnUpgrade, OnUpgrade, Body)>>,
+}
+
+/// Serves requests until the client closes the connection, or until it is idle after `shutdown`. A client that does not
+/// speak HTTP gets no response. Dropping the future aborts all requests and any upgraded connection.
+pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<dyn Handler>, shutdown: Shutdown) {
+    let Ok(Some(stream)) = timeout(IDLE_TIMEOUT, read_method(stream)).await else { return };
+    let connection = Arc::new(Connection {
+        handler,
+        caller,
+        shutdown,
+        close: Notify::new(),
+        scanner: Mutex::default(),
+        requests: AtomicU64::new(0),
+        tunnel: Mutex::default(),
+    });
+    // Boxed, so that a connection has no space reserved for the other version.
+    let served = match stream.first.starts_with(b"PRI ") {
+        true => Box::pin(connection.serve_http2(stream)).await,
+        false => Box::pin(connection.serve_http1(stream)).await,
+    };
+    if let Err(error) = served {
+        tracing::debug!(%error, "HTTP connection of the proxy failed");
+    }
+}
+
+/// Reads until the first word is complete. `None` if it cannot be a method.
+async fn read_method(mut stream: Box<dyn Stream>) -> Option<PrefixedStream> {
+    let mut first = Vec::with_capacity(1024);
+    loop {
+        stream.read_buf(&mut first).await.ok().filter(|length| *length > 0)?;
+        match first.trim_ascii_start().iter().find(|byte| !byte.is_ascii_graphic()) {
+            Some(b' ') => return Some(PrefixedStream { first: first.into(), stream }),
+            None if first.len() <= METHOD_BYTES_MAX => {}
+            _ => return None,
+        }
+    }
+}
+
+impl Connection {
+    async fn serve_http1(self: Arc<Self>, stream: PrefixedStream) -> hyper::Result<()> {
+        let stream = TokioIo::new(Scanned { stream, connection: Arc::clone(&self) });
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .preserve_header_case(true)
+            .auto_date_header(false)
+            .serve_connection(stream, service_fn(|request| Arc::clone(&self).respond(request)));
+        let mut connection = pin!(connection.with_upgrades());
+        let lingered = async {
+            self.shutdown.requested().await;
+            sleep(LINGER).await;
+        };
+        tokio::select! {
+            biased;
+            served = connection.as_mut() => served?,
+            () = lingered => {
+                connection.as_mut().graceful_shutdown();
+                connection.await?;
+            }
+        }
+        let Some((client, upstream, _held)) = lock(&self.tunnel).take() else { return Ok(()) };
+        forward(TokioIo::new(client.await?), TokioIo::new(upstream.await?)).await;
+        Ok(())
+    }
+
+    async fn serve_http2(self: Arc<Self>, stream: PrefixedStream) -> hyper::Result<()> {
+        let connection = http2::Builder::new(TokioExecutor::new())
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_send_buf_size(HEAD_BYTES_MAX)
+            .max_header_list_size(HEAD_BYTES_MAX as u32)
+            .max_concurrent_streams(STREAMS_MAX)
+            .auto_date_header(false)
+            .serve_connection(TokioIo::new(stream), service_fn(|request| Arc::clone(&self).respond(request)));
+        let mut connection = pin!(connection);
+        tokio::select! {
+            biased;
+            served = connection.as_mut() => return served,
+            () = self.shutdown.requested() => {}
+            () = self.close.notified() => {}
+        }
+        connection.as_mut().graceful_shutdown();
+        connection.await
+    }
+
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+        let mut response = match self.accept(request) {
+            Ok((request, client)) => {
+                let response = Arc::clone(&self.handler).handle(request, self.caller).await;
+                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                    return Ok(self.switch(client, response));
+                }
+                response
+            }
+            Err(why) => closing(reply(StatusCode::BAD_REQUEST, why)),
+        };
+        if self.shutdown.is_requested() {
+            response = closing(response);
+        }
+        if response.headers().contains_key(CONNECTION) {
+            self.close.notify_one();
+        }
+        Ok(response)
+    }
+
+    /// Validates a request. Also returns the client's side of an upgrade, if it asks for one.
+    fn accept(&self, request: Request<Incoming>) -> Result<(Request<Body>, Option<OnUpgrade>), &'static str> {
+        if lock(&self.scanner).is_ambiguous(self.requests.fetch_add(1, Ordering::Relaxed)) {
+            return Err("the request has both Content-Length and Transfer-Encoding");
+        }
+        let (mut head, body) = request.into_parts();
+        accept_request(&mut head)?;
+        let client = head.extensions.remove::<OnUpgrade>().filter(|_| is_upgrade(&head));
+        Ok((Request::from_parts(head, body.into()), client))
+    }
+
+    fn switch(&self, client: Option<OnUpgrade>, mut response: Response<Body>) -> Response<Body> {
+        let Some(client) = client else {
+            return reply(StatusCode::BAD_GATEWAY, "the service switched protocols although the client did not ask");
+        };
+        let upstream = upgrade::on(&mut response);
+        *lock(&self.tunnel) = Some((client, upstream, std::mem::take(response.body_mut())));
+        response
+    }
+}
+
+/// Shows the bytes from the client to the connection's [`FramingScanner`].
+struct Scanned {
+    stream: PrefixedStream,
+    connection: Arc<Connection>,
+}
+
+impl AsyncRead for Scanned {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = into.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, into))?;
+        lock(&self.connection.scanner).feed(&into.filled()[before..]);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Scanned {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

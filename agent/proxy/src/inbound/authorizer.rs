@@ -1,0 +1,122 @@
+//! Watches the inbound policy of a service and evaluates it locally, so that decisions need no server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::mesh::access::Access;
+use agent_core::mesh::authority::SpiffeId;
+use agent_core::mesh::inbound::{InboundPolicy, InboundRules};
+use agent_core::mesh::jwt_provider::RemoteJwks;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::remote::{RemoteAuthorizer, is_denial};
+use crate::source::{ProxySource, latest, log_failure};
+
+/// How often a server that provides no policy is asked again.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The longest backoff, and so the longest delay of a change that follows an outage.
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+/// The delay between two queries for each site of a hub. Building the policy reads all site records, which change
+/// constantly while sites enroll.
+const DELAY_PER_SITE: Duration = Duration::from_micros(200);
+
+/// A caller whose certificate has been verified.
+pub(crate) struct MeshClient {
+    pub id: SpiffeId,
+    /// The peer whose roots verified it; empty for this cluster.
+    pub peer: String,
+}
+
+#[derive(Clone)]
+enum Mode {
+    /// The rules, and a number that changes with their config entries.
+    Local(Arc<InboundRules>, u64),
+    Remote(Arc<RemoteAuthorizer>),
+}
+
+/// Decides which callers a service accepts.
+pub(crate) struct Authorizer {
+    mode: watch::Receiver<Option<Mode>>,
+    _task: JoinSet<()>,
+}
+
+impl Authorizer {
+    pub fn start(source: Arc<dyn ProxySource>, service: &str) -> Authorizer {
+        let ((tx, mode), mut task) = (watch::channel(None), JoinSet::new());
+        task.spawn(publish(source, service.to_owned(), tx));
+        Authorizer { mode, _task: task }
+    }
+
+    /// The current access of a caller, and the revision of the intentions.
+    pub async fn access(&self, client: &MeshClient) -> Result<(Access, u64), String> {
+        match latest(&self.mode).await.ok_or("timed out waiting for the intentions")? {
+            Mode::Local(rules, revision) => Ok((rules.access(&client.id, &client.peer), revision)),
+            Mode::Remote(remote) => match Box::pin(remote.allows(&client.id, &client.peer)).await? {
+                true => Ok((Access::Allow, 0)),
+                false => Ok((Access::Deny("the servers denied the connection".to_owned()), 0)),
+            },
+        }
+    }
+
+    /// The key sets that the intentions need.
+    pub fn remote_jwks(&self) -> Arc<[RemoteJwks]> {
+        match &*self.mode.borrow() {
+            Some(Mode::Local(rules, _)) => Arc::clone(&rules.remote_jwks),
+            _ => Arc::default(),
+        }
+    }
+
+    /// Resolves once the result of [`Authorizer::access`] satisfies a condition. An outage changes no result.
+    pub async fn until(&self, client: &MeshClient, mut condition: impl FnMut(&Access, u64) -> bool) {
+        let mut mode = self.mode.clone();
+        loop {
+            // Subscribing first covers a change during the check.
+            let mut generation = match &*mode.borrow_and_update() {
+                Some(Mode::Remote(remote)) => Some(remote.generation.clone()),
+                _ => None,
+            };
+            generation.iter_mut().for_each(watch::Receiver::mark_unchanged);
+            if self.access(client).await.is_ok_and(|(access, revision)| condition(&access, revision)) {
+                return;
+            }
+            tokio::select! {
+                biased;
+                changed = mode.changed() => if changed.is_err() { return },
+                Some(()) = async { generation.as_mut()?.changed().await.ok() } => {}
+            }
+        }
+    }
+}
+
+async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<Mode>>) {
+    let backoff = |failures: u32| Duration::from_millis(125 << failures.min(8)).min(BACKOFF_MAX);
+    let mut query = source.inbound_policy(&service).poll_interval(POLL_INTERVAL).backoff(backoff);
+    let (mut current, mut revision): (Option<InboundPolicy>, u64) = (None, 0);
+    loop {
+        let policy = match query.next().await {
+            Ok(response) => response.value,
+            // The token may only lack `intentions:read`. If it was deleted, the servers deny every caller.
+            Err(error) if is_denial(&error) => None,
+            Err(error) => {
+                log_failure("intentions", &error);
+                continue;
+            }
+        };
+        if policy != current || tx.borrow().is_none() {
+            let entries = [&policy, &current].map(|policy| policy.as_ref().map(|policy| &policy.entries));
+            revision += u64::from(entries[0] != entries[1]);
+            tx.send_replace(Some(match &policy {
+                Some(policy) => Mode::Local(Arc::new(InboundRules::new(policy, &service)), revision),
+                None => Mode::Remote(Arc::new(RemoteAuthorizer::start(Arc::clone(&source), &service))),
+            }));
+            current = policy;
+        }
+        if let Some(policy) = current.as_ref().filter(|policy| policy.site_count > 0) {
+            sleep(DELAY_PER_SITE * policy.site_count).await;
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Delivers connections and requests to the local service.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::mesh::routing::{InboundSettings, Outcome, Protocol};
+use agent_runtime::dial::connect;
+use agent_runtime::env::{BoxFuture, Env, Stream};
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Response, StatusCode};
+
+use crate::http::{Body, Connect, Deadline, FailureLog, Outgoing, Pool, reply, within};
+use crate::{CONNECT_TIMEOUT, NOT_DELIVERED};
+
+/// Tells the service which caller the proxy has authenticated.
+pub(super) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
+
+/// A plaintext TCP address, as `HOST:PORT`.
+pub(crate) struct PlainAddress(pub Env, pub String);
+
+impl Connect for PlainAddress {
+    fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
+        Box::pin(connect(&self.0, &self.1, timeout))
+    }
+}
+
+/// The service behind a proxy.
+pub(crate) struct LocalService {
+    address: Arc<dyn Connect>,
+    /// The settings in the registration.
+    pub config: InboundSettings,
+    pool: Pool,
+    log: FailureLog,
+}
+
+impl LocalService {
+    pub fn new(address: Arc<dyn Connect>, config: InboundSettings) -> LocalService {
+        LocalService { address, config, pool: Pool::for_application(), log: FailureLog::default() }
+    }
+
+    pub async fn connect(&self, settings: &InboundSettings) -> Result<Box<dyn Stream>, String> {
+        self.address.connect(settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT)).await
+    }
+
+    /// Sends a request to the service. A failure becomes a response with status 502, 503 or 504.
+    pub async fn send(&self, service: &str, settings: &InboundSettings, head: Parts, body: Body) -> Response<Body> {
+        let mut deadline = Deadline::new(settings.request_timeout, settings.idle_timeout);
+        let protocol = settings.protocol.unwrap_or(Protocol::Http);
+        let outgoing = Outgoing::new(head, body, protocol, service, deadline.as_ref());
+        let sent = self.pool.send(&*self.address, settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT), &outgoing);
+        match within(&mut deadline, sent).await {
+            None => reply(StatusCode::GATEWAY_TIMEOUT, "the request to the local service timed out"),
+            Some(Ok(mut response)) => {
+                response.headers_mut().remove(NOT_DELIVERED);
+                response.body_mut().set_deadline(deadline);
+                response
+            }
+            Some(Err(failure)) if failure.outcome == Outcome::Reset => {
+                failure.into_response(service, &outgoing, &self.log)
+            }
+            Some(Err(failure)) => not_delivered(failure.into_response(service, &outgoing, &self.log), service),
+        }
+    }
+}
+
+/// Tells the caller's proxy that it may safely try another instance.
+pub(super) fn not_delivered(mut response: Response<Body>, service: &str) -> Response<Body> {
+    if let Ok(service) = HeaderValue::from_bytes(service.as_bytes()) {
+        response.headers_mut().insert(NOT_DELIVERED, service);
+    }
+    response
+}
+
+/// Removes the headers that a service may trust because only its proxy sets them. CGI and WSGI servers read an
+/// underscore in a name as a hyphen.
+pub(crate) fn remove_identity_headers(headers: &mut HeaderMap) {
+    let is_identity = |name: &&HeaderName| {
+        let name = name.as_str().bytes().map(|byte| if byte == b'_' { b'-' } else { byte });
+        ["x-forwarded-client-cert", "x-envoy-original-path"].iter().any(|known| name.clone().eq(known.bytes()))
+    };
+    let names: Vec<HeaderName> = headers.keys().filter(is_identity).cloned().collect();
+    for name in names {
+        headers.remove(name);
+    }
+}

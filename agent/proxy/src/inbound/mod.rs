@@ -1,0 +1,167 @@
+//! Inbound traffic: authenticates the caller with mTLS, checks intentions, and forwards to the local service.
+
+pub(crate) mod authorizer;
+mod jwks;
+mod local;
+mod remote;
+mod request;
+
+use std::sync::{Arc, Mutex};
+
+use agent_core::mesh::access::Access;
+use agent_core::mesh::routing::{InboundSettings, Protocol};
+use agent_runtime::env::Stream;
+use rustls::server::Acceptor;
+use tokio::time::timeout;
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
+
+use self::authorizer::{Authorizer, MeshClient};
+use self::jwks::KeyCache;
+pub(crate) use self::local::{LocalService, PlainAddress, remove_identity_headers};
+use self::request::InboundRequests;
+use crate::http::{self, Connect};
+use crate::listener::{Caller, DRAIN, Shutdown};
+use crate::upstream::Counter;
+use crate::{Context, HANDSHAKE_TIMEOUT, forward, lock};
+
+/// Forwards traffic from other services to one service. Dropping it stops its queries.
+pub(crate) struct InboundProxy {
+    context: Arc<Context>,
+    authorizer: Authorizer,
+    keys: KeyCache,
+    connections: Arc<Counter>,
+    local: Mutex<Arc<LocalService>>,
+}
+
+impl InboundProxy {
+    pub fn start(context: &Arc<Context>, service: Arc<dyn Connect>) -> Arc<InboundProxy> {
+        Arc::new(InboundProxy {
+            context: Arc::clone(context),
+            authorizer: Authorizer::start(Arc::clone(&context.host.source), &context.service),
+            keys: KeyCache::default(),
+            connections: Arc::default(),
+            local: Mutex::new(Arc::new(LocalService::new(service, InboundSettings::default()))),
+        })
+    }
+
+    /// Changes the address and the settings of the service for new requests and new TCP connections.
+    pub fn reconfigure(&self, service: Arc<dyn Connect>, config: InboundSettings) {
+        *lock(&self.local) = Arc::new(LocalService::new(service, config));
+    }
+
+    fn local(&self) -> Arc<LocalService> {
+        Arc::clone(&lock(&self.local))
+    }
+
+    /// Serves a new connection.
+    pub async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
+        let Ok(settings) = self.context.settings().await else { return };
+        let limit = settings.inbound(self.local().config).handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT);
+        // Health checks connect without sending anything, so a failure here is not logged.
+        if let Ok(Ok(start)) = timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)).await {
+            self.accept(start, caller, shutdown).await;
+        }
+    }
+
+    /// Serves a connection whose `ClientHello` has been read.
+    pub async fn accept(self: Arc<Self>, start: StartHandshake<Box<dyn Stream>>, caller: Caller, shutdown: Shutdown) {
+        if let Err(error) = Box::pin(self.connection(start, caller, shutdown)).await {
+            tracing::debug!(service = self.context.service, error, "inbound proxy connection failed");
+        }
+    }
+
+    async fn connection(
+        self: &Arc<Self>,
+        start: StartHandshake<Box<dyn Stream>>,
+        caller: Caller,
+        shutdown: Shutdown,
+    ) -> Result<(), String> {
+        let (service, settings) = (&self.context.service, self.context.settings().await?.inbound(self.local().config));
+        // Rejecting before the handshake lets the caller try another instance.
+        let Some(_slot) = self.connections.admit(settings.max_connections) else {
+            let limit = settings.max_connections;
+            tracing::warn!(service, limit, "connection rejected: the proxy has reached its inbound connection limit");
+            return Ok(());
+        };
+        let handshake = timeout(settings.handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT), self.authenticate(start));
+        let (stream, client) = Box::pin(handshake).await.map_err(|_| "the TLS handshake timed out")??;
+        let (access, revision) = self.authorizer.access(&client).await?;
+        let is_http = settings.protocol.unwrap_or_default() != Protocol::Tcp;
+        let denial = match &access {
+            Access::Deny(reason) => Some(reason.as_str()),
+            Access::PerRequest(_) if !is_http => {
+                Some("the intention checks requests, but the service's protocol is tcp")
+            }
+            _ => None,
+        };
+        if let Some(reason) = denial {
+            tracing::info!(service, from = client.id.uri(), reason, "Connection refused");
+        }
+        if is_http {
+            let requests = Arc::new(InboundRequests::new(Arc::clone(self), client));
+            self.serve_http(stream, requests, denial.is_none().then_some(revision), caller, shutdown).await;
+        } else if denial.is_none() {
+            let local = self.local().connect(&settings).await?;
+            tokio::select! {
+                biased;
+                () = self.authorizer.until(&client, |access, _| !matches!(access, Access::Allow)) => {}
+                () = forward(stream, local) => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn authenticate(
+        &self,
+        start: StartHandshake<Box<dyn Stream>>,
+    ) -> Result<(Box<dyn Stream>, MeshClient), String> {
+        let identity = &self.context.identity;
+        let tls = identity.current().await?;
+        let secured = start.into_stream(Arc::clone(&tls.incoming)).await.map_err(|error| error.to_string())?;
+        let verified = identity.verify(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
+        let id = verified.services.into_iter().next().ok_or("the client certificate has no service identity")?;
+        Ok((Box::new(secured), MeshClient { id, peer: verified.peer }))
+    }
+
+    /// Every request is authorized when it starts. This also ends those that outlive the decision, such as WebSockets:
+    /// at once if the caller is denied, and after a drain if the rules for its requests change. `admitted` is the
+    /// revision of the intentions that allowed the connection. A denied caller only has time for its 403 response.
+    async fn serve_http(
+        &self,
+        stream: Box<dyn Stream>,
+        requests: Arc<InboundRequests>,
+        mut admitted: Option<u64>,
+        caller: Caller,
+        listener: Shutdown,
+    ) {
+        let (guard, shutdown) = Shutdown::channel();
+        let (client, is_denied) = (&requests.client, |access: &Access, _: u64| matches!(access, Access::Deny(_)));
+        let supervised = async {
+            if admitted.is_none() {
+                let allowed = self.authorizer.until(client, |access, revision| {
+                    admitted = Some(revision).filter(|_| !is_denied(access, revision));
+                    admitted.is_some()
+                });
+                let Ok(()) = timeout(HANDSHAKE_TIMEOUT, allowed).await else { return };
+            }
+            let is_outdated = |access: &Access, revision: u64| match access {
+                Access::Allow => false,
+                Access::PerRequest(_) => Some(revision) != admitted,
+                Access::Deny(_) => true,
+            };
+            tokio::select! {
+                biased;
+                () = listener.requested() => {}
+                () = self.authorizer.until(client, is_outdated) => {}
+            }
+            drop(guard);
+            // A timeout is the normal end of the drain.
+            let _ = timeout(DRAIN, self.authorizer.until(client, is_denied)).await;
+        };
+        tokio::select! {
+            biased;
+            () = supervised => {}
+            () = http::serve(stream, caller, requests.clone(), shutdown) => {}
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Authorizes each HTTP request of an inbound connection.
+
+use std::sync::Arc;
+
+use agent_core::mesh::access::{Access, RequestRules};
+use agent_runtime::env::BoxFuture;
+use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
+use hyper::http::request::Parts;
+use hyper::{Request, Response, StatusCode};
+
+use super::InboundProxy;
+use super::authorizer::MeshClient;
+use super::local::{CLIENT_CERT, not_delivered, remove_identity_headers};
+use crate::context::Settings;
+use crate::http::{Body, Handler, Head, apply, closing, normalize, reply};
+use crate::listener::Caller;
+
+/// The body of a denial. It is Envoy's, which runbooks for Consul mention.
+const DENIED: &str = "RBAC: access denied";
+
+/// The requests of one authenticated caller.
+pub(super) struct InboundRequests {
+    proxy: Arc<InboundProxy>,
+    pub client: MeshClient,
+    client_cert: Option<HeaderValue>,
+}
+
+impl Handler for InboundRequests {
+    fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
+        Box::pin(async move {
+            let context = &self.proxy.context;
+            let settings = match context.settings().await {
+                Ok(settings) => settings,
+                Err(error) => return self.unavailable(error),
+            };
+            let (mut head, body) = request.into_parts();
+            let logged = settings.access_entry(&head);
+            let response = match self.admit(&mut head, &settings).await {
+                Some(rejection) => rejection,
+                None => {
+                    let local = self.proxy.local();
+                    local.send(&context.service, &settings.inbound(local.config), head, body).await
+                }
+            };
+            if let Some(entry) = logged {
+                entry.write(&self.client.id.uri(), &context.service, &caller, response.status());
+            }
+            response
+        })
+    }
+}
+
+impl InboundRequests {
+    pub fn new(proxy: Arc<InboundProxy>, client: MeshClient) -> InboundRequests {
+        // A remote CA chooses the names in its certificates, so a name could imitate further fields.
+        let uri = Some(client.id.uri()).filter(|uri| !uri.contains([',', ';', '=', '"']));
+        let client_cert = uri.and_then(|uri| HeaderValue::try_from(format!("URI={uri}")).ok());
+        InboundRequests { proxy, client, client_cert }
+    }
+
+    /// Normalizes and authorizes a request. Returns the response if the request is rejected.
+    async fn admit(&self, head: &mut Parts, settings: &Settings) -> Option<Response<Body>> {
+        let normalization = settings.mesh.normalization;
+        if let Some(rejection) = normalize(head, normalization) {
+            return Some(rejection);
+        }
+        remove_identity_headers(&mut head.headers);
+        if let Some(value) = self.client_cert.clone().filter(|_| !normalization.sanitize_client_cert) {
+            head.headers.insert(CLIENT_CERT, value);
+        }
+        match self.proxy.authorizer.access(&self.client).await {
+            Ok((Access::Allow, _)) => None,
+            Ok((Access::PerRequest(rules), _)) => Box::pin(self.check(&rules, head)).await,
+            Ok((Access::Deny(reason), _)) => Some(closing(self.deny(StatusCode::FORBIDDEN, &reason))),
+            Err(error) => Some(self.unavailable(&error)),
+        }
+    }
+
+    async fn check(&self, rules: &RequestRules, head: &mut Parts) -> Option<Response<Body>> {
+        // Any other protocol could carry further requests that the proxy does not see.
+        if head.headers.get(UPGRADE).is_some_and(|protocol| !protocol.as_bytes().eq_ignore_ascii_case(b"websocket")) {
+            head.headers.remove(UPGRADE);
+            head.headers.remove(CONNECTION);
+        }
+        let env = &self.proxy.context.host.env;
+        let keys = self.proxy.keys.keys(env, &self.proxy.authorizer.remote_jwks()).await;
+        match rules.authorize(&Head(head), &|provider: &str| keys.get(provider).cloned(), env.clock.wall_ms()) {
+            Ok(changes) => {
+                apply(&changes, &mut head.headers);
+                None
+            }
+            Err(denial) => {
+                Some(self.deny(StatusCode::from_u16(denial.status).unwrap_or(StatusCode::FORBIDDEN), &denial.reason))
+            }
+        }
+    }
+
+    fn deny(&self, status: StatusCode, reason: &str) -> Response<Body> {
+        tracing::debug!(service = self.proxy.context.service, from = self.client.id.uri(), reason, "request denied");
+        reply(status, if status == StatusCode::UNAUTHORIZED { reason } else { DENIED })
+    }
+
+    fn unavailable(&self, error: &str) -> Response<Body> {
+        let service = &self.proxy.context.service;
+        tracing::warn!(service, error, "could not authorize a request");
+        not_delivered(reply(StatusCode::SERVICE_UNAVAILABLE, "the proxy could not authorize the request"), service)
+    }
+}

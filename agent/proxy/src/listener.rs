@@ -1,0 +1,121 @@
+//! Listeners that retry an occupied port and let their connections finish when they stop.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use agent_runtime::accept;
+use agent_runtime::env::{Env, ListenAddress, Listener, Stream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// The most connections that one listener has open, whatever is configured.
+const CONNECTIONS_MAX: usize = 8192;
+
+/// How long open connections may continue after a shutdown.
+pub(crate) const DRAIN: Duration = Duration::from_secs(30);
+
+/// The first backoff after a failure to listen. It is short because a previous listener may be about to release the
+/// port.
+const BACKOFF: Duration = Duration::from_millis(10);
+
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+/// Why a listener could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    /// A bind address is malformed.
+    #[error("{0:?} is not a valid listen address: use IP:PORT")]
+    InvalidAddress(String),
+    /// The address could not be bound.
+    #[error("could not listen on {0}: {1}")]
+    Bind(String, std::io::Error),
+}
+
+/// The client of a connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Caller {
+    pub address: Option<SocketAddr>,
+}
+
+/// A request to stop accepting work. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Shutdown(watch::Receiver<()>);
+
+/// Requests the shutdown when it is dropped.
+pub(crate) struct ShutdownGuard {
+    _tx: watch::Sender<()>,
+}
+
+impl Shutdown {
+    pub fn channel() -> (ShutdownGuard, Shutdown) {
+        let (_tx, rx) = watch::channel(());
+        (ShutdownGuard { _tx }, Shutdown(rx))
+    }
+
+    pub fn is_requested(&self) -> bool {
+        self.0.has_changed().is_err()
+    }
+
+    pub async fn requested(&self) {
+        // Nothing is ever sent, so this fails when the guard is dropped.
+        let _ = self.0.clone().changed().await;
+    }
+}
+
+pub(crate) async fn bind(env: &Env, address: &str) -> Result<Box<dyn Listener>, ListenError> {
+    let parsed = address.parse().map_err(|_| ListenError::InvalidAddress(address.to_owned()))?;
+    env.network.listen(&ListenAddress::Tcp(parsed)).await.map_err(|error| ListenError::Bind(address.to_owned(), error))
+}
+
+/// As [`serve`], but first binds the address, for as long as that takes.
+pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
+    env: &Env,
+    address: &str,
+    shutdown: Shutdown,
+    connection: impl Fn(Box<dyn Stream>, Caller, Shutdown) -> F,
+) {
+    let listener = tokio::select! {
+        biased;
+        () = shutdown.requested() => return,
+        listener = bind_when_free(env, address) => listener,
+    };
+    serve(listener, shutdown, connection).await;
+}
+
+/// Runs a task for each connection until `shutdown`, and then waits up to [`DRAIN`] for those tasks.
+pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
+    listener: Box<dyn Listener>,
+    shutdown: Shutdown,
+    connection: impl Fn(Box<dyn Stream>, Caller, Shutdown) -> F,
+) {
+    let (address, for_connections) = (listener.local_address(), shutdown.clone());
+    let admit = move |open: &mut JoinSet<()>, stream: Box<dyn Stream>, caller: Option<SocketAddr>| {
+        if open.len() >= CONNECTIONS_MAX {
+            tracing::warn!(%address, limit = CONNECTIONS_MAX, "connection rejected: the listener has too many connections");
+            return;
+        }
+        open.spawn(connection(stream, Caller { address: caller }, for_connections.clone()));
+    };
+    accept::connections(listener, "a proxy connection", admit, shutdown.requested(), DRAIN).await;
+}
+
+async fn bind_when_free(env: &Env, address: &str) -> Box<dyn Listener> {
+    let (mut backoff, mut has_warned) = (BACKOFF, false);
+    loop {
+        match bind(env, address).await {
+            Ok(listener) => {
+                if has_warned {
+                    tracing::info!(address, "Proxy listener is now open");
+                }
+                return listener;
+            }
+            Err(error) if backoff >= Duration::from_secs(1) && !has_warned => {
+                tracing::warn!(%error, "could not open a proxy listener; retrying");
+                has_warned = true;
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
+    }
+}

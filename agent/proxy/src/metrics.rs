@@ -1,0 +1,172 @@
+//! The request rate, errors and latency of each upstream.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use agent_runtime::telemetry::exposition::Gauge;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use crate::lock;
+
+/// Rates and percentiles cover this many slots, including the current one.
+const SLOTS: usize = 6;
+
+const SLOT_SECONDS: u64 = 10;
+
+/// Latency buckets grow by the square root of 2, from 0.1 ms to about 74 s.
+const BUCKETS: usize = 40;
+
+const FIRST_BUCKET_MS: f64 = 0.1;
+
+/// The metrics of all upstreams in a process. An upstream is listed for as long as a proxy has it.
+#[derive(Default)]
+pub struct ProxyMetrics(Mutex<BTreeMap<(String, String), Weak<Meter>>>);
+
+/// The traffic from one service to one upstream. For a TCP upstream, each connection counts as a request.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct UpstreamStats {
+    /// The calling service or gateway.
+    pub service: String,
+    /// The upstream, followed by `@` and its datacenter or peer if it names one.
+    pub upstream: String,
+    /// The requests since the proxy started.
+    pub requests: u64,
+    /// Those that failed or got a 5xx status.
+    pub errors: u64,
+    /// Requests per second in the last minute.
+    pub rate: f64,
+    /// Errors per second in the last minute.
+    pub error_rate: f64,
+    /// The median time until the response headers in the last minute, in milliseconds.
+    pub p50_ms: f64,
+    /// The 99th percentile of that time.
+    pub p99_ms: f64,
+}
+
+/// Records the requests to one upstream.
+pub(crate) struct Meter {
+    started: Instant,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    requests: u64,
+    errors: u64,
+    slots: [Option<Box<Slot>>; SLOTS],
+}
+
+struct Slot {
+    number: u64,
+    errors: u64,
+    buckets: [u32; BUCKETS],
+}
+
+impl ProxyMetrics {
+    /// Instances of a service that share an agent also share their meters.
+    pub(crate) fn meter(&self, service: &str, upstream: &str) -> Arc<Meter> {
+        let mut meters = lock(&self.0);
+        meters.retain(|_, meter| meter.strong_count() > 0);
+        let known = meters.entry((service.to_owned(), upstream.to_owned())).or_default();
+        known.upgrade().unwrap_or_else(|| {
+            let meter = Arc::new(Meter { started: Instant::now(), counts: Mutex::default() });
+            *known = Arc::downgrade(&meter);
+            meter
+        })
+    }
+
+    /// The current values, by service and upstream.
+    pub fn snapshot(&self) -> Vec<UpstreamStats> {
+        let meters = lock(&self.0);
+        meters
+            .iter()
+            .filter_map(|((service, upstream), meter)| Some(meter.upgrade()?.stats(service, upstream)))
+            .collect()
+    }
+
+    /// The same values as gauges.
+    pub fn gauges(&self) -> Vec<Gauge> {
+        let of_upstream = |stats: UpstreamStats| {
+            let labels = vec![("service".into(), stats.service), ("upstream".into(), stats.upstream)];
+            [
+                ("mesh.upstream.requests", stats.requests as f64),
+                ("mesh.upstream.errors", stats.errors as f64),
+                ("mesh.upstream.request_rate", stats.rate),
+                ("mesh.upstream.error_rate", stats.error_rate),
+                ("mesh.upstream.latency_p50", stats.p50_ms),
+                ("mesh.upstream.latency_p99", stats.p99_ms),
+            ]
+            .map(|(name, value)| Gauge { name: name.into(), labels: labels.clone(), value })
+        };
+        self.snapshot().into_iter().flat_map(of_upstream).collect()
+    }
+}
+
+impl Meter {
+    pub fn record(&self, latency: Duration, is_error: bool) {
+        let number = self.started.elapsed().as_secs() / SLOT_SECONDS;
+        let bucket = ((latency.as_secs_f64() * 1000.0 / FIRST_BUCKET_MS).log2() * 2.0).round() as usize;
+        let mut counts = lock(&self.counts);
+        counts.requests += 1;
+        counts.errors += u64::from(is_error);
+        let slot = &mut counts.slots[(number % SLOTS as u64) as usize];
+        slot.take_if(|slot| slot.number != number);
+        let slot = slot.get_or_insert_with(|| Box::new(Slot { number, errors: 0, buckets: [0; BUCKETS] }));
+        slot.errors += u64::from(is_error);
+        slot.buckets[bucket.min(BUCKETS - 1)] += 1;
+    }
+
+    fn stats(&self, service: &str, upstream: &str) -> UpstreamStats {
+        let elapsed = self.started.elapsed();
+        let oldest = (elapsed.as_secs() / SLOT_SECONDS).saturating_sub(SLOTS as u64 - 1);
+        let seconds = (elapsed.as_secs_f64() - (oldest * SLOT_SECONDS) as f64).max(1.0);
+        let counts = lock(&self.counts);
+        let slots = || counts.slots.iter().flatten().filter(|slot| slot.number >= oldest);
+        let buckets: [u64; BUCKETS] =
+            std::array::from_fn(|index| slots().map(|slot| u64::from(slot.buckets[index])).sum());
+        let total: u64 = buckets.iter().sum();
+        let percentile = |percent: u64| {
+            let mut seen = 0;
+            let bucket = buckets.iter().position(|count| {
+                seen += count;
+                seen > 0 && seen * 100 >= total * percent
+            });
+            bucket.map_or(0.0, |bucket| FIRST_BUCKET_MS * (bucket as f64 / 2.0).exp2())
+        };
+        UpstreamStats {
+            service: service.to_owned(),
+            upstream: upstream.to_owned(),
+            requests: counts.requests,
+            errors: counts.errors,
+            rate: total as f64 / seconds,
+            error_rate: slots().map(|slot| slot.errors).sum::<u64>() as f64 / seconds,
+            p50_ms: percentile(50),
+            p99_ms: percentile(99),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn rates_and_percentiles_cover_the_last_minute() {
+        let metrics = ProxyMetrics::default();
+        let meter = metrics.meter("web", "db");
+        (0..100).for_each(|turn| meter.record(Duration::from_millis(if turn < 95 { 3 } else { 400 }), turn >= 90));
+        tokio::time::advance(Duration::from_secs(20)).await;
+        let stats = &metrics.snapshot()[0];
+        assert_eq!((stats.requests, stats.errors, stats.rate, stats.error_rate), (100, 10, 5.0, 0.5));
+        assert_eq!([stats.p50_ms, stats.p99_ms].map(f64::round), [3.0, 410.0]);
+
+        tokio::time::advance(Duration::from_secs(60)).await;
+        let stats = &metrics.snapshot()[0];
+        assert_eq!((stats.requests, stats.rate, stats.p99_ms), (100, 0.0, 0.0));
+        drop(meter);
+        assert_eq!(metrics.snapshot(), []);
+    }
+}

@@ -1,0 +1,225 @@
+//! Runs the listeners of one proxy. A change to the registration touches only the listeners that it affects.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use agent_core::mesh::routing::{ExposedPath, Protocol};
+use agent_runtime::env::{BoxFuture, Listener, Stream};
+use hyper::{Request, Response, StatusCode};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::expose::Exposed;
+use crate::http::{self, Body, Handler, closing, reply};
+use crate::inbound::{InboundProxy, PlainAddress};
+use crate::listener::{self, Caller, ListenError, Shutdown, ShutdownGuard};
+use crate::upstream::UpstreamClient;
+use crate::{Context, Host, Inbound, ProxySpec, Upstream};
+
+/// Runs a proxy with a fixed configuration until `stop` resolves.
+///
+/// # Errors
+/// A listener could not be opened.
+pub async fn run(host: &Host, spec: &ProxySpec, stop: impl Future<Output = ()>) -> Result<(), ListenError> {
+    let mut sidecar = Sidecar::new(host, &spec.service);
+    let inbound = spec.inbound.iter().map(|inbound| &inbound.listen);
+    for address in inbound.chain(spec.upstreams.iter().map(|upstream| &upstream.listen)) {
+        sidecar.bound.insert(address.clone(), listener::bind(&host.env, address).await?);
+    }
+    let (_tx, spec) = watch::channel(spec.clone());
+    tokio::select! {
+        biased;
+        () = stop => {}
+        () = sidecar.follow(spec) => {}
+    }
+    Ok(())
+}
+
+/// Runs a proxy and applies each new configuration, which must be for the same service. An occupied port is retried and
+/// affects no other listener. When the sender is dropped, the proxy closes its listeners and drains its connections.
+pub async fn run_sidecar(host: Host, spec: watch::Receiver<ProxySpec>) {
+    let service = spec.borrow().service.clone();
+    Sidecar::new(&host, &service).follow(spec).await;
+}
+
+/// What a listener does with its connections.
+#[derive(Clone)]
+enum Role {
+    Inbound(Arc<InboundProxy>),
+    Upstream(Arc<UpstreamClient>),
+    Exposed(Arc<Exposed>),
+}
+
+/// The current role of a listener. Open HTTP connections follow it too.
+struct CurrentRole(watch::Receiver<Role>);
+
+struct Sidecar {
+    context: Arc<Context>,
+    inbound: Option<(Inbound, Arc<InboundProxy>)>,
+    /// By address.
+    listeners: BTreeMap<String, (watch::Sender<Role>, ShutdownGuard)>,
+    /// Listeners that were opened in advance.
+    bound: BTreeMap<String, Box<dyn Listener>>,
+    tasks: JoinSet<()>,
+}
+
+impl Sidecar {
+    fn new(host: &Host, service: &str) -> Sidecar {
+        let context = Context::start(host, service);
+        Sidecar { context, inbound: None, listeners: BTreeMap::new(), bound: BTreeMap::new(), tasks: JoinSet::new() }
+    }
+
+    async fn follow(mut self, mut spec: watch::Receiver<ProxySpec>) {
+        let mut settings = self.context.settings.clone();
+        loop {
+            let current = spec.borrow_and_update().clone();
+            let central = settings.borrow_and_update().as_ref().map(|settings| settings.exposed().to_vec());
+            self.apply(&current, &central.unwrap_or_default());
+            tokio::select! {
+                biased;
+                changed = spec.changed() => if changed.is_err() { break },
+                Ok(()) = settings.changed() => {}
+                Some(_) = self.tasks.join_next() => {}
+            }
+        }
+        self.listeners.clear();
+        while self.tasks.join_next().await.is_some() {}
+    }
+
+    fn apply(&mut self, spec: &ProxySpec, central_paths: &[ExposedPath]) {
+        let mut wanted = Vec::new();
+        match &spec.inbound {
+            Some(inbound) => wanted.push((inbound.listen.clone(), Role::Inbound(self.inbound_proxy(inbound)))),
+            None => self.inbound = None,
+        }
+        wanted.extend(spec.upstreams.iter().map(|upstream| (upstream.listen.clone(), self.upstream(upstream))));
+        if let Some(inbound) = &spec.inbound {
+            wanted.extend(
+                self.exposed(inbound, if inbound.exposed.is_empty() { central_paths } else { &inbound.exposed }),
+            );
+        }
+        let mut before = std::mem::take(&mut self.listeners);
+        for (address, role) in wanted {
+            if self.listeners.contains_key(&address) {
+                tracing::warn!(
+                    service = spec.service,
+                    address,
+                    "the proxy has two listeners on one address: the second is ignored"
+                );
+                continue;
+            }
+            let listener = match before.remove(&address) {
+                Some((tx, guard)) => {
+                    tx.send_replace(role);
+                    (tx, guard)
+                }
+                None => self.listen(&address, role),
+            };
+            self.listeners.insert(address, listener);
+        }
+    }
+
+    fn role_at(&self, address: &str) -> Option<Role> {
+        self.listeners.get(address).map(|(tx, _)| tx.borrow().clone())
+    }
+
+    fn inbound_proxy(&mut self, inbound: &Inbound) -> Arc<InboundProxy> {
+        let address = || Arc::new(PlainAddress(self.context.host.env.clone(), inbound.local.clone()));
+        let proxy = match &self.inbound {
+            Some((known, proxy)) if known == inbound => return Arc::clone(proxy),
+            Some((_, proxy)) => Arc::clone(proxy),
+            None => InboundProxy::start(&self.context, address()),
+        };
+        proxy.reconfigure(address(), inbound.config);
+        self.inbound = Some((inbound.clone(), Arc::clone(&proxy)));
+        proxy
+    }
+
+    fn upstream(&self, upstream: &Upstream) -> Role {
+        match self.role_at(&upstream.listen) {
+            Some(Role::Upstream(client)) if client.upstream == *upstream => Role::Upstream(client),
+            _ => Role::Upstream(UpstreamClient::start(&self.context, upstream.clone())),
+        }
+    }
+
+    /// Exposed paths listen on the host of the inbound listener.
+    fn exposed(&self, inbound: &Inbound, paths: &[ExposedPath]) -> Vec<(String, Role)> {
+        let [bind, local] =
+            [&inbound.listen, &inbound.local].map(|address| address.rsplit_once(':').unwrap_or_default().0);
+        let local = local.trim_matches(['[', ']']);
+        let mut by_address: BTreeMap<String, Vec<ExposedPath>> = BTreeMap::new();
+        for path in paths {
+            by_address.entry(format!("{bind}:{}", path.listener_port)).or_default().push(path.clone());
+        }
+        let role = |(address, paths): (String, Vec<ExposedPath>)| match self.role_at(&address) {
+            Some(Role::Exposed(known)) if known.paths == paths && known.host == local => {
+                (address, Role::Exposed(known))
+            }
+            _ => (address, Role::Exposed(Arc::new(Exposed::new(&self.context, local, paths)))),
+        };
+        by_address.into_iter().map(role).collect()
+    }
+
+    fn listen(&mut self, address: &str, role: Role) -> (watch::Sender<Role>, ShutdownGuard) {
+        let service = &self.context.service;
+        match &role {
+            Role::Inbound(_) => tracing::info!(service, address, "Proxy is listening for inbound connections"),
+            Role::Upstream(client) => {
+                tracing::info!(
+                    service,
+                    address,
+                    to = client.upstream.service,
+                    "Proxy is listening for upstream connections"
+                );
+            }
+            Role::Exposed(_) => tracing::info!(service, address, "Proxy is listening for exposed paths, without TLS"),
+        }
+        let ((tx, role), (guard, shutdown)) = (watch::channel(role), Shutdown::channel());
+        let role = Arc::new(CurrentRole(role));
+        let connection = move |stream, caller, shutdown| Arc::clone(&role).serve(stream, caller, shutdown);
+        let (env, address) = (self.context.host.env.clone(), address.to_owned());
+        match self.bound.remove(&address) {
+            Some(bound) => self.tasks.spawn(listener::serve(bound, shutdown, connection)),
+            None => self.tasks.spawn(async move { listener::run(&env, &address, shutdown, connection).await }),
+        };
+        (tx, guard)
+    }
+}
+
+impl CurrentRole {
+    fn get(&self) -> Role {
+        self.0.borrow().clone()
+    }
+
+    async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
+        match self.get() {
+            Role::Inbound(proxy) => return Box::pin(proxy.serve(stream, caller, shutdown)).await,
+            Role::Upstream(client) => match client.protocol().await {
+                Ok(Protocol::Tcp) => return client.forward(stream, &caller).await,
+                Ok(Protocol::Http | Protocol::Http2) => {}
+                Err(error) => {
+                    tracing::warn!(
+                        upstream = client.upstream.service,
+                        error,
+                        "could not connect to the upstream service"
+                    );
+                    return;
+                }
+            },
+            Role::Exposed(_) => {}
+        }
+        http::serve(stream, caller, self, shutdown).await;
+    }
+}
+
+impl Handler for CurrentRole {
+    fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
+        match self.get() {
+            Role::Upstream(client) => Box::pin(async move { client.send(request, &caller).await }),
+            Role::Exposed(exposed) => Box::pin(async move { exposed.send(request).await }),
+            Role::Inbound(_) => {
+                Box::pin(async { closing(reply(StatusCode::SERVICE_UNAVAILABLE, "this port now requires mTLS")) })
+            }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Selects the instances that one request or connection tries, and records their results.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use agent_core::mesh::routing::{Candidate, Draw, Resolution, UpstreamSettings};
+use agent_runtime::dial::joined;
+
+use super::destinations::{Group, Instance, Routing};
+use super::dial::MeshDialer;
+use crate::{CONNECT_TIMEOUT, Context, lock};
+
+/// How many unreachable instances of a destination are tried before its failover destinations.
+const TRIES: usize = 3;
+
+/// The attempts of one request or connection.
+pub(super) struct Attempts<'a> {
+    context: &'a Context,
+    routing: &'a Routing,
+    resolution: &'a Resolution,
+    settings: &'a UpstreamSettings,
+    hash: Option<u64>,
+    /// The group and the ID of each instance that could not be reached.
+    unreachable: Vec<(usize, u64)>,
+    /// The instances that a retry avoids if there are others.
+    retried: Vec<u64>,
+}
+
+/// One attempt on an instance.
+pub(super) struct Attempt<'a> {
+    group: &'a Group,
+    group_index: usize,
+    pub active: Active,
+}
+
+/// Counts towards the load of an instance until it is dropped.
+pub(super) struct Active(pub Arc<Instance>);
+
+impl Drop for Active {
+    fn drop(&mut self) {
+        self.0.active.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Attempt<'_> {
+    pub fn service(&self) -> &str {
+        &self.group.destination.service
+    }
+}
+
+impl<'a> Attempts<'a> {
+    pub fn new(
+        context: &'a Context,
+        routing: &'a Routing,
+        resolution: &'a Resolution,
+        settings: &'a UpstreamSettings,
+        hash: Option<u64>,
+    ) -> Self {
+        Attempts { context, routing, resolution, settings, hash, unreachable: Vec::new(), retried: Vec::new() }
+    }
+
+    pub fn connect_timeout(&self) -> Duration {
+        self.settings.connect_timeout.or(self.resolution.connect_timeout).unwrap_or(CONNECT_TIMEOUT)
+    }
+
+    pub fn dialer<'b>(&'b self, attempt: &'b Attempt<'_>) -> MeshDialer<'b> {
+        MeshDialer {
+            context: self.context,
+            destination: &attempt.group.destination,
+            endpoint: &attempt.active.0.endpoint,
+        }
+    }
+
+    /// The next instance to try. Ejected instances are used only if no destination has another one.
+    pub async fn next(&self) -> Option<Attempt<'a>> {
+        let passes = if self.settings.passive_health_check.is_some() { &[true, false][..] } else { &[false] };
+        for skips_ejected in passes {
+            for index in &self.resolution.destinations {
+                if self.unreachable.iter().filter(|(group, _)| group == index).count() >= TRIES {
+                    continue;
+                }
+                let group: &'a Group = &self.routing.groups[*index];
+                if let Some(instance) = self.pick(*index, &group.instances().await, *skips_ejected) {
+                    instance.active.fetch_add(1, Ordering::Relaxed);
+                    return Some(Attempt { group, group_index: *index, active: Active(instance) });
+                }
+            }
+        }
+        None
+    }
+
+    fn pick(&self, group: usize, instances: &[Arc<Instance>], skips_ejected: bool) -> Option<Arc<Instance>> {
+        let env = &self.context.host.env;
+        let is_usable = |one: &&Arc<Instance>| {
+            let is_ejected = skips_ejected && lock(&one.health).is_ejected(env.now());
+            !is_ejected && !self.unreachable.contains(&(group, one.id))
+        };
+        let mut usable: Vec<&Arc<Instance>> = instances.iter().filter(is_usable).collect();
+        if usable.iter().any(|one| !self.retried.contains(&one.id)) {
+            usable.retain(|one| !self.retried.contains(&one.id));
+        }
+        let candidate = |one: &&Arc<Instance>| Candidate {
+            id: one.id,
+            weight: one.endpoint.weight,
+            active: one.active.load(Ordering::Relaxed),
+        };
+        let candidates: Vec<Candidate> = usable.iter().map(candidate).collect();
+        let random = env.random.u64();
+        // A retry takes no turn: with two instances, every first attempt would otherwise go to the same one.
+        let is_first = self.unreachable.is_empty() && self.retried.is_empty();
+        let turn = if is_first { self.routing.groups[group].turn.fetch_add(1, Ordering::Relaxed) } else { random };
+        let picked = self.resolution.balancer.pick(&candidates, Draw { turn, random, hash: self.hash })?;
+        Some(Arc::clone(usable[picked]))
+    }
+
+    /// Excludes an instance that did not receive the request.
+    pub fn exclude(&mut self, attempt: &Attempt<'_>) {
+        self.unreachable.push((attempt.group_index, attempt.active.0.id));
+    }
+
+    /// Prepares a configured retry. Without an attempt, no instance was reachable, and all are tried again.
+    pub fn retry(&mut self, attempt: Option<&Attempt<'_>>) {
+        match attempt {
+            Some(attempt) => self.retried.push(attempt.active.0.id),
+            None => self.unreachable.clear(),
+        }
+    }
+
+    /// Feeds the passive health check.
+    pub fn record(&self, attempt: &Attempt<'_>, failed: bool) {
+        let Some(check) = &self.settings.passive_health_check else { return };
+        let (instance, env) = (&attempt.active.0, &self.context.host.env);
+        let now = env.now();
+        if !lock(&instance.health).record(check, failed, now, env.random.u64()) {
+            return;
+        }
+        let all = attempt.group.loaded();
+        if check.may_eject(all.iter().filter(|one| lock(&one.health).is_ejected(now)).count(), all.len()) {
+            let duration = lock(&instance.health).eject(check, now);
+            let address = joined(&instance.endpoint.host, instance.endpoint.port);
+            tracing::warn!(
+                upstream = attempt.service(),
+                address,
+                ?duration,
+                "instance ejected after consecutive failures"
+            );
+        }
+    }
+
+    /// Before a new HTTP/1.1 connection is opened, closes idle ones so that `MaxConnections` holds.
+    pub fn make_room(&self, attempt: &Attempt<'_>, active: usize) {
+        let Some(limit) = self.settings.max_connections.filter(|_| attempt.active.0.pool.idle() == 0) else { return };
+        let mut keep = limit.saturating_sub(active);
+        for group in &self.routing.groups {
+            group.loaded().iter().for_each(|instance| keep -= instance.pool.trim(keep));
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Watches an upstream's discovery chain and the instances of each of its destinations.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex};
+
+use agent_core::mesh::chain::Destination;
+use agent_core::mesh::routing::{InstanceHealth, RouteTable, stable_hash};
+use agent_runtime::dial::joined;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::Upstream;
+use crate::http::Pool;
+use crate::source::{Endpoint, ProxySource, latest, next_value};
+
+type Instances = Arc<[Arc<Instance>]>;
+
+/// One version of an upstream's routes. A request keeps the version with which it started.
+pub(super) struct Routing {
+    pub table: RouteTable,
+    /// One for each of the table's destinations, in the same order.
+    pub groups: Vec<Arc<Group>>,
+}
+
+/// The instances of one destination. Dropping the group stops its query.
+pub(super) struct Group {
+    pub destination: Destination,
+    /// The position of round robin.
+    pub turn: AtomicU64,
+    instances: watch::Receiver<Option<Instances>>,
+    _task: JoinSet<()>,
+}
+
+/// An instance with its connections. It outlives changes to the routes and to other instances.
+pub(super) struct Instance {
+    pub endpoint: Endpoint,
+    /// The hash of the address.
+    pub id: u64,
+    /// The requests and TCP connections in flight.
+    pub active: AtomicUsize,
+    pub health: Mutex<InstanceHealth>,
+    pub pool: Pool,
+}
+
+impl Group {
+    fn new(destination: &Destination, instances: watch::Receiver<Option<Instances>>, task: JoinSet<()>) -> Arc<Group> {
+        Arc::new(Group { destination: destination.clone(), turn: AtomicU64::new(0), instances, _task: task })
+    }
+
+    fn watch(source: &dyn ProxySource, destination: &Destination) -> Arc<Group> {
+        let ((tx, instances), mut task) = (watch::channel(None), JoinSet::new());
+        let (mut query, name) = (source.instances(destination), format!("instances of {}", destination.service));
+        task.spawn(async move {
+            loop {
+                update(&tx, next_value(&mut query, &name).await);
+            }
+        });
+        Group::new(destination, instances, task)
+    }
+
+    /// The healthy instances; none if they cannot be loaded.
+    pub async fn instances(&self) -> Instances {
+        latest(&self.instances).await.unwrap_or_default()
+    }
+
+    /// As [`Group::instances`], without waiting for the first result.
+    pub fn loaded(&self) -> Instances {
+        self.instances.borrow().clone().unwrap_or_default()
+    }
+}
+
+/// Publishes new endpoints. Those that are unchanged keep their connections and their health.
+fn update(tx: &watch::Sender<Option<Instances>>, mut endpoints: Vec<Endpoint>) {
+    endpoints.sort();
+    let before = tx.borrow().clone().unwrap_or_default();
+    let instance = |endpoint: Endpoint| match before.binary_search_by(|known| known.endpoint.cmp(&endpoint)) {
+        Ok(index) => Arc::clone(&before[index]),
+        Err(_) => Arc::new(Instance {
+            id: stable_hash(&joined(&endpoint.host, endpoint.port)),
+            endpoint,
+            active: AtomicUsize::new(0),
+            health: Mutex::default(),
+            pool: Pool::default(),
+        }),
+    };
+    tx.send_replace(Some(endpoints.into_iter().map(instance).collect()));
+}
+
+/// Publishes the routing of an upstream for as long as it is polled.
+pub(super) async fn publish(source: Arc<dyn ProxySource>, upstream: Upstream, tx: watch::Sender<Option<Arc<Routing>>>) {
+    if upstream.is_prepared_query {
+        return publish_query(&*source, &upstream, &tx).await;
+    }
+    let publish_table = |table: RouteTable| {
+        let before = tx.borrow().clone();
+        let group = |destination: &Destination| {
+            let mut known = before.iter().flat_map(|routing| &routing.groups);
+            let known = known.find(|group| group.destination == *destination).cloned();
+            known.unwrap_or_else(|| Group::watch(&*source, destination))
+        };
+        let groups = table.destinations.iter().map(group).collect();
+        tx.send_replace(Some(Arc::new(Routing { table, groups })));
+    };
+    if !upstream.peer.is_empty() {
+        let Upstream { service, peer, .. } = upstream;
+        return publish_table(RouteTable::direct(Destination { service, peer, ..Destination::default() }));
+    }
+    let mut query = source.chain(&upstream.service, &upstream.datacenter);
+    let (name, mut current) = (format!("discovery chain of {}", upstream.service), None);
+    loop {
+        let chain = next_value(&mut query, &name).await;
+        if current.as_ref() != Some(&chain) {
+            publish_table(RouteTable::compile(&chain));
+            current = Some(chain);
+        }
+    }
+}
+
+/// The result of a prepared query names the service and the datacenter, which change when the query fails over.
+async fn publish_query(source: &dyn ProxySource, upstream: &Upstream, tx: &watch::Sender<Option<Arc<Routing>>>) {
+    let mut query = source.prepared_query(&upstream.service, &upstream.datacenter);
+    let name = format!("prepared query {}", upstream.service);
+    let (mut destination, mut endpoints) = next_value(&mut query, &name).await;
+    loop {
+        let (instances_tx, instances) = watch::channel(None);
+        let groups = vec![Group::new(&destination, instances, JoinSet::new())];
+        tx.send_replace(Some(Arc::new(Routing { table: RouteTable::direct(destination.clone()), groups })));
+        let current = destination.clone();
+        while destination == current {
+            update(&instances_tx, endpoints);
+            (destination, endpoints) = next_value(&mut query, &name).await;
+        }
+    }
+}

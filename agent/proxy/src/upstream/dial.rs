@@ -1,0 +1,71 @@
+//! Opens an mTLS connection to an instance and verifies its identity.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::mesh::authority::SpiffeId;
+use agent_core::mesh::chain::Destination;
+use agent_runtime::dial::{connect, joined};
+use agent_runtime::env::{BoxFuture, Stream};
+use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
+use tokio_rustls::TlsConnector;
+
+use crate::http::Connect;
+use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
+
+/// Connects a service to one instance of a destination.
+pub(super) struct MeshDialer<'a> {
+    pub context: &'a Context,
+    pub destination: &'a Destination,
+    pub endpoint: &'a Endpoint,
+}
+
+impl Connect for MeshDialer<'_> {
+    fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
+        Box::pin(async move {
+            let address = joined(&self.endpoint.host, self.endpoint.port);
+            self.open(&address, timeout)
+                .await
+                .map_err(|error| format!("{address} for {}: {error}", self.destination.service))
+        })
+    }
+}
+
+impl MeshDialer<'_> {
+    async fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
+        let identity = &self.context.identity;
+        let tls = identity.current().await?;
+        let stream = self.dial(address, timeout).await?;
+        let handshake = TlsConnector::from(Arc::clone(&tls.outgoing)).connect(self.server_name(), stream);
+        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
+        let secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
+        let verified = identity.verify(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
+        if !verified.matches(self.destination) {
+            let uris: Vec<String> = verified.services.iter().map(SpiffeId::uri).collect();
+            return Err(format!("the upstream presented a certificate for another service: {}", uris.join(", ")));
+        }
+        Ok(Box::new(secured))
+    }
+
+    /// Tells a terminating gateway which service is meant. Certificates are verified by their SPIFFE IDs instead.
+    fn server_name(&self) -> ServerName<'static> {
+        let Destination { service, datacenter, peer, .. } = self.destination;
+        let location = if peer.is_empty() { datacenter } else { peer };
+        // An IP address as the server name suppresses SNI.
+        ServerName::try_from(format!("{service}.default.{location}.internal.consul"))
+            .unwrap_or(ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4]))))
+    }
+
+    /// Opens a tunnel to a remote instance, and otherwise a direct connection.
+    async fn dial(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
+        let (host, destination) = (&self.context.host, self.destination);
+        let target = crate::target(&destination.datacenter, &destination.peer);
+        let direct = || connect(&host.env, address, timeout);
+        let Some(dialer) = host.dialer.as_ref().filter(|dialer| dialer.reaches(target)) else { return direct().await };
+        match dialer.dial(target, &destination.service, self.endpoint).await {
+            Ok(stream) => Ok(stream),
+            // The instance may be routable although the WAN connection is down.
+            Err(tunnel_error) => direct().await.map_err(|error| format!("{tunnel_error}; {error}")),
+        }
+    }
+}

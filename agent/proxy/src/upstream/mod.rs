@@ -1,0 +1,97 @@
+//! Outbound traffic: routes requests and TCP connections to the instances of one upstream.
+
+mod attempts;
+mod destinations;
+mod dial;
+mod limits;
+mod request;
+
+use std::sync::Arc;
+
+use agent_core::mesh::routing::Protocol;
+use agent_runtime::env::Stream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use self::attempts::{Active, Attempts};
+use self::destinations::Routing;
+pub(crate) use self::limits::Counter;
+use self::limits::{Limiter, Slot};
+use crate::context::Settings;
+use crate::http::{Connect, FailureLog};
+use crate::listener::Caller;
+use crate::metrics::Meter;
+use crate::source::latest;
+use crate::{Context, Upstream, forward};
+
+const NO_INSTANCE: &str = "the service has no healthy instance in the mesh";
+
+/// The client for one upstream of a proxy or gateway. Dropping it stops its queries and closes its idle connections.
+pub(crate) struct UpstreamClient {
+    pub upstream: Upstream,
+    context: Arc<Context>,
+    routing: watch::Receiver<Option<Arc<Routing>>>,
+    limiter: Limiter,
+    meter: Arc<Meter>,
+    log: FailureLog,
+    _task: JoinSet<()>,
+}
+
+impl UpstreamClient {
+    /// Starts watching the upstream. Its `listen` field is not used.
+    pub fn start(context: &Arc<Context>, upstream: Upstream) -> Arc<UpstreamClient> {
+        let ((tx, routing), mut task) = (watch::channel(None), JoinSet::new());
+        task.spawn(destinations::publish(Arc::clone(&context.host.source), upstream.clone(), tx));
+        let meter = context.host.metrics.meter(&context.service, &upstream.label());
+        let (context, limiter) = (Arc::clone(context), Limiter::default());
+        Arc::new(UpstreamClient { upstream, context, routing, limiter, meter, log: FailureLog::default(), _task: task })
+    }
+
+    /// The protocol of the upstream.
+    pub async fn protocol(&self) -> Result<Protocol, &'static str> {
+        let (settings, routing) = self.current().await?;
+        Ok(settings.upstream(&self.upstream).protocol.unwrap_or(routing.table.protocol))
+    }
+
+    /// Forwards a TCP connection to an instance until both sides have closed it.
+    pub async fn forward(&self, stream: Box<dyn Stream>, caller: &Caller) {
+        let started = Instant::now();
+        let opened = Box::pin(self.open(caller)).await;
+        self.meter.record(started.elapsed(), opened.is_err());
+        match opened {
+            Ok((remote, _active, _slot)) => forward(stream, remote).await,
+            Err(error) => {
+                tracing::warn!(upstream = self.upstream.service, error, "could not connect to the upstream service");
+            }
+        }
+    }
+
+    /// Connects to the first instance that responds with the expected identity.
+    async fn open(&self, caller: &Caller) -> Result<(Box<dyn Stream>, Active, Slot), String> {
+        let (settings, routing) = self.current().await?;
+        let settings = settings.upstream(&self.upstream);
+        let slot = self.limiter.active.admit(settings.max_connections);
+        let slot = slot.ok_or("the upstream has reached its connection limit")?;
+        let resolution = routing.table.route_connection(self.context.host.env.random.u64()).ok_or(NO_INSTANCE)?;
+        let hash = resolution.balancer.affinity(None, caller.address.map(|address| address.ip()), 0).hash;
+        let mut attempts = Attempts::new(&self.context, &routing, resolution, &settings, hash);
+        let mut failure = NO_INSTANCE.to_owned();
+        while let Some(attempt) = attempts.next().await {
+            let connected = attempts.dialer(&attempt).connect(attempts.connect_timeout()).await;
+            attempts.record(&attempt, connected.is_err());
+            match connected {
+                Ok(stream) => return Ok((stream, attempt.active, slot)),
+                Err(error) => failure = error,
+            }
+            attempts.exclude(&attempt);
+        }
+        Err(failure)
+    }
+
+    async fn current(&self) -> Result<(Arc<Settings>, Arc<Routing>), &'static str> {
+        let settings = self.context.settings().await?;
+        let routing = latest(&self.routing).await;
+        Ok((settings, routing.ok_or("timed out waiting for the discovery chain of the upstream service")?))
+    }
+}

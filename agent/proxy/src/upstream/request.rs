@@ -1,0 +1,163 @@
+//! Sends one HTTP request to an upstream: routes it, rewrites it, and retries it.
+
+use agent_core::mesh::routing::{Outcome, RetryPolicy, RoutePolicy, Selection};
+use hyper::header::{HeaderValue, SET_COOKIE};
+use hyper::http::request::Parts;
+use hyper::{Request, Response, StatusCode};
+use tokio::time::{Instant, sleep};
+
+use super::attempts::{Attempt, Attempts};
+use super::destinations::Routing;
+use super::{NO_INSTANCE, UpstreamClient};
+use crate::NOT_DELIVERED;
+use crate::context::Settings;
+use crate::http::{
+    Body, Deadline, Failure, Head, Outgoing, STREAMS_PER_CONNECTION, apply, normalize, reply, set_path, within,
+};
+use crate::listener::Caller;
+
+impl UpstreamClient {
+    /// Sends a request. A failure becomes a response with status 502, 503 or 504.
+    pub async fn send(&self, request: Request<Body>, caller: &Caller) -> Response<Body> {
+        self.send_with(request, caller, &RoutePolicy::default()).await
+    }
+
+    /// As [`UpstreamClient::send`]. The timeouts and retries in `overrides` replace those of the discovery chain.
+    pub async fn send_with(&self, request: Request<Body>, caller: &Caller, overrides: &RoutePolicy) -> Response<Body> {
+        let started = Instant::now();
+        let (settings, routing) = match self.current().await {
+            Ok(current) => current,
+            Err(error) => {
+                self.meter.record(started.elapsed(), true);
+                return reply(StatusCode::SERVICE_UNAVAILABLE, error);
+            }
+        };
+        let (mut head, body) = request.into_parts();
+        let logged = settings.access_entry(&head);
+        let response = match normalize(&mut head, settings.mesh.normalization) {
+            Some(rejection) => rejection,
+            None => self.route(&settings, &routing, (head, body), caller, overrides).await,
+        };
+        self.meter.record(started.elapsed(), outcome_of(&response).is_failure());
+        if let Some(entry) = logged {
+            entry.write(&self.context.service, &self.upstream.label(), caller, response.status());
+        }
+        response
+    }
+
+    async fn route(
+        &self,
+        settings: &Settings,
+        routing: &Routing,
+        (mut head, body): (Parts, Body),
+        caller: &Caller,
+        overrides: &RoutePolicy,
+    ) -> Response<Body> {
+        let (settings, random) = (settings.upstream(&self.upstream), &self.context.host.env.random);
+        let selection = match routing.table.route_request(&Head(&head), random.u64()) {
+            Ok(selection) => selection,
+            Err(error) => return reply(StatusCode::INTERNAL_SERVER_ERROR, &error),
+        };
+        let Selection { policy, resolution, .. } = selection;
+        let source = caller.address.map(|address| address.ip());
+        let affinity = resolution.balancer.affinity(Some(&Head(&head)), source, random.u64());
+        if selection.path.is_some_and(|path| !set_path(&mut head, &path)) {
+            return reply(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
+        }
+        selection.request_headers.iter().for_each(|changes| apply(changes, &mut head.headers));
+
+        let total = overrides.request_timeout.or(policy.request_timeout).or(resolution.request_timeout);
+        let mut deadline = Deadline::new(total, overrides.idle_timeout.or(policy.idle_timeout));
+        let retry = if overrides.retry == RetryPolicy::default() { &policy.retry } else { &overrides.retry };
+        let protocol = settings.protocol.unwrap_or(routing.table.protocol);
+        let outgoing = Outgoing::new(head, body, protocol, &self.upstream.service, deadline.as_ref());
+        let exchange = async {
+            let streams = if outgoing.is_http2() { STREAMS_PER_CONNECTION } else { 1 };
+            let slot = match self.limiter.admit_request(&settings, streams).await {
+                Ok(slot) => slot,
+                Err(error) => return reply(StatusCode::SERVICE_UNAVAILABLE, error),
+            };
+            let attempts = Attempts::new(&self.context, routing, resolution, &settings, affinity.hash);
+            let result = self.exchange(attempts, &outgoing, retry).await;
+            let mut response =
+                result.unwrap_or_else(|failure| failure.into_response(&self.upstream.service, &outgoing, &self.log));
+            response.body_mut().hold(slot);
+            response
+        };
+        let Some(mut response) = within(&mut deadline, exchange).await else {
+            return reply(StatusCode::GATEWAY_TIMEOUT, "the upstream request timed out");
+        };
+        response.body_mut().set_deadline(deadline);
+        let headers = response.headers_mut();
+        selection.response_headers.iter().for_each(|changes| apply(changes, headers));
+        for cookie in affinity.cookies.into_iter().filter_map(|cookie| HeaderValue::try_from(cookie).ok()) {
+            headers.append(SET_COOKIE, cookie);
+        }
+        response
+    }
+
+    /// Tries instances until one responds. A request that no instance has received moves on to the next instance. Any
+    /// other request is sent again only as `retry` allows.
+    async fn exchange(
+        &self,
+        mut attempts: Attempts<'_>,
+        outgoing: &Outgoing,
+        retry: &RetryPolicy,
+    ) -> Result<Response<Body>, Failure> {
+        let (mut retried, mut last_failure) = (0, None);
+        loop {
+            let attempt = attempts.next().await;
+            let result = match &attempt {
+                Some(attempt) => self.attempt(&attempts, attempt, outgoing).await,
+                None => Err(last_failure.take().unwrap_or_else(|| Failure::unreachable(NO_INSTANCE.to_owned()))),
+            };
+            let outcome = result.as_ref().map_or_else(|failure| failure.outcome, outcome_of);
+            if let Some(attempt) = attempt.as_ref().filter(|_| !outgoing.is_aborted()) {
+                attempts.record(attempt, outcome.is_failure());
+                if matches!(outcome, Outcome::ConnectFailure | Outcome::Refused) && outgoing.can_resend() {
+                    attempts.exclude(attempt);
+                    last_failure = result.err();
+                    continue;
+                }
+            }
+            if !retry.allows(outcome, retried) || !outgoing.can_resend() {
+                let mut response = result?;
+                response.body_mut().hold(attempt.map(|attempt| attempt.active));
+                return Ok(response);
+            }
+            attempts.retry(attempt.as_ref());
+            drop((result, attempt));
+            sleep(RetryPolicy::backoff(retried, self.context.host.env.random.u64())).await;
+            retried += 1;
+        }
+    }
+
+    async fn attempt(
+        &self,
+        attempts: &Attempts<'_>,
+        attempt: &Attempt<'_>,
+        outgoing: &Outgoing,
+    ) -> Result<Response<Body>, Failure> {
+        if !outgoing.is_http2() {
+            attempts.make_room(attempt, self.limiter.active.count());
+        }
+        let pool = &attempt.active.0.pool;
+        let mut response = pool.send(&attempts.dialer(attempt), attempts.connect_timeout(), outgoing).await?;
+        let undelivered = response.headers_mut().remove(NOT_DELIVERED);
+        match undelivered.is_some_and(|service| service.as_bytes().eq_ignore_ascii_case(attempt.service().as_bytes())) {
+            true => {
+                Err(Failure::unreachable(format!("the proxy of {} did not deliver the request", attempt.service())))
+            }
+            false => Ok(response),
+        }
+    }
+}
+
+fn outcome_of(response: &Response<Body>) -> Outcome {
+    let headers = response.headers();
+    Outcome::Response {
+        status: response.status().as_u16(),
+        grpc_status: headers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok()),
+        rate_limited: headers.contains_key("x-envoy-ratelimited"),
+    }
+}

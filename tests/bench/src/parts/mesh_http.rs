@@ -1,0 +1,253 @@
+//! HTTP through two mesh proxies in one agent, beside one HAProxy process with the same two hops, certificates and
+//! routes.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+use std::{fs, thread};
+
+use real::tools::installed;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::caller::PATIENCE;
+use crate::http::{Turn, load};
+use crate::load::Plan;
+use crate::options::{Kind, Options};
+use crate::process::{Usage, usage};
+use crate::report::{ANONYMOUS, EACH, Figure, mib};
+use crate::subject::{Mode, Subject, Target};
+
+/// Small requests through the agent's proxies.
+pub const ROUTED: &str = "routed HTTP through two proxies";
+/// The same through HAProxy.
+pub const HAPROXY: &str = "routed HTTP through HAProxy";
+/// The memory that each further proxy adds.
+pub const IDLE: &str = "an idle HTTP proxy";
+/// The memory that a download adds.
+pub const LARGE: &str = "memory added by 1 GiB to a slow reader";
+
+const CLIENTS: usize = 32;
+const LARGE_BYTES: usize = 1 << 30;
+const IDLE_PROXIES: u16 = 20;
+
+const SERVICE: u16 = 9000;
+/// The first upstream of the agent. Those of the idle proxies follow.
+const UPSTREAM: u16 = 9200;
+
+const HAPROXY_UPSTREAM: u16 = 9100;
+const HAPROXY_INBOUND: u16 = 9101;
+
+/// One entry point of either proxy, with the process that does the work.
+struct Hops<'a> {
+    subject: &'a Subject,
+    port: u16,
+    process: u32,
+}
+
+impl Target for Hops<'_> {
+    fn api(&self) -> SocketAddr {
+        (self.subject.address, self.port).into()
+    }
+
+    fn pause(&self, length: Duration) {
+        self.subject.pause(length);
+    }
+
+    fn usage(&self) -> io::Result<Usage> {
+        usage(self.process)
+    }
+}
+
+struct Haproxy(Child);
+
+impl Drop for Haproxy {
+    fn drop(&mut self) {
+        // It may have exited already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Measures both proxies one after the other, and then the agent's memory.
+pub fn routed(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let mut subject = Subject::ready(options, kind, Mode::Durable)?;
+    subject.configure(options, "connect { sidecars = true }\n")?;
+    start_service(subject.address)?;
+    configure(&mut subject)?;
+    let folder = tempfile::tempdir()?;
+    let haproxy = start_haproxy(&mut subject, folder.path())?;
+    let mut figures = Vec::new();
+    for (line, port, process) in [(ROUTED, UPSTREAM, subject.id()), (HAPROXY, HAPROXY_UPSTREAM, haproxy.0.id())] {
+        wait_for_routes(&subject, port)?;
+        let request = |turn: Turn, request: &mut Vec<u8>| {
+            let path = if turn.turn.is_multiple_of(2) { "/items" } else { "/v2/items" };
+            request.extend_from_slice(format!("GET {path} HTTP/1.1\r\nHost: api\r\nAccept: */*\r\n\r\n").as_bytes());
+        };
+        let hops = Hops { subject: &subject, port, process };
+        figures.extend(load(Plan::of(options, CLIENTS), &hops, request)?.without_errors()?.figures(line));
+    }
+    drop(haproxy);
+    figures.push(large_download(&subject)?);
+    figures.push(idle_proxies(&mut subject)?);
+    Ok(figures)
+}
+
+fn configure(subject: &mut Subject) -> io::Result<()> {
+    let permissions = json!([
+        {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
+        {"Action": "allow", "HTTP": {"Methods": ["GET"]}},
+    ]);
+    let destination = json!({"PrefixRewrite": "/", "RequestHeaders": {"Set": {"x-version": "2"}}});
+    let route = json!({"Match": {"HTTP": {"PathPrefix": "/v2/"}}, "Destination": destination});
+    for entry in [
+        json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}),
+        json!({"Kind": "service-router", "Name": "api", "Routes": [route]}),
+        json!({"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "*", "Permissions": permissions}]}),
+    ] {
+        subject.caller.put("/v1/config", entry.to_string().as_bytes())?;
+    }
+    register(subject, "api", None)?;
+    register(subject, "web", Some(UPSTREAM))
+}
+
+fn register(subject: &mut Subject, name: &str, upstream: Option<u16>) -> io::Result<()> {
+    let own = subject.address.to_string();
+    let upstream =
+        upstream.map(|port| json!({"DestinationName": "api", "LocalBindAddress": own, "LocalBindPort": port}));
+    let proxy = json!({"LocalServiceAddress": own, "Upstreams": Vec::from_iter(upstream)});
+    let sidecar = json!({"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}});
+    let body = json!({"Name": name, "Address": own, "Port": SERVICE, "Connect": {"SidecarService": sidecar}});
+    subject.caller.put("/v1/agent/service/register", body.to_string().as_bytes()).map(drop)
+}
+
+fn start_haproxy(subject: &mut Subject, folder: &std::path::Path) -> io::Result<Haproxy> {
+    let mut read = |path: &str| -> io::Result<Value> { Ok(serde_json::from_slice(&subject.caller.get(path)?)?) };
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    fs::write(folder.join("ca.pem"), text(&read("/v1/agent/connect/ca/roots")?["Roots"][0]["RootCert"]))?;
+    for service in ["api", "web"] {
+        let leaf = read(&format!("/v1/agent/connect/ca/leaf/{service}"))?;
+        fs::write(folder.join(format!("{service}.pem")), text(&leaf["CertPEM"]) + &text(&leaf["PrivateKeyPEM"]))?;
+    }
+    let address = subject.address;
+    let config = format!(
+        "global
+           maxconn 1000
+           expose-experimental-directives
+         defaults
+           mode http
+           http-reuse always
+           timeout connect 5s
+           timeout client 1m
+           timeout server 1m
+         listen upstream
+           bind {address}:{HAPROXY_UPSTREAM}
+           http-request set-header x-version 2 if {{ path_beg /v2/ }}
+           http-request replace-path ^/v2/(.*) /\\1 if {{ path_beg /v2/ }}
+           server api {address}:{HAPROXY_INBOUND} ssl crt web.pem ca-file ca.pem verify required
+         listen inbound
+           bind {address}:{HAPROXY_INBOUND} ssl crt api.pem ca-file ca.pem verify required
+           http-request normalize-uri percent-decode-unreserved
+           http-request normalize-uri path-strip-dotdot
+           http-request deny if {{ path_beg /admin }} || !METH_GET
+           http-request set-header x-forwarded-client-cert %[ssl_c_s_dn]
+           server local {address}:{SERVICE}\n"
+    );
+    fs::write(folder.join("haproxy.cfg"), config)?;
+    installed("haproxy")
+        .args(["-db", "-f", "haproxy.cfg"])
+        .current_dir(folder)
+        .stdout(Stdio::null())
+        .spawn()
+        .map(Haproxy)
+}
+
+/// Sends a request, and reads the response up to its body.
+fn request(address: SocketAddr, path: &str) -> io::Result<(String, BufReader<TcpStream>)> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: api\r\n\r\n").as_bytes())?;
+    let mut reader = BufReader::new(stream);
+    Ok((read_head(&mut reader)?, reader))
+}
+
+fn read_head(reader: &mut BufReader<TcpStream>) -> io::Result<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if reader.read_line(&mut head)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(head)
+}
+
+/// Waits until a proxy forwards requests, and applies both the rewrite and the intention.
+fn wait_for_routes(subject: &Subject, port: u16) -> io::Result<()> {
+    let has_status = |path: &str, status: &str| {
+        request((subject.address, port).into(), path).is_ok_and(|(head, _)| head.split(' ').nth(1) == Some(status))
+    };
+    let deadline = Instant::now() + PATIENCE;
+    while !(has_status("/items", "200") && has_status("/v2/admin", "403")) {
+        if Instant::now() > deadline {
+            return Err(io::Error::other(format!("the proxy on port {port} does not apply its routes")));
+        }
+        subject.pause(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
+fn large_download(subject: &Subject) -> io::Result<Figure> {
+    let before = subject.usage()?.anonymous;
+    let (_, mut reader) = request((subject.address, UPSTREAM).into(), "/large")?;
+    let (mut block, mut peak) = (vec![0; 1 << 20], before);
+    for number in 0..LARGE_BYTES / block.len() {
+        if number % 256 == 0 {
+            subject.pause(Duration::from_secs(1));
+        }
+        peak = peak.max(subject.usage()?.anonymous);
+        reader.read_exact(&mut block)?;
+    }
+    Ok(Figure { line: LARGE, metric: ANONYMOUS, value: mib(peak - before) })
+}
+
+/// Each proxy has forwarded requests and still has their pooled connection.
+fn idle_proxies(subject: &mut Subject) -> io::Result<Figure> {
+    subject.settle()?;
+    let before = subject.usage()?.resident;
+    for number in 1..=IDLE_PROXIES {
+        register(subject, &format!("web-{number}"), Some(UPSTREAM + number))?;
+        wait_for_routes(subject, UPSTREAM + number)?;
+    }
+    subject.settle()?;
+    let added = subject.usage()?.resident.saturating_sub(before);
+    Ok(Figure { line: IDLE, metric: EACH, value: added as f64 / 1024.0 / f64::from(IDLE_PROXIES) })
+}
+
+/// Responds to `/large` with [`LARGE_BYTES`], and to every other path with 100 bytes.
+fn start_service(address: Ipv4Addr) -> io::Result<()> {
+    let listener = TcpListener::bind((address, SERVICE))?;
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            thread::spawn(move || respond(stream));
+        }
+    });
+    Ok(())
+}
+
+fn respond(stream: TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let small = format!("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n{}", "x".repeat(100));
+    let mut reader = BufReader::new(stream);
+    loop {
+        let is_large = read_head(&mut reader)?.starts_with("GET /large ");
+        let stream = reader.get_mut();
+        if is_large {
+            stream.write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {LARGE_BYTES}\r\n\r\n").as_bytes())?;
+            let block = vec![b'x'; 1 << 20];
+            (0..LARGE_BYTES / block.len()).try_for_each(|_| stream.write_all(&block))?;
+        } else {
+            stream.write_all(small.as_bytes())?;
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! An HTTP/1.1 service that responds with the request that it received.
+//!
+//! `/drop` closes the connection instead, `/hang` never responds, `/bytes/N` sends N bytes, and `/count` responds with
+//! the length of the request body.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+pub struct Backend {
+    pub port: u16,
+    pub state: Arc<State>,
+}
+
+#[derive(Default)]
+pub struct State {
+    /// The method and target of each request.
+    requests: Mutex<Vec<String>>,
+    pub connections: AtomicUsize,
+    /// Makes every response a 500.
+    pub is_failing: AtomicBool,
+    /// Whether `/bytes/N` has had to wait for its reader.
+    pub has_stalled: AtomicBool,
+    /// The body of `/keys`.
+    pub keys: Mutex<String>,
+}
+
+impl Backend {
+    pub fn start(address: Ipv4Addr, id: &str) -> Backend {
+        let listener = TcpListener::bind((address, 0)).expect("a free port");
+        let backend = Backend { port: listener.local_addr().expect("it is bound").port(), state: Arc::default() };
+        let (state, id) = (Arc::clone(&backend.state), id.to_owned());
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                state.connections.fetch_add(1, Ordering::Relaxed);
+                let (state, id) = (Arc::clone(&state), id.clone());
+                thread::spawn(move || serve(stream, &id, &state));
+            }
+        });
+        backend
+    }
+
+    /// The number of requests whose method and target start with `prefix`.
+    pub fn count(&self, prefix: &str) -> usize {
+        self.state.requests.lock().expect("no thread panics").iter().filter(|one| one.starts_with(prefix)).count()
+    }
+}
+
+fn serve(mut stream: TcpStream, id: &str, state: &State) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let mut reader = BufReader::new(stream.try_clone()?);
+    loop {
+        let mut echo = read_block(&mut reader)?;
+        let (head, line) = (echo.to_ascii_lowercase(), echo.split(" HTTP/").next().unwrap_or_default().to_owned());
+        let path = line.split(' ').nth(1).unwrap_or_default();
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
+        if path == "/count" {
+            echo = io::copy(&mut reader.by_ref().take(length), &mut io::sink())?.to_string();
+        } else if head.contains("transfer-encoding: chunked") {
+            echo += &read_block(&mut reader)?;
+        } else {
+            reader.by_ref().take(length).read_to_string(&mut echo)?;
+        }
+        state.requests.lock().expect("no thread panics").push(line.clone());
+        match path {
+            "/drop" => return Ok(()),
+            "/hang" => return reader.read(&mut [0]).map(drop),
+            "/keys" => echo.clone_from(&state.keys.lock().expect("no thread panics")),
+            _ => {}
+        }
+        if let Some(length) = path.strip_prefix("/bytes/").and_then(|length| length.parse().ok()) {
+            return send_bytes(&mut stream, length, state);
+        }
+        let (status, length) = (if state.is_failing.load(Ordering::Relaxed) { 500 } else { 200 }, echo.len());
+        let head = format!("HTTP/1.1 {status} Done\r\nX-Instance: {id}\r\nContent-Length: {length}\r\n\r\n");
+        stream.write_all((head + &echo).as_bytes())?;
+    }
+}
+
+/// Reads up to and including an empty line: a head, or a chunked body of text with its trailers.
+fn read_block(reader: &mut impl BufRead) -> io::Result<String> {
+    let mut block = String::new();
+    while !block.ends_with("\r\n\r\n") {
+        if reader.read_line(&mut block)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(block)
+}
+
+fn send_bytes(stream: &mut TcpStream, mut remaining: usize, state: &State) -> io::Result<()> {
+    stream
+        .write_all(format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {remaining}\r\n\r\n").as_bytes())?;
+    stream.set_write_timeout(Some(Duration::from_millis(500)))?;
+    let block = vec![b'x'; 1 << 16];
+    while remaining > 0 {
+        match stream.write(&block[..remaining.min(block.len())]) {
+            Ok(written) => remaining -= written,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => state.has_stalled.store(true, Ordering::Relaxed),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,124 @@
+//! Third-party clients, and bodies that are much larger than any buffer.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::Ordering;
+
+use real::tools::{succeeded, tools_folder};
+
+use super::*;
+
+fn python(arguments: &[&str]) -> Command {
+    let mut command = Command::new(tools_folder().join("python/bin/python"));
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/mesh.py")).args(arguments);
+    command
+}
+
+/// The gRPC and WebSocket services.
+struct Services(Child);
+
+impl Drop for Services {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn grpcio_and_a_websocket_client_work_through_two_proxies() {
+    let mesh = Mesh::start();
+    let host = mesh.agent.address.to_string();
+    let mut services =
+        Services(python(&["serve", &host]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let mut ports = String::new();
+    BufReader::new(services.0.stdout.take().unwrap()).read_line(&mut ports).unwrap();
+    let ports: Vec<u16> = ports.split_whitespace().map(|port| port.parse().unwrap()).collect();
+    mesh.config(&json!({"Kind": "service-defaults", "Name": "rpc", "Protocol": "grpc"}));
+    // Permissions make the inbound proxy inspect each call.
+    let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});
+    for name in ["rpc", "chat"] {
+        mesh.config(&json!({"Kind": "service-intentions", "Name": name, "Sources": [source]}));
+    }
+    // `legacy` has the protocol `http` and `plain` has a proxy that forwards TCP, although both speak gRPC.
+    let tcp = json!({"Config": {"protocol": "tcp"}});
+    let cases = [
+        ("rpc", ports[0], json!({}), "grpc", 9192),
+        ("legacy", ports[0], json!({}), "grpc", 9193),
+        ("plain", ports[0], tcp, "grpc", 9194),
+        ("chat", ports[1], json!({}), "websocket", 9195),
+    ];
+    cases.iter().for_each(|(name, port, proxy, ..)| mesh.register(name, name, *port, proxy.clone()));
+    mesh.caller(&cases.each_ref().map(|(name, .., port)| mesh.upstream(name, *port)));
+    for (name, .., client, port) in cases {
+        // A service that does not understand the probe causes a 502, which also shows that it was reached.
+        until(PATIENCE, name, || mesh.send_to(port, "GET /", "", "").ok().filter(|response| response.status != 503));
+        succeeded(python(&[client, &format!("{host}:{port}")]).output().unwrap());
+    }
+}
+
+#[test]
+fn curl_works_in_every_http_version() {
+    let mesh = Mesh::start();
+    let _backend = mesh.add("api", "api");
+    mesh.wait_for_instance("GET /", "api");
+    let url = format!("http://{}:{UPSTREAM}/form?a=1", mesh.agent.address);
+    for version in ["--http1.0", "--http1.1", "--http2", "--http2-prior-knowledge"] {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-sSf",
+            "--noproxy",
+            "*",
+            "-m",
+            "30",
+            version,
+            "-H",
+            "Expect: 100-continue",
+            "-d",
+            "name=ann",
+            &url,
+        ]);
+        let echo = succeeded(curl.output().unwrap());
+        assert!(
+            echo.starts_with("POST /form?a=1 HTTP/1.1\r\n") && echo.ends_with("\r\n\r\nname=ann"),
+            "{version}: {echo}"
+        );
+        assert!(echo.contains(&format!(": {}:{UPSTREAM}\r\n", mesh.agent.address)), "{version}: {echo}");
+    }
+}
+
+fn anonymous_mib(agent: &Agent) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", agent.id())).expect("the agent runs");
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("Linux reports it");
+    line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") / 1024
+}
+
+#[test]
+fn a_large_body_and_a_slow_reader_leave_memory_flat() {
+    const MIB: usize = 128;
+    let mesh = Mesh::start();
+    let backend = mesh.add("api", "api");
+    mesh.wait_for_instance("GET /", "api");
+    let before = anonymous_mib(&mesh.agent);
+    let assert_flat = || assert!(anonymous_mib(&mesh.agent) < before + 24, "{before} MiB before");
+    let open = |head: String| {
+        let mut stream = TcpStream::connect((mesh.agent.address, UPSTREAM)).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(head.as_bytes()).unwrap();
+        stream
+    };
+    let mut block = vec![0; 1 << 20];
+
+    let mut download = open(format!("GET /bytes/{} HTTP/1.1\r\nHost: api\r\n\r\n", MIB << 20));
+    until(PATIENCE, "backpressure", || backend.state.has_stalled.load(Ordering::Relaxed).then_some(()));
+    for _ in 0..MIB {
+        assert_flat();
+        download.read_exact(&mut block).unwrap();
+    }
+
+    let mut upload = open(format!("POST /count HTTP/1.1\r\nHost: api\r\nContent-Length: {}\r\n\r\n", MIB << 20));
+    for _ in 0..MIB {
+        upload.write_all(&block).unwrap();
+        assert_flat();
+    }
+    assert_eq!(Connection::over(upload).unwrap().response().unwrap().text(), (MIB << 20).to_string());
+}

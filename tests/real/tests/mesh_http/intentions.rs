@@ -1,0 +1,161 @@
+//! Intentions that check requests, and the validation of requests in the inbound proxy.
+
+use std::process::{Command, Stdio};
+use std::sync::atomic::Ordering;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+use super::*;
+
+/// An upstream whose proxy forwards plain TCP, like that of 0.6. The inbound proxy receives the client's own bytes.
+const RAW: u16 = 9192;
+
+fn with_raw_upstream() -> (Mesh, Backend) {
+    let mesh = Mesh::start();
+    let backend = mesh.add("api", "api");
+    let mut raw = mesh.upstream("api", RAW);
+    raw["Config"] = json!({"protocol": "tcp"});
+    mesh.caller(&[mesh.upstream("api", UPSTREAM), raw]);
+    for port in [UPSTREAM, RAW] {
+        until(PATIENCE, "a response", || mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200));
+    }
+    (mesh, backend)
+}
+
+fn intentions(source: Value) -> Value {
+    json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]})
+}
+
+#[test]
+fn no_spelling_of_a_denied_path_reaches_the_service() {
+    let (mesh, backend) = with_raw_upstream();
+    mesh.config(&intentions(json!({"Name": "web", "Permissions": [
+        {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
+        {"Action": "allow", "HTTP": {"Methods": ["GET"]}},
+        {"Action": "allow", "HTTP": {"Header": [{"Name": "X-Writer", "Exact": "yes"}]}},
+        {"Action": "deny", "HTTP": {"PathPrefix": "/"}},
+    ]})));
+    mesh.wait_for("POST /", "", |response| response.status == 403);
+    for port in [UPSTREAM, RAW] {
+        for (target, headers, status) in [
+            ("GET /public", "", 200),
+            ("POST /public", "X-Writer: yes\r\n", 200),
+            ("POST /public", "X-Writer: yes\r\nConnection: X-Writer\r\n", 403),
+            ("GET /admin/users", "", 403),
+            ("GET /public/../admin", "", 403),
+            ("GET /public/%2e%2E/admin", "", 403),
+            ("GET /%61dmin", "", 403),
+            ("GET http://api/admin", "", 403),
+        ] {
+            assert_eq!(mesh.send_to(port, target, headers, "").unwrap().status, status, "{port}: {target} {headers}");
+        }
+        let forged = "X-Forwarded-Client-Cert: forged\r\nX_Forwarded_Client_Cert: forged\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n";
+        let echo = mesh.send_to(port, "GET /a/./b/../%63?d=/../e", forged, "").unwrap().text();
+        assert!(echo.starts_with("GET /a/c?d=/../e HTTP/1.1\r\n") && echo.contains("/dc/dc1/svc/web\r\n"), "{echo}");
+        assert!(!echo.contains("forged") && !echo.contains("h2c"), "{echo}");
+    }
+    assert_eq!(backend.count("GET /admin"), 0);
+}
+
+#[test]
+fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
+    let (mesh, backend) = with_raw_upstream();
+    let send = |port, headers: &str, body: &str| {
+        let mut connection = mesh.open(port).unwrap();
+        connection.send(format!("POST /framed HTTP/1.1\r\nHost: api\r\n{headers}\r\n{body}").as_bytes()).unwrap();
+        connection.response().unwrap()
+    };
+    for port in [UPSTREAM, RAW] {
+        for headers in [
+            "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n",
+            "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n",
+            "Content-Length: 5\r\nContent-Length: 6\r\n",
+            "Transfer-Encoding: gzip, chunked\r\n",
+            "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n",
+            "Transfer-Encoding : chunked\r\n",
+            "Host: other\r\nContent-Length: 5\r\n",
+        ] {
+            assert_eq!(send(port, headers, "0\r\n\r\n").status, 400, "{port}: {headers}");
+        }
+    }
+    assert_eq!(backend.count("POST"), 0);
+    let echo =
+        send(UPSTREAM, "Transfer-Encoding: chunked\r\nTrailer: sum\r\n", "3\r\nabc\r\n0\r\nsum: 7\r\n\r\n").text();
+    assert!(echo.ends_with("abc\r\n0\r\nsum: 7\r\n\r\n"), "{echo}");
+}
+
+#[test]
+fn a_deny_ends_a_request_in_flight_and_an_allow_applies_to_the_next_one() {
+    let mesh = Mesh::start();
+    let backend = mesh.add("api", "api");
+    mesh.wait_for_instance("GET /", "api");
+    let mut hanging = mesh.open(UPSTREAM).unwrap();
+    hanging.send(b"POST /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
+    until(PATIENCE, "the hanging request", || (backend.count("POST /hang") == 1).then_some(()));
+
+    mesh.config(&intentions(json!({"Name": "web", "Action": "deny"})));
+    assert_eq!(hanging.response().unwrap().status, 502);
+    mesh.wait_for("GET /", "", |response| response.status == 403);
+    mesh.config(&intentions(json!({"Name": "web", "Action": "allow"})));
+    mesh.wait_for_instance("GET /", "api");
+}
+
+#[test]
+fn a_proxy_that_forwards_tcp_serves_http_callers_and_fails_closed_on_permissions() {
+    let mesh = Mesh::start();
+    let backend = Backend::start(mesh.agent.address, "api");
+    mesh.register("api", "api", backend.port, json!({"Config": {"protocol": "tcp"}}));
+    assert!(!mesh.wait_for_instance("GET /", "api").text().contains("client-cert"));
+
+    mesh.config(&intentions(json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]})));
+    mesh.wait_for("GET /", "", |response| response.status >= 502);
+    let connections = backend.state.connections.load(Ordering::Relaxed);
+    assert!(mesh.send("GET /", "").status >= 502);
+    assert_eq!(backend.state.connections.load(Ordering::Relaxed), connections);
+}
+
+/// A new Ed25519 key as a key set, and a JWT that it signed.
+fn key_set_and_token() -> (Value, String) {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let openssl = |arguments: &str| {
+        let output =
+            Command::new("openssl").args(arguments.split(' ')).current_dir(&folder).stdin(Stdio::null()).output();
+        let output = output.expect("openssl is installed");
+        assert!(output.status.success(), "{output:?}");
+        output.stdout
+    };
+    openssl("genpkey -algorithm ed25519 -out key");
+    let public = openssl("pkey -in key -pubout -outform DER");
+    let key = json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(&public[public.len() - 32..])});
+    let parts = [json!({"alg": "EdDSA"}), json!({"iss": "idp", "exp": 99_999_999_999_u64})];
+    let message = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    std::fs::write(folder.path().join("message"), &message).expect("the folder is writable");
+    let signature = URL_SAFE_NO_PAD.encode(openssl("pkeyutl -sign -rawin -inkey key -in message"));
+    (json!({"keys": [key]}), format!("{message}.{signature}"))
+}
+
+#[test]
+fn a_jwt_is_verified_with_the_current_remote_keys() {
+    let mesh = Mesh::start();
+    let (_backend, provider) = (mesh.add("api", "api"), Backend::start(mesh.agent.address, "idp"));
+    mesh.wait_for_instance("GET /", "api");
+    let [(old_keys, old), (new_keys, new)] = [(); 2].map(|()| key_set_and_token());
+    let [old, new] = [old, new].map(|token| format!("Authorization: Bearer {token}\r\n"));
+    let remote = json!({"URI": format!("http://{}:{}/keys", mesh.agent.address, provider.port), "CacheDuration": "1s"});
+    mesh.config(&json!({"Kind": "jwt-provider", "Name": "idp", "Issuer": "idp", "JSONWebKeySet": {"Remote": remote}}));
+    let mut entry = intentions(json!({"Name": "web", "Action": "allow"}));
+    entry["JWT"] = json!({"Providers": [{"Name": "idp"}]});
+    mesh.config(&entry);
+
+    // The provider serves no valid key set yet.
+    mesh.wait_for("GET /", &old, |response| matches!(response.status, 401 | 403));
+    *provider.state.keys.lock().unwrap() = old_keys.to_string();
+    mesh.wait_for("GET /", &old, |response| response.status == 200);
+    for headers in ["", &new] {
+        assert!(matches!(mesh.send("GET /", headers).status, 401 | 403), "{headers}");
+    }
+    *provider.state.keys.lock().unwrap() = new_keys.to_string();
+    mesh.wait_for("GET /", &new, |response| response.status == 200);
+    assert!(matches!(mesh.send("GET /", &old).status, 401 | 403));
+}

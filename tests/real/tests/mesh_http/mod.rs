@@ -1,0 +1,106 @@
+//! HTTP, gRPC and WebSocket through the proxies that an agent runs.
+
+mod backend;
+mod clients;
+mod intentions;
+mod reloads;
+mod routing;
+
+use std::io;
+use std::net::TcpStream;
+
+use real::agent::{Agent, Binary, PATIENCE};
+use real::http::{Connection, Response, request};
+use real::pool::until;
+use serde_json::{Value, json};
+
+use self::backend::Backend;
+
+/// Where `web` reaches `api`, on the test's own address.
+const UPSTREAM: u16 = 9191;
+
+/// An agent whose services speak HTTP, with the caller `web`.
+struct Mesh {
+    agent: Agent,
+}
+
+impl Mesh {
+    fn start() -> Mesh {
+        let mut agent = Agent::start(Binary::Lictor, &["-dev", "-log-level=info", "-hcl=connect { sidecars = true }"]);
+        agent.wait_for_leadership();
+        let mesh = Mesh { agent };
+        mesh.config(&json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
+        mesh.caller(&[mesh.upstream("api", UPSTREAM)]);
+        mesh
+    }
+
+    fn write(&self, method: &str, path: &str, body: &Value) {
+        let response = request(self.agent.address, method, path, body.to_string().as_bytes());
+        assert_eq!(response.status, 200, "{path}: {}", response.text());
+    }
+
+    fn config(&self, entry: &Value) {
+        self.write("PUT", "/v1/config", entry);
+    }
+
+    fn upstream(&self, service: &str, port: u16) -> Value {
+        json!({"DestinationName": service, "LocalBindAddress": self.agent.address.to_string(), "LocalBindPort": port})
+    }
+
+    fn caller(&self, upstreams: &[Value]) {
+        self.register("web", "web", 9001, json!({"Upstreams": upstreams}));
+    }
+
+    fn register(&self, service: &str, id: &str, port: u16, proxy: Value) {
+        self.write("PUT", "/v1/agent/service/register", &definition(&self.agent, service, id, port, proxy));
+    }
+
+    /// Starts and registers an instance.
+    fn add(&self, service: &str, id: &str) -> Backend {
+        let backend = Backend::start(self.agent.address, id);
+        self.register(service, id, backend.port, json!({}));
+        backend
+    }
+
+    fn open(&self, port: u16) -> io::Result<Connection> {
+        Connection::over(TcpStream::connect((self.agent.address, port))?)
+    }
+
+    /// Sends a request on a new connection. Each line of `headers` ends with CRLF.
+    fn send_to(&self, port: u16, target: &str, headers: &str, body: &str) -> io::Result<Response> {
+        let mut connection = self.open(port)?;
+        let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
+        connection.send(format!("{target} HTTP/1.1\r\nHost: api\r\n{headers}{length}\r\n{body}").as_bytes())?;
+        connection.response()
+    }
+
+    fn send(&self, target: &str, headers: &str) -> Response {
+        self.send_to(UPSTREAM, target, headers, "").expect("the proxy responds")
+    }
+
+    /// Repeats a request until the response satisfies a condition.
+    fn wait_for(&self, target: &str, headers: &str, is_expected: impl Fn(&Response) -> bool) -> Response {
+        let send = || self.send_to(UPSTREAM, target, headers, "").ok().filter(&is_expected);
+        until(PATIENCE, &format!("the expected response to {target}"), send)
+    }
+
+    fn wait_for_instance(&self, target: &str, id: &str) -> Response {
+        self.wait_for(target, "", |response| instance(response) == id)
+    }
+}
+
+/// A service with a sidecar that is healthy from the start. Its version is the part of its ID before the hyphen.
+fn definition(agent: &Agent, service: &str, id: &str, port: u16, mut proxy: Value) -> Value {
+    let address = agent.address.to_string();
+    proxy["LocalServiceAddress"] = address.as_str().into();
+    let sidecar = json!({"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}});
+    json!({
+        "Name": service, "ID": id, "Address": address, "Port": port, "Meta": {"version": id.split('-').next()},
+        "Connect": {"SidecarService": sidecar},
+    })
+}
+
+/// The instance that sent a response; empty if a proxy did.
+fn instance(response: &Response) -> &str {
+    response.header("x-instance").unwrap_or_default()
+}
