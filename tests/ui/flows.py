@@ -10,7 +10,7 @@ import tempfile
 import time
 import urllib.request
 
-from browser import Browser, until
+from browser import Browser, free_ports, until
 from agent_site import DENY, MASTER, Site
 from fleet_flows import devices_are_approved_replaced_and_rejected, failing_sites_are_grouped_by_cause, rollouts_are_controlled
 from plots import measured_values_are_plotted
@@ -20,6 +20,7 @@ FROM_CHANGE_TO_SCREEN_S = 1.5
 MANY_NODES_OPEN_S = 2
 FILES_BYTES_MAX = 80 * 1024
 LIBRARIES_BYTES_MAX = 10 * 1024
+GATEWAYS = {"connect": {"gateways": True}}
 
 
 def failure_appears_by_itself(site, browser):
@@ -257,6 +258,29 @@ def rules_of_the_mesh_are_written(site, browser):
     browser.sees("No intentions yet")
 
 
+def mesh_page_shows_traffic_and_warnings(site: Site, browser: Browser) -> None:
+    [port] = free_ports(1)
+    listener = {"Port": port, "Protocol": "http", "Services": [{"Name": "db", "Hosts": ["*"]}]}
+    site.api("PUT", "/v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http", "Mode": "transparent"})
+    site.api("PUT", "/v1/config", {"Kind": "ingress-gateway", "Name": "gw", "Listeners": [listener]})
+    site.api("PUT", "/v1/agent/service/register", {"Kind": "ingress-gateway", "Name": "gw", "Address": "127.0.0.1"})
+
+    def request_fails() -> bool:
+        try:
+            urllib.request.urlopen(f"http://127.0.0.1:{port}/").close()
+        except OSError as error:
+            return getattr(error, "code", None) == 503
+        return False
+
+    until(request_fails)
+    browser.open(site.ui)
+    until(lambda: "Mesh" in browser.text())
+    browser.open(site.ui + "#/mesh")
+    browser.sees("gw → db", "[aria-label=Traffic]")
+    browser.sees("100% errors", "[aria-label=Traffic]")
+    browser.sees("service-defaults/db: Mode has no effect")
+
+
 def lost_agent_is_said_and_found_again(site, browser):
     site.register("web")
     browser.open(site.ui)
@@ -375,7 +399,8 @@ def files_are_small(site, browser):
 
 
 OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests_for_a_reason, text_stays_text, key_is_made_changed_and_brought_back,
-        nobody_is_overwritten, folder_is_copied_and_deleted_alone, browsers_follow_keys, rules_of_the_mesh_are_written, cluster_and_agent_are_shown, lost_agent_is_said_and_found_again, keyboard_is_enough,
+        nobody_is_overwritten, folder_is_copied_and_deleted_alone, browsers_follow_keys, rules_of_the_mesh_are_written, mesh_page_shows_traffic_and_warnings,
+        cluster_and_agent_are_shown, lost_agent_is_said_and_found_again, keyboard_is_enough,
         fits_small_screens, words_can_be_read, many_nodes_open_quickly, idle_page_is_quiet, files_are_small,
         hung_agent_is_detected, failing_template_is_a_problem, instances_show_their_tags, failing_sites_are_grouped_by_cause]
 WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted,
@@ -384,7 +409,7 @@ WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_i
 
 def run(flow, lictor, browser, folder):
     """Whether a flow went well."""
-    site = Site(lictor, folder, DENY if flow in WITH_TOKENS else None)
+    site = Site(lictor, folder, DENY if flow in WITH_TOKENS else GATEWAYS if flow is mesh_page_shows_traffic_and_warnings else None)
     name = flow.__name__.replace("_", " ")
     began = time.monotonic()
     try:

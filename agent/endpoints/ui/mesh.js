@@ -1,7 +1,7 @@
-/** The Mesh page: intentions. */
+/** The Mesh page: intentions, the traffic of this agent's proxies, and config entries with warnings. */
 import { ask, there } from './api.js';
 import { html, useState } from './html.js';
-import { useLive, useOverview } from './live.js';
+import { useEvery, useLive, useOverview } from './live.js';
 import { contains, Instead, Refused, Search, Sure, Work } from './parts.js';
 import { useAllowed } from './rights.js';
 
@@ -33,7 +33,38 @@ export function Mesh({ route }) {
     <${Refused} what="Request failed" failure=${failure} />
     ${all?.length > 0 && html`<div class="tools"><${Search} route=${route} what="Find a service" /></div>`}
     <${Instead} answer=${answer} />
-    <ul class="rows">${shown?.map(one => html`<${Rule} key=${one.ID} ...${{ one, mayWrite, onFailure: setFailure }} />`)}</ul>`;
+    <ul class="rows">${shown?.map(one => html`<${Rule} key=${one.ID} ...${{ one, mayWrite, onFailure: setFailure }} />`)}</ul>
+    ${!route.query.get('dc') && html`<${Traffic} />`}
+    <${Warnings} />`;
+}
+
+const rounded = (number = 0) => number.toLocaleString('en', { maximumSignificantDigits: 3 });
+
+/** One row for each upstream of this agent's proxies and gateways. */
+function Traffic() {
+  const upstreams = new Map();
+  for (const { Name, Labels, Value } of useEvery('/v1/agent/metrics').data?.Gauges ?? []) {
+    const figure = Name.split('.mesh.upstream.')[1];
+    const name = figure && `${Labels.service} → ${Labels.upstream}`;
+    if (name) upstreams.set(name, { ...upstreams.get(name), [figure]: Value });
+  }
+  return upstreams.size > 0 && html`<section aria-label="Traffic">
+    <h2>Traffic from this agent in the last minute</h2>
+    <ul class="rows">${[...upstreams].map(([name, { request_rate: rate, error_rate: errors, latency_p50, latency_p99 }]) => html`<li key=${name} class="row figures">
+      <b>${name}</b>
+      <span class="said">${rate > 0 && `latency ${rounded(latency_p50)} ms median, ${rounded(latency_p99)} ms p99`}</span>
+      <span class="amount">${rounded(rate)} requests/s</span>
+      <span class="amount">${rate > 0 && `${rounded((100 * errors) / rate)}% errors`}</span>
+    </li>`)}</ul>
+  </section>`;
+}
+
+function Warnings() {
+  const entries = useEvery('/v1/internal/ui/config-warnings', 15_000).data ?? [];
+  return entries.length > 0 && html`<section aria-label="Config entry warnings">
+    <h2>Config entries that do not behave as written</h2>
+    ${entries.map(({ Kind, Name, Warnings: all }) => all.map(warning => html`<p class="note warning"><b>${Kind}/${Name}</b>: ${warning}</p>`))}
+  </section>`;
 }
 
 function Rule({ one, mayWrite, onFailure }) {
@@ -45,7 +76,7 @@ function Rule({ one, mayWrite, onFailure }) {
   return html`<li class="row figures">
     <b>${inWords(SourceName, SourceNS, SourcePeer)} → ${inWords(DestinationName, DestinationNS)}</b>
     <span class="tags">${one.Description}</span>
-    <span class="amount">${{ allow: 'allowed', deny: 'denied' }[Action] ?? 'denied (HTTP permissions are not supported)'}</span>
+    <span class="amount">${{ allow: 'allowed', deny: 'denied' }[Action] ?? 'checked per request'}</span>
     ${mayChange && html`<span class="actions">
       <${Work} label=${other === 'allow' ? 'Allow' : 'Deny'} busy="Changing" done=${() => change('PUT', ...names, { Action: other, Description: one.Description, Meta: one.Meta })} onFailure=${onFailure} />
       <${Sure} label="Remove" question="Remove this intention?" busy="Removing" done=${() => change('DELETE', ...names)} onFailure=${onFailure} />

@@ -117,7 +117,7 @@ fn decode_settings(raw: RawResponse) -> Result<ProxySettings, Error> {
     Ok(ProxySettings::read(&entry.unwrap_or_default()))
 }
 
-fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
+pub(crate) fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
     let entries = raw.json::<Option<Vec<ServiceEntry>>>()?.into_iter().flatten();
     Ok(entries.filter(|entry| entry.status() != CheckStatus::Critical).map(endpoint).collect())
 }

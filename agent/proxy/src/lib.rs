@@ -16,12 +16,14 @@
 //!   open connections again whenever they change, and closes them if its own token is rejected.
 //! - **Between proxies.** The TLS connection carries the service's own protocol, without negotiation. The other side
 //!   can therefore be a proxy that forwards plain TCP.
+//! - **Gateways.** A [`Gateway`] puts the same upstream clients or inbound proxies behind listeners of its own.
 //! - **Other datacenters and peers.** Each has its own CA, whose roots authenticate only its own services. With a
 //!   [`RemoteDialer`], connections are tunneled through the servers, which cannot decrypt them.
 
 mod context;
 mod definition;
 mod expose;
+mod gateway;
 mod http;
 mod http_source;
 mod identity;
@@ -44,6 +46,7 @@ use tokio::io::copy_bidirectional_with_sizes;
 use context::Context;
 pub use context::Host;
 pub use definition::{Inbound, ProxySpec, Upstream};
+pub use gateway::{Gateway, GatewaySource, GatewaySpec};
 pub use http_source::HttpSource;
 pub use listener::ListenError;
 pub use metrics::{ProxyMetrics, UpstreamStats};

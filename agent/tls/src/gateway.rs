@@ -1,17 +1,19 @@
-//! TLS termination at a gateway, for clients outside the mesh.
+//! TLS between a gateway and the clients or services outside the mesh.
 
 use std::sync::Arc;
 
 use agent_core::mesh::proxy_policy::TlsParameters;
-use rustls::ServerConfig;
 use rustls::client::verify_server_name;
+use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, ServerConfig};
 
-use super::OwnCertificate;
 use super::files::unusable;
 use super::mesh::{provider, versions};
+use super::trusted_server::TrustedServer;
+use super::{OwnCertificate, TrustedRoots};
 
 /// Selects the first certificate that is valid for the client's server name, or else the first one.
 #[derive(Debug)]
@@ -58,5 +60,28 @@ pub fn server_config(
     let builder = builder.map_err(|error| error.to_string())?.with_no_client_auth();
     let mut config = builder.with_cert_resolver(Arc::new(ByServerName(choices)));
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+    Ok(Arc::new(config))
+}
+
+/// The configuration for connections to a service, which trusts only the certificates in `ca_pem`.
+///
+/// # Errors
+/// A certificate cannot be used.
+pub fn client_config(
+    ca_pem: &str,
+    own: Option<&OwnCertificate>,
+    alpn: Option<&str>,
+) -> Result<Arc<ClientConfig>, String> {
+    let (mut roots, provider) = (TrustedRoots::none(), Arc::new(ring::default_provider()));
+    roots.add_pem(ca_pem).map_err(|error| format!("could not read CAFile: {error}"))?;
+    let algorithms = provider.signature_verification_algorithms;
+    let verifier = Arc::new(TrustedServer { roots: Arc::new(roots), verifies_name: true, algorithms });
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.map_err(|error| error.to_string())?.dangerous().with_custom_certificate_verifier(verifier);
+    let mut config = match own {
+        Some(own) => builder.with_client_cert_resolver(resolver(own)?),
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols.extend(alpn.map(|protocol| protocol.as_bytes().to_vec()));
     Ok(Arc::new(config))
 }

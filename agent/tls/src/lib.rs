@@ -7,7 +7,7 @@
 //! | [`AgentTls`] | RPC between the agents of one datacenter |
 //! | [`WanTls`] | QUIC between datacenters and peers |
 //! | [`mesh`] | mTLS between services |
-//! | [`gateway`] | TLS termination at a gateway |
+//! | [`gateway`] | TLS between a gateway and the world outside the mesh |
 //! | [`issue`] | creating CAs and signing certificates |
 //!
 //! # Design

@@ -1,10 +1,26 @@
-//! Any text as configuration: read or refused with a reason.
+//! Any text as configuration, as a config entry and as a request path: read, or rejected with a reason.
 #![no_main]
 
+use agent_core::mesh::access::ServiceIntentions;
+use agent_core::mesh::normalization::Normalization;
+use agent_core::mesh::{Entry, check, report};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
-    if let Err(refused) = agent_compat::hcl::parse(text) {
-        assert!(!refused.to_string().is_empty());
+    match agent_compat::hcl::parse(text).map(|written| Entry::read(&written)) {
+        Err(refused) => assert!(!refused.to_string().is_empty()),
+        Ok(Err(refused)) => assert!(!refused.is_empty()),
+        Ok(Ok(mut entry)) => {
+            // Earlier versions stored entries that are now rejected.
+            let find = |kind: &str, _: &str| (kind == entry.kind).then(|| entry.clone());
+            assert!(report::warnings(&entry, &find).iter().all(|warning| !warning.contains('\n')));
+            drop(ServiceIntentions::read(&find, "web"));
+            assert!(check(&mut entry).err().is_none_or(|refused| !refused.is_empty()));
+        }
+    }
+    let settings = Normalization::default();
+    if let Ok(path) = settings.path(text) {
+        assert_eq!(settings.path(&path).as_deref(), Ok(&*path));
+        assert!(path.split('/').all(|segment| segment != ".."));
     }
 });

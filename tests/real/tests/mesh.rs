@@ -217,7 +217,7 @@ fn an_intention_with_a_jwt_denies_and_config_write_says_so() {
 
     let (succeeded, output) = agent.command(&["config", "write", &config_file(folder.path(), "db.hcl", entry)]);
 
-    assert!(succeeded && output.contains("JWT is not supported, so this entry denies"), "{output}");
+    assert!(succeeded && output.contains("JWT applies to HTTP requests, so this entry denies"), "{output}");
     until(PATIENCE, "a denied connection", || connect(agent.address).is_none().then_some(()));
 }
 

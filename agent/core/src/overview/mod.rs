@@ -17,6 +17,7 @@ use serde::Serialize;
 use crate::acl::Resource;
 use crate::history::History;
 use crate::leader::reconcile::SERVER_SERVICE;
+use crate::mesh::gateway;
 use crate::state::State;
 use crate::state::tables::{Check, Index, Node, UnixMs};
 use crate::watch::Topic;
@@ -140,7 +141,11 @@ impl Overview {
         let cause_count = causes.len();
         causes.truncate(cause::TOLD_MAX);
         let services = making.services.into_iter().map(|draft| draft.row(history)).collect();
-        let mesh = state.speakers.keys().any(|(service, ..)| sees(Resource::Service(service)));
+        let first_instances = state.instances.values().filter_map(|instances| instances.iter().next());
+        let gateways = first_instances.filter(|one| gateway::KINDS.contains(&one.service.kind.as_str()));
+        let mut in_mesh =
+            state.speakers.keys().map(|(service, ..)| service).chain(gateways.map(|one| &one.service.name));
+        let mesh = in_mesh.any(|service| sees(Resource::Service(service)));
         Overview { since: history.since_ms(), causes, cause_count, services, nodes, mesh }
     }
 }

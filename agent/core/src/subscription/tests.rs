@@ -16,6 +16,8 @@ use crate::Instant;
 use crate::acl::rules::{Grant, Kind, Rule};
 use crate::acl::{Access, Authorize, Default as ByDefault, ResolvedToken, Resource};
 use crate::filter::{Family, Filter};
+use crate::mesh::Entry;
+use crate::mesh::gateway::TERMINATING;
 use crate::state::catalog::{Listing, Near};
 use crate::state::tables::Status;
 use crate::state::trial::{Trial, check, node, node_with_id, registration, service};
@@ -74,8 +76,18 @@ impl Subscriber {
 
     /// Polls once, and compares the resulting view with a direct read.
     fn poll(&mut self, publisher: &mut Publisher, state: &State, token: &Token) -> Update {
-        let update = self.fetch(publisher, state, token);
-        let view = View::updated(self.view.as_ref(), &self.subject, update.clone(), usize::MAX).unwrap();
+        let mut update = self.fetch(publisher, state, token);
+        let view = match View::updated(self.view.as_ref(), &self.subject, update.clone(), usize::MAX) {
+            // A gateway can join the subject although its node has not changed. The subscriber then needs a snapshot.
+            Err(UpdateError::Diverged)
+                if state.instances.values().flat_map(|all| all.iter()).any(|one| one.service.kind == TERMINATING) =>
+            {
+                self.view = None;
+                update = self.fetch(publisher, state, token);
+                View::updated(None, &self.subject, update.clone(), usize::MAX).unwrap()
+            }
+            view => view.unwrap(),
+        };
         let (index, instances, _) = read(&view.state, &self.subject, &None);
         assert_eq!((index, instances, view.cursor.is_filtered), read(state, &self.subject, token));
         assert_eq!(view.state.nodes.is_empty(), view.bytes() == 0);
@@ -87,9 +99,11 @@ impl Subscriber {
 fn command() -> impl Strategy<Value = Command> {
     let pick = |texts: &'static [&'static str]| prop::sample::select(texts);
     let nodes = || pick(&["a", "A", "b", "c"]);
-    let instance = (pick(&["i1", "i2"]), pick(&["web", "Web", "db", "proxy"]), pick(&["", "web", "db", "native"]));
+    let instance =
+        (pick(&["i1", "i2"]), pick(&["web", "Web", "db", "proxy"]), pick(&["", "web", "db", "native", "gateway"]));
     let instance = instance.prop_map(|(id, name, mesh)| match mesh {
         "" | "native" => Service { connect_native: mesh == "native", ..service(id, name) },
+        "gateway" => Service { kind: TERMINATING.to_owned(), ..service(id, name) },
         destination => Service {
             kind: "connect-proxy".to_owned(),
             proxy_json: format!(r#"{{"DestinationServiceName":"{destination}"}}"#),
@@ -108,7 +122,12 @@ fn command() -> impl Strategy<Value = Command> {
         service_id: service.map(str::to_owned),
         check_id: check.map(str::to_owned),
     });
-    prop_oneof![3 => register, 1 => deregister]
+    let link = (pick(&["db", "proxy"]), pick(&["web", "*", "db", ""])).prop_map(|(name, linked)| {
+        let written = serde_json::json!({"Kind": TERMINATING, "Name": name, "Services": {"Name": linked}});
+        let entry = Entry::read(&written).expect("a well-formed entry");
+        Command::Documents(vec![if linked.is_empty() { entry.delete(None) } else { entry.put(None) }])
+    });
+    prop_oneof![6 => register, 2 => deregister, 1 => link]
 }
 
 proptest! {

@@ -12,6 +12,7 @@ mod client;
 pub mod command;
 pub mod disks;
 mod error;
+mod gateways;
 mod host_addresses;
 mod hub;
 mod reload;

@@ -58,6 +58,9 @@ impl Running {
         if settings.runs_sidecars {
             self.run_sidecars(api);
         }
+        if let Some(gateways) = settings.gateways.clone() {
+            self.spawn_until_stopped(super::gateways::supervise(Arc::clone(api), gateways));
+        }
     }
 
     fn run_subscriptions(&mut self, api: &Arc<Api>) {

@@ -33,7 +33,7 @@ use serde_json::{Map, Value, json};
 
 use crate::backup::BackupSettings;
 use crate::config::checked::Containers;
-use crate::config::{self, Config, FleetLimits, Resources, UnixSockets};
+use crate::config::{self, Config, FleetLimits, GatewaySettings, Resources, UnixSockets};
 
 /// The settings of one agent.
 #[derive(Clone, Debug)]
@@ -108,6 +108,8 @@ pub struct Settings {
     pub template_destinations: Vec<PathBuf>,
     /// Whether it runs the proxies of its own services.
     pub runs_sidecars: bool,
+    /// How it runs its gateways, if it does.
+    pub gateways: Option<GatewaySettings>,
     /// The initial mesh CA configuration, as JSON.
     pub mesh_authority: Option<Secret>,
     /// The invitation among the addresses to join.
@@ -246,6 +248,7 @@ impl Settings {
             fleet: config.fleet.clone(),
             template_destinations: Vec::new(),
             runs_sidecars: config.runs_sidecars,
+            gateways: config.gateways.clone(),
             mesh_authority: config.mesh_authority.clone(),
             invitation: config.gossip.invitation.clone(),
             mesh_entries: config.mesh_entries.clone(),
@@ -312,6 +315,7 @@ impl Settings {
             fleet: FleetLimits::default(),
             template_destinations: Vec::new(),
             runs_sidecars: false,
+            gateways: None,
             mesh_authority: None,
             invitation: None,
             mesh_entries: Vec::new(),

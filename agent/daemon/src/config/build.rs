@@ -126,6 +126,7 @@ pub(super) fn config(
         containers,
         discover,
         runs_sidecars: document.bool("connect.sidecars").unwrap_or(false),
+        gateways: mesh::gateways(document),
         mesh_authority: mesh::authority(document, dev, warnings)?,
         mesh_entries: mesh::entries(document, warnings)?,
         mesh_switches,

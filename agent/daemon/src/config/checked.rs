@@ -83,6 +83,8 @@ pub struct Config {
     pub backup: Option<BackupSettings>,
     /// Whether the agent runs the proxies of its own services (`connect.sidecars`).
     pub runs_sidecars: bool,
+    /// How the agent runs the gateways that are registered with it (`connect.gateways`), if it does.
+    pub gateways: Option<super::GatewaySettings>,
     /// The initial mesh CA configuration (`connect.ca_config`), as JSON with the API's field names.
     pub mesh_authority: Option<Secret>,
     /// Config entries to create if they do not exist.

@@ -16,6 +16,18 @@ const ENTRIES: &str = "config_entries.bootstrap";
 /// Kinds of config entries that exist to restrict something. Skipping an invalid one would fail open.
 const RESTRICTIVE_KINDS: [&str; 3] = ["service-intentions", "mesh", "control-plane-request-limit"];
 
+/// The settings of an agent that runs gateways.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GatewaySettings {
+    /// The only directory from which config entries can make a gateway read a private key.
+    pub key_directory: Option<std::path::PathBuf>,
+}
+
+pub(super) fn gateways(document: &Document) -> Option<GatewaySettings> {
+    let key_directory = document.text("connect.gateway_key_dir").filter(|path| !path.is_empty()).map(Into::into);
+    document.bool("connect.gateways").unwrap_or(false).then_some(GatewaySettings { key_directory })
+}
+
 /// Reads the settings that restrict the mesh and peering. Errors go to the reader.
 pub(super) fn switches(reader: &mut Reader<'_>) -> MeshSwitches {
     let document = reader.document;
@@ -41,8 +53,8 @@ pub(super) fn authority(
     dev: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Secret>, ConfigError> {
-    let runs_sidecars = document.bool("connect.sidecars").unwrap_or(false);
-    let is_enabled = document.bool("connect.enabled").unwrap_or(dev || runs_sidecars);
+    let runs_proxies = document.bool("connect.sidecars").unwrap_or(false) || gateways(document).is_some();
+    let is_enabled = document.bool("connect.enabled").unwrap_or(dev || runs_proxies);
     let runs_ca = is_enabled && document.bool("server") == Some(true);
     let settings = match settings(document, warnings) {
         Ok(settings) => settings,

@@ -43,6 +43,7 @@ pub use checked::{Config, UnixSockets};
 pub use flags::agent_flags;
 pub(crate) use flags::flag_for;
 pub use fleet::FleetLimits;
+pub use mesh::GatewaySettings;
 pub use reload::{ReloadDiff, Reloadable, reloadable_diff};
 pub use resources::Resources;
 pub(crate) use unsupported::REJECTED_SETTINGS;

@@ -155,6 +155,7 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         notifiers: _,
         fleet: _,
         runs_sidecars,
+        gateways,
         mesh_authority,
         mesh_entries,
         mesh_switches,
@@ -191,6 +192,7 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         ("containers", *containers != new.containers),
         ("backup", *backup != new.backup),
         ("connect.sidecars", *runs_sidecars != new.runs_sidecars),
+        ("connect.gateways and connect.gateway_key_dir", *gateways != new.gateways),
         (
             "connect.ca_config (use `lictor connect ca set-config` on a running cluster)",
             *mesh_authority != new.mesh_authority,

@@ -276,7 +276,8 @@ static ROWS: &[Row] = &[
     // Service mesh and enterprise.
     Row("connect", Bool, Used, &["enabled"]),
     Row("connect", Bool, Ignored, &["enable_mesh_gateway_wan_federation"]),
-    Row("connect", Bool, Used, &["sidecars"]),
+    Row("connect", Bool, Used, &["sidecars", "gateways"]),
+    Row("connect", Text, Used, &["gateway_key_dir"]),
     Row("connect", Text, NotApplicable, &["ca_provider"]),
     Row("connect", Any, Used, &["ca_config"]),
     Row("config_entries", Any, Used, &["bootstrap"]),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_api::Call;
 use agent_cluster::load_shedding::rate::Budget;
-use agent_cluster::mesh::LeafIssuer;
+use agent_cluster::mesh::{LeafCertificates, LeafIssuer};
 use agent_core::mesh::leaf::{Leaf, SignedLeaf};
 use agent_core::state::tables::Index;
 use agent_http::message::authorize::{Access, Resource};
@@ -26,14 +26,15 @@ use crate::{Api, ClientApi, ServerApi};
 /// A blocking query for the leaf certificate of a service. The caller must check `service:write` before and after it.
 pub(super) async fn leaf(
     api: &Api,
+    cache: &LeafCertificates,
     token: &str,
     service: &str,
     after: Index,
     wait: Duration,
 ) -> Result<Arc<Leaf>, ApiError> {
     match api {
-        Api::Server(api) => api.leaves.get(&api.env, &LocalIssuer { api, token }, service, after, wait).await,
-        Api::Client(api) => api.leaves.get(&api.env, &RpcIssuer { api, token }, service, after, wait).await,
+        Api::Server(api) => cache.get(&api.env, &LocalIssuer { api, token }, service, after, wait).await,
+        Api::Client(api) => cache.get(&api.env, &RpcIssuer { api, token }, service, after, wait).await,
     }
 }
 

@@ -35,7 +35,7 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
     }
     request.require(Access::Write, Resource::Service(service))?;
     let (after, wait) = parse_wait(api, request)?;
-    let leaf = issuer::leaf(api, request.authorizer.token(), service, after, wait).await?;
+    let leaf = issuer::leaf(api, &api.leaves, request.authorizer.token(), service, after, wait).await?;
     let signed = &leaf.signed;
     let marks = marks(&signed.chain).map_err(ApiError::internal)?;
     let view = json!({

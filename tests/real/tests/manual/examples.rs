@@ -40,6 +40,7 @@ pages! {
     certificates: "docs/certificates.md", "";
     clusters: "docs/clusters.md", "";
     desired_state: "docs/desired-state.md", "";
+    gateways: "docs/gateways.md", "";
     installation: "docs/installation.md", "";
     mesh: "docs/mesh.md", "";
     monitoring: "docs/monitoring.md", "running_agent -dev";

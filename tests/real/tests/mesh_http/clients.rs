@@ -8,14 +8,24 @@ use real::tools::{succeeded, tools_folder};
 
 use super::*;
 
-fn python(arguments: &[&str]) -> Command {
+pub(super) fn python(arguments: &[&str]) -> Command {
     let mut command = Command::new(tools_folder().join("python/bin/python"));
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/mesh.py")).args(arguments);
     command
 }
 
 /// The gRPC and WebSocket services.
-struct Services(Child);
+pub(super) struct Services(Child);
+
+impl Services {
+    /// Also returns the gRPC port and the WebSocket port.
+    pub(super) fn start(host: &str) -> (Services, Vec<u16>) {
+        let child = python(&["serve", host]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let (mut services, mut ports) = (Services(child.expect("Python is installed")), String::new());
+        BufReader::new(services.0.stdout.take().expect("a pipe")).read_line(&mut ports).expect("the services start");
+        (services, ports.split_whitespace().map(|port| port.parse().expect("a port")).collect())
+    }
+}
 
 impl Drop for Services {
     fn drop(&mut self) {
@@ -28,11 +38,7 @@ impl Drop for Services {
 fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     let mesh = Mesh::start();
     let host = mesh.agent.address.to_string();
-    let mut services =
-        Services(python(&["serve", &host]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
-    let mut ports = String::new();
-    BufReader::new(services.0.stdout.take().unwrap()).read_line(&mut ports).unwrap();
-    let ports: Vec<u16> = ports.split_whitespace().map(|port| port.parse().unwrap()).collect();
+    let (_services, ports) = Services::start(&host);
     mesh.config(&json!({"Kind": "service-defaults", "Name": "rpc", "Protocol": "grpc"}));
     // Permissions make the inbound proxy inspect each call.
     let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});

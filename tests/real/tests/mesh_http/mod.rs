@@ -2,6 +2,7 @@
 
 mod backend;
 mod clients;
+mod gateways;
 mod intentions;
 mod reloads;
 mod routing;

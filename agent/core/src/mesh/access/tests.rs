@@ -1,1 +1,223 @@
-//! Tests.
+//! Decisions for connections and requests, with real signatures.
+
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use ring::signature::{Ed25519KeyPair, KeyPair};
+use serde_json::json;
+
+use super::*;
+use crate::mesh::routing::{HeaderChanges, RequestHead};
+use crate::state::trial::Trial;
+use crate::state::{Command, State};
+
+const NOW_S: u64 = 1_800_000_000;
+
+/// `METHOD TARGET` and the headers.
+pub struct Request<'a>(pub &'a str, pub &'a [(&'a str, &'a str)]);
+
+impl RequestHead for Request<'_> {
+    fn method(&self) -> &str {
+        self.0.split(' ').next().unwrap_or_default()
+    }
+
+    fn path(&self) -> &str {
+        self.0.split([' ', '?']).nth(1).unwrap_or_default()
+    }
+
+    fn query(&self) -> &str {
+        self.0.split_once('?').unwrap_or_default().1
+    }
+
+    fn header(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.1.iter().find(|header| header.0 == name).map(|header| header.1.into())
+    }
+}
+
+/// A state with entries that were stored without validation, as by an earlier version.
+fn stored(entries: &[Value]) -> State {
+    let mut trial = Trial::new();
+    let put = |entry| Entry::read(entry).expect("a well-formed entry").put(None);
+    trial.apply(Command::Documents(entries.iter().map(put).collect()));
+    trial.state
+}
+
+fn access(state: &State, source: &str, default: bool) -> Access {
+    let intentions = ServiceIntentions::read(&|kind, name| Entry::find(state, kind, name), "db");
+    intentions.access(source, "", &Decision { allowed: default, reason: String::new() })
+}
+
+fn authorize(state: &State, source: &str, default: bool, request: &Request<'_>) -> Result<HeaderChanges, u16> {
+    match access(state, source, default) {
+        Access::Allow => Ok(HeaderChanges::default()),
+        Access::Deny(_) => Err(0),
+        Access::PerRequest(rules) => rules.authorize(request, &|_| None, NOW_S * 1000).map_err(|denial| denial.status),
+    }
+}
+
+/// 200 for an allowed request, and 0 for a denied connection.
+fn status(state: &State, default: bool, request: &Request<'_>) -> u16 {
+    authorize(state, "web", default, request).err().unwrap_or(200)
+}
+
+fn intentions(name: &str, sources: Value) -> Value {
+    json!({"Kind": intention::KIND, "Name": name, "Sources": sources})
+}
+
+fn key(seed: u8) -> Ed25519KeyPair {
+    Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).expect("any seed is a key")
+}
+
+fn provider(mut fields: Value) -> Value {
+    let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key(1).public_key())}]});
+    (fields["Kind"], fields["Name"]) = (jwt_provider::KIND.into(), "idp".into());
+    fields["JSONWebKeySet"] = json!({"Local": {"JWKS": STANDARD.encode(keys.to_string())}});
+    fields
+}
+
+fn token(seed: u8, claims: &Value) -> String {
+    let message = [&json!({"alg": "EdDSA"}), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    format!("{message}.{}", URL_SAFE_NO_PAD.encode(key(seed).sign(message.as_bytes())))
+}
+
+fn requiring_jwt(claims: Value) -> Value {
+    let mut entry = intentions("db", json!([{"Name": "web", "Action": "allow"}, {"Name": "bad", "Action": "deny"}]));
+    entry["JWT"] = json!({"Providers": [{"Name": "IdP", "VerifyClaims": claims}]});
+    entry
+}
+
+#[test]
+fn the_first_matching_permission_decides_and_then_the_default() {
+    let permissions = json!([
+        {"action": "deny", "http": [{"path_prefix": "/admin"}]},
+        {"Action": "allow", "HTTP": {"PathRegex": "/items/[0-9]+", "Methods": ["GET"]}},
+        {"Action": "allow", "HTTP": {"PathPrefix": "/public", "Header": {"Name": "X-Role", "Exact": "staff"}}},
+    ]);
+    let state = stored(&[intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
+    let staff = &[("x-role", "staff")][..];
+    for (line, headers, expected) in [
+        ("GET /items/7", &[][..], [200, 200]),
+        ("PUT /items/7", &[], [403, 200]),
+        ("GET /items/7/x", &[], [403, 200]),
+        ("GET /public/a", staff, [200, 200]),
+        ("GET /public/a%2Fb;v=1", staff, [200, 200]),
+        ("GET /admin/x", staff, [403, 403]),
+        ("GET //admin", &[], [403, 403]),
+        ("GET /public/..%2Fadmin", staff, [403, 403]),
+        ("GET /public/..;/admin", staff, [403, 403]),
+    ] {
+        assert_eq!([false, true].map(|default| status(&state, default, &Request(line, headers))), expected, "{line}");
+    }
+}
+
+#[test]
+fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
+    let allow_all = json!([{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
+    let rules = [
+        json!({"Action": "allow"}),
+        json!({"Action": "deny"}),
+        json!({"Permissions": allow_all}),
+        json!({"Action": "allow", "Permissions": allow_all}),
+        json!({"Permissions": {"Action": "allow", "HTTP": {"Unknown": 1}}}),
+        json!({"Action": "allow", "Partition": "team"}),
+        json!({"Action": "allow", "SamenessGroup": "group"}),
+    ];
+    let named = |rule: &Value, name: &str| {
+        let mut source = rule.clone();
+        source["Name"] = name.into();
+        source
+    };
+    for (exact, wildcard) in rules.iter().flat_map(|one| rules.iter().map(move |other| (one, other))) {
+        let state = stored(&[
+            intentions("db", json!([named(exact, "web")])),
+            intentions("*", json!([named(wildcard, "*"), named(exact, "api")])),
+        ]);
+        for (source, rule) in [("WEB", exact), ("api", exact), ("other", wildcard)] {
+            let decision =
+                intention::decide(&state, &Namespaced::new("", source), "", &Namespaced::new("", "db"), true);
+            let access = access(&state, source, true);
+            assert_eq!(matches!(access, Access::Allow), decision.allowed, "{source}: {rule}");
+            assert_eq!(matches!(access, Access::PerRequest(_)), *rule == rules[2], "{source}: {rule}");
+        }
+    }
+}
+
+#[test]
+fn a_required_jwt_must_be_signed_current_and_have_the_claims() {
+    let entries = [
+        provider(json!({"Issuer": "us", "Audiences": ["db"]})),
+        requiring_jwt(json!([{"Path": ["perms", "roles"], "Value": "admin"}])),
+    ];
+    let state = stored(&entries);
+    let valid = json!({"iss": "us", "aud": ["x", "db"], "exp": NOW_S - 20, "perms": {"roles": ["admin"]}});
+    let with = |state: &State, token: String| {
+        status(state, true, &Request("GET /", &[("authorization", &format!("bearer {token}"))]))
+    };
+    assert_eq!(with(&state, token(1, &valid)), 200);
+    assert_eq!(with(&state, token(2, &valid)), 401);
+    assert_eq!(with(&stored(&entries[1..]), token(1, &valid)), 401, "the provider does not exist");
+    for (claim, value, expected) in [
+        ("iss", json!("them"), 401),
+        ("aud", json!("x"), 401),
+        ("exp", json!(NOW_S - 40), 401),
+        ("exp", json!("never"), 401),
+        ("nbf", json!(NOW_S + 40), 401),
+        ("perms", json!({"roles": "user"}), 403),
+        ("perms", json!("admin"), 403),
+    ] {
+        let mut claims = valid.clone();
+        claims[claim] = value;
+        assert_eq!(with(&state, token(1, &claims)), expected, "{claims}");
+    }
+    let query = format!("GET /?access_token={}", token(1, &valid));
+    assert_eq!(status(&state, true, &Request(&query, &[])), 200);
+    assert_eq!(status(&state, true, &Request(&query, &[("authorization", "Bearer other")])), 401);
+    let without = ["web", "unlisted", "bad"].map(|source| authorize(&state, source, true, &Request("GET /", &[])));
+    assert_eq!(without, [Err(401), Err(401), Err(0)]);
+}
+
+#[test]
+fn the_default_policy_does_not_replace_the_jwt_of_a_permission() {
+    let permission =
+        json!({"Action": "allow", "HTTP": {"PathPrefix": "/admin"}, "JWT": {"Providers": {"Name": "idp"}}});
+    let state = stored(&[
+        provider(json!({"Locations": {"Cookie": {"Name": "id"}}})),
+        intentions("db", json!({"Name": "web", "Permissions": permission})),
+    ]);
+    let cookie = format!("a=b; id={}", token(1, &json!({})));
+    assert_eq!(status(&state, true, &Request("GET /admin", &[])), 401);
+    assert_eq!(status(&state, true, &Request("GET /admin", &[("cookie", &cookie)])), 200);
+    assert_eq!(status(&state, true, &Request("GET /", &[])), 200);
+}
+
+#[test]
+fn only_a_verified_payload_reaches_the_service() {
+    let forwarding = provider(json!({"Forwarding": {"HeaderName": "X-Payload", "PadForwardPayloadHeader": true}}));
+    let sources = json!([
+        {"Name": "web", "Permissions": {"Action": "allow", "JWT": {"Providers": {"Name": "idp"}}}},
+        {"Name": "api", "Action": "allow"},
+    ]);
+    let state = stored(&[forwarding, intentions("db", sources)]);
+    let bearer = format!("Bearer {}", token(1, &json!({})));
+    let request = Request("GET /", &[("authorization", &bearer), ("x-payload", "forged")]);
+    let [verified, unverified] = ["web", "api"].map(|source| authorize(&state, source, false, &request).unwrap());
+    assert_eq!(verified.set, [("x-payload".to_owned(), "e30=".to_owned())]);
+    assert_eq!(verified.remove, ["authorization"]);
+    assert_eq!((unverified.remove, unverified.set), (vec!["x-payload".to_owned()], vec![]));
+}
+
+#[test]
+fn a_key_set_that_cannot_be_trusted_as_written_is_not_fetched() {
+    let fetched = |trusted: Value| {
+        let remote =
+            json!({"URI": "https://idp.test/keys", "JWKSCluster": {"TLSCertificates": {"TrustedCA": trusted}}});
+        let provider = json!({"Kind": jwt_provider::KIND, "Name": "idp", "JSONWebKeySet": {"Remote": remote}});
+        let state = stored(&[provider, requiring_jwt(Value::Null)]);
+        let intentions = ServiceIntentions::read(&|kind, name| Entry::find(&state, kind, name), "db");
+        intentions.remote_jwks().into_iter().map(|remote| remote.ca_pem).collect::<Vec<_>>()
+    };
+    assert_eq!(fetched(Value::Null), [""]);
+    assert_eq!(fetched(json!({"InlineString": "PEM"})), ["PEM"]);
+    assert_eq!(fetched(json!({"Filename": "/ca.pem"})), Vec::<String>::new());
+}

@@ -1,1 +1,190 @@
-//! Tests.
+//! Validation, routing and links of gateways.
+
+use serde_json::json;
+
+use super::*;
+use crate::mesh::access::tests::Request;
+use crate::mesh::report;
+use crate::replication::records::{ENTRIES, news, plan};
+use crate::state::trial::Trial;
+use crate::state::{Command, State};
+
+const CHAIN: &str = "-----BEGIN CERTIFICATE-----";
+const KEY: &str = "-----BEGIN PRIVATE KEY-----";
+
+fn checked(written: &Value) -> Result<Entry, String> {
+    Entry::read(written).and_then(|mut entry| crate::mesh::check(&mut entry).map(|()| entry))
+}
+
+fn state(entries: &[Value]) -> State {
+    let mut trial = Trial::new();
+    for entry in entries {
+        trial.apply(Command::Documents(vec![checked(entry).expect("a valid entry").put(None)]));
+    }
+    trial.state
+}
+
+/// The listeners of `gw`, after its snapshot has traveled to an agent.
+fn listeners(kind: &str, entries: &[Value]) -> Vec<Result<Listener, String>> {
+    let sent = serde_json::to_vec(&state(entries).gateway_snapshot(kind, "gw").value).expect("plain data");
+    serde_json::from_slice::<Snapshot>(&sent).expect("the same data").listeners()
+}
+
+/// The service and any new path; empty if nothing matches.
+fn route(listener: &Result<Listener, String>, host: &str, line: &str, random: u64) -> String {
+    let Ok(Listener { routes: Routes::Http(hosts), .. }) = listener else { panic!("not an open HTTP listener") };
+    let routed = hosts.route(&Request(line, &[("host", host), ("x-version", "2")]), random);
+    routed.map(|(backend, path)| format!("{}{}", backend.service, path.unwrap_or_default())).unwrap_or_default()
+}
+
+fn gateway(kind: &str, listeners: Value) -> Value {
+    json!({"Kind": kind, "Name": "gw", "Listeners": listeners})
+}
+
+fn http_route(name: &str, hosts: &[&str], rules: Value) -> Value {
+    json!({"Kind": HTTP_ROUTE, "Name": name, "Parents": {"Name": "gw"}, "Hostnames": hosts, "Rules": rules})
+}
+
+fn rule(kind: &str, path: &str, service: &str) -> Value {
+    json!({"Matches": {"Path": {"Match": kind, "Value": path}}, "Services": {"Name": service}})
+}
+
+#[test]
+fn an_ingress_gateway_selects_the_most_specific_host() {
+    let services = json!([
+        {"Name": "any", "Hosts": ["*"]}, {"Name": "shop", "Hosts": ["*.shop.test"]},
+        {"Name": "cart", "Hosts": ["Cart.shop.test:8080"]}, {"Name": "web"},
+    ]);
+    let open = listeners(INGRESS, &[gateway(INGRESS, json!({"Port": 8080, "Protocol": "http", "Services": services}))]);
+    for (host, expected) in [
+        ("cart.SHOP.test.:80", "cart"),
+        ("a.b.shop.test", "shop"),
+        ("shop.test", "any"),
+        ("web.ingress.dc1.consul:8080", "web"),
+        ("shop.ingress.consul", "any"),
+        ("[::1]:8080", "any"),
+    ] {
+        assert_eq!(route(&open[0], host, "GET /", 0), expected, "{host}");
+    }
+}
+
+#[test]
+fn an_ingress_listener_that_cannot_be_served_as_written_stays_closed_and_is_reported() {
+    for (tls, service, expected) in [
+        (json!({"SDS": {"ClusterName": "a"}}), json!({"Name": "web"}), "TLS.SDS is not supported"),
+        (json!({"Enabld": true}), json!({"Name": "web"}), "invalid config key"),
+        (json!({"Enabled": true, "TLSMaxVersion": "TLSv1_0"}), json!({"Name": "web"}), "TLS.TLSMaxVersion"),
+        (Value::Null, json!({"Name": "web", "Namespace": "team"}), "Namespace is not supported"),
+    ] {
+        let entry = gateway(INGRESS, json!({"Port": 80, "TLS": tls, "Services": service}));
+        let warnings = report::warnings(&checked(&entry).unwrap(), &|_, _| None);
+        assert!(warnings.iter().any(|warning| warning.contains(expected)), "{warnings:?}");
+        assert!(listeners(INGRESS, &[entry])[0].is_err(), "{expected}");
+    }
+}
+
+#[test]
+fn a_listener_cannot_disable_the_tls_of_its_gateway() {
+    let services = json!([{"Name": "web", "Hosts": ["Web.test:443", "*"]}]);
+    let mut entry =
+        gateway(INGRESS, json!({"Port": 443, "Protocol": "http", "TLS": {"Enabled": false}, "Services": services}));
+    assert_eq!(certificate_names(&checked(&entry).unwrap(), "dc1"), Vec::<String>::new());
+    entry["TLS"] = json!([{"enabled": true}]);
+    assert_eq!(
+        certificate_names(&checked(&entry).unwrap(), "dc1"),
+        ["*.ingress.consul", "*.ingress.dc1.consul", "web.test"]
+    );
+    assert!(listeners(INGRESS, &[entry])[0].as_ref().unwrap().tls.is_some());
+}
+
+#[test]
+fn the_most_specific_rule_of_the_host_applies() {
+    let mut by_header = rule("exact", "/v1", "second");
+    by_header["Matches"]["Headers"] = json!({"Match": "exact", "Name": "X-Version", "Value": "2"});
+    let mut rewriting = rule("prefix", "/old", "new");
+    rewriting["Filters"] = json!({"URLRewrite": {"Path": "/v2/"}});
+    let weighted = json!({"Services": [{"Name": "blue", "Weight": 3}, {"Name": "green"}]});
+    let rules = json!([weighted, rule("prefix", "/v", "prefix"), rule("exact", "/v1", "first"), by_header, rewriting]);
+    let open = listeners(
+        API,
+        &[
+            gateway(API, json!({"Name": "http", "Port": 80, "Protocol": "http", "Hostname": "*.test"})),
+            http_route("all", &[], rules),
+            http_route("admin", &["admin.test", "admin.other"], rule("regex", "/[a-z]+", "admin")),
+        ],
+    );
+    for (host, line, random, expected) in [
+        ("a.test", "GET /v1", 0, "second"),
+        ("a.test", "GET /v2", 0, "prefix"),
+        ("a.test", "GET /", 2, "blue"),
+        ("a.test", "GET /", 3, "green"),
+        ("a.test", "GET /old/x", 0, "new/v2/x"),
+        ("a.test", "GET /old", 0, "new/v2/"),
+        ("a.test", "GET /old../secret", 0, ""),
+        ("admin.test", "GET /users", 0, "admin"),
+        ("admin.test", "GET /v1", 0, ""),
+        ("admin.other", "GET /users", 0, ""),
+    ] {
+        assert_eq!(route(&open[0], host, line, random), expected, "{host} {line}");
+    }
+}
+
+#[test]
+fn invalid_and_unenforceable_entries_are_rejected_by_field() {
+    let jwt = json!({"JWT": {"Providers": [{"Name": "idp"}]}});
+    let listener = |field: &str, value: Value| gateway(API, json!({"Name": "a", "Port": 80, field: value}));
+    let inline = |chain: &str, key: &str| json!({"Kind": INLINE_CERTIFICATE, "Name": "c", "Certificate": chain, "PrivateKey": key});
+    for (entry, expected) in [
+        (gateway(API, json!([])), "Listeners must"),
+        (gateway(API, json!([null])), "Listeners[0].Name"),
+        (gateway(API, json!([{"Name": "a", "Port": 80}, {"Name": "b", "Port": 80}])), "Listeners[1].Port"),
+        (listener("Protocol", json!("udp")), "Listeners[0].Protocol"),
+        (listener("Override", jwt.clone()), "Listeners[0].Override.JWT"),
+        (listener("TLS", json!({"MinVersion": "TLSv1_3"})), "Listeners[0].TLS.Certificates"),
+        (http_route("r", &["a.*"], Value::Null), "Hostnames"),
+        (http_route("r", &[], json!({"Filters": jwt})), "Rules[0]: Filters.JWT"),
+        (http_route("r", &[], rule("regex", "(", "web")), "Rules[0].Matches[0]: Path.Value"),
+        (http_route("r", &[], rule("", "/", "web")), "Rules[0].Matches[0]: Path.Match"),
+        (
+            http_route("r", &[], json!({"Services": {"Name": "web", "Partition": "p"}})),
+            "Rules[0].Services[0]: Partition",
+        ),
+        (json!({"Kind": TCP_ROUTE, "Name": "r", "Services": [{"Name": "a"}, {"Name": "b"}]}), "Services must"),
+        (inline(CHAIN, "hidden"), "PrivateKey must"),
+        (inline(&format!("{CHAIN}{KEY}"), KEY), "Certificate must"),
+    ] {
+        let error = checked(&entry).expect_err(expected);
+        assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_private_key_reaches_only_the_gateway_that_names_it() {
+    let certificate = json!({"Kind": INLINE_CERTIFICATE, "Name": "c", "Certificate": CHAIN, "PrivateKey": KEY});
+    let secured =
+        gateway(API, json!({"Name": "a", "Port": 443, "Protocol": "http", "TLS": {"Certificates": {"Name": "c"}}}));
+    assert!(listeners(API, std::slice::from_ref(&secured))[0].is_err(), "the certificate is missing");
+    let state = state(&[certificate.clone(), secured]);
+    let has_key = |name| json!(state.gateway_snapshot(API, name).value).to_string().contains(KEY);
+    assert_eq!([has_key("gw"), has_key("other")], [true, false]);
+    assert!(!checked(&certificate).unwrap().redacted_view().to_string().contains(KEY));
+
+    let mut secondary = Trial::new();
+    for command in plan(news(&state, ENTRIES, 0).value, ENTRIES, "dc1", &secondary.state).0 {
+        secondary.apply(command);
+    }
+    assert_eq!(Entry::list(&secondary.state, None).iter().map(|entry| entry.kind).collect::<Vec<_>>(), [API]);
+}
+
+#[test]
+fn entries_that_an_older_agent_would_ignore_need_a_feature_level() {
+    let mesh = |http: Value| json!({"Kind": "mesh", "HTTP": http});
+    for (entry, level) in [
+        (gateway(INGRESS, Value::Null), crate::level::MESH),
+        (mesh(json!({"Incoming": {"RequestNormalization": {"MergeSlashes": true}}})), crate::level::MESH),
+        (mesh(json!({"SanitizeXForwardedClientCert": true})), crate::level::GATEWAYS),
+        (http_route("r", &[], Value::Null), crate::level::GATEWAYS),
+    ] {
+        assert_eq!(checked(&entry).unwrap().level(), level, "{entry}");
+    }
+}

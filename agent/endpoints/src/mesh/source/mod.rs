@@ -4,6 +4,7 @@
 //! state on a server. Other queries go to a server, datacenter or peer as forwarded HTTP requests, which are authorized
 //! there. [`HttpSource`] decodes their responses.
 
+mod gateway;
 pub(super) mod queries;
 
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use agent_api::{BlockingQuery, Error, Response};
 use agent_cluster::acl::TokenUse;
+use agent_cluster::mesh::LeafCertificates;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
@@ -77,13 +79,16 @@ impl AgentSource {
 
     async fn read_leaf(
         self,
+        own_cache: Option<Arc<LeafCertificates>>,
         service: String,
         index: Index,
         wait: Duration,
     ) -> Result<Response<LeafCertificate>, Error> {
         let token = self.token();
         Box::pin(self.require_service_write(&token, &service)).await?;
-        let leaf = issuer::leaf(&self.api, &token, &service, index, wait).await?;
+        let leaf =
+            issuer::leaf(&self.api, own_cache.as_deref().unwrap_or(&self.api.leaves), &token, &service, index, wait)
+                .await?;
         // The token may have lost the permission while the query was blocked.
         Box::pin(self.require_service_write(&token, &service)).await?;
         let value = LeafCertificate { chain: leaf.signed.chain.clone(), key: leaf.key.clone() };
@@ -105,7 +110,9 @@ async fn read_roots(server: Arc<ServerApi>, index: Index, wait: Duration) -> Res
 impl ProxySource for AgentSource {
     fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate> {
         let (source, service) = (self.clone(), service.to_owned());
-        BlockingQuery::from_fn(move |index, wait| Box::pin(source.clone().read_leaf(service.clone(), index, wait)))
+        BlockingQuery::from_fn(move |index, wait| {
+            Box::pin(source.clone().read_leaf(None, service.clone(), index, wait))
+        })
     }
 
     fn roots(&self) -> BlockingQuery<Vec<String>> {

@@ -1,0 +1,47 @@
+//! Runs the gateways that are registered with an agent (`connect { gateways = true }`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use agent_endpoints::Api;
+use agent_endpoints::mesh::AgentSource;
+use agent_proxy::{Gateway, GatewaySpec};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use crate::config::GatewaySettings;
+
+/// The service ID, the registration and the token. A change to any of them replaces the gateway.
+type GatewayKey = (String, Result<GatewaySpec, String>, String);
+
+/// Runs the gateways for as long as it is polled.
+pub async fn supervise(api: Arc<Api>, settings: GatewaySettings) {
+    let mut tasks = JoinSet::new();
+    // Dropping a sender makes its gateway drain.
+    let mut running: BTreeMap<GatewayKey, oneshot::Sender<()>> = BTreeMap::new();
+    let mut view = api.local.view();
+    loop {
+        let mut before = std::mem::take(&mut running);
+        for known in view.services.values() {
+            let Some(spec) = GatewaySpec::new(&known.service) else { continue };
+            let key = (known.service.id.clone(), spec.clone(), known.token.clone());
+            let tx = before.remove(&key).unwrap_or_else(|| {
+                let (tx, stopped) = oneshot::channel();
+                match spec {
+                    Ok(spec) => {
+                        let source = AgentSource::new(Arc::clone(&api), &known.token);
+                        let (host, key_directory) = (source.clone().into_host(), settings.key_directory.clone());
+                        let gateway = Gateway { spec, host, source: Arc::new(source), key_directory };
+                        tasks.spawn(gateway.run(async { stopped.await.unwrap_or_default() }));
+                    }
+                    Err(error) => tracing::error!(service = known.service.id, error, "could not start the gateway"),
+                }
+                tx
+            });
+            running.insert(key, tx);
+        }
+        drop(before);
+        while tasks.try_join_next().is_some() {}
+        view = api.local.changed(view.version).await;
+    }
+}

@@ -1,0 +1,23 @@
+//! The data source of the gateways that run inside this agent.
+
+use std::sync::Arc;
+
+use agent_api::BlockingQuery;
+use agent_cluster::mesh::LeafCertificates;
+use agent_proxy::{GatewaySource, HttpSource, LeafCertificate};
+
+use super::AgentSource;
+
+impl GatewaySource for AgentSource {
+    fn api(&self) -> &HttpSource {
+        &self.forwarded
+    }
+
+    /// The agent's cache may hold a certificate with earlier names, so the query has a cache of its own.
+    fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate> {
+        let (source, gateway, cache) = (self.clone(), gateway.to_owned(), Arc::new(LeafCertificates::default()));
+        BlockingQuery::from_fn(move |index, wait| {
+            Box::pin(source.clone().read_leaf(Some(Arc::clone(&cache)), gateway.clone(), index, wait))
+        })
+    }
+}

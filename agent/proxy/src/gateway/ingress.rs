@@ -1,0 +1,276 @@
+//! Ingress and API gateways: accepts clients from outside the mesh, terminates TLS, and routes to upstreams.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerTls, Routes, Snapshot};
+use agent_core::mesh::normalization::Normalization;
+use agent_core::mesh::routing::RequestHead;
+use agent_runtime::env::{BoxFuture, Stream};
+use agent_tls::gateway::{certificate, server_config};
+use hyper::header::HeaderValue;
+use hyper::http::request::Parts;
+use hyper::{Request, Response, StatusCode};
+use rustls::ServerConfig;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::certificates::{Reloaded, read_certificates, read_key};
+use super::{Gateway, Snapshots};
+use crate::http::{self, Body, Handler, Head, apply, normalize, reply, set_path};
+use crate::inbound::remove_identity_headers;
+use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
+use crate::source::latest;
+use crate::upstream::UpstreamClient;
+use crate::{Context, HANDSHAKE_TIMEOUT, LeafCertificate, Upstream, lock};
+
+/// Applies each configuration until the channel closes, and then drains the listeners.
+pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
+    let context = Context::start(&gateway.host, &gateway.spec.name);
+    let mut ingress = Ingress {
+        gateway: Arc::clone(gateway),
+        upstreams: Arc::new(Upstreams { context, clients: Mutex::default() }),
+        leaf: None,
+        listeners: BTreeMap::new(),
+        tasks: JoinSet::new(),
+    };
+    while snapshots.changed().await.is_ok() {
+        let snapshot = snapshots.borrow_and_update().clone();
+        ingress.apply(&snapshot);
+        while ingress.tasks.try_join_next().is_some() {}
+    }
+    ingress.listeners.clear();
+    while ingress.tasks.join_next().await.is_some() {}
+}
+
+/// The port, whether it uses TLS, and whether it parses HTTP. A change to any of them drains the open connections.
+type ListenerKey = (u16, bool, bool);
+
+struct Ingress {
+    gateway: Arc<Gateway>,
+    upstreams: Arc<Upstreams>,
+    leaf: Option<Arc<MeshCertificate>>,
+    listeners: BTreeMap<ListenerKey, (watch::Sender<Arc<Port>>, ShutdownGuard)>,
+    tasks: JoinSet<()>,
+}
+
+/// The certificate from the mesh CA for one list of DNS names.
+struct MeshCertificate {
+    names: Vec<String>,
+    current: watch::Receiver<Option<LeafCertificate>>,
+    _task: JoinSet<()>,
+}
+
+/// One version of a listener's configuration.
+struct Port {
+    tls: Option<Termination>,
+    routes: Routes,
+    normalization: Normalization,
+    upstreams: Arc<Upstreams>,
+}
+
+/// The current configuration of a listener. Each request of an open connection uses the latest one.
+struct CurrentPort(watch::Receiver<Arc<Port>>);
+
+struct Termination {
+    gateway: Arc<Gateway>,
+    settings: ListenerTls,
+    leaf: Option<Arc<MeshCertificate>>,
+    alpn: &'static [&'static str],
+    config: Reloaded<Arc<ServerConfig>>,
+}
+
+/// The upstream clients of all listeners. Those of unchanged backends keep their connections across changes.
+struct Upstreams {
+    context: Arc<Context>,
+    /// By service name. A service has one client for each set of limits.
+    clients: Mutex<BTreeMap<String, Vec<Arc<UpstreamClient>>>>,
+}
+
+impl Ingress {
+    fn apply(&mut self, snapshot: &Snapshot) {
+        self.request_certificate(snapshot.certificate_names());
+        let name = &self.gateway.spec.name;
+        let report = |error: &String| tracing::warn!(gateway = name, "gateway configuration: {error}");
+        let listeners: Vec<Listener> =
+            snapshot.listeners().into_iter().filter_map(|listener| listener.inspect_err(report).ok()).collect();
+        self.upstreams.update(listeners.iter().flat_map(|listener| listener.routes.backends()));
+        let mut before = std::mem::take(&mut self.listeners);
+        for Listener { port: number, tls, routes } in listeners {
+            let is_http = matches!(routes, Routes::Http(_));
+            let key = (number, tls.is_some(), is_http);
+            let port = Arc::new(Port {
+                tls: tls.map(|settings| self.termination(settings, is_http)),
+                routes,
+                normalization: snapshot.normalization(),
+                upstreams: Arc::clone(&self.upstreams),
+            });
+            let listener = match before.remove(&key) {
+                Some((tx, guard)) => {
+                    tx.send_replace(port);
+                    (tx, guard)
+                }
+                None => self.listen(number, port),
+            };
+            self.listeners.insert(key, listener);
+        }
+    }
+
+    fn request_certificate(&mut self, names: Vec<String>) {
+        self.leaf.take_if(|leaf| leaf.names != names);
+        if self.leaf.is_none() && !names.is_empty() {
+            let mut task = JoinSet::new();
+            let current = self.gateway.watch_certificate(&mut task);
+            self.leaf = Some(Arc::new(MeshCertificate { names, current, _task: task }));
+        }
+    }
+
+    fn termination(&self, settings: ListenerTls, is_http: bool) -> Termination {
+        let alpn: &'static [&'static str] = if is_http { &["h2", "http/1.1"] } else { &[] };
+        let (gateway, leaf) = (Arc::clone(&self.gateway), self.leaf.clone());
+        Termination { gateway, settings, leaf, alpn, config: Reloaded::new() }
+    }
+
+    fn listen(&mut self, number: u16, port: Arc<Port>) -> (watch::Sender<Arc<Port>>, ShutdownGuard) {
+        let (env, address) = (self.gateway.host.env.clone(), self.gateway.spec.listen_address(number));
+        tracing::info!(gateway = self.gateway.spec.name, address, tls = port.tls.is_some(), "Gateway is listening");
+        let ((tx, current), (guard, shutdown)) = (watch::channel(port), Shutdown::channel());
+        let current = Arc::new(CurrentPort(current));
+        let connection = move |stream, caller, shutdown| Arc::clone(&current).serve(stream, caller, shutdown);
+        self.tasks.spawn(async move { listener::run(&env, &address, shutdown, connection).await });
+        (tx, guard)
+    }
+}
+
+impl Upstreams {
+    /// Keeps the clients of these backends. A client for a wildcard starts with its first request.
+    fn update<'a>(&self, backends: impl Iterator<Item = &'a Backend>) {
+        let mut clients = lock(&self.clients);
+        let before = std::mem::take(&mut *clients);
+        for backend in backends {
+            let kept = clients.entry(backend.service.clone()).or_default();
+            if Upstreams::find(kept, backend).is_none() {
+                let known = before.get(&backend.service).and_then(|known| Upstreams::find(known, backend));
+                kept.extend(known.or_else(|| (!backend.from_wildcard).then(|| self.start(backend))));
+            }
+        }
+    }
+
+    fn client(&self, backend: &Backend) -> Arc<UpstreamClient> {
+        let mut clients = lock(&self.clients);
+        let known = clients.get(&backend.service).and_then(|known| Upstreams::find(known, backend));
+        known.unwrap_or_else(|| {
+            let client = self.start(backend);
+            clients.entry(backend.service.clone()).or_default().push(Arc::clone(&client));
+            client
+        })
+    }
+
+    fn find(clients: &[Arc<UpstreamClient>], backend: &Backend) -> Option<Arc<UpstreamClient>> {
+        clients.iter().find(|client| client.upstream.config == backend.settings).cloned()
+    }
+
+    fn start(&self, backend: &Backend) -> Arc<UpstreamClient> {
+        let upstream = Upstream { service: backend.service.clone(), config: backend.settings, ..Upstream::default() };
+        UpstreamClient::start(&self.context, upstream)
+    }
+}
+
+impl CurrentPort {
+    fn get(&self) -> Arc<Port> {
+        Arc::clone(&self.0.borrow())
+    }
+
+    async fn serve(self: Arc<Self>, mut stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
+        let port = self.get();
+        if let Some(tls) = &port.tls {
+            stream = match Box::pin(tls.accept(stream)).await {
+                Ok(secured) => secured,
+                Err(error) => return tracing::debug!(error, "TLS handshake with a gateway's client failed"),
+            };
+        }
+        let tcp = if let Routes::Tcp(backend) = &port.routes { Some(port.upstreams.client(backend)) } else { None };
+        drop(port);
+        match tcp {
+            Some(client) => client.forward(stream, &caller).await,
+            None => http::serve(stream, caller, self, shutdown).await,
+        }
+    }
+}
+
+impl Handler for CurrentPort {
+    fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
+        Box::pin(async move { self.get().forward(request, caller).await })
+    }
+}
+
+impl Port {
+    async fn forward(&self, request: Request<Body>, caller: Caller) -> Response<Body> {
+        let (mut head, body) = request.into_parts();
+        if let Some(rejection) = normalize(&mut head, self.normalization) {
+            return rejection;
+        }
+        remove_identity_headers(&mut head.headers);
+        add_forwarding_headers(&mut head, caller, self.tls.is_some());
+        let routed = match &self.routes {
+            Routes::Http(hosts) => hosts.route(&Head(&head), self.upstreams.context.host.env.random.u64()),
+            Routes::Tcp(_) => None,
+        };
+        let Some((backend, path)) = routed else {
+            return reply(StatusCode::NOT_FOUND, "the gateway has no route for this host and path");
+        };
+        if path.is_some_and(|path| !set_path(&mut head, &path)) {
+            return reply(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
+        }
+        apply(&backend.policy.request_headers, &mut head.headers);
+        let client = self.upstreams.client(backend);
+        let mut response = client.send_with(Request::from_parts(head, body), &caller, &backend.policy).await;
+        apply(&backend.policy.response_headers, response.headers_mut());
+        response
+    }
+}
+
+/// Only the last address in `X-Forwarded-For` comes from the gateway. The client chooses any before it.
+fn add_forwarding_headers(head: &mut Parts, caller: Caller, is_tls: bool) {
+    let sent = Head(head).header("x-forwarded-for").map(|sent| format!("{sent}, ")).unwrap_or_default();
+    let addresses = caller.address.map(|address| format!("{sent}{}", address.ip().to_canonical()));
+    head.headers.remove("x-forwarded-for");
+    if let Some(value) = addresses.and_then(|addresses| HeaderValue::try_from(addresses).ok()) {
+        head.headers.insert("x-forwarded-for", value);
+    }
+    head.headers.insert("x-forwarded-proto", HeaderValue::from_static(if is_tls { "https" } else { "http" }));
+}
+
+impl Termination {
+    async fn accept(&self, stream: Box<dyn Stream>) -> Result<Box<dyn Stream>, String> {
+        let build = |pems: &[String]| {
+            let pairs = pems.chunks(2).map(|pair| certificate(&pair[0], &pair[1]));
+            server_config(&pairs.collect::<Result<Vec<_>, _>>()?, &self.settings.parameters, self.alpn)
+        };
+        let config = self.config.get(self.read(), build).await?;
+        let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await;
+        let secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
+        Ok(Box::new(secured))
+    }
+
+    /// The chain and then the key of each certificate.
+    async fn read(&self) -> Result<Vec<String>, String> {
+        let mut pems = Vec::new();
+        for source in &self.settings.certificates {
+            pems.extend(match source {
+                Certificate::Inline { chain, key } => [chain.clone(), key.clone()],
+                Certificate::Files { chain, key } => {
+                    [read_certificates(chain).await?, read_key(key, self.gateway.key_directory.as_deref()).await?]
+                }
+                Certificate::Mesh => {
+                    let watched = self.leaf.as_ref().ok_or("the gateway has no DNS name for its certificate")?;
+                    let leaf = latest(&watched.current).await.ok_or("timed out waiting for the mesh CA")?;
+                    [leaf.chain, leaf.key]
+                }
+            });
+        }
+        Ok(pems)
+    }
+}

@@ -1,0 +1,158 @@
+//! The gateways that an agent runs.
+//!
+//! ```text
+//! client ──▶ ingress ══ mTLS ══▶ sidecar ──▶ service
+//! service ──▶ sidecar ══ mTLS ══▶ terminating ──▶ external service
+//! ```
+//!
+//! An ingress or API gateway is a set of listeners in front of upstream clients. A terminating gateway is one inbound
+//! proxy for each linked service, behind one port. Both keep their configuration while the servers are unreachable.
+
+mod certificates;
+mod ingress;
+mod terminating;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use agent_api::definition::Proxy;
+use agent_api::{BlockingQuery, Call, Rejection};
+use agent_compat::go::escape_path;
+use agent_core::mesh::gateway::{self, Snapshot};
+use agent_core::state::tables::Service;
+use agent_runtime::dial::joined;
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::http_source::decode_instances;
+use crate::source::{log_failure, next_value};
+use crate::{Endpoint, Host, HttpSource, LeafCertificate};
+
+/// What a gateway reads from its agent, besides the data of a proxy.
+pub trait GatewaySource: Send + Sync {
+    /// The agent's HTTP API, with the gateway's token.
+    fn api(&self) -> &HttpSource;
+
+    /// Watches a leaf certificate that is signed now, and so has the gateway's current DNS names.
+    fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
+}
+
+/// The registration of a gateway.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GatewaySpec {
+    kind: String,
+    name: String,
+    address: IpAddr,
+    /// Only a terminating gateway listens on the registered port.
+    port: u16,
+}
+
+impl GatewaySpec {
+    /// Reads a registered service; `None` if it is not a gateway.
+    ///
+    /// # Errors
+    /// The gateway cannot listen as its registration says.
+    pub fn new(service: &Service) -> Option<Result<GatewaySpec, String>> {
+        gateway::KINDS.contains(&service.kind.as_str()).then(|| {
+            let config = Value::Object(Proxy::from_json(&service.proxy_json).config.unwrap_or_default());
+            // Ignoring it would open a port on an address that the operator has excluded.
+            if config["envoy_gateway_no_default_bind"] == true || config["envoy_gateway_no_default_bind"] == "true" {
+                return Err("envoy_gateway_no_default_bind is not supported: set proxy.config.bind_address".to_owned());
+            }
+            if service.kind == gateway::TERMINATING && service.port == 0 {
+                return Err("a terminating gateway needs a port".to_owned());
+            }
+            let address = match &config["bind_address"] {
+                Value::Null => service.address.parse().ok().or(Some(IpAddr::from([0; 4]))),
+                address => address.as_str().and_then(|address| address.parse().ok()),
+            };
+            let address = address.ok_or("proxy.config.bind_address must be an IP address")?;
+            Ok(GatewaySpec { kind: service.kind.clone(), name: service.name.clone(), address, port: service.port })
+        })
+    }
+
+    fn listen_address(&self, port: u16) -> String {
+        joined(&self.address.to_string(), port)
+    }
+}
+
+/// One gateway with everything that its agent provides.
+pub struct Gateway {
+    /// The registration.
+    pub spec: GatewaySpec,
+    /// The data of a proxy, for the gateway's token.
+    pub host: Host,
+    /// The gateway's own data.
+    pub source: Arc<dyn GatewaySource>,
+    /// The only directory from which config entries can make the gateway read a private key.
+    pub key_directory: Option<PathBuf>,
+}
+
+/// The current configuration. The channel closes when the gateway is to stop.
+type Snapshots = watch::Receiver<Snapshot>;
+
+impl Gateway {
+    /// Runs the gateway until `stop` resolves, and then drains its connections.
+    pub async fn run(self, stop: impl Future<Output = ()>) {
+        let (gateway, (tx, snapshots)) = (Arc::new(self), watch::channel(Snapshot::default()));
+        let published = async {
+            tokio::select! {
+                biased;
+                () = stop => {}
+                () = gateway.publish(tx) => {}
+            }
+        };
+        let served = async {
+            match gateway.spec.kind == gateway::TERMINATING {
+                true => terminating::run(&gateway, snapshots).await,
+                false => ingress::run(&gateway, snapshots).await,
+            }
+        };
+        tokio::join!(published, served);
+    }
+
+    async fn publish(&self, tx: watch::Sender<Snapshot>) {
+        let GatewaySpec { kind, name, .. } = &self.spec;
+        let call = Call::get(format!("/v1/internal/connect/gateway/{kind}/{}", escape_path(name)));
+        let mut query = self.source.api().0.json::<Snapshot>(call).watch();
+        loop {
+            let snapshot = match query.next().await {
+                Ok(response) => response.value,
+                // Not an outage: the cached configuration would outlive every later change.
+                Err(error) if error.rejection().is_some_and(Rejection::is_denial) => {
+                    tracing::warn!(
+                        gateway = name,
+                        "the gateway is not serving traffic: its ACL token was deleted or lacks service:write"
+                    );
+                    Snapshot::default()
+                }
+                Err(error) => {
+                    log_failure("gateway configuration", &error);
+                    continue;
+                }
+            };
+            if *tx.borrow() != snapshot {
+                tx.send_replace(snapshot);
+            }
+        }
+    }
+
+    /// Watches the instances of a service outside the mesh that are not critical.
+    fn instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
+        let call = Call::get(format!("/v1/health/service/{}", escape_path(service)));
+        self.source.api().0.request(call, decode_instances).watch()
+    }
+
+    /// Watches the certificate for listeners that use the mesh CA.
+    fn watch_certificate(&self, tasks: &mut JoinSet<()>) -> watch::Receiver<Option<LeafCertificate>> {
+        let (mut query, (tx, rx)) = (self.source.listener_certificate(&self.spec.name), watch::channel(None));
+        tasks.spawn(async move {
+            loop {
+                tx.send_replace(Some(next_value(&mut query, "certificate of an ingress gateway").await));
+            }
+        });
+        rx
+    }
+}

@@ -1,0 +1,213 @@
+//! Terminating gateways: accepts mesh connections in the name of each linked service, checks that service's intentions,
+//! and forwards to its instances outside the mesh.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use agent_core::health::spec::TlsOptions;
+use agent_core::mesh::gateway::Link;
+use agent_core::mesh::routing::{InboundSettings, Protocol};
+use agent_runtime::dial::{connect, joined};
+use agent_runtime::env::{BoxFuture, Stream};
+use agent_tls::gateway::{certificate, client_config};
+use agent_tls::handshake;
+use rustls::ClientConfig;
+use rustls::server::Acceptor;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::LazyConfigAcceptor;
+
+use super::certificates::{Reloaded, read_certificates, read_key};
+use super::{Gateway, Snapshots};
+use crate::http::Connect;
+use crate::inbound::InboundProxy;
+use crate::listener::{self, Caller, DRAIN, Shutdown, ShutdownGuard};
+use crate::source::{latest, next_value};
+use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT, lock};
+
+/// How many instances are tried for one connection.
+const TRIES: usize = 3;
+
+/// Applies each configuration until the channel closes, and then drains the listener.
+pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
+    let services = Arc::new(Services { gateway: Arc::clone(gateway), linked: Mutex::default() });
+    let (address, (guard, shutdown)) = (gateway.spec.listen_address(gateway.spec.port), Shutdown::channel());
+    let (loaded, is_loaded) = watch::channel(());
+    let configured = async {
+        while snapshots.changed().await.is_ok() {
+            let links = snapshots.borrow_and_update().links.clone();
+            services.apply(links);
+            loaded.send_replace(());
+        }
+        services.apply(Vec::new());
+        drop((guard, loaded));
+    };
+    let served = async {
+        // A TCP health check must not pass before the gateway knows its services.
+        if is_loaded.clone().changed().await.is_ok() {
+            tracing::info!(gateway = gateway.spec.name, address, "Gateway is listening");
+            let connection = |stream, caller, _| Arc::clone(&services).serve(stream, caller);
+            listener::run(&gateway.host.env, &address, shutdown, connection).await;
+        }
+    };
+    tokio::join!(configured, served);
+}
+
+struct Services {
+    gateway: Arc<Gateway>,
+    /// By service name in lowercase.
+    linked: Mutex<BTreeMap<String, Linked>>,
+}
+
+/// A linked service. Dropping it drains its connections.
+struct Linked {
+    link: Link,
+    /// A service that a wildcard covers starts with its first connection.
+    running: OnceLock<Running>,
+}
+
+struct Running {
+    proxy: Arc<InboundProxy>,
+    unlinked: Shutdown,
+    _guard: ShutdownGuard,
+    _task: JoinSet<()>,
+}
+
+impl Services {
+    fn apply(&self, links: Vec<Link>) {
+        let mut linked = lock(&self.linked);
+        let mut before = std::mem::take(&mut *linked);
+        for link in links {
+            let name = link.service.to_ascii_lowercase();
+            let unchanged = before.remove(&name).filter(|known| known.link == link);
+            let service = unchanged.unwrap_or_else(|| Linked { link, running: OnceLock::new() });
+            if !service.link.from_wildcard {
+                service.running(&self.gateway);
+            }
+            linked.insert(name, service);
+        }
+    }
+
+    /// Proxies of version 0.6 send no server name, which is unambiguous if there is only one service.
+    fn find(&self, server_name: Option<&str>) -> Option<(Arc<InboundProxy>, Shutdown)> {
+        let linked = lock(&self.linked);
+        let service = match server_name {
+            Some(name) => linked.get(service_of(name)?)?,
+            None => linked.values().next().filter(|_| linked.len() == 1)?,
+        };
+        let running = service.running(&self.gateway);
+        Some((Arc::clone(&running.proxy), running.unlinked.clone()))
+    }
+
+    async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller) {
+        // Health checks connect without sending anything, so a failure here is not logged.
+        let hello = timeout(HANDSHAKE_TIMEOUT, LazyConfigAcceptor::new(Acceptor::default(), stream));
+        let Ok(Ok(start)) = Box::pin(hello).await else { return };
+        let server_name = start.client_hello().server_name().map(str::to_ascii_lowercase);
+        let Some((proxy, unlinked)) = self.find(server_name.as_deref()) else {
+            let gateway = &self.gateway.spec.name;
+            return tracing::debug!(gateway, server_name, "connection rejected: the service is not linked");
+        };
+        let drained = async {
+            unlinked.requested().await;
+            sleep(DRAIN).await;
+        };
+        tokio::select! {
+            biased;
+            () = proxy.accept(start, caller, unlinked.clone()) => {}
+            () = drained => {}
+        }
+    }
+}
+
+/// The service in `SERVICE.default.LOCATION.internal.consul`.
+fn service_of(server_name: &str) -> Option<&str> {
+    server_name.strip_suffix(".internal.consul")?.rsplit_once('.')?.0.strip_suffix(".default")
+}
+
+impl Linked {
+    fn running(&self, gateway: &Arc<Gateway>) -> &Running {
+        self.running.get_or_init(|| {
+            let (tx, instances) = watch::channel(None);
+            let (link, tls) = (self.link.clone(), Reloaded::new());
+            let service = Arc::new(ExternalService { gateway: Arc::clone(gateway), link, instances, tls });
+            let proxy = InboundProxy::start(&Context::start(&gateway.host, &self.link.service), service.clone());
+            let mut task = JoinSet::new();
+            task.spawn(publish(service, Arc::clone(&proxy), tx));
+            let (guard, unlinked) = Shutdown::channel();
+            Running { proxy, unlinked, _guard: guard, _task: task }
+        })
+    }
+}
+
+async fn publish(service: Arc<ExternalService>, proxy: Arc<InboundProxy>, tx: watch::Sender<Option<Arc<[Endpoint]>>>) {
+    let mut query = service.gateway.instances(&service.link.service);
+    let name = format!("instances of {}", service.link.service);
+    loop {
+        let instances: Arc<[Endpoint]> = next_value(&mut query, &name).await.into();
+        if tx.send_replace(Some(Arc::clone(&instances))).is_some_and(|before| before != instances) {
+            // This replaces the pool, whose connections may lead to an instance that is gone.
+            proxy.reconfigure(service.clone(), InboundSettings::default());
+        }
+    }
+}
+
+/// The instances of a linked service.
+struct ExternalService {
+    gateway: Arc<Gateway>,
+    link: Link,
+    instances: watch::Receiver<Option<Arc<[Endpoint]>>>,
+    tls: Reloaded<Arc<ClientConfig>>,
+}
+
+impl Connect for ExternalService {
+    fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
+        Box::pin(async move {
+            let instances = latest(&self.instances).await.ok_or("timed out waiting for the service's instances")?;
+            let first = self.gateway.host.env.random.u64() as usize % instances.len().max(1);
+            let (earlier, later) = instances.split_at(first);
+            let mut failure = "the service has no healthy instance".to_owned();
+            for instance in later.iter().chain(earlier).take(TRIES) {
+                match self.open(instance, timeout).await {
+                    Ok(stream) => return Ok(stream),
+                    Err(error) => failure = error,
+                }
+            }
+            tracing::warn!(service = self.link.service, error = failure, "could not connect to a linked service");
+            Err(failure)
+        })
+    }
+}
+
+impl ExternalService {
+    async fn open(&self, instance: &Endpoint, limit: Duration) -> Result<Box<dyn Stream>, String> {
+        let tls = if self.link.ca_file.is_empty() { None } else { Some(self.tls_config().await?) };
+        let stream = connect(&self.gateway.host.env, &joined(&instance.host, instance.port), limit).await?;
+        let Some(config) = tls else { return Ok(stream) };
+        let options = TlsOptions { server_name: self.link.sni.clone(), skip_verify: false };
+        let secured = timeout(HANDSHAKE_TIMEOUT, handshake(config, stream, &instance.host, &options)).await;
+        Ok(Box::new(secured.map_err(|_| "the TLS handshake timed out")?.map_err(String::from)?))
+    }
+
+    async fn tls_config(&self) -> Result<Arc<ClientConfig>, String> {
+        let is_http2 = Protocol::parse(&self.link.protocol) == Some(Protocol::Http2);
+        let build = |pems: &[String]| {
+            let own = if let [_, chain, key] = pems { Some(certificate(chain, key)?) } else { None };
+            client_config(&pems[0], own.as_ref(), is_http2.then_some("h2"))
+        };
+        self.tls.get(self.read(), build).await
+    }
+
+    /// The CAs, and then the client certificate and its key if there is one.
+    async fn read(&self) -> Result<Vec<String>, String> {
+        let Link { ca_file, cert_file, key_file, .. } = &self.link;
+        let mut pems = vec![read_certificates(ca_file).await?];
+        if !cert_file.is_empty() {
+            pems.push(read_certificates(cert_file).await?);
+            pems.push(read_key(key_file, self.gateway.key_directory.as_deref()).await?);
+        }
+        Ok(pems)
+    }
+}

@@ -1,0 +1,148 @@
+//! `api-gateway` entries with their routes and certificates.
+
+use super::*;
+
+const ROOT: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+
+fn api_gateway(listeners: Value) -> Value {
+    json!({"Kind": "api-gateway", "Name": "gw", "Listeners": listeners})
+}
+
+fn secured(kind: &str, names: &[&str]) -> Value {
+    let certificates: Vec<Value> = names.iter().map(|name| json!({"Kind": kind, "Name": name})).collect();
+    api_gateway(json!([{"Name": "https", "Port": TLS, "Protocol": "http", "TLS": {"Certificates": certificates}}]))
+}
+
+fn http_route(rules: Value) -> Value {
+    json!({"Kind": "http-route", "Name": "routes", "Parents": [{"Name": "gw"}], "Rules": rules})
+}
+
+fn inline(directory: &Path, host: &str) -> Value {
+    let [chain, key] = self_signed(directory, host);
+    json!({"Kind": "inline-certificate", "Name": host, "Certificate": chain, "PrivateKey": key})
+}
+
+#[test]
+fn routes_match_rewrite_and_time_out() {
+    let mesh = Mesh::with_gateways("");
+    let _backends = ["api", "shop"].map(|name| mesh.add(name, name));
+    mesh.gateway("api-gateway", 0);
+    mesh.config(&api_gateway(
+        json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}, {"Name": "tcp", "Port": TCP}]),
+    ));
+    mesh.config(
+        &json!({"Kind": "tcp-route", "Name": "raw", "Parents": [{"Name": "gw"}], "Services": [{"Name": "shop"}]}),
+    );
+    let path = |kind: &str, value: &str| json!([{"Path": {"Match": kind, "Value": value}}]);
+    mesh.config(&http_route(json!([
+        {"Matches": path("prefix", "/shop"), "Services": [{"Name": "shop"}],
+            "Filters": {"URLRewrite": {"Path": "/"}, "Headers": [{"Add": {"x-route": "shop"}}]},
+            "ResponseFilters": {"Headers": [{"Set": {"x-frame-options": "deny"}}]}},
+        {"Matches": path("exact", "/hang"), "Services": [{"Name": "api"}],
+            "Filters": {"TimeoutFilter": {"RequestTimeout": "100ms"}}},
+    ])));
+
+    let response = mesh.until_status(HTTP, "any", "/shop/cart?item=1", 200);
+    assert!(
+        response.text().starts_with("GET /cart?item=1 ") && response.text().contains("x-route: shop\r\n"),
+        "{}",
+        response.text()
+    );
+    assert_eq!((instance(&response), response.header("x-frame-options")), ("shop", Some("deny")));
+    mesh.until_status(HTTP, "any", "/hang", 504);
+    assert_eq!(mesh.get_host(HTTP, "any", "/shop/../other").unwrap().status, 404);
+    assert_eq!(instance(&mesh.until_status(TCP, "any", "/", 200)), "shop");
+    assert_eq!(mesh.gateway_services(), ["api:8080", "shop:8080", "shop:8081"]);
+}
+
+#[test]
+fn a_listener_selects_its_certificate_by_name_and_closes_without_one() {
+    let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
+    let (_backend, hosts) = (mesh.add("api", "api"), ["a.test", "b.test"]);
+    mesh.gateway("api-gateway", 0);
+    mesh.config(&secured("inline-certificate", &hosts));
+    mesh.config(&http_route(json!([{"Services": [{"Name": "api"}]}])));
+    // The second round replaces the certificates.
+    for _ in 0..2 {
+        hosts.iter().for_each(|host| mesh.config(&inline(directory.path(), host)));
+        for host in hosts {
+            until(PATIENCE, host, || mesh.curl(host, &directory.path().join(format!("{host}.pem")), &[]));
+        }
+    }
+    let mut mismatched = inline(directory.path(), "c.test");
+    mismatched["PrivateKey"] = inline(directory.path(), "d.test")["PrivateKey"].take();
+    let rejected = request(mesh.agent.address, "PUT", "/v1/config", mismatched.to_string().as_bytes());
+    assert!(rejected.status == 500 && rejected.text().contains("does not belong"), "{}", rejected.text());
+
+    mesh.write("DELETE", "/v1/config/inline-certificate/b.test", &Value::Null);
+    mesh.until_closed(TLS);
+}
+
+#[test]
+fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
+    let [allowed, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut mesh = Mesh::with_gateways(&format!("connect {{ gateway_key_dir = {:?} }}", allowed.path()));
+    let _backend = mesh.add("api", "api");
+    mesh.gateway("api-gateway", 0);
+    mesh.config(&secured("file-system-certificate", &["files"]));
+    mesh.config(&http_route(json!([{"Services": [{"Name": "api"}]}])));
+    let files = |chain: &Path, key: &Path| json!({"Kind": "file-system-certificate", "Name": "files", "Certificate": chain, "PrivateKey": key});
+
+    self_signed(other.path(), "a.test");
+    let (chain, link) = (other.path().join("a.test.pem"), allowed.path().join("link.key"));
+    std::os::unix::fs::symlink(other.path().join("a.test.key"), &link).unwrap();
+    mesh.config(&files(&chain, &link));
+    until(PATIENCE, "the listener", || mesh.open(TLS).ok());
+    assert_eq!(mesh.curl("a.test", &chain, &[]), None);
+    mesh.agent.wait_for_line("is not inside connect.gateway_key_dir");
+
+    let chain = allowed.path().join("a.test.pem");
+    mesh.config(&files(&chain, &allowed.path().join("a.test.key")));
+    for _ in 0..2 {
+        self_signed(allowed.path(), "a.test");
+        until(PATIENCE, "the current certificate", || mesh.curl("a.test", &chain, &[]));
+    }
+}
+
+#[test]
+fn a_private_key_needs_mesh_write_or_the_token_of_its_gateway() {
+    let acl = format!(
+        r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" default = "{ROOT}" }} }}"#
+    );
+    let (mut mesh, directory) = (Mesh::with_gateways(&acl), tempfile::tempdir().unwrap());
+    let certificate = inline(directory.path(), "a.test");
+    mesh.config(&certificate);
+    mesh.config(&secured("inline-certificate", &["a.test"]));
+    let (address, key) = (mesh.agent.address, text(&certificate["PrivateKey"]).lines().nth(1).unwrap());
+    let token = |name: &str, rules: &str| -> Value {
+        mesh.write("PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules}));
+        let created =
+            request(address, "PUT", "/v1/acl/token", json!({"Policies": [{"Name": name}]}).to_string().as_bytes());
+        serde_json::from_slice(&created.body).unwrap()
+    };
+    let reader = token(
+        "reader",
+        r#"operator = "read" service_prefix "" { policy = "read" } service "web" { policy = "write" }"#,
+    );
+    let (writer, gateway) =
+        (token("writer", r#"mesh = "write""#), token("gateway", r#"service "gw" { policy = "write" }"#));
+    for (path, expected) in [
+        ("config/inline-certificate/a.test", [(200, false), (200, true), (403, false)]),
+        ("config/inline-certificate", [(200, false), (200, true), (200, false)]),
+        ("internal/config/records", [(200, false), (403, false), (403, false)]),
+        ("internal/connect/gateway/api-gateway/gw", [(403, false), (403, false), (200, true)]),
+    ] {
+        let read =
+            |token: &Value| request(address, "GET", &format!("/v1/{path}?token={}", text(&token["SecretID"])), b"");
+        let found =
+            [&reader, &writer, &gateway].map(read).map(|response| (response.status, response.text().contains(key)));
+        assert_eq!(found, expected, "{path}");
+    }
+
+    let service = json!({"Kind": "api-gateway", "Name": "gw", "Address": address.to_string()});
+    mesh.write("PUT", &format!("/v1/agent/service/register?token={}", text(&gateway["SecretID"])), &service);
+    until(PATIENCE, "the listener", || mesh.open(TLS).ok());
+    mesh.write("DELETE", &format!("/v1/acl/token/{}", text(&gateway["AccessorID"])), &Value::Null);
+    mesh.until_closed(TLS);
+    assert!(mesh.agent.said().iter().all(|line| !line.contains(key)));
+}

@@ -1,0 +1,151 @@
+//! `ingress-gateway` entries.
+
+use real::namespaces::Network;
+use real::routed::ask;
+use real::tools::succeeded;
+
+use super::super::clients::{Services, python};
+use super::*;
+
+fn ingress(listeners: Value) -> Value {
+    json!({"Kind": "ingress-gateway", "Name": "gw", "Listeners": listeners})
+}
+
+#[test]
+fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
+    let mesh = Mesh::with_gateways("");
+    let (edge, _data) = mesh.client();
+    let _backends = ["api", "shop"].map(|name| mesh.add(name, name));
+    edge.gateway("ingress-gateway", 0);
+    let shop = json!({"Name": "shop", "Hosts": ["*.shop.test"], "RequestHeaders": {"Set": {"x-via": "gw"}},
+        "ResponseHeaders": {"Remove": ["x-instance"]}});
+    let http = json!({"Port": HTTP, "Protocol": "http", "Services": [shop, {"Name": "*"}]});
+    mesh.config(&ingress(json!([http, {"Port": TCP, "Services": [{"Name": "api"}]}])));
+
+    let response = edge.until_status(HTTP, "www.shop.test", "/a/../b", 200);
+    let echo = response.text().to_lowercase();
+    assert!(echo.starts_with("get /b ") && !echo.contains("forged") && instance(&response).is_empty(), "{echo}");
+    for header in ["x-via: gw\r\n", "x-forwarded-proto: http\r\n", "x-forwarded-for: 127.", "/svc/gw\r\n"] {
+        assert!(echo.contains(header), "{header}: {echo}");
+    }
+    assert_eq!(instance(&edge.until_status(HTTP, "api.ingress.consul", "/", 200)), "api");
+    assert_eq!(instance(&edge.until_status(TCP, "any", "/", 200)), "api");
+    assert_eq!(edge.get_host(HTTP, "consul.ingress.consul", "/").unwrap().status, 404);
+
+    assert_eq!(mesh.gateway_services(), ["api:8080", "api:8081", "shop:8080"]);
+    until(PATIENCE, "the gateway in DNS", || {
+        (edge.dig("shop.ingress.consul") == edge.agent.address.to_string()).then_some(())
+    });
+    assert_eq!(get(mesh.agent.address, "/v1/health/ingress/api")[0]["Service"]["Service"], "gw");
+    assert_eq!(mesh.dig("other.ingress.consul"), "");
+
+    let source = json!({"Name": "gw", "Permissions": [{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}]});
+    mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
+    edge.until_status(HTTP, "api.ingress.consul", "/admin", 403);
+    edge.until_status(TCP, "any", "//admin", 403);
+
+    let mut open = edge.open(HTTP).unwrap();
+    mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": [{"Name": "shop", "Hosts": ["*"]}]}])));
+    edge.until_closed(TCP);
+    assert_eq!(instance(&open.request("GET", "/", b"").unwrap()), "shop", "an open connection follows the new routes");
+    edge.write("PUT", "/v1/agent/service/deregister/gw", &Value::Null);
+    edge.until_closed(HTTP);
+}
+
+#[test]
+fn the_certificate_from_the_mesh_ca_is_valid_for_the_current_hosts() {
+    let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
+    let (_backend, ca) = (mesh.add("api", "api"), directory.path().join("ca.pem"));
+    fs::write(&ca, text(&get(mesh.agent.address, "/v1/connect/ca/roots")["Roots"][0]["RootCert"])).unwrap();
+    mesh.gateway("ingress-gateway", 0);
+    for (host, hosts) in [("api.ingress.dc1.consul", json!([])), ("api.test", json!(["api.test"]))] {
+        let tls = json!({"Enabled": true, "TLSMinVersion": "TLSv1_3"});
+        mesh.config(&ingress(
+            json!([{"Port": TLS, "Protocol": "http", "TLS": tls, "Services": {"Name": "api", "Hosts": hosts}}]),
+        ));
+        let echo = until(PATIENCE, host, || mesh.curl(host, &ca, &["--http2"]));
+        assert!(echo.to_lowercase().contains("x-forwarded-proto: https\r\n"), "{echo}");
+    }
+    assert_eq!(mesh.curl("api.test", &ca, &["--tls-max", "1.2"]), None);
+    assert!(mesh.get_host(TLS, "api.test", "/").is_err(), "the listener does not accept plaintext");
+}
+
+#[test]
+fn grpcio_and_a_websocket_client_work_through_a_gateway() {
+    let mesh = Mesh::with_gateways("");
+    let host = mesh.agent.address.to_string();
+    let (_services, ports) = Services::start(&host);
+    mesh.config(&json!({"Kind": "service-defaults", "Name": "grpc", "Protocol": "grpc"}));
+    mesh.gateway("ingress-gateway", 0);
+    let cases = [("grpc", "grpc", ports[0], HTTP), ("websocket", "http", ports[1], TCP)];
+    let listener = |(name, protocol, _, port)| json!({"Port": port, "Protocol": protocol, "Services": {"Name": name, "Hosts": ["*"]}});
+    mesh.config(&ingress(json!(cases.map(listener))));
+    for (name, _, local, port) in cases {
+        mesh.register(name, name, local, json!({}));
+        // A service that does not understand the probe causes a 502, which also shows that it was reached.
+        until(PATIENCE, name, || mesh.get_host(port, "any", "/").ok().filter(|response| response.status != 503));
+        succeeded(python(&[name, &format!("{host}:{port}")]).output().unwrap());
+    }
+}
+
+#[test]
+fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
+    let network = Network::of(2);
+    network.let_nobody_in(1);
+    network.appear_as(1, 201);
+    let start = |place: usize, more: &[String]| {
+        let arguments = ["-dev", "-hcl=connect { sidecars = true gateways = true }"].map(str::to_owned);
+        let mut agent = Agent::start_on(network.host(place), &[], &[&arguments[..], more].concat());
+        agent.wait_for_leadership();
+        agent
+    };
+    let put = |place: usize, path: &str, body: Value| {
+        let response = ask(&network, place, "PUT", path, body.to_string().as_bytes());
+        assert!(["", "true"].contains(&response.trim()), "{body}: {response}");
+    };
+    let _hub = start(0, &["-datacenter=hub".to_owned()]);
+    let invitation = succeeded(
+        network
+            .host(0)
+            .command(&Binary::Lictor.path())
+            .args(["invite", "-site", &format!("-http-addr={}:8500", network.host(0).address)])
+            .output()
+            .unwrap(),
+    );
+    let mut shop =
+        start(1, &["-datacenter=shop".to_owned(), format!("-retry-join-wan={}", invitation.lines().next().unwrap())]);
+    shop.wait_for_line("site connection established");
+    let site = network.host(1);
+    let camera = std::thread::scope(|scope| {
+        let started = scope.spawn(|| {
+            site.enter();
+            Backend::start(site.address, "camera")
+        });
+        started.join().unwrap()
+    });
+    put(1, "/v1/agent/service/register", definition(&shop, "camera", "camera", camera.port, json!({})));
+    for place in [0, 1] {
+        put(place, "/v1/config", json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
+    }
+    let redirect = json!({"Service": "camera", "Datacenter": "shop"});
+    put(0, "/v1/config", json!({"Kind": "service-resolver", "Name": "shop-camera", "Redirect": redirect}));
+    put(
+        0,
+        "/v1/config",
+        ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "shop-camera", "Hosts": ["*"]}}])),
+    );
+    put(0, "/v1/agent/service/register", json!({"Kind": "ingress-gateway", "Name": "gw"}));
+
+    let until_status = |status: u16| {
+        let send = || Connection::over(network.host(0).reach(HTTP)?)?.request("GET", "/", b"");
+        until(PATIENCE, &format!("status {status}"), || send().ok().filter(|response| response.status == status))
+    };
+    let response = until_status(200);
+    assert!(instance(&response) == "camera" && response.text().contains("/dc/hub/svc/gw"), "{}", response.text());
+    put(
+        1,
+        "/v1/config",
+        json!({"Kind": "service-intentions", "Name": "camera", "Sources": {"Name": "gw", "Action": "deny"}}),
+    );
+    until_status(403);
+}

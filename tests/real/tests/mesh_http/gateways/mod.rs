@@ -1,0 +1,122 @@
+//! Ingress, API and terminating gateways that an agent runs.
+
+mod api;
+mod ingress;
+mod terminating;
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use real::address::own_address;
+use real::http::get;
+use tempfile::TempDir;
+
+use super::*;
+
+/// The ports of gateways, on the test's own address.
+const HTTP: u16 = 8080;
+const TCP: u16 = 8081;
+const TLS: u16 = 8443;
+
+impl Mesh {
+    /// An agent that runs sidecars and gateways, and whose services speak HTTP.
+    fn with_gateways(hcl: &str) -> Mesh {
+        let (usual, hcl) = ("-hcl=connect { sidecars = true gateways = true }", format!("-hcl={hcl}"));
+        let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-log-level=info", usual, &hcl]);
+        agent.wait_for_leadership();
+        let mesh = Mesh { agent };
+        let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}).to_string();
+        // With ACLs, the first requests may precede the management token.
+        let is_written = || request(mesh.agent.address, "PUT", "/v1/config", defaults.as_bytes()).status == 200;
+        until(PATIENCE, "proxy-defaults", || is_written().then_some(()));
+        mesh
+    }
+
+    /// Registers a gateway named `gw`.
+    fn gateway(&self, kind: &str, port: u16) {
+        let service = json!({"Kind": kind, "Name": "gw", "Address": self.agent.address.to_string(), "Port": port});
+        self.write("PUT", "/v1/agent/service/register", &service);
+    }
+
+    fn get_host(&self, port: u16, host: &str, path: &str) -> io::Result<Response> {
+        let mut connection = self.open(port)?;
+        let forged = "X-Forwarded-Client-Cert: forged\r\nX-Forwarded-Proto: forged\r\n";
+        connection.send(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{forged}\r\n").as_bytes())?;
+        connection.response()
+    }
+
+    /// Repeats a request until it gets a status.
+    fn until_status(&self, port: u16, host: &str, path: &str, status: u16) -> Response {
+        let send = || self.get_host(port, host, path).ok().filter(|response| response.status == status);
+        until(PATIENCE, &format!("status {status} from {host}:{port}{path}"), send)
+    }
+
+    fn until_closed(&self, port: u16) {
+        until(PATIENCE, "a closed port", || self.open(port).is_err().then_some(()));
+    }
+
+    /// The body of a successful HTTPS request that trusts only `ca`.
+    fn curl(&self, host: &str, ca: &Path, more: &[&str]) -> Option<String> {
+        let mut curl = Command::new("curl");
+        curl.args(["-sf", "--noproxy", "*", "-m", "30", "--resolve", &format!("{host}:{TLS}:{}", self.agent.address)]);
+        let output = curl.arg("--cacert").arg(ca).args(more).arg(format!("https://{host}:{TLS}/")).output();
+        let output = output.expect("curl is installed");
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// The services of `gw`, as `NAME:PORT`.
+    fn gateway_services(&self) -> Vec<String> {
+        let listed = get(self.agent.address, "/v1/catalog/gateway-services/gw");
+        let name = |one: &Value| format!("{}:{}", text(&one["Service"]["Name"]), one["Port"].as_u64().unwrap_or(0));
+        listed.as_array().into_iter().flatten().map(name).collect()
+    }
+
+    /// A client agent that runs gateways.
+    fn client(&self) -> (Mesh, TempDir) {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        let settings = ["-hcl=connect { gateways = true }"];
+        let mut agent = Agent::start_member(data.path(), "c1", own_address(), &[self.agent.address], &settings);
+        agent.wait_for_line("Adding server");
+        (Mesh { agent }, data)
+    }
+
+    fn dig(&self, name: &str) -> String {
+        let output =
+            Command::new("dig").args([&format!("@{}", self.agent.address), "-p", "8600", "+short", name]).output();
+        String::from_utf8_lossy(&output.expect("dig is installed").stdout).trim().to_owned()
+    }
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Writes a new self-signed certificate to `HOST.pem` and its key to `HOST.key`, and returns both.
+fn self_signed(directory: &Path, host: &str) -> [String; 2] {
+    let issued = rcgen::generate_simple_self_signed([host.to_owned()]).expect("a certificate");
+    let pems = [issued.cert.pem(), issued.signing_key.serialize_pem()];
+    for (extension, pem) in ["pem", "key"].iter().zip(&pems) {
+        fs::write(directory.join(format!("{host}.{extension}")), pem).expect("the directory is writable");
+    }
+    pems
+}
+
+#[test]
+fn config_write_and_the_api_name_the_fields_without_effect() {
+    let mesh = Mesh::with_gateways("");
+    let (client, data) = mesh.client();
+    let entry = r#"Kind = "http-route" Name = "r" Parents = [{ Name = "absent" }]"#;
+    let (succeeded, output) =
+        client.agent.command(&["config", "write", &real::agent::config_file(data.path(), "r.hcl", entry)]);
+    assert!(succeeded && output.contains("Warning: Parents[0] has no effect"), "{output}");
+
+    client.config(&json!({"Kind": "service-defaults", "Name": "db", "Protocol": "http", "Mode": "transparent"}));
+    let read = request(client.agent.address, "GET", "/v1/config/service-defaults/db", b"");
+    assert!(
+        read.header("x-lictor-warning").is_some_and(|warning| warning.starts_with("Mode has no effect")),
+        "{read:?}"
+    );
+    let listed = get(client.agent.address, "/v1/internal/ui/config-warnings");
+    assert_eq!(listed.as_array().unwrap().iter().map(|one| text(&one["Name"])).collect::<Vec<_>>(), ["r", "db"]);
+}

@@ -1,0 +1,109 @@
+//! `terminating-gateway` entries.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use real::servers::ours;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
+
+use super::*;
+
+fn terminating(services: Value) -> Value {
+    json!({"Kind": "terminating-gateway", "Name": "gw", "Services": services})
+}
+
+/// Registers a service without a sidecar, on a node without an agent.
+fn register_external(mesh: &Mesh, name: &str, address: SocketAddr) {
+    let service = json!({"Service": name, "Port": address.port()});
+    mesh.write(
+        "PUT",
+        "/v1/catalog/register",
+        &json!({"Node": name, "Address": address.ip().to_string(), "Service": service}),
+    );
+}
+
+#[test]
+fn linked_services_are_reached_under_their_own_intentions() {
+    let mesh = Mesh::with_gateways("");
+    let (client, _data) = mesh.client();
+    let address = mesh.agent.address;
+    let backends = ["billing", "mail", "billing-2"].map(|name| Backend::start(address, name));
+    register_external(&mesh, "billing", (address, backends[0].port).into());
+    let _inside = mesh.add("api", "api");
+    mesh.config(&json!({"Kind": "service-defaults", "Name": "mail", "Protocol": "tcp"}));
+    client.gateway("terminating-gateway", TLS);
+    mesh.caller(&[mesh.upstream("billing", HTTP), mesh.upstream("mail", TCP)]);
+    let until_listed =
+        |name: &str, expected: &str| until(PATIENCE, name, || (client.dig(name) == expected).then_some(()));
+    until_listed("billing.connect.consul", "");
+
+    mesh.config(&terminating(json!([{"Name": "billing"}, {"Name": "*"}])));
+    register_external(&mesh, "mail", (address, backends[1].port).into());
+    assert_eq!(instance(&mesh.until_status(HTTP, "any", "/", 200)), "billing");
+    assert_eq!(instance(&mesh.until_status(TCP, "any", "/", 200)), "mail");
+    assert_eq!(mesh.gateway_services(), ["billing:0", "mail:0"]);
+    assert_eq!(get(address, "/v1/health/connect/mail")[0]["Service"]["Service"], "gw");
+    until_listed("billing.connect.consul", &client.agent.address.to_string());
+
+    register_external(&mesh, "billing", (address, backends[2].port).into());
+    until(PATIENCE, "the new instance", || {
+        mesh.get_host(HTTP, "any", "/").ok().filter(|one| instance(one) == "billing-2")
+    });
+    mesh.config(
+        &json!({"Kind": "service-intentions", "Name": "billing", "Sources": {"Name": "web", "Action": "deny"}}),
+    );
+    mesh.until_status(HTTP, "any", "/", 403);
+    assert_eq!(instance(&mesh.until_status(TCP, "any", "/", 200)), "mail");
+
+    mesh.config(&terminating(json!([{"Name": "mail"}])));
+    until_listed("billing.connect.consul", "");
+    assert_eq!(get(address, "/v1/health/connect/billing"), json!([]));
+}
+
+/// An HTTPS service that requires one client certificate.
+fn mutual_tls_service([chain, key]: &[String; 2], client: &str) -> SocketAddr {
+    let certificate = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate(client)).expect("a trust anchor");
+    let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).build().expect("a verifier");
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
+    let config =
+        ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(vec![certificate(chain)], key);
+    let config = Arc::new(config.expect("the key belongs to the certificate"));
+    ours(move |stream| {
+        let connection = ServerConnection::new(Arc::clone(&config)).expect("a valid configuration");
+        let mut stream = StreamOwned::new(connection, stream);
+        if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
+        }
+    })
+}
+
+#[test]
+fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut mesh = Mesh::with_gateways(&format!("connect {{ gateway_key_dir = {:?} }}", directory.path()));
+    let [server, client] = ["bank.test", "gw.test"].map(|host| self_signed(directory.path(), host));
+    register_external(&mesh, "bank", mutual_tls_service(&server, &client[0]));
+    mesh.gateway("terminating-gateway", TLS);
+    mesh.caller(&[mesh.upstream("bank", HTTP)]);
+    let link = |ca: &str, sni: &str| {
+        let [ca, chain, key] = [ca, "gw.test.pem", "gw.test.key"].map(|name| directory.path().join(name));
+        terminating(json!([{"Name": "bank", "CAFile": ca, "CertFile": chain, "KeyFile": key, "SNI": sni}]))
+    };
+    for (ca, sni, error) in
+        [("gw.test.pem", "bank.test", "unknown authority"), ("bank.test.pem", "other.test", "other.test")]
+    {
+        mesh.config(&link("bank.test.pem", "bank.test"));
+        mesh.until_status(HTTP, "any", "/", 200);
+        mesh.config(&link(ca, sni));
+        until(PATIENCE, error, || {
+            let status = mesh.get_host(HTTP, "any", "/").ok()?.status;
+            (status == 503 && mesh.agent.said().iter().any(|line| line.contains(error))).then_some(())
+        });
+    }
+}
