@@ -200,7 +200,7 @@ impl Kind {
             return invalid("no Name is set");
         }
         // The name of a built-in policy may contain a slash.
-        if !is_name(&name) && name != record.name {
+        if !(is_name(&name) || self.collection == Collection::AclPolicy && name == record.name) {
             return invalid("invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
         }
         let taken = api.store.read(|state| Record::named(state, self.collection, &name));
