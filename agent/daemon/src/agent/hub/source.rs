@@ -120,8 +120,8 @@ async fn follow_servers(hub: &HubDefinitions) {
                 }
             }
             Err(error) if error.status() == Some(403) && !std::mem::replace(&mut has_warned, true) => {
-                tracing::warn!(%error, "could not get the definitions from the hub: the agent token needs node:write \
-                    on this node");
+                tracing::warn!(%error, "the agent token lacks node:write on this node: if this datacenter is a site of a \
+                    fleet, the agent receives no definitions from the hub");
             }
             Err(error) => tracing::debug!(%error, "could not get the definitions from the hub"),
         }
