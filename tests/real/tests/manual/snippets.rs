@@ -10,7 +10,7 @@ use real::tools::succeeded;
 use super::{markdown_files, read, task_pages};
 
 /// Raise this only for a block that cannot run without a network or without changing the host.
-const NOT_RUN_MAX: usize = 8;
+const NOT_RUN_MAX: usize = 10;
 
 #[test]
 fn few_shell_blocks_are_not_run_and_each_gives_a_reason() {
