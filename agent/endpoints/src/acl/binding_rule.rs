@@ -1,5 +1,7 @@
 //! `/v1/acl/binding-rule`: maps logins through an auth method to roles and identities.
 
+use std::collections::BTreeMap;
+
 use agent_core::acl::login::{TEMPLATED, fill, is_name};
 use agent_core::acl::method::sample_identity;
 use agent_core::acl::record::Record;
@@ -9,7 +11,7 @@ use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::decode::text_of;
 use agent_http::message::{ApiError, Request, Response};
-use serde_json::{Value, json};
+use serde_json::{Map, Value};
 
 use super::templated_policy::fault;
 use super::{Kind, Missing, enabled, put, write as write_documents};
@@ -46,16 +48,27 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
     super::show(api, request, Missing::NotFound, &|state| find(state, request.rest())).await
 }
 
+/// The stored form of `BindVars`. `Name` is a case-insensitive field, but a login looks for this spelling.
+fn canonical_variables(variables: BTreeMap<String, String>) -> Value {
+    let canonical = |key: String| if key.eq_ignore_ascii_case("Name") { "Name".to_owned() } else { key };
+    let variables: Map<_, _> = variables.into_iter().map(|(key, value)| (canonical(key), value.into())).collect();
+    if variables.is_empty() { Value::Null } else { variables.into() }
+}
+
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
     let body = RULE.body(request)?;
     let fields = RULE.fields(&body)?;
     let mut rule = RULE.target(api, request, &fields)?;
     for member in TEXTS {
-        rule.set(member, RULE.text(&fields, member)?.into());
+        let text = RULE.text(&fields, member)?;
+        // An update may omit the auth method.
+        if member != "AuthMethod" || !text.is_empty() {
+            rule.set(member, text.into());
+        }
     }
     let variables = fields.string_map("BindVars").map_err(|error| RULE.mistake(error))?;
-    rule.set("BindVars", if variables.is_empty() { Value::Null } else { json!(variables) });
+    rule.set("BindVars", canonical_variables(variables));
     let invalid = |why: &str| Err(RULE.invalid(why));
     let method = rule.text("AuthMethod");
     if method.is_empty() {

@@ -86,9 +86,18 @@ impl Holder {
         })
     }
 
-    /// Adds the data centres that something is limited to. For a local token there is only one.
+    /// Copies the `Datacenters` of an identity or templated policy. A local token cannot have any.
+    ///
+    /// Without that list, the permissions apply in every datacenter, so a malformed one is rejected.
     fn limited(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
+        let remedy = r#"use a list of names, such as "Datacenters": ["dc1"]"#;
+        if member_of(one, "Datacenter").is_some_and(|name| *name != "") {
+            return Err(format!("{what} has the unknown field Datacenter: {remedy}"));
+        }
         if let Some(named) = member_of(one, "Datacenters").filter(|named| **named != json!([])) {
+            if !named.is_array() {
+                return Err(format!("{what} has an invalid Datacenters field: {remedy}"));
+            }
             if self.is_local {
                 return Err(format!("{what} cannot specify a list of datacenters on a local token"));
             }

@@ -6,6 +6,7 @@ use agent_core::acl::method::{TYPES, canonical_settings};
 use agent_core::acl::record::Record;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
+use agent_http::message::decode::text_of;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
@@ -16,7 +17,8 @@ const METHOD: Kind = Kind {
     collection: Collection::AuthMethod,
     name: "auth method",
     title: "Auth Method",
-    besides: &["Namespace", "NamespaceRules"],
+    // `NamespaceRules` is rejected unless it is empty: ignoring it would not confine the tokens of a login.
+    besides: &["Namespace"],
 };
 
 /// The bounds of a token's life, in nanoseconds.
@@ -51,11 +53,12 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     enabled(api)?;
     let mut body = METHOD.body(request)?;
     if !request.rest().is_empty() {
-        let name = body.get("Name").and_then(Value::as_str).unwrap_or_default();
+        let name = text_of(&body, "Name");
         if !name.is_empty() && name != request.rest() {
             return Err(bad_request("AuthMethod Name in URL and payload do not match"));
         }
         if let Some(body) = body.as_object_mut() {
+            body.retain(|field, _| !field.eq_ignore_ascii_case("Name"));
             put(body, "Name", request.rest());
         }
     }

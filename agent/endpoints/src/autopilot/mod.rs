@@ -142,7 +142,8 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
             "ReadReplica": false,
             "Status": if server.leader { "leader" } else { voter },
             "Meta": {},
-            "NodeType": voter,
+            // The role that autopilot intends for the server. `Status` has the current one.
+            "NodeType": "voter",
         });
         (server.id.clone(), state)
     };
