@@ -27,7 +27,8 @@ use super::{Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, 
 use crate::listener::{Caller, Shutdown};
 use crate::{forward, lock};
 
-/// How long an HTTP/1.1 connection may wait for its next request. Pools close their idle connections much earlier.
+/// How long a connection may wait for its next request. Requests in flight are not affected. Pools close their idle
+/// connections much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long an idle HTTP/1.1 connection stays open after a shutdown. Closing it at once would race with a request that
@@ -137,9 +138,21 @@ impl Connection {
             served = connection.as_mut() => return served,
             () = self.shutdown.requested() => {}
             () = self.close.notified() => {}
+            () = self.idle() => {}
         }
         connection.as_mut().graceful_shutdown();
         connection.await
+    }
+
+    /// Resolves when no request has started for a whole period.
+    async fn idle(&self) {
+        loop {
+            let before = self.requests.load(Ordering::Relaxed);
+            sleep(IDLE_TIMEOUT).await;
+            if self.requests.load(Ordering::Relaxed) == before {
+                return;
+            }
+        }
     }
 
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {

@@ -1,7 +1,6 @@
 //! Intentions that check requests, and the validation of requests in the inbound proxy.
 
 use std::process::{Command, Stdio};
-use std::sync::atomic::Ordering;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -110,9 +109,8 @@ fn a_proxy_that_forwards_tcp_serves_http_callers_and_fails_closed_on_permissions
 
     mesh.config(&intentions(json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]})));
     mesh.wait_for("GET /", "", |response| response.status >= 502);
-    let connections = backend.state.connections.load(Ordering::Relaxed);
-    assert!(mesh.send("GET /", "").status >= 502);
-    assert_eq!(backend.state.connections.load(Ordering::Relaxed), connections);
+    assert!(mesh.send("GET /denied", "").status >= 502);
+    assert_eq!(backend.count("GET /denied"), 0);
 }
 
 /// A new Ed25519 key as a key set, and a JWT that it signed.

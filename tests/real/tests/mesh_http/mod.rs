@@ -5,6 +5,7 @@ mod clients;
 mod gateways;
 mod intentions;
 mod reloads;
+mod remote;
 mod routing;
 
 use std::io;
@@ -27,7 +28,12 @@ struct Mesh {
 
 impl Mesh {
     fn start() -> Mesh {
-        let mut agent = Agent::start(Binary::Lictor, &["-dev", "-log-level=info", "-hcl=connect { sidecars = true }"]);
+        Mesh::start_with(&[])
+    }
+
+    fn start_with(more: &[&str]) -> Mesh {
+        let arguments = ["-dev", "-log-level=info", "-hcl=connect { sidecars = true }"];
+        let mut agent = Agent::start(Binary::Lictor, &[&arguments, more].concat());
         agent.wait_for_leadership();
         let mesh = Mesh { agent };
         mesh.config(&json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));

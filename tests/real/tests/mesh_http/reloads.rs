@@ -61,11 +61,11 @@ fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
     let route = json!({"Match": {"HTTP": {"PathExact": "/ping"}}, "Destination": {"Service": "ping"}});
     mesh.config(&json!({"Kind": "service-router", "Name": "api", "Routes": [route]}));
     let _backends = [mesh.add("api", "api"), mesh.add("ping", "ping")];
-    for (caller, port) in [("web", 9192), ("stranger", 9193), ("other", UPSTREAM)] {
+    for (caller, port) in [("other", UPSTREAM), ("web", 9192), ("stranger", 9193)] {
         mesh.register(caller, caller, 9001, json!({"Upstreams": [mesh.upstream("api", port)]}));
         until(PATIENCE, "a ping", || mesh.send_to(port, "GET /ping", "", "").ok().filter(|one| one.status == 200));
+        mesh.wait_for_instance("GET /", "api");
     }
-    mesh.wait_for_instance("GET /", "api");
 
     server.kill();
     let status = |port, target| mesh.send_to(port, target, "", "").unwrap().status;

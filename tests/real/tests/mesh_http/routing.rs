@@ -178,7 +178,9 @@ fn a_prepared_query_and_an_exposed_path_reach_the_service() {
     upstream["DestinationType"] = "prepared_query".into();
     mesh.caller(&[upstream]);
 
-    let through_query = until(PATIENCE, "the query's instance", || mesh.send_to(9192, "GET /", "", "").ok());
+    let through_query = until(PATIENCE, "the query's instance", || {
+        mesh.send_to(9192, "GET /", "", "").ok().filter(|one| one.status == 200)
+    });
     assert!(through_query.text().contains("/svc/web"), "{}", through_query.text());
     let forged = "X-Forwarded-Client-Cert: forged\r\n";
     let exposed = until(PATIENCE, "the exposed path", || mesh.send_to(9300, "GET /health", forged, "").ok());

@@ -1,3 +1,5 @@
+//! Routing decisions, from config entries to the selected instance.
+
 use std::borrow::Cow;
 
 use serde_json::json;

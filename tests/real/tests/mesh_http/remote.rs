@@ -1,0 +1,56 @@
+//! HTTP to other datacenters and to peers.
+
+use super::*;
+
+fn run(mesh: &Mesh, words: &[&str]) -> String {
+    let (succeeded, output) = mesh.agent.command(words);
+    assert!(succeeded, "{words:?}: {output}");
+    output.lines().next().unwrap_or_default().to_owned()
+}
+
+/// Lets `web` read from `api`, but not write.
+fn allow_reads(mesh: &Mesh, peer: &str) {
+    let permissions =
+        json!([{"Action": "allow", "HTTP": {"Methods": ["GET"]}}, {"Action": "deny", "HTTP": {"PathPrefix": "/"}}]);
+    let source = json!({"Name": "web", "Peer": peer, "Permissions": permissions});
+    mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
+}
+
+#[test]
+fn requests_fail_over_to_another_datacenter_and_obey_its_intentions() {
+    let west = Mesh::start_with(&["-datacenter=west"]);
+    let east = Mesh::start_with(&["-datacenter=east", "-retry-join-wan", &run(&west, &["invite", "-wan"])]);
+    until(PATIENCE, "the federation", || {
+        (real::http::get(east.agent.address, "/v1/catalog/datacenters")[1] == "west").then_some(())
+    });
+    allow_reads(&west, "");
+    let _remote = west.add("api", "west");
+    east.config(&json!({"Kind": "service-resolver", "Name": "api", "Failover": {"*": {"Datacenters": ["west"]}}}));
+
+    assert!(east.wait_for_instance("GET /", "west").text().contains("/dc/east/svc/web"));
+    assert_eq!(east.send("POST /", "").status, 403);
+    let _local = east.add("api", "east");
+    east.wait_for_instance("GET /", "east");
+}
+
+#[test]
+fn a_peer_is_authorized_per_request_until_its_peering_is_deleted() {
+    let (west, east) = (Mesh::start(), Mesh::start());
+    let token = run(&west, &["peering", "generate-token", "-name=east"]);
+    run(&east, &["peering", "establish", "-name=west", "-peering-token", &token]);
+    west.config(&json!({"Kind": "exported-services", "Services": [{"Name": "api", "Consumers": [{"Peer": "east"}]}]}));
+    allow_reads(&west, "east");
+    let backend = west.add("api", "api");
+    let mut upstream = east.upstream("api", 9192);
+    (upstream["DestinationPeer"], upstream["Config"]) = ("west".into(), json!({"protocol": "http"}));
+    east.caller(&[upstream]);
+    let status = |target: &str| east.send_to(9192, target, "", "").map_or(0, |response| response.status);
+    until(PATIENCE, "a response from the peer", || (status("GET /") == 200).then_some(()));
+    assert_eq!(status("POST /"), 403);
+
+    // The caller still knows the address, and the service's proxy still has the peer's roots.
+    run(&west, &["peering", "delete", "-name=east"]);
+    until(PATIENCE, "a denied request", || (status("GET /") != 200).then_some(()));
+    assert!((0..5).all(|_| status("GET /deleted") != 200));
+    assert_eq!(backend.count("GET /deleted"), 0);
+}
