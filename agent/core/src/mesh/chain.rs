@@ -74,6 +74,14 @@ impl TargetKey {
     }
 }
 
+/// The name of a service's protocol, from `service-defaults` or else `proxy-defaults`.
+pub(super) fn protocol(find: &EntryLookup<'_>, service: &str) -> String {
+    let own = find("service-defaults", service).map(|entry| entry.text("Protocol").to_lowercase());
+    let global = || Some(text_in(find("proxy-defaults", "global")?.members.get("Config")?, "protocol").to_lowercase());
+    let is_set = |protocol: &String| !protocol.is_empty();
+    own.filter(is_set).or_else(global).filter(is_set).unwrap_or_else(|| "tcp".to_owned())
+}
+
 /// Compiles the chain of a service.
 ///
 /// # Errors
@@ -146,16 +154,7 @@ impl Compiler<'_> {
     }
 
     fn protocol_of(&self, service: &str) -> String {
-        let defaults = (self.find)("service-defaults", service).filter(|entry| !entry.text("Protocol").is_empty());
-        let said = match defaults {
-            Some(defaults) => defaults.text("Protocol").to_owned(),
-            None => {
-                let global = (self.find)("proxy-defaults", "global");
-                let config = global.as_ref().and_then(|global| global.members.get("Config"));
-                config.map_or("", |config| text_in(config, "protocol")).to_lowercase()
-            }
-        };
-        if said.is_empty() { "tcp".to_owned() } else { said }
+        protocol(self.find, service)
     }
 
     /// Refuses a service that speaks another protocol than the first one.

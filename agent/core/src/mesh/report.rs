@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::access::{JwtRequirement, Permission};
-use super::chain::EntryLookup;
+use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, text_in};
 use super::intention::{self, ALL};
 use super::jwt_provider::{self, Provider};
@@ -189,7 +189,7 @@ fn unmet_needs(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     for (field, _) in uses.into_iter().filter(|(_, is_used)| *is_used) {
         if name == ALL {
             warnings.push(format!("{field} denies all matching connections to services whose protocol is tcp"));
-        } else if !["http", "http2", "grpc"].contains(&gateway::protocol(find, name).as_str()) {
+        } else if !["http", "http2", "grpc"].contains(&protocol(find, name).as_str()) {
             warnings.push(format!(
                 "{field} applies to HTTP requests, so this entry denies all matching connections to {name:?}: set \
                  Protocol to http, http2 or grpc in its service-defaults entry"

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerTls, Routes, Snapshot};
 use agent_core::mesh::normalization::Normalization;
-use agent_core::mesh::routing::RequestHead;
+use agent_core::mesh::routing::{InboundSettings, RequestHead};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::gateway::{certificate, server_config};
 use hyper::header::HeaderValue;
@@ -23,7 +23,7 @@ use crate::http::{self, Body, Handler, Head, apply, normalize, reply, set_path};
 use crate::inbound::remove_identity_headers;
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
 use crate::source::latest;
-use crate::upstream::UpstreamClient;
+use crate::upstream::{Counter, UpstreamClient};
 use crate::{Context, HANDSHAKE_TIMEOUT, LeafCertificate, Upstream, lock};
 
 /// Applies each configuration until the channel closes, and then drains the listeners.
@@ -72,7 +72,11 @@ struct Port {
 }
 
 /// The current configuration of a listener. Each request of an open connection uses the latest one.
-struct CurrentPort(watch::Receiver<Arc<Port>>);
+struct CurrentPort {
+    port: watch::Receiver<Arc<Port>>,
+    registered: InboundSettings,
+    connections: Arc<Counter>,
+}
 
 struct Termination {
     gateway: Arc<Gateway>,
@@ -137,7 +141,11 @@ impl Ingress {
         let (env, address) = (self.gateway.host.env.clone(), self.gateway.spec.listen_address(number));
         tracing::info!(gateway = self.gateway.spec.name, address, tls = port.tls.is_some(), "Gateway is listening");
         let ((tx, current), (guard, shutdown)) = (watch::channel(port), Shutdown::channel());
-        let current = Arc::new(CurrentPort(current));
+        let current = Arc::new(CurrentPort {
+            port: current,
+            registered: self.gateway.spec.inbound(),
+            connections: Arc::default(),
+        });
         let connection = move |stream, caller, shutdown| Arc::clone(&current).serve(stream, caller, shutdown);
         self.tasks.spawn(async move { listener::run(&env, &address, shutdown, connection).await });
         (tx, guard)
@@ -180,11 +188,23 @@ impl Upstreams {
 
 impl CurrentPort {
     fn get(&self) -> Arc<Port> {
-        Arc::clone(&self.0.borrow())
+        Arc::clone(&self.port.borrow())
     }
 
     async fn serve(self: Arc<Self>, mut stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
         let port = self.get();
+        let context = &port.upstreams.context;
+        let Ok(settings) = context.settings().await else { return };
+        let limit = settings.inbound(self.registered).max_connections;
+        let Some(_slot) = self.connections.admit(limit) else {
+            // Clients outside the mesh must not be able to fill the log.
+            return tracing::debug!(
+                gateway = context.service,
+                limit,
+                "connection rejected: the listener is at its limit"
+            );
+        };
+        drop(settings);
         if let Some(tls) = &port.tls {
             stream = match Box::pin(tls.accept(stream)).await {
                 Ok(secured) => secured,

@@ -20,6 +20,7 @@ use agent_api::definition::Proxy;
 use agent_api::{BlockingQuery, Call, Rejection};
 use agent_compat::go::escape_path;
 use agent_core::mesh::gateway::{self, Snapshot};
+use agent_core::mesh::routing::InboundSettings;
 use agent_core::state::tables::Service;
 use agent_runtime::dial::joined;
 use serde_json::Value;
@@ -47,6 +48,7 @@ pub struct GatewaySpec {
     address: IpAddr,
     /// Only a terminating gateway listens on the registered port.
     port: u16,
+    max_connections: Option<usize>,
 }
 
 impl GatewaySpec {
@@ -69,8 +71,15 @@ impl GatewaySpec {
                 address => address.as_str().and_then(|address| address.parse().ok()),
             };
             let address = address.ok_or("proxy.config.bind_address must be an IP address")?;
-            Ok(GatewaySpec { kind: service.kind.clone(), name: service.name.clone(), address, port: service.port })
+            let (kind, name) = (service.kind.clone(), service.name.clone());
+            let max_connections = InboundSettings::read(&config).max_connections;
+            Ok(GatewaySpec { kind, name, address, port: service.port, max_connections })
         })
+    }
+
+    /// The settings in the registration, which override those in config entries.
+    fn inbound(&self) -> InboundSettings {
+        InboundSettings { max_connections: self.max_connections, ..InboundSettings::default() }
     }
 
     fn listen_address(&self, port: u16) -> String {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_core::health::spec::TlsOptions;
 use agent_core::mesh::gateway::Link;
-use agent_core::mesh::routing::{InboundSettings, Protocol};
+use agent_core::mesh::routing::Protocol;
 use agent_runtime::dial::{connect, joined};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::gateway::{certificate, client_config};
@@ -134,6 +134,7 @@ impl Linked {
             let (link, tls) = (self.link.clone(), Reloaded::new());
             let service = Arc::new(ExternalService { gateway: Arc::clone(gateway), link, instances, tls });
             let proxy = InboundProxy::start(&Context::start(&gateway.host, &self.link.service), service.clone());
+            proxy.reconfigure(service.clone(), gateway.spec.inbound());
             let mut task = JoinSet::new();
             task.spawn(publish(service, Arc::clone(&proxy), tx));
             let (guard, unlinked) = Shutdown::channel();
@@ -149,7 +150,7 @@ async fn publish(service: Arc<ExternalService>, proxy: Arc<InboundProxy>, tx: wa
         let instances: Arc<[Endpoint]> = next_value(&mut query, &name).await.into();
         if tx.send_replace(Some(Arc::clone(&instances))).is_some_and(|before| before != instances) {
             // This replaces the pool, whose connections may lead to an instance that is gone.
-            proxy.reconfigure(service.clone(), InboundSettings::default());
+            proxy.reconfigure(service.clone(), service.gateway.spec.inbound());
         }
     }
 }

@@ -16,7 +16,7 @@ mod tests;
 
 use serde_json::Value;
 
-use super::chain::EntryLookup;
+use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, items, text_in};
 
 pub use links::Link;
@@ -64,14 +64,6 @@ pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
 #[must_use]
 pub fn certificate_names(entry: &Entry, datacenter: &str) -> Vec<String> {
     ingress::certificate_names(&entry.view(), datacenter)
-}
-
-/// The protocol of a service, by name.
-pub(super) fn protocol(find: &EntryLookup<'_>, service: &str) -> String {
-    let own = find("service-defaults", service).map(|entry| entry.text("Protocol").to_lowercase());
-    let global = || Some(text_in(find("proxy-defaults", "global")?.members.get("Config")?, "protocol").to_lowercase());
-    let is_set = |protocol: &String| !protocol.is_empty();
-    own.filter(is_set).or_else(global).filter(is_set).unwrap_or_else(|| "tcp".to_owned())
 }
 
 fn list<'a>(fields: &'a Value, name: &str) -> &'a [Value] {

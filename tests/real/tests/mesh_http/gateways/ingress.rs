@@ -53,6 +53,23 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
 }
 
 #[test]
+fn a_listener_enforces_its_connection_limit() {
+    let mesh = Mesh::with_gateways("");
+    let _backend = mesh.add("api", "api");
+    mesh.gateway("ingress-gateway", 0);
+    mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
+    mesh.until_status(HTTP, "any", "/", 200);
+    let mut held = mesh.open(HTTP).unwrap();
+    assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
+
+    mesh.config(&json!({"Kind": "service-defaults", "Name": "gw", "MaxInboundConnections": 1}));
+    until(PATIENCE, "a rejected connection", || mesh.get_host(HTTP, "any", "/").err());
+    assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
+    drop(held);
+    mesh.until_status(HTTP, "any", "/", 200);
+}
+
+#[test]
 fn the_certificate_from_the_mesh_ca_is_valid_for_the_current_hosts() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let (_backend, ca) = (mesh.add("api", "api"), directory.path().join("ca.pem"));

@@ -45,7 +45,8 @@ fn linked_services_are_reached_under_their_own_intentions() {
     register_external(&mesh, "mail", (address, backends[1].port).into());
     assert_eq!(instance(&mesh.until_status(HTTP, "any", "/", 200)), "billing");
     assert_eq!(instance(&mesh.until_status(TCP, "any", "/", 200)), "mail");
-    assert_eq!(mesh.gateway_services(), ["billing:0", "mail:0"]);
+    // The wildcard also covers `api` until its sidecar is in the catalog.
+    until(PATIENCE, "the linked services", || (mesh.gateway_services() == ["billing:0", "mail:0"]).then_some(()));
     assert_eq!(get(address, "/v1/health/connect/mail")[0]["Service"]["Service"], "gw");
     until_listed("billing.connect.consul", &client.agent.address.to_string());
 
