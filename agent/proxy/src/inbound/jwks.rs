@@ -1,95 +1,126 @@
-//! Fetches and caches the key sets of JWT providers. An idle proxy fetches nothing.
+//! Fetches the key sets of JWT providers when [`KeyCache`] allows it. An idle proxy fetches nothing.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use agent_core::Instant;
+use agent_core::acl::key_cache::KeyCache;
 use agent_core::health::spec::TlsOptions;
+use agent_core::mesh::access::{Denial, RequestRules};
 use agent_core::mesh::jwt_provider::{KeySet, RemoteJwks};
-use agent_core::mesh::routing::Protocol;
+use agent_core::mesh::routing::{HeaderChanges, Protocol};
 use agent_runtime::dial::connect;
 use agent_runtime::env::{BoxFuture, Env, Stream};
 use agent_tls::{TlsConnector, TrustedRoots, handshake};
 use http_body_util::{BodyExt, Limited};
+use hyper::http::request::Parts;
 use hyper::{Request, StatusCode, Uri};
-use tokio::time::{Instant, timeout};
+use tokio::sync::OwnedMutexGuard;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep_until, timeout};
 
-use crate::http::{Body, Connect, Outgoing, Pool};
+use crate::http::{Body, Connect, Head, Outgoing, Pool};
 use crate::lock;
 
 /// The largest key set.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The delay after a failed fetch.
-const BACKOFF: Duration = Duration::from_secs(2);
-
-/// How long expired keys stay in use while the provider is unreachable.
-const STALE_MAX: Duration = Duration::from_secs(3600);
-
-/// The key sets of one service, by provider.
+/// The remote key sets of one service, by provider.
 #[derive(Default)]
-pub(super) struct KeyCache(Mutex<BTreeMap<String, Arc<Provider>>>);
+pub(super) struct RemoteKeys(Mutex<BTreeMap<String, Arc<Provider>>>);
 
 struct Provider {
     source: RemoteJwks,
-    keys: Mutex<Option<(Instant, Arc<KeySet>)>>,
-    /// Held during a fetch. Contains the time of the last failure.
-    fetching: tokio::sync::Mutex<Option<Instant>>,
+    cache: Mutex<KeyCache>,
+    /// Held during a fetch.
+    fetching: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl KeyCache {
-    /// The current keys of these providers. A provider whose keys are unavailable is omitted.
-    pub async fn keys(&self, env: &Env, sources: &[RemoteJwks]) -> BTreeMap<String, Arc<KeySet>> {
-        let mut keys = BTreeMap::new();
-        for provider in self.providers(sources) {
-            keys.extend(provider.keys(env).await.map(|found| (provider.source.provider.clone(), found)));
+impl RemoteKeys {
+    /// Authorizes a request. If its token needs keys that are not cached, or if the cached keys do not accept it, the
+    /// keys are fetched and the request is checked again.
+    pub async fn authorize(
+        &self,
+        env: &Env,
+        sources: &[RemoteJwks],
+        rules: &RequestRules,
+        head: &Parts,
+    ) -> Result<HeaderChanges, Denial> {
+        let arrived = env.now();
+        let (result, consulted) = {
+            let consulted = RefCell::new(BTreeMap::new());
+            let lookup = |name: &str| {
+                let provider = self.provider(sources, name)?;
+                let keys = provider.current(env, arrived);
+                consulted.borrow_mut().insert(name.to_owned(), (provider, keys.is_some()));
+                keys
+            };
+            (rules.authorize(&Head(head), &lookup, env.clock.wall_ms()), consulted.take())
+        };
+        let is_unauthenticated = result.as_ref().is_err_and(|denial| denial.status == 401);
+        let outdated = consulted.into_values().filter(|(_, had_keys)| is_unauthenticated || !had_keys);
+        let outdated: Vec<Arc<Provider>> = outdated.map(|(provider, _)| provider).collect();
+        if outdated.is_empty() {
+            return result;
         }
-        keys
+        for provider in outdated {
+            let turn = Arc::clone(&provider.fetching).lock_owned().await;
+            if let Some(fetch) = provider.refresh(env, arrived, turn) {
+                // The task fails only if the runtime stops.
+                let _ = fetch.await;
+            }
+        }
+        let lookup =
+            |name: &str| self.provider(sources, name).and_then(|provider| lock(&provider.cache).usable(env.now()));
+        rules.authorize(&Head(head), &lookup, env.clock.wall_ms())
     }
 
-    fn providers(&self, sources: &[RemoteJwks]) -> Vec<Arc<Provider>> {
+    /// A provider whose entry has changed starts with an empty cache.
+    fn provider(&self, sources: &[RemoteJwks], name: &str) -> Option<Arc<Provider>> {
+        let source = sources.iter().find(|source| source.provider == name)?;
         let mut known = lock(&self.0);
         known.retain(|_, provider| sources.contains(&provider.source));
-        let new = |source: &RemoteJwks| {
-            Arc::new(Provider { source: source.clone(), keys: Mutex::default(), fetching: Default::default() })
+        let new = || {
+            let cache = Mutex::new(KeyCache::new(source.cache));
+            Arc::new(Provider { source: source.clone(), cache, fetching: Arc::default() })
         };
-        let provider =
-            |source: &RemoteJwks| Arc::clone(known.entry(source.provider.clone()).or_insert_with(|| new(source)));
-        sources.iter().map(provider).collect()
+        Some(Arc::clone(known.entry(name.to_owned()).or_insert_with(new)))
     }
 }
 
 impl Provider {
-    fn cached(&self, max_age: Duration) -> Option<Arc<KeySet>> {
-        lock(&self.keys).clone().filter(|(fetched, _)| fetched.elapsed() < max_age).map(|(_, keys)| keys)
+    /// The keys that a request may use without waiting. During an outage of the provider, these are the expired keys,
+    /// and they are refreshed in the background.
+    fn current(self: &Arc<Self>, env: &Env, now: Instant) -> Option<Arc<KeySet>> {
+        let cache = lock(&self.cache);
+        if !cache.is_failing() {
+            return cache.fresh(now);
+        }
+        let keys = cache.usable(now)?;
+        drop(cache);
+        if let Ok(turn) = Arc::clone(&self.fetching).try_lock_owned() {
+            self.refresh(env, now, turn);
+        }
+        Some(keys)
     }
 
-    async fn keys(&self, env: &Env) -> Option<Arc<KeySet>> {
-        if let Some(keys) = self.cached(self.source.cache) {
-            return Some(keys);
-        }
-        let stale = || self.cached(self.source.cache.saturating_add(STALE_MAX));
-        // While one request refreshes the keys, the others use the expired ones.
-        let mut failed = match (self.fetching.try_lock(), stale()) {
-            (Ok(failed), _) => failed,
-            (Err(_), Some(keys)) => return Some(keys),
-            (Err(_), None) => self.fetching.lock().await,
-        };
-        if self.cached(self.source.cache).is_none() && failed.is_none_or(|at| at.elapsed() >= BACKOFF) {
-            let fetched = timeout(self.source.timeout, Box::pin(fetch(env, &self.source))).await;
-            match fetched.unwrap_or_else(|_| Err("the request timed out".to_owned())) {
-                Ok(keys) => *lock(&self.keys) = Some((Instant::now(), Arc::new(keys))),
-                Err(error) => {
-                    tracing::warn!(
-                        provider = self.source.provider,
-                        error,
-                        "could not fetch the keys of a JWT provider"
-                    );
-                    *failed = Some(Instant::now());
-                }
+    /// Starts a fetch if one is due. It runs as a task, so that a client cannot cancel it and evade the backoff.
+    fn refresh(self: &Arc<Self>, env: &Env, arrived: Instant, turn: OwnedMutexGuard<()>) -> Option<JoinHandle<()>> {
+        let due = lock(&self.cache).next_fetch(arrived, env.now())?;
+        let (provider, env) = (Arc::clone(self), env.clone());
+        Some(tokio::spawn(async move {
+            sleep_until(env.deadline(due)).await;
+            let (started, source) = (env.now(), &provider.source);
+            let fetched = timeout(source.timeout, fetch(&env, source)).await;
+            let fetched = fetched.unwrap_or_else(|_| Err("the request timed out".to_owned()));
+            if let Err(error) = &fetched {
+                tracing::warn!(provider = source.provider, error, "could not fetch the keys of a JWT provider");
             }
-        }
-        stale()
+            lock(&provider.cache).record(started, env.now(), fetched.ok());
+            drop(turn);
+        }))
     }
 }
 

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use self::authorizer::{Authorizer, MeshClient};
-use self::jwks::KeyCache;
+use self::jwks::RemoteKeys;
 pub(crate) use self::local::{LocalService, PlainAddress, remove_identity_headers};
 use self::request::InboundRequests;
 use crate::http::{self, Connect};
@@ -28,7 +28,7 @@ use crate::{Context, HANDSHAKE_TIMEOUT, forward, lock};
 pub(crate) struct InboundProxy {
     context: Arc<Context>,
     authorizer: Authorizer,
-    keys: KeyCache,
+    keys: RemoteKeys,
     connections: Arc<Counter>,
     local: Mutex<Arc<LocalService>>,
 }
@@ -38,7 +38,7 @@ impl InboundProxy {
         Arc::new(InboundProxy {
             context: Arc::clone(context),
             authorizer: Authorizer::start(Arc::clone(&context.host.source), &context.service),
-            keys: KeyCache::default(),
+            keys: RemoteKeys::default(),
             connections: Arc::default(),
             local: Mutex::new(Arc::new(LocalService::new(service, InboundSettings::default()))),
         })

@@ -12,7 +12,7 @@ use super::InboundProxy;
 use super::authorizer::MeshClient;
 use super::local::{CLIENT_CERT, not_delivered, remove_identity_headers};
 use crate::context::Settings;
-use crate::http::{Body, Handler, Head, apply, closing, normalize, reply};
+use crate::http::{Body, Handler, apply, closing, normalize, reply};
 use crate::listener::Caller;
 
 /// The body of a denial. It is Envoy's, which runbooks for Consul mention.
@@ -83,8 +83,7 @@ impl InboundRequests {
             head.headers.remove(CONNECTION);
         }
         let env = &self.proxy.context.host.env;
-        let keys = self.proxy.keys.keys(env, &self.proxy.authorizer.remote_jwks()).await;
-        match rules.authorize(&Head(head), &|provider: &str| keys.get(provider).cloned(), env.clock.wall_ms()) {
+        match self.proxy.keys.authorize(env, &self.proxy.authorizer.remote_jwks(), rules, head).await {
             Ok(changes) => {
                 apply(&changes, &mut head.headers);
                 None

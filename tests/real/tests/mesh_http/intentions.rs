@@ -140,20 +140,20 @@ fn a_jwt_is_verified_with_the_current_remote_keys() {
     mesh.wait_for_instance("GET /", "api");
     let [(old_keys, old), (new_keys, new)] = [(); 2].map(|()| key_set_and_token());
     let [old, new] = [old, new].map(|token| format!("Authorization: Bearer {token}\r\n"));
-    let remote = json!({"URI": format!("http://{}:{}/keys", mesh.agent.address, provider.port), "CacheDuration": "1s"});
+    let remote = json!({"URI": format!("http://{}:{}/keys", mesh.agent.address, provider.port), "CacheDuration": "1h"});
     mesh.config(&json!({"Kind": "jwt-provider", "Name": "idp", "Issuer": "idp", "JSONWebKeySet": {"Remote": remote}}));
     let mut entry = intentions(json!({"Name": "web", "Action": "allow"}));
     entry["JWT"] = json!({"Providers": [{"Name": "idp"}]});
     mesh.config(&entry);
 
     // The provider serves no valid key set yet.
-    mesh.wait_for("GET /", &old, |response| matches!(response.status, 401 | 403));
+    mesh.wait_for("GET /", &old, |response| response.status == 401);
     *provider.state.keys.lock().unwrap() = old_keys.to_string();
     mesh.wait_for("GET /", &old, |response| response.status == 200);
-    for headers in ["", &new] {
-        assert!(matches!(mesh.send("GET /", headers).status, 401 | 403), "{headers}");
-    }
+    assert_eq!(mesh.send("GET /", "").status, 401);
+
+    // A token with an unknown key causes a fetch long before the cache expires.
     *provider.state.keys.lock().unwrap() = new_keys.to_string();
     mesh.wait_for("GET /", &new, |response| response.status == 200);
-    assert!(matches!(mesh.send("GET /", &old).status, 401 | 403));
+    assert_eq!(mesh.send("GET /", &old).status, 401);
 }
