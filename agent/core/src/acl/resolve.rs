@@ -131,17 +131,23 @@ fn rules_of_token(state: &State, token: &Record, datacenter: &str, modify_index:
         rules.extend(rules_of(template.as_str().unwrap_or_default(), name.as_str().unwrap_or_default()));
     };
     for holder in &holders {
-        let here = |member: &str| {
-            let named =
-                |one: &Value| holds_in(one["Datacenters"].as_array().map_or(&[][..], Vec::as_slice), datacenter);
-            holder.list(member).iter().filter(move |one| named(one))
-        };
+        let here = |member: &str| holder.list(member).iter().filter(|one| link_holds_in(one, datacenter));
         here("ServiceIdentities").for_each(|identity| add(&SERVICE.into(), &identity["ServiceName"]));
         here("TemplatedPolicies").for_each(|one| add(&one["TemplateName"], &one["TemplateVariables"]["Name"]));
         let nodes = holder.list("NodeIdentities").iter().filter(|identity| identity["Datacenter"] == datacenter);
         nodes.for_each(|identity| add(&NODE.into(), &identity["NodeName"]));
     }
     Some(rules)
+}
+
+/// Whether a service identity or templated policy applies in a datacenter. Stored records may predate validation.
+fn link_holds_in(link: &Value, datacenter: &str) -> bool {
+    ["Datacenters", "Datacenter"].into_iter().all(|field| match &link[field] {
+        Value::Null => true,
+        Value::Array(names) => holds_in(names, datacenter),
+        Value::String(name) => name.is_empty() || name == datacenter,
+        Value::Bool(_) | Value::Number(_) | Value::Object(_) => false,
+    })
 }
 
 fn holds_in(named: &[Value], datacenter: &str) -> bool {
@@ -220,6 +226,31 @@ mod tests {
         assert_eq!(resolve(&state, "secret", 100, &place(Default::Deny)), None, "it has expired");
         assert_eq!(resolve(&state, "t1", 99, &place(Default::Deny)), None, "an accessor is no secret");
         assert_eq!(version(&state), state.index);
+    }
+
+    #[test]
+    fn a_stored_datacenter_restriction_is_enforced_in_any_form() {
+        for (field, value, expected) in [
+            ("Datacenters", json!("dc1"), true),
+            ("Datacenters", json!("dc2"), false),
+            ("Datacenters", json!(null), true),
+            ("Datacenters", json!([]), true),
+            ("Datacenters", json!({"dc1": true}), false),
+            ("Datacenters", json!(1), false),
+            ("Datacenter", json!("dc1"), true),
+            ("Datacenter", json!("dc2"), false),
+            ("Datacenter", json!(true), false),
+        ] {
+            let mut state = State::default();
+            let token = json!({
+                "ServiceIdentities": [{"ServiceName": "web", field: value}],
+                "TemplatedPolicies": [{"TemplateName": SERVICE, "TemplateVariables": {"Name": "db"}, field: value}],
+            });
+            put(&mut state, Collection::AclToken, "t", "secret", token);
+            let rights = resolve(&state, "secret", 1, &place(Default::Deny)).unwrap().rights;
+            let allowed = ["web", "db"].map(|name| rights.allows(Access::Write, Resource::Service(name)));
+            assert_eq!(allowed, [expected; 2], "{field}: {value}");
+        }
     }
 
     #[test]
