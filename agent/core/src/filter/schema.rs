@@ -116,6 +116,8 @@ const PROXY: &Shape = &Shape::Record(&[
     ("DestinationServiceID", TEXT),
     ("LocalServiceAddress", TEXT),
     ("LocalServicePort", INT),
+    ("Mode", TEXT),
+    ("TransparentProxy", &Shape::Record(&[("OutboundListenerPort", INT)])),
     (
         "Upstreams",
         &Shape::Records(&Shape::Record(&[

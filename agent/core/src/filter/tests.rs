@@ -69,13 +69,17 @@ fn a_long_chain_is_read_in_a_loop() {
 fn proxy_settings_are_read_from_what_the_client_sent() {
     let service = Service {
         proxy_json: r#"{"destination_service_name":"db","LocalServicePort":7,"Upstreams":[{"DestinationName":"u1"},
-            {"DestinationName":"u2","LocalBindPort":6}],"Expose":{"Checks":true}}"#
+            {"DestinationName":"u2","LocalBindPort":6}],"Expose":{"Checks":true},"mode":"direct",
+            "transparent_proxy":{"outbound_listener_port":15001}}"#
             .to_owned(),
         ..Service::default()
     };
     for (text, expected) in [
         ("Proxy.DestinationServiceName == db", true),
         ("Proxy.LocalServicePort == 7", true),
+        ("Proxy.Mode == direct", true),
+        ("Proxy.Mode == transparent", false),
+        ("Proxy.TransparentProxy.OutboundListenerPort == 15001", true),
         ("Proxy.LocalServiceAddress == ``", true),
         ("Proxy.Upstreams.DestinationName == u2", true),
         ("Proxy.Upstreams.DestinationName != u2", true),
