@@ -92,7 +92,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A template or its command fails at {{ $labels.instance }}. See /v1/agent/templates."
+          summary: "A template, its data source or its command fails at {{ $labels.instance }}. See /v1/agent/templates."
       - alert: LictorSiteOffline
         expr: max by (job, site) (consul_site_up) == 0
         for: 15m

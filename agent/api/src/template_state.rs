@@ -2,8 +2,18 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use agent_core::doctor::DataFault;
 use serde::Serialize;
 use tokio::sync::watch;
+
+/// The last error of a dependency that keeps failing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DataError {
+    /// The kind of failure.
+    pub fault: DataFault,
+    /// The dependency and the cause, without secrets.
+    pub message: String,
+}
 
 /// The status of one template.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -19,6 +29,12 @@ pub struct TemplateState {
     pub changed: String,
     /// The data that it needs and does not have yet.
     pub waits_for: Vec<String>,
+    /// Whether some of that data is in Vault.
+    #[serde(skip)]
+    pub waits_for_vault: bool,
+    /// Why some of its data cannot be read. The file may be missing or outdated.
+    #[serde(skip)]
+    pub data_error: Option<DataError>,
     /// Why the last rendering or the last command failed; empty if both succeeded.
     pub error: String,
     /// Why the last command failed. The error outlives renderings that change nothing, until a retry succeeds.
@@ -30,6 +46,22 @@ pub struct TemplateState {
 }
 
 impl TemplateState {
+    /// The errors of the template and of its data; empty if there are none.
+    pub fn all_errors(&self) -> String {
+        match &self.data_error {
+            None => self.error.clone(),
+            Some(data) if self.error.is_empty() => data.message.clone(),
+            Some(data) => format!("{}; {}", self.error, data.message),
+        }
+    }
+
+    /// The error that a site reports to its hub. An outage is left out: no revision causes it, and its error lasts until
+    /// the next retry, so it would fail a rollout just after the site has recovered.
+    pub fn site_problem(&self) -> Option<&str> {
+        let denial = self.data_error.as_ref().filter(|data| data.fault == DataFault::Denied);
+        Some(self.error.as_str()).filter(|error| !error.is_empty()).or(denial.map(|data| data.message.as_str()))
+    }
+
     /// Whether [`TemplateState::error`] describes a complete attempt of the current runner.
     pub fn is_settled(&self) -> bool {
         self.has_result
@@ -57,13 +89,28 @@ impl TemplateStates {
                 let known = states.iter().find(|known| known.source == source && known.destination == destination);
                 known.cloned().unwrap_or(TemplateState { source, destination, ..TemplateState::default() })
             };
-            *states = templates.map(state).collect();
+            *states = templates.map(state).map(|state| TemplateState { data_error: None, ..state }).collect();
         });
     }
 
-    /// Marks all templates as not settled, before a runner with new settings starts. Their errors stay.
+    /// Marks all templates as not settled, before a runner with new settings starts. Their own errors stay.
     pub fn unsettle(&self) {
-        self.states.send_modify(|states| states.iter_mut().for_each(|state| state.has_result = false));
+        self.states.send_modify(|states| {
+            states.iter_mut().for_each(|state| (state.has_result, state.data_error) = (false, None))
+        });
+    }
+
+    /// Sets or clears the data errors of the templates at these positions.
+    pub fn set_data_errors<'a>(&self, errors: impl IntoIterator<Item = (usize, Option<&'a DataError>)>) {
+        self.states.send_if_modified(|states| {
+            let mut is_changed = false;
+            for (place, error) in errors {
+                if let Some(state) = states.get_mut(place).filter(|state| state.data_error.as_ref() != error) {
+                    (state.data_error, is_changed) = (error.cloned(), true);
+                }
+            }
+            is_changed
+        });
     }
 
     /// Records the error that stopped a runner, for each template that has no result. If all have one and none has an
@@ -102,5 +149,21 @@ impl TemplateStates {
     /// Signals each later change.
     pub fn changes(&self) -> watch::Receiver<Vec<TemplateState>> {
         self.states.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_site_reports_a_denial_but_no_outage() {
+        for (fault, expected) in
+            [(DataFault::Denied, Some("cause")), (DataFault::Unavailable, None), (DataFault::Vault, None)]
+        {
+            let data_error = Some(DataError { fault, message: "cause".to_owned() });
+            let state = TemplateState { data_error, ..TemplateState::default() };
+            assert_eq!((state.site_problem(), state.all_errors().as_str()), (expected, "cause"));
+        }
     }
 }

@@ -178,7 +178,7 @@ pub fn of_certificates(api: &Api) -> Vec<Gauge> {
 pub fn of_templates(api: &Api) -> Vec<Gauge> {
     let mut failing = BTreeMap::<String, bool>::new();
     for state in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
-        *failing.entry(state.destination.clone()).or_default() |= !state.error.is_empty();
+        *failing.entry(state.destination.clone()).or_default() |= !state.all_errors().is_empty();
     }
     let gauge = |(destination, is_failing): (String, bool)| Gauge {
         labels: vec![("destination".into(), destination)],

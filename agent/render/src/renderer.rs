@@ -92,6 +92,12 @@ impl Renderer {
         }
     }
 
+    /// The templates that read a dependency.
+    #[must_use]
+    pub fn readers_of(&self, dependency: &Dependency) -> &[usize] {
+        self.readers.get(dependency).map_or(&[], Vec::as_slice)
+    }
+
     /// Whether every template has been rendered at least once.
     #[must_use]
     pub fn is_complete(&self) -> bool {

@@ -24,6 +24,7 @@
 mod block;
 pub mod confd;
 mod consul;
+mod data_errors;
 mod directory;
 mod exec;
 mod files;
@@ -39,6 +40,7 @@ mod runner;
 pub mod settings;
 mod supervised;
 mod switch;
+pub mod validate;
 mod vault;
 mod watcher;
 

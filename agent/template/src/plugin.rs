@@ -5,12 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
 
+use agent_api::template_state::TemplateStates;
 use agent_core::plugin::render::{File, Read, RenderRequest};
 use agent_render::Dependency;
 use agent_render::dependency::Instances;
 use agent_runtime::env::BoxFuture;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
+use super::data_errors::DataErrors;
 use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
 
 /// A template that a plugin renders.
@@ -43,18 +46,27 @@ pub async fn render(
     plugins: Arc<dyn PluginRenderer>,
     data: Arc<dyn DataSource>,
     options: Arc<QueryOptions>,
+    states: Option<Arc<TemplateStates>>,
     tx: mpsc::Sender<(usize, PluginResult)>,
 ) {
     let (updates_tx, mut updates) = mpsc::channel(64);
     let mut tasks: BTreeMap<Arc<Dependency>, Task> = BTreeMap::new();
     // What is followed already: a change of it is heard of.
     let mut known: BTreeSet<Arc<Dependency>> = BTreeSet::new();
+    let mut data_errors = DataErrors::default();
+    let mut publish = |update: Option<&Update>, reads: &BTreeSet<Arc<Dependency>>| {
+        update.inspect(|update| data_errors.observe(update, Instant::now()));
+        data_errors.retain(|dependency| reads.contains(dependency));
+        let error = data_errors.errors().next().map(|(_, error)| error);
+        states.iter().for_each(|states| states.set_data_errors([(template.place, error)]));
+    };
     loop {
         let mut swaps = plugins.version_changes(&template.plugin);
         let (made, reads) = plugins.render(&template).await;
         let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(dependency).map(Arc::new).collect();
         tasks.retain(|followed, _| reads.contains(followed));
         known.retain(|followed| reads.contains(followed));
+        publish(None, &reads);
         for new in reads.iter().filter(|read| !tasks.contains_key(*read)).cloned().collect::<Vec<_>>() {
             let task =
                 tokio::spawn(follow(Arc::clone(&data), Arc::clone(&new), Arc::clone(&options), updates_tx.clone()));
@@ -77,10 +89,10 @@ pub async fn render(
         };
         let changed = async {
             loop {
-                if let Some(Update::Known(dependency, _)) = updates.recv().await {
-                    known.insert(dependency);
-                }
-                while let Ok(told) = updates.try_recv() {
+                let mut next = updates.recv().await;
+                while let Some(told) = next {
+                    next = updates.try_recv().ok();
+                    publish(Some(&told), &reads);
                     if let Update::Known(dependency, _) = told {
                         known.insert(dependency);
                     }

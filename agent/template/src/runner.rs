@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant as TokioInstant;
 
+use super::data_errors::DataErrors;
 use super::host::SystemHost;
 use super::output::Output;
 use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
@@ -106,6 +107,7 @@ struct Followed {
     /// As in [`Prepared`].
     places: Vec<usize>,
     tasks: BTreeMap<Arc<Dependency>, Task>,
+    data_errors: DataErrors,
     options: Arc<QueryOptions>,
     /// The Vault client, and the task that maintains its token.
     vault: Option<(Arc<Vault>, Task)>,
@@ -219,6 +221,7 @@ impl Runner {
                 () = sleep_until(due) => None,
             };
             while let Some(told) = next {
+                followed.data_errors.observe(&told, TokioInstant::now());
                 self.take_in(&mut followed.renderer, told)?;
                 next = updates.try_recv().ok();
             }
@@ -237,7 +240,8 @@ impl Runner {
             let task = tokio::spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
             (vault, Task(task.abort_handle()))
         });
-        Followed { renderer, places, tasks: BTreeMap::new(), options, vault, tx, begun: TokioInstant::now() }
+        let (tasks, data_errors) = Default::default();
+        Followed { renderer, places, tasks, data_errors, options, vault, tx, begun: TokioInstant::now() }
     }
 
     /// Runs the templates that have to be, and follows what they read now. Returns what they have made.
@@ -262,6 +266,7 @@ impl Runner {
             };
             followed.tasks.insert(new, Task(task.abort_handle()));
         }
+        self.publish_data_errors(followed);
         let places = &followed.places;
         for (place, error) in step.failed {
             let name = self.settings.templates[places[place]].name();
@@ -269,11 +274,26 @@ impl Runner {
         }
         if let Some(states) = &self.states {
             for (place, waits_for) in step.waiting {
+                let needs_vault = waits_for.iter().any(|missing| matches!(missing, Dependency::Vault(_)));
                 let waits_for = waits_for.iter().map(Dependency::to_string).collect();
-                states.note(places[place], |state| state.waits_for = waits_for);
+                states.note(places[place], |state| (state.waits_for, state.waits_for_vault) = (waits_for, needs_vault));
             }
         }
         Ok(step.rendered.into_iter().map(|(place, rendering)| self.made(places[place], rendering)).collect())
+    }
+
+    /// Gives each template the error of its first failing dependency, or none.
+    fn publish_data_errors(&self, followed: &mut Followed) {
+        let Followed { renderer, places, data_errors, .. } = followed;
+        data_errors.retain(|dependency| !renderer.readers_of(dependency).is_empty());
+        let Some(states) = &self.states else { return };
+        let mut errors = vec![None; places.len()];
+        for (dependency, error) in data_errors.errors() {
+            for reader in renderer.readers_of(dependency) {
+                errors[*reader].get_or_insert(error);
+            }
+        }
+        states.set_data_errors(places.iter().copied().zip(errors));
     }
 
     /// Starts the program once all files are there, and tells it when they have changed. Returns why the session is over, if it is.
@@ -296,7 +316,8 @@ impl Runner {
         let Some(renderers) = &self.renderers else { return Vec::new() };
         let start = |template| {
             let (plugins, data) = (Arc::clone(&renderers.plugins), Arc::clone(&self.data));
-            Task(tokio::spawn(render(template, plugins, data, Arc::clone(options), tx.clone())).abort_handle())
+            let task = render(template, plugins, data, Arc::clone(options), self.states.clone(), tx.clone());
+            Task(tokio::spawn(task).abort_handle())
         };
         templates.into_iter().map(start).collect()
     }
@@ -323,6 +344,7 @@ impl Runner {
     fn take_in(&self, renderer: &mut Renderer, updates: Update) -> Result<(), String> {
         match updates {
             Update::Known(dependency, value) => renderer.learn(&dependency, value),
+            Update::Recovered(_) => {}
             Update::Failed(dependency, reason, _)
                 if self.settings.once && matches!(*dependency, Dependency::File { .. }) =>
             {
@@ -361,7 +383,7 @@ fn prepare(settings: &Settings, identity: Option<(String, String)>) -> Result<Pr
 }
 
 /// A template as the renderer runs it.
-fn source(settings: &TemplateSettings) -> Result<Source, String> {
+pub(crate) fn source(settings: &TemplateSettings) -> Result<Source, String> {
     let said = |error: TemplateError| error.to_string();
     let text = contents(settings)?;
     let template = Template::parse(settings.name(), text, &settings.delimiters, &Dialect::ConsulTemplate);
@@ -391,7 +413,7 @@ fn by_plugin(
 }
 
 /// The text of a template, from its file or the configuration.
-fn contents(settings: &TemplateSettings) -> Result<String, String> {
+pub(crate) fn contents(settings: &TemplateSettings) -> Result<String, String> {
     if settings.source.is_empty() {
         return Ok(settings.contents.clone());
     }

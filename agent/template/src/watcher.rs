@@ -3,6 +3,7 @@
 //! Each dependency has one task, which sends updates to the runner. The runner stops the task when no template reads
 //! the dependency any more.
 
+use std::fmt;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -100,15 +101,44 @@ impl QueryOptions {
     }
 }
 
+/// Why a dependency could not be read. Contains no secret.
+#[derive(Debug)]
+pub struct Reason {
+    /// The message.
+    pub text: String,
+    /// Whether ACLs rejected the query.
+    pub is_denial: bool,
+}
+
+impl From<String> for Reason {
+    fn from(text: String) -> Reason {
+        Reason { text, is_denial: false }
+    }
+}
+
+impl From<Error> for Reason {
+    fn from(error: Error) -> Reason {
+        Reason { text: error.to_string(), is_denial: error.status() == Some(403) }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.text)
+    }
+}
+
 /// A report from a watcher.
 #[derive(Debug)]
 pub enum Update {
     /// A value, new or changed.
     Known(Arc<Dependency>, Value),
+    /// A retry succeeded, and the value is unchanged.
+    Recovered(Arc<Dependency>),
     /// The query failed and is retried after this delay.
-    Failed(Arc<Dependency>, String, Duration),
+    Failed(Arc<Dependency>, Reason, Duration),
     /// The query failed and is not retried.
-    RetriesExhausted(Arc<Dependency>, String),
+    RetriesExhausted(Arc<Dependency>, Reason),
 }
 
 /// Reports the value of a dependency and each change, until the receiver closes or the retries are exhausted.
@@ -206,11 +236,11 @@ impl Watcher {
     }
 
     /// The value once it has changed; nothing when the time is over without that.
-    async fn next(&mut self) -> Result<Option<Value>, String> {
+    async fn next(&mut self) -> Result<Option<Value>, Reason> {
         match &*self.dependency {
             Dependency::File { path, sandbox } => {
                 let (path, sandbox) = (path.clone(), sandbox.clone());
-                self.next_file(path, sandbox).await.map(Some)
+                Ok(Some(self.next_file(path, sandbox).await?))
             }
             Dependency::Datacenters { only_reachable: true } => match self.fetch().await? {
                 Some(all) => Ok(Some(self.reachable(all).await)),
@@ -280,7 +310,10 @@ pub async fn request(client: &Client, dependency: &Arc<Dependency>) -> Result<Re
         return Err(Error::Config("internal error: the template's query has no API endpoint".to_owned()));
     };
     let (call, dependency) = (Call { query: endpoint.query, ..Call::get(endpoint.path) }, Arc::clone(dependency));
-    Ok(client.request(call, move |raw| read(&dependency, raw.status, &raw.body).map_err(Error::Decode)))
+    Ok(client.request(call, move |raw| match raw.status {
+        403 => Err(Error::from_status(raw.status, &raw.body)),
+        status => read(&dependency, status, &raw.body).map_err(Error::Decode),
+    }))
 }
 
 fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod connections;
+mod diagnosis;
 mod exec;
 mod real_vault;
 mod restart;

@@ -38,7 +38,9 @@ pub struct Facts {
     /// The templates whose last rendering failed.
     pub failed_templates: Vec<Failure>,
     /// The templates that have never been rendered, each with the data that it waits for.
-    pub waiting_templates: Vec<Failure>,
+    pub waiting_templates: Vec<WaitingTemplate>,
+    /// The templates whose data cannot be read.
+    pub template_data_errors: Vec<(Failure, DataFault)>,
     /// The `discover` blocks.
     pub discoverers: Vec<Discoverer>,
     /// The declared plugins.
@@ -130,6 +132,30 @@ pub struct Failure {
     pub subject: String,
     /// The reported cause.
     pub cause: String,
+}
+
+/// A template that has never been rendered.
+#[derive(Clone, Debug)]
+pub struct WaitingTemplate {
+    /// Its output file.
+    pub destination: String,
+    /// The data that it waits for.
+    pub data: String,
+    /// Whether some of that data is in Vault.
+    pub needs_vault: bool,
+}
+
+/// Why a template's data cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataFault {
+    /// ACLs reject the query.
+    Denied,
+    /// The servers are unreachable, or fail the query.
+    Unavailable,
+    /// A request to Vault fails, or the secret does not exist.
+    Vault,
+    /// A local file cannot be read.
+    File,
 }
 
 /// A certificate in use.

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use super::Severity::{Critical, Warning};
-use super::{Backup, Discoverer, Disk, Facts, Failure, Findings, Plugin, approximately, list};
+use super::{
+    Backup, DataFault, Discoverer, Disk, Facts, Failure, Findings, Plugin, WaitingTemplate, approximately, list,
+};
 
 /// Time for a backup to complete, so that a short interval causes no false alarm.
 const BACKUP_GRACE: Duration = Duration::from_secs(60);
@@ -83,6 +85,9 @@ pub(super) fn discovery(facts: &Facts, findings: &mut Findings<'_>) {
     }
 }
 
+const VAULT_REMEDY: &str = "Check that Vault is reachable and unsealed, that the secret exists, and that the Vault token \
+                            is valid and has a policy for that path.";
+
 pub(super) fn templates(facts: &Facts, findings: &mut Findings<'_>) {
     for Failure { subject, cause } in &facts.failed_templates {
         findings.add(
@@ -91,12 +96,22 @@ pub(super) fn templates(facts: &Facts, findings: &mut Findings<'_>) {
             "Fix the template, its destination or its command, and run `lictor reload`.",
         );
     }
-    for Failure { subject, cause } in &facts.waiting_templates {
+    for (Failure { subject, cause }, fault) in &facts.template_data_errors {
+        let remedy = match fault {
+            DataFault::Denied => "Set a default token (acl.tokens.default) that has read access to that data.",
+            DataFault::Unavailable => "Check that the datacenter that has the data is reachable and has a leader.",
+            DataFault::Vault => VAULT_REMEDY,
+            DataFault::File => "Create the file, and make it readable by the agent.",
+        };
+        findings.add(Critical, format!("The template for {subject} cannot read its data: {cause}"), remedy);
+    }
+    for WaitingTemplate { destination, data, needs_vault } in &facts.waiting_templates {
+        let remedy = "Create the data that the template is waiting for, or give the default token \
+                      (acl.tokens.default) read access to that data.";
         findings.add(
             Warning,
-            format!("The template for {subject} has not been rendered. It is waiting for {cause}."),
-            "Create the data that the template is waiting for, or give the default token (acl.tokens.default) \
-             read access to that data.",
+            format!("The template for {destination} has not been rendered. It is waiting for {data}."),
+            if *needs_vault { VAULT_REMEDY } else { remedy },
         );
     }
 }

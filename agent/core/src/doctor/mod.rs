@@ -14,8 +14,8 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 pub use facts::{
-    AclState, Backup, Certificate, CertificateSource, ConfigSummary, Discoverer, Disk, Facts, Failure, Federation,
-    Gossip, Plugin, ServerProbe, ServerStatus,
+    AclState, Backup, Certificate, CertificateSource, ConfigSummary, DataFault, Discoverer, Disk, Facts, Failure,
+    Federation, Gossip, Plugin, ServerProbe, ServerStatus, WaitingTemplate,
 };
 
 /// The most names that one message lists.

@@ -162,3 +162,10 @@ fn a_notifier_is_reported_if_it_fails_is_stuck_or_is_missing_here() {
         expect(&[("notifiers", severity)], |facts| facts.notifiers = vec![status]);
     }
 }
+
+#[test]
+fn a_template_that_waits_for_vault_gets_a_vault_remedy() {
+    let waiting = WaitingTemplate { destination: "out".into(), data: "vault.read(a)".into(), needs_vault: true };
+    let report = expect(&[("templates", Warning)], |facts| facts.waiting_templates.push(waiting));
+    assert!(report.problems[0].remedy.contains("Vault token"), "{report:#?}");
+}

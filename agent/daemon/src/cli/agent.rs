@@ -30,8 +30,9 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Check configuration files",
         arguments: "[options] FILE_OR_DIRECTORY...",
         about: "Validates configuration files and directories as the agent does at startup. Exits with 1\n\
-            if the configuration is invalid. A certificate file that cannot be opened is only a\n\
-            warning, so that a configuration can be validated on another host.",
+            if the configuration is invalid. A certificate file that cannot be opened and a template\n\
+            that cannot be rendered are only warnings, so that a configuration can be validated on\n\
+            another host.",
         examples: &["validate /etc/lictor"],
         http: Http::No,
         flags: &[
@@ -65,9 +66,10 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let format = Format::parse(invocation.flags.last("config-format").unwrap_or_default())
         // The missing quote is Consul's, and only here.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
-    let config::LoadedConfig { config, mut warnings, definitions, .. } =
+    let config::LoadedConfig { config, mut warnings, definitions, templates, .. } =
         config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;
     warnings.extend(missing_certificates(&config));
+    warnings.extend(templates.iter().flat_map(agent_template::validate::warnings));
     warnings.extend(crate::plugin_updates::validate::warnings(&config));
     warnings.extend(crate::plugin_updates::validate::undeclared(&config, &definitions));
     warnings.extend(

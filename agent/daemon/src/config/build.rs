@@ -375,7 +375,11 @@ fn telemetry(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Telemetry {
         if found.is_none() {
             reader.mistakes.push(format!("{path}: {text:?} is not a valid address: expected HOST:PORT"));
         }
-        found.map(|address| address.to_string())
+        let found = found?.to_string();
+        if address::remote(text, 0).is_some_and(|written| written.to_string() != found) {
+            warnings.push(format!("{path}: {text:?} has no port, so metrics are sent to {found}: use HOST:PORT"));
+        }
+        Some(found)
     };
     Telemetry {
         statsd: collector("telemetry.statsd_address"),

@@ -76,7 +76,7 @@ pub(super) fn join_list(document: &Document, key: &str, host: &[Interface]) -> V
     document.list(key).into_iter().flat_map(expand).collect()
 }
 
-/// One warning for each auto-join entry that cannot work. It is not an error, because other entries may work.
+/// One warning for each join entry that cannot work. It is not an error, because other entries may work.
 pub(super) fn provider_warnings(document: &Document) -> Vec<String> {
     let lan = document.list("retry_join");
     let errors = lan.iter().filter_map(|entry| Provider::parse(entry)?.err());
@@ -87,7 +87,23 @@ pub(super) fn provider_warnings(document: &Document) -> Vec<String> {
             document.list(key).iter().filter_map(|entry| provider_name(entry).map(str::to_owned)).map(unsupported),
         );
     }
+    for key in ["retry_join", "start_join", "retry_join_wan", "start_join_wan"] {
+        // The entry is not quoted: a mistyped auto-join entry may contain credentials.
+        for (position, _) in document.list(key).iter().enumerate().filter(|(_, entry)| !is_join_entry(entry)) {
+            warnings.push(format!(
+                "{key}[{position}] is not an address or a host name: use HOST, HOST:PORT, an invitation or, in \
+                 retry_join, provider=NAME with its arguments"
+            ));
+        }
+    }
     warnings
+}
+
+fn is_join_entry(entry: &str) -> bool {
+    provider_name(entry).is_some()
+        || entry.contains("{{")
+        || entry.trim_start().starts_with(invitation::PREFIX)
+        || address::remote(entry, 0).is_some()
 }
 
 /// The one address of this host that a key names. Loopback stands in for it while the host has no network.

@@ -13,5 +13,6 @@ async fn templates(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let mut states = api.templates.all().clone();
     states.extend(api.hub_templates.all().iter().cloned());
+    states.iter_mut().for_each(|state| state.error = state.all_errors());
     Ok(Response::json(request, api.limits.pretty, &states))
 }

@@ -78,8 +78,8 @@ fn problem(kind: ProblemKind, name: &str, detail: String) -> Problem {
 
 fn template_problems(states: &TemplateStates) -> Vec<Problem> {
     let states = states.all();
-    let failing = states.iter().filter(|state| !state.error.is_empty());
-    failing.map(|state| problem(ProblemKind::Template, &state.destination, state.error.clone())).collect()
+    let failing = states.iter().filter_map(|state| Some((&state.destination, state.site_problem()?)));
+    failing.map(|(destination, error)| problem(ProblemKind::Template, destination, error.to_owned())).collect()
 }
 
 fn plugin_problem(slot: &Slot) -> Option<Problem> {

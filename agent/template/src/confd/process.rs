@@ -117,6 +117,7 @@ impl Confd {
                         known.insert(dependency.clone(), value);
                         changed.push(dependency);
                     }
+                    Update::Recovered(_) => {}
                     Update::Failed(dependency, reason, _) | Update::RetriesExhausted(dependency, reason) => {
                         (self.report)(Level::Error, &format!("{dependency}: {reason}"));
                     }

@@ -112,12 +112,17 @@ impl Vault {
         let mut failures = 0;
         loop {
             let error = match self.request_extension(renewal).await {
-                Ok(granted) => return granted,
+                Ok(granted) => {
+                    if failures > 0 {
+                        updates.send(Update::Recovered(Arc::clone(dependency))).await.ok()?;
+                    }
+                    return granted;
+                }
                 Err(error) => error,
             };
             failures += 1;
             let wait = if error.is_rejection() { Duration::ZERO } else { BACKOFF.wait(failures)? };
-            let reason = format!("could not renew the lease: {error}");
+            let reason = format!("could not renew the lease: {error}").into();
             updates.send(Update::Failed(Arc::clone(dependency), reason, wait)).await.ok()?;
             if error.is_rejection() {
                 return None;

@@ -39,7 +39,7 @@ impl Vault {
                 }
                 Err(error) => {
                     failures += 1;
-                    let (dependency, reason) = (Arc::clone(&dependency), error.to_string());
+                    let (dependency, reason) = (Arc::clone(&dependency), error.to_string().into());
                     let Some(wait) = self.settings.retry.wait(failures) else {
                         // The runner may have stopped already.
                         let _ = updates.send(Update::RetriesExhausted(dependency, reason)).await;

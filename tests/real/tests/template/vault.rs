@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 use super::*;
 
 /// A Vault that logs each request as `METHOD TARGET TOKEN BODY`.
-struct MockVault {
-    url: String,
+pub(super) struct MockVault {
+    pub(super) url: String,
     requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl MockVault {
     /// `respond` receives the path below `/v1/` and the number of earlier requests for it.
-    fn start(respond: impl Fn(&str, usize) -> (u16, Value) + Send + 'static) -> MockVault {
+    pub(super) fn start(respond: impl Fn(&str, usize) -> (u16, Value) + Send + 'static) -> MockVault {
         let listener = TcpListener::bind((own_address(), 0)).expect("a free port");
         let vault = MockVault {
             url: format!("http://{}", listener.local_addr().expect("a bound socket")),

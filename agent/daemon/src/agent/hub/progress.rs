@@ -188,8 +188,8 @@ impl<'a> Attempt<'a> {
             }
         }
         for state in self.api.hub_templates.all().iter() {
-            if !state.error.is_empty() {
-                problems.push(self.problem(ProblemKind::Template, &state.destination, &state.error));
+            if let Some(error) = state.site_problem() {
+                problems.push(self.problem(ProblemKind::Template, &state.destination, error));
             } else if !state.is_settled() && !state.waits_for.is_empty() {
                 let detail = format!("the template is waiting for {}", state.waits_for.join(", "));
                 problems.push(self.problem(ProblemKind::Template, &state.destination, detail));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use agent_core::acl::Default as DefaultPolicy;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::doctor::{
-    AclState, Backup, Certificate, CertificateSource, ConfigSummary, Disk, Facts, Failure, Plugin,
+    AclState, Backup, Certificate, CertificateSource, ConfigSummary, Disk, Facts, Failure, Plugin, WaitingTemplate,
 };
 use agent_core::state::State;
 use agent_local::plugin::Slot;
@@ -46,12 +46,17 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
         config,
         ..Facts::default()
     };
-    for template in api.templates.all().iter() {
+    for template in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
         let subject = template.destination.clone();
+        if let Some(error) = &template.data_error {
+            let failure = Failure { subject: subject.clone(), cause: error.message.clone() };
+            facts.template_data_errors.push((failure, error.fault));
+        }
         if !template.error.is_empty() {
             facts.failed_templates.push(Failure { subject, cause: template.error.clone() });
-        } else if template.rendered.is_empty() && !template.waits_for.is_empty() {
-            facts.waiting_templates.push(Failure { subject, cause: template.waits_for.join(", ") });
+        } else if template.data_error.is_none() && template.rendered.is_empty() && !template.waits_for.is_empty() {
+            let (data, needs_vault) = (template.waits_for.join(", "), template.waits_for_vault);
+            facts.waiting_templates.push(WaitingTemplate { destination: subject, data, needs_vault });
         }
     }
     facts

@@ -1,0 +1,57 @@
+//! Finds the mistakes in an agent's templates that need no data, for `lictor validate`.
+
+use std::cell::Cell;
+
+use agent_render::language::{Functions, Refusal};
+use agent_render::{Delimiters, Dialect, Template, Value};
+
+use super::runner::{contents, source};
+use super::settings::{Settings, TemplateSettings};
+
+/// One warning for each template that cannot be rendered as it is. Reads the source files, so it blocks.
+pub fn warnings(settings: &Settings) -> Vec<String> {
+    let warning = |template: &TemplateSettings| {
+        let mistake = check(template, settings.vault.is_some()).err()?;
+        Some(format!("the template for {} cannot be rendered: {mistake}", template.destination))
+    };
+    settings.templates.iter().filter_map(warning).collect()
+}
+
+fn check(template: &TemplateSettings, has_vault: bool) -> Result<(), String> {
+    let text = contents(template)?;
+    if !template.renderer.is_empty() {
+        return Ok(());
+    }
+    source(template)?;
+    let for_each = format!("{{{{ {} }}}}", template.for_each.trim().trim_matches(['{', '}']));
+    if !has_vault && (calls_vault(text, &template.delimiters) || calls_vault(for_each, &Delimiters::default())) {
+        return Err("it reads from Vault, which is not configured: add a vault block, and set its address or the \
+                    agent's VAULT_ADDR"
+            .to_owned());
+    }
+    Ok(())
+}
+
+fn calls_vault(text: String, delimiters: &Delimiters) -> bool {
+    let calls = VaultCalls::default();
+    Template::parse("", text, delimiters, &calls).is_ok() && calls.0.get()
+}
+
+/// Records whether the parser looks up a Vault function.
+#[derive(Default)]
+struct VaultCalls(Cell<bool>);
+
+impl Functions for VaultCalls {
+    fn knows(&self, name: &str) -> bool {
+        self.0.set(self.0.get() || matches!(name, "secret" | "secrets" | "pkiCert"));
+        Dialect::ConsulTemplate.knows(name)
+    }
+
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+        Dialect::ConsulTemplate.call(name, arguments)
+    }
+
+    fn execute_template(&self) -> &'static str {
+        Dialect::ConsulTemplate.execute_template()
+    }
+}
