@@ -1,6 +1,7 @@
 """A Kubernetes API server with one pod. Arguments: listen address, pod address, certificate, key and CA file.
 
 It prints its port. It accepts the bearer token `sesame` or a client certificate, and lists the pod on the second page.
+The first page has only a pod with an invalid port annotation.
 """
 
 import json
@@ -21,7 +22,9 @@ class Handler(BaseHTTPRequestHandler):
         elif url.path != "/api/v1/namespaces/infra/pods" or query.get("labelSelector") != ["app in (a, b)"]:
             self.respond(200, {"kind": "PodList", "items": []})
         elif query.get("continue") != ["page 2"]:
-            self.respond(200, {"kind": "PodList", "metadata": {"continue": "page 2"}, "items": []})
+            metadata = {"name": "typo", "annotations": {"consul.hashicorp.com/auto-join-port": "sref"}}
+            pod = {"metadata": metadata, "status": {"phase": "Running", "podIP": sys.argv[2]}}
+            self.respond(200, {"kind": "PodList", "metadata": {"continue": "page 2"}, "items": [pod]})
         else:
             self.respond(200, {"kind": "PodList", "items": [{"status": {"phase": "Running", "podIP": sys.argv[2]}}]})
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use agent_cluster::login::http::below;
 use agent_core::auto_join::{PodQuery, pods};
 use agent_runtime::env::Env;
-use serde_json::Value;
+use serde_json::{Value, json};
 use url::Url;
 
 use super::kubeconfig::ApiServer;
@@ -18,6 +18,12 @@ const ADDRESSES_MAX: usize = 32;
 
 /// Keeps a page well below the size limit of a response.
 const PODS_PER_PAGE: &str = "10";
+
+/// The pod annotation with the gossip port.
+const PORT_ANNOTATION: &str = "consul.hashicorp.com/auto-join-port";
+
+/// The most skipped pods that one listing logs.
+const WARNINGS_MAX: usize = 10;
 
 /// Reads the credentials on every call, because Kubernetes rotates service account tokens.
 pub(super) async fn pod_addresses(query: &PodQuery) -> Result<Vec<String>, String> {
@@ -32,6 +38,7 @@ pub(super) async fn pod_addresses(query: &PodQuery) -> Result<Vec<String>, Strin
 
 async fn list(server: &ApiServer, query: &PodQuery) -> Result<Vec<String>, String> {
     let (mut addresses, mut next_page) = (Vec::new(), String::new());
+    let mut warnings = 0;
     loop {
         let mut url = below(&server.url, &format!("/api/v1/namespaces/{}/pods", query.namespace));
         let parameters = [
@@ -42,12 +49,34 @@ async fn list(server: &ApiServer, query: &PodQuery) -> Result<Vec<String>, Strin
         ];
         url.query_pairs_mut().extend_pairs(parameters.iter().filter(|(_, value)| !value.is_empty()));
         let page = get(server, &url).await?;
+        let listed = page["items"].as_array().into_iter().flatten();
+        for pod in listed.filter(|pod| has_invalid_port(pod, query.host_network)).take(WARNINGS_MAX - warnings) {
+            warn_of_invalid_port(pod, query);
+            warnings += 1;
+        }
         addresses.extend(pods::addresses(&page, query.host_network).take(ADDRESSES_MAX - addresses.len()));
         next_page = page["metadata"]["continue"].as_str().unwrap_or_default().to_owned();
         if next_page.is_empty() || addresses.len() == ADDRESSES_MAX {
             return Ok(addresses);
         }
     }
+}
+
+/// Whether a pod is skipped only because of its port annotation.
+fn has_invalid_port(pod: &Value, host_network: bool) -> bool {
+    let is_joined = |pod: &Value| pods::addresses(&json!({"items": [pod]}), host_network).next().is_some();
+    !is_joined(pod) && is_joined(&json!({"status": pod["status"]}))
+}
+
+fn warn_of_invalid_port(pod: &Value, query: &PodQuery) {
+    let text = |value: &Value| value.as_str().unwrap_or_default().chars().take(253).collect::<String>();
+    let (name, port) = (text(&pod["metadata"]["name"]), text(&pod["metadata"]["annotations"][PORT_ANNOTATION]));
+    let named = if query.host_network { "a container port with a hostPort" } else { "a container port" };
+    tracing::warn!(
+        "provider=k8s: skipping pod {name:?} in namespace {}: the annotation {PORT_ANNOTATION} must be a port number \
+         or the name of {named}, not {port:?}",
+        query.namespace
+    );
 }
 
 /// Sends one request. Follows no redirects, and sends credentials only over TLS.

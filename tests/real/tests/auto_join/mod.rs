@@ -93,6 +93,12 @@ fn an_agent_joins_the_pods_that_a_kubeconfig_lets_it_list() {
         client.wait_for_line(expected);
     }
     assert!(client.command(&["members"]).1.contains("server "));
+    assert!(
+        client
+            .said()
+            .iter()
+            .any(|line| line.contains("skipping pod") && line.contains("typo") && line.contains("sref"))
+    );
     assert!(!client.said().iter().any(|line| line.contains("sesame") || line.contains("hunter2")));
 
     let data = |file: &str| BASE64_STANDARD.encode(fs::read(directory.path().join(file)).unwrap());
