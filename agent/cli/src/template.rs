@@ -11,12 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use agent_api::{Address, Config};
 use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::host_addresses;
-use agent_runtime::telemetry::CommandLog;
+use agent_runtime::telemetry::{CommandLog, Level};
 use agent_template::settings::{Consul, load};
-use agent_template::{Control, Exit, Runner, STOP_SIGNALS, Settings, SystemHost};
+use agent_template::{Control, Exit, Runner, STOP_SIGNALS, Settings, SystemHost, check_templates};
 use rustix::process::Signal;
+use serde_json::{Map, Value};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use super::client::Client;
 use super::command::{BASE, Command, Failure, Invocation};
@@ -61,22 +63,43 @@ fn template(run: &mut Invocation) -> Result<(), Failure> {
     let wrong = |message: String, code| Failure { message, code };
     run.no_args().map_err(|failure| wrong(failure.message, WRONG_FLAGS))?;
     let keys = keys(&run.flags).map_err(|reason| wrong(reason, WRONG_FLAGS))?;
-    let paths = run.flags.all("config").to_vec();
+    let sources = Arc::new(Sources { paths: run.flags.all("config").to_vec(), keys });
     loop {
-        let settings = load(&paths, &keys).map_err(|reason| wrong(reason, WRONG_CONFIGURATION))?;
-        if settings.templates.is_empty() && settings.exec.is_none() {
-            let reason = "no template is configured: use -template, or -config with a template block".to_owned();
-            return Err(wrong(reason, WRONG_CONFIGURATION));
-        }
+        let settings = sources.load().map_err(|reason| wrong(reason, WRONG_CONFIGURATION))?;
         for warning in &settings.warnings {
             run.eprint_line(warning);
         }
         let _pid_file = PidFile::write(settings.pid_file.as_deref()).map_err(|reason| wrong(reason, FAILED))?;
-        match execute(run, settings)? {
+        match execute(run, settings, &sources)? {
             Next::Reload => run.eprint_line("Reloading configuration..."),
             Next::End => return Ok(()),
         }
     }
+}
+
+/// The configuration files, and the settings from flags.
+struct Sources {
+    paths: Vec<String>,
+    keys: Map<String, Value>,
+}
+
+impl Sources {
+    fn load(&self) -> Result<Settings, String> {
+        let settings = load(&self.paths, &self.keys)?;
+        if settings.templates.is_empty() && settings.exec.is_none() {
+            return Err("no template is configured: use -template, or -config with a template block".to_owned());
+        }
+        Ok(settings)
+    }
+}
+
+/// Checks the configuration and the templates before a reload stops the current session.
+async fn check_reload(run: &Invocation<'_>, sources: &Arc<Sources>) -> Result<(), String> {
+    let sources = Arc::clone(sources);
+    let loaded =
+        spawn_blocking(move || sources.load().and_then(|settings| check_templates(&settings).map(|()| settings)));
+    let settings = loaded.await.map_err(|error| error.to_string())??;
+    client_settings(&settings.consul, run.variable).map(drop)
 }
 
 /// What follows a session.
@@ -100,7 +123,7 @@ impl Intent {
             return Control::Stop;
         }
         let is_kill = Some(signal) == settings.kill_signal;
-        // During a reload, there is no child process that could act on a stop signal.
+        // A stop signal cancels a reload, whatever the old child process does with it.
         if is_kill || self.reload.load(Ordering::SeqCst) && STOP_SIGNALS.contains(&signal) {
             self.stop.store(true, Ordering::SeqCst);
         }
@@ -113,15 +136,14 @@ impl Intent {
     }
 }
 
-fn execute(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
+fn execute(run: &Invocation, settings: Settings, sources: &Arc<Sources>) -> Result<Next, Failure> {
     let failed = |reason: String| Failure { message: reason, code: FAILED };
     let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
     let variables = variables(&client);
     let client = Client::new(client, run.reachability).map_err(failed)?;
     let log = CommandLog::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
-    let settings = Arc::new(settings);
     let runner = Runner {
-        settings: settings.clone(),
+        settings: Arc::new(settings),
         is_dry: run.flags.bool("dry"),
         data: client.template_source(),
         host: SystemHost { addresses: host_addresses },
@@ -131,29 +153,7 @@ fn execute(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
         states: None,
         manager: Some(ServiceManager::from_environment().map_err(failed)?),
     };
-    let (ended, reloads) = client
-        .wait_for(async {
-            let (controls, mut ordered) = mpsc::channel(16);
-            // Control messages that arrive while the child process stops are never read, so the intent is kept here.
-            let intent = Arc::new(Intent::default());
-            let mut tasks = tokio::task::JoinSet::new();
-            for known in signals(&settings) {
-                let mut heard = signal(SignalKind::from_raw(known.as_raw())).map_err(|error| error.to_string())?;
-                let (controls, intent, settings) = (controls.clone(), intent.clone(), settings.clone());
-                tasks.spawn(async move {
-                    while heard.recv().await.is_some() {
-                        if controls.send(intent.record(known, &settings)).await.is_err() {
-                            return;
-                        }
-                    }
-                });
-            }
-            let ended = runner.run(&mut ordered).await;
-            // Lets the listeners record a signal that has just arrived.
-            tokio::task::yield_now().await;
-            Ok::<_, String>((ended, intent.reloads()))
-        })
-        .map_err(failed)?;
+    let (ended, reloads) = client.wait_for(run_with_signals(run, &runner, sources)).map_err(failed)?;
     match ended {
         Exit::Done | Exit::ChildExited(0) => Ok(Next::End),
         Exit::Stopped if reloads => Ok(Next::Reload),
@@ -161,6 +161,50 @@ fn execute(run: &Invocation, settings: Settings) -> Result<Next, Failure> {
         Exit::ChildExited(code) => Err(Failure { message: format!("child process exited with code {code}"), code }),
         Exit::Failed(reason) => Err(failed(reason)),
     }
+}
+
+/// Runs one session. Returns why it ended, and whether a reload was requested.
+async fn run_with_signals(
+    run: &Invocation<'_>,
+    runner: &Runner,
+    sources: &Arc<Sources>,
+) -> Result<(Exit, bool), String> {
+    let settings = &runner.settings;
+    let (sender, mut received) = mpsc::channel(16);
+    let mut listeners = JoinSet::new();
+    for known in signals(settings) {
+        let mut heard = signal(SignalKind::from_raw(known.as_raw())).map_err(|error| error.to_string())?;
+        let sender = sender.clone();
+        listeners.spawn(async move { while heard.recv().await.is_some() && sender.send(known).await.is_ok() {} });
+    }
+    let (controls, mut ordered) = mpsc::channel(16);
+    let intent = Intent::default();
+    let dispatch = async {
+        while let Some(signal) = received.recv().await {
+            if Some(signal) == settings.reload_signal
+                && let Err(reason) = check_reload(run, sources).await
+            {
+                (runner.report)(Level::Error, &format!("reload failed, keeping the current configuration: {reason}"));
+                continue;
+            }
+            // The receiver outlives this future.
+            let _ = controls.send(intent.record(signal, settings)).await;
+        }
+        std::future::pending().await
+    };
+    let ended = tokio::select! {
+        biased;
+        ended = runner.run(&mut ordered) => ended,
+        ended = dispatch => ended,
+    };
+    // A stop signal that has just arrived must still cancel a reload.
+    tokio::task::yield_now().await;
+    while let Ok(signal) = received.try_recv() {
+        if Some(signal) != settings.reload_signal {
+            intent.record(signal, settings);
+        }
+    }
+    Ok((ended, intent.reloads()))
 }
 
 /// The signals that are always handled. Without a child process, the runner ignores those that do not mean "stop".

@@ -19,6 +19,7 @@ use tokio::time::Instant as TokioInstant;
 
 use super::data_errors::DataErrors;
 use super::host::SystemHost;
+use super::notices::Notices;
 use super::output::Output;
 use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
 use super::product::Product;
@@ -141,10 +142,15 @@ impl Runner {
         }
         let mut program = None;
         let ended = self.follow_all(prepared, &mut program, controls).await.unwrap_or_else(Exit::Failed);
-        if let Some(program) = &mut program {
-            program.end().await;
+        let Some(program) = &mut program else { return ended };
+        if !program.end(controls).await.stop {
+            return ended;
         }
-        ended
+        // The stop request has been consumed, so the caller must not start another session.
+        if let Exit::Failed(reason) = &ended {
+            (self.report)(Level::Error, reason);
+        }
+        Exit::Stopped
     }
 
     async fn follow_all(
@@ -176,8 +182,9 @@ impl Runner {
         let _plugin_tasks = self.start_plugins(prepared.by_plugin, &options, &results_tx);
         let mut followed = self.followed(prepared.renderer, prepared.places, options, tx);
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
+        let mut notices = Notices::new(&self.report);
         loop {
-            let mut products = self.step(&mut followed, output).await?;
+            let mut products = self.step(&mut followed, output, &mut notices).await?;
             while let Ok((place, made)) = made.try_recv() {
                 self.add_made(place, made, &mut products, output)?;
             }
@@ -199,10 +206,12 @@ impl Runner {
                     false => None,
                 },
                 code = ended(program) => return Ok(Exit::ChildExited(code)),
-                () = sleep_until(reload_at) => {
-                    if let Some(program) = program {
-                        program.reload().await?;
-                    }
+                () = sleep_until(reload_at) => match reload(program, controls).await? {
+                    Some(exit) => return Ok(exit),
+                    None => None,
+                },
+                () = sleep_until(notices.waiting_due()), if program.is_none() => {
+                    notices.log_waiting();
                     None
                 }
                 () = sleep_until(retry_at) => output.retry_commands().await.map(|()| None)?,
@@ -222,7 +231,7 @@ impl Runner {
             };
             while let Some(told) = next {
                 followed.data_errors.observe(&told, TokioInstant::now());
-                self.take_in(&mut followed.renderer, told)?;
+                self.take_in(&mut followed.renderer, told, &mut notices)?;
                 next = updates.try_recv().ok();
             }
         }
@@ -245,7 +254,12 @@ impl Runner {
     }
 
     /// Runs the templates that have to be, and follows what they read now. Returns what they have made.
-    async fn step(&self, followed: &mut Followed, output: &Output<'_>) -> Result<Vec<(usize, Product)>, String> {
+    async fn step(
+        &self,
+        followed: &mut Followed,
+        output: &Output<'_>,
+        notices: &mut Notices,
+    ) -> Result<Vec<(usize, Product)>, String> {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
         let (host, now) = (self.host.clone(), Instant::from_start(followed.begun.elapsed()));
         // Templates may run programs and take a while.
@@ -255,6 +269,9 @@ impl Runner {
         });
         let step;
         (followed.renderer, step) = stepped.await.map_err(|error| error.to_string())?;
+        if self.settings.exec.is_some() && !self.is_dry && !output.is_complete() {
+            notices.track(&step.waiting, step.rendered.iter().map(|(place, _)| *place));
+        }
         for gone in &step.forget {
             followed.tasks.remove(gone);
         }
@@ -299,7 +316,7 @@ impl Runner {
     /// Starts the program once all files are there, and tells it when they have changed. Returns why the session is over, if it is.
     fn tell_program(&self, program: &mut Option<SupervisedProcess>, is_changed: bool) -> Result<Option<Exit>, String> {
         if let Some(exec) = self.settings.exec.as_ref().filter(|_| program.is_none() && !self.is_dry) {
-            *program = Some(SupervisedProcess::start(exec, &self.variables)?);
+            *program = Some(SupervisedProcess::start(exec, &self.variables, &self.report)?);
         } else if let Some(program) = program.as_mut().filter(|_| is_changed) {
             program.schedule_reload();
         }
@@ -341,7 +358,7 @@ impl Runner {
         Ok(())
     }
 
-    fn take_in(&self, renderer: &mut Renderer, updates: Update) -> Result<(), String> {
+    fn take_in(&self, renderer: &mut Renderer, updates: Update, notices: &mut Notices) -> Result<(), String> {
         match updates {
             Update::Known(dependency, value) => renderer.learn(&dependency, value),
             Update::Recovered(_) => {}
@@ -350,13 +367,19 @@ impl Runner {
             {
                 return Err(format!("{dependency}: {reason}"));
             }
-            Update::Failed(dependency, reason, wait) => {
-                (self.report)(Level::Warn, &format!("{dependency}: {reason} (retrying in {wait:?})"));
-            }
+            Update::Failed(dependency, reason, wait) => notices.retrying(&dependency, &reason.text, wait),
             Update::RetriesExhausted(dependency, reason) => return Err(format!("{dependency}: {reason}")),
         }
         Ok(())
     }
+}
+
+/// Reads and parses the templates of a runner without plugins. Blocks.
+///
+/// # Errors
+/// The mistake that would stop the runner at its start.
+pub fn check_templates(settings: &Settings) -> Result<(), String> {
+    prepare(settings, None).map(drop)
 }
 
 /// Reads all templates. `identity` is the node and data centre that plugins are told.
@@ -427,6 +450,17 @@ pub(crate) fn contents(settings: &TemplateSettings) -> Result<String, String> {
 fn must_stop(control: Option<Control>, program: Option<&SupervisedProcess>) -> bool {
     let Some(Control::Signal(signal)) = control else { return true };
     program.inspect(|program| program.signal(signal)).is_none() && STOP_SIGNALS.contains(&signal)
+}
+
+/// Reloads the supervised process. Returns why the session is over, if it is.
+async fn reload(
+    program: &mut Option<SupervisedProcess>,
+    controls: &mut mpsc::Receiver<Control>,
+) -> Result<Option<Exit>, String> {
+    match program {
+        Some(program) => program.reload(controls).await,
+        None => Ok(None),
+    }
 }
 
 /// The exit code of the supervised program, once it ends.

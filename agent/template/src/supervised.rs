@@ -1,26 +1,58 @@
 //! The child process of exec mode: its signals, its reloads and its end.
 
-use std::os::unix::process::ExitStatusExt;
+use std::io::{IsTerminal, stdin};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use agent_runtime::telemetry::Level;
 use rand::RngExt;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, test_kill_process_group, waitpgid};
 use tokio::process::Child;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::exec::Exec;
 use super::program::{Variables, code_of, spawn};
+use super::runner::{Control, Exit, Report, STOP_SIGNALS};
 
 /// How often a stopping process group is checked.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long to wait for killed processes to release their ports and files.
+const KILLED_WAIT: Duration = Duration::from_secs(1);
+
+/// The requests that arrived while the process was stopping.
+#[derive(Default)]
+pub struct Interruptions {
+    /// [`Control::Stop`], or the end of the channel.
+    pub stop: bool,
+    /// One of [`STOP_SIGNALS`].
+    stop_signal: bool,
+}
+
+impl Interruptions {
+    /// Records a request, and returns the signal to forward.
+    fn record(&mut self, control: Option<Control>) -> Option<Signal> {
+        let Some(Control::Signal(signal)) = control else {
+            self.stop = true;
+            return None;
+        };
+        self.stop_signal |= STOP_SIGNALS.contains(&signal);
+        Some(signal)
+    }
+}
 
 /// The supervised process. It is killed when this is dropped.
 pub struct SupervisedProcess {
     exec: Exec,
     variables: Variables,
     child: Child,
-    /// The process group of a command line. As in consul-template, all its processes receive the signals.
+    report: Report,
+    /// The process's own group, until that is empty.
     group: Option<Pid>,
+    /// Whether the whole group receives the signals, as consul-template does it for a command line.
+    signals_group: bool,
     /// When the pending reload is due.
     reload_at: Option<Instant>,
 }
@@ -30,30 +62,42 @@ impl SupervisedProcess {
     ///
     /// # Errors
     /// The process could not be started.
-    pub fn start(exec: &Exec, variables: &Variables) -> Result<SupervisedProcess, String> {
+    pub fn start(exec: &Exec, variables: &Variables, report: &Report) -> Result<SupervisedProcess, String> {
         let has_arguments = matches!(&exec.command[..], [line] if line.trim().contains(' '));
+        // Only the foreground process group can read from a terminal.
+        let needs_group = has_arguments || !stdin().is_terminal();
         let (child, is_shell) = spawn(exec, variables, usize::MAX, |command, is_shell| {
-            if is_shell || has_arguments {
+            if is_shell || needs_group {
                 command.process_group(0);
             }
         })?;
-        let group = pid_of(&child).filter(|_| is_shell || has_arguments);
-        Ok(SupervisedProcess { exec: exec.clone(), variables: variables.clone(), child, group, reload_at: None })
+        Ok(SupervisedProcess {
+            exec: exec.clone(),
+            variables: variables.clone(),
+            report: Arc::clone(report),
+            group: pid_of(&child).filter(|_| is_shell || needs_group),
+            signals_group: is_shell || has_arguments,
+            child,
+            reload_at: None,
+        })
     }
 
     /// Waits until the process exits, and returns its exit code. The future may be dropped.
     pub async fn ended(&mut self) -> u8 {
-        let status = self.child.wait().await;
-        // A shell that dies of a signal abandons its children, so `end` must still stop them.
-        if status.as_ref().is_ok_and(|status| status.signal().is_none()) {
-            self.group = None;
-        }
-        status.map_or(1, code_of)
+        self.child.wait().await.map_or(1, code_of)
     }
 
-    /// Sends a signal to the process, or to its group.
+    /// Sends a signal to the process. Its group receives it for a command line, or once the process has exited.
     pub fn signal(&self, signal: Signal) {
-        // The process may have exited just now.
+        match pid_of(&self.child) {
+            // The process may have exited just now.
+            Some(process) if !self.signals_group => _ = kill_process(process, signal),
+            _ => self.signal_all(signal),
+        }
+    }
+
+    fn signal_all(&self, signal: Signal) {
+        // The processes may have exited just now.
         let _ = match (self.group, pid_of(&self.child)) {
             (Some(group), _) => kill_process_group(group, signal),
             (None, Some(process)) => kill_process(process, signal),
@@ -72,42 +116,95 @@ impl SupervisedProcess {
         self.reload_at
     }
 
-    /// Sends the reload signal, or restarts the process if there is none.
+    /// Sends the reload signal, or restarts the process if there is none. Returns why the session is over if a stop
+    /// was requested during the restart.
     ///
     /// # Errors
     /// The process could not be restarted.
-    pub async fn reload(&mut self) -> Result<(), String> {
+    pub async fn reload(&mut self, controls: &mut mpsc::Receiver<Control>) -> Result<Option<Exit>, String> {
         self.reload_at = None;
-        match self.exec.reload_signal {
-            Some(signal) => self.signal(signal),
-            None => {
-                self.end().await;
-                *self = SupervisedProcess::start(&self.exec, &self.variables)?;
-            }
+        if let Some(signal) = self.exec.reload_signal {
+            self.signal(signal);
+            return Ok(None);
         }
-        Ok(())
+        let mut interruptions = self.end(controls).await;
+        while let Ok(control) = controls.try_recv() {
+            interruptions.record(Some(control));
+        }
+        if interruptions.stop_signal {
+            return Ok(Some(Exit::ChildExited(self.ended().await)));
+        }
+        if interruptions.stop {
+            return Ok(Some(Exit::Stopped));
+        }
+        *self = SupervisedProcess::start(&self.exec, &self.variables, &self.report)?;
+        Ok(None)
     }
 
-    /// Sends the kill signal, and waits for the process and its group. Kills them after the kill timeout.
-    pub async fn end(&mut self) {
-        self.signal(self.exec.kill_signal);
-        let exited = timeout(self.exec.kill_timeout, async {
-            self.ended().await;
+    /// Stops the process and then the rest of its group, and forwards signals meanwhile. Kills whatever remains after
+    /// the kill timeout.
+    pub async fn end(&mut self, controls: &mut mpsc::Receiver<Control>) -> Interruptions {
+        let is_running = self.child.id().is_some();
+        if is_running {
+            self.signal(self.exec.kill_signal);
+        }
+        let mut is_group_signaled = is_running && self.signals_group;
+        let (mut interruptions, mut is_open) = (Interruptions::default(), true);
+        let mut deadline = pin!(sleep(self.exec.kill_timeout));
+        while self.child.id().is_some() || self.group.is_some_and(has_members) {
+            let is_running = self.child.id().is_some();
+            if !is_running && !is_group_signaled {
+                // A shell starts its background jobs with SIGINT ignored.
+                self.signal_all(if self.exec.kill_signal == Signal::INT {
+                    Signal::TERM
+                } else {
+                    self.exec.kill_signal
+                });
+                is_group_signaled = true;
+            }
+            tokio::select! {
+                biased;
+                _ = self.child.wait(), if is_running => {}
+                () = &mut deadline => {
+                    self.kill().await;
+                    break;
+                }
+                control = controls.recv(), if is_open => {
+                    is_open = control.is_some();
+                    if let Some(signal) = interruptions.record(control) {
+                        self.signal(signal);
+                    }
+                }
+                () = sleep(GROUP_POLL_INTERVAL), if !is_running => {}
+            }
+        }
+        self.group = None;
+        interruptions
+    }
+
+    async fn kill(&mut self) {
+        let what = if self.child.id().is_some() { "the child process" } else { "the child's remaining processes" };
+        let limit = self.exec.kill_timeout;
+        (self.report)(
+            Level::Warn,
+            &format!("{what} did not exit within exec.kill_timeout ({limit:?}): sending SIGKILL"),
+        );
+        self.signal_all(Signal::KILL);
+        // The process itself may have moved to another group.
+        let _ = self.child.kill().await;
+        // A zombie that its new parent does not reap stays in the group.
+        let _ = timeout(KILLED_WAIT, async {
             while self.group.is_some_and(has_members) {
                 sleep(GROUP_POLL_INTERVAL).await;
             }
-        });
-        if exited.await.is_err() {
-            self.signal(Signal::KILL);
-            self.ended().await;
-        }
-        self.group = None;
+        })
+        .await;
     }
 }
 
 impl Drop for SupervisedProcess {
     fn drop(&mut self) {
-        self.signal(Signal::KILL);
+        self.signal_all(Signal::KILL);
     }
 }
 

@@ -15,13 +15,36 @@ while :; do sleep 0.05; done
 
 /// Starts exec mode with a template of the file `input`, and waits for the program.
 fn supervise(folder: &Path, words: &[&str]) -> Running {
-    let program = config_file(folder, "program", PROGRAM);
-    fs::set_permissions(program, fs::Permissions::from_mode(0o755)).expect("our own file");
+    script(folder, "program", PROGRAM);
     config_file(folder, "input", "1");
     config_file(folder, "t", r#"{{ file "input" }}"#);
-    let running = Running::start(template(folder, own_address(), &[&["-template=t:out"], words].concat()));
+    let running = start_logged(folder, words);
     wait_for(&folder.join("log"), "started\n");
     running
+}
+
+fn script(folder: &Path, name: &str, text: &str) {
+    fs::set_permissions(config_file(folder, name, text), fs::Permissions::from_mode(0o755)).expect("our own file");
+}
+
+/// Renders `t` without a terminal, and logs to the file `stderr`.
+fn start_logged(folder: &Path, words: &[&str]) -> Running {
+    let mut command = template(folder, own_address(), &[&["-template=t:out"], words].concat());
+    command.stdin(Stdio::null()).stderr(fs::File::create(folder.join("stderr")).expect("our own file"));
+    Running(command.spawn().expect("the binary can be started"))
+}
+
+fn wait_for_message(folder: &Path, text: &str) -> String {
+    until(PATIENCE, text, || fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.contains(text)))
+}
+
+fn program_id(folder: &Path) -> String {
+    fs::read_to_string(folder.join("pid")).expect("the program has started").trim().to_owned()
+}
+
+fn wait_for_exit(id: &str) {
+    let is_running = || fs::read_to_string(format!("/proc/{id}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
+    until(PATIENCE, "exit of the program", || (!is_running()).then_some(()));
 }
 
 fn change(folder: &Path, text: &str) {
@@ -51,7 +74,7 @@ fn a_shell_that_dies_of_the_reload_signal_leaves_no_orphan() {
     let mut running = supervise(folder, &["-exec", "./program; true", "-exec-reload-signal=SIGHUP"]);
     change(folder, "2");
     assert_eq!(running.code(), Some(129));
-    assert!(fs::read_to_string(folder.join("log")).unwrap().contains("INT\n"), "the program was stopped");
+    wait_for_exit(&program_id(folder));
 }
 
 #[test]
@@ -105,8 +128,102 @@ fn a_stop_signal_during_a_reload_is_not_lost() {
         running.signal(Signal::HUP);
         wait_for(&log, "started\nALRM\n");
         running.signal(signal);
-        let child = fs::read_to_string(folder.join("pid")).unwrap().trim().parse().unwrap();
-        kill_process(Pid::from_raw(child).unwrap(), Signal::TERM).unwrap();
+        if signal == Signal::INT {
+            // Unlike SIGTERM, the kill signal is not forwarded.
+            kill_process(Pid::from_raw(program_id(folder).parse().unwrap()).unwrap(), Signal::TERM).unwrap();
+        }
         assert_eq!(running.code(), Some(12));
     }
+}
+
+#[test]
+fn a_wrapper_receives_signals_alone_and_leaves_no_process_behind() {
+    let directory = tempfile::tempdir().unwrap();
+    let (folder, log) = (directory.path(), directory.path().join("log"));
+    let wrapper = "#!/bin/sh\ntrap 'echo wrapper >>log' ALRM\n./program &\nwhile :; do sleep 0.05; done\n";
+    script(folder, "wrapper", wrapper);
+    let mut running = supervise(folder, &["-exec=./wrapper", "-exec-kill-timeout=5s"]);
+    let first = program_id(folder);
+    running.signal(Signal::ALARM);
+    wait_for(&log, "started\nwrapper\n");
+    change(folder, "2");
+    wait_for(&log, "started\nwrapper\nstarted\n");
+    wait_for_exit(&first);
+    running.signal(Signal::INT);
+    assert_eq!(running.code(), Some(12));
+    wait_for_exit(&program_id(folder));
+}
+
+#[test]
+fn a_child_that_exits_leaves_no_background_process() {
+    for command in ["-exec=./wrapper", "-exec=./wrapper; exit 3"] {
+        let directory = tempfile::tempdir().unwrap();
+        let folder = directory.path();
+        script(folder, "wrapper", "#!/bin/sh\nsleep 600 &\necho $! >pid\nexit 3\n");
+        config_file(folder, "t", "x");
+        assert_eq!(start_logged(folder, &[command, "-exec-kill-timeout=5s"]).code(), Some(3));
+        wait_for_exit(&program_id(folder));
+    }
+}
+
+#[test]
+fn a_reload_with_a_mistake_keeps_the_child_and_missing_data_is_logged() {
+    let directory = tempfile::tempdir().unwrap();
+    let (folder, log) = (directory.path(), directory.path().join("log"));
+    config_file(folder, "c.hcl", "");
+    let mut running = supervise(folder, &["-exec=./program", "-config=c.hcl"]);
+    config_file(folder, "c.hcl", "exec {{");
+    running.signal(Signal::HUP);
+    wait_for_message(folder, "keeping the current configuration: c.hcl");
+    config_file(folder, "c.hcl", "");
+    config_file(folder, "t", "{{ misspelled }}");
+    running.signal(Signal::HUP);
+    wait_for_message(folder, "misspelled");
+    running.signal(Signal::ALARM);
+    wait_for(&log, "started\nALRM\n");
+
+    config_file(folder, "t", r#"{{ file "late" }}"#);
+    running.signal(Signal::HUP);
+    wait_for_message(folder, "the child process has not started: templates are waiting for file(late)");
+    config_file(folder, "late", "x");
+    wait_for(&log, "started\nALRM\nINT\nstarted\n");
+    running.signal(Signal::INT);
+    assert_eq!(running.code(), Some(12));
+}
+
+#[test]
+fn a_stop_signal_during_a_restart_reaches_the_old_child_and_no_new_one_starts() {
+    let directory = tempfile::tempdir().unwrap();
+    let (folder, log) = (directory.path(), directory.path().join("log"));
+    let mut running = supervise(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"]);
+    change(folder, "2");
+    wait_for(&log, "started\nALRM\n");
+    running.signal(Signal::TERM);
+    assert_eq!(running.code(), Some(7));
+    assert_eq!(fs::read_to_string(log).unwrap(), "started\nALRM\n");
+}
+
+#[test]
+fn killing_a_child_after_the_timeout_is_logged() {
+    let directory = tempfile::tempdir().unwrap();
+    let folder = directory.path();
+    let mut running = supervise(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=50ms"]);
+    running.signal(Signal::INT);
+    assert_eq!(running.code(), Some(12));
+    wait_for_message(folder, "the child process did not exit within exec.kill_timeout (50ms)");
+    wait_for_exit(&program_id(folder));
+}
+
+#[test]
+fn an_outage_logs_one_warning_for_all_keys() {
+    let directory = tempfile::tempdir().unwrap();
+    let folder = directory.path();
+    config_file(folder, "t", &(0..20).map(|key| format!(r#"{{{{ key "k{key}" }}}}"#)).collect::<Vec<_>>().concat());
+    // No agent listens at this test's address.
+    let _running =
+        start_logged(folder, &["-log-level=debug", "-consul-retry-backoff=1h", "-consul-retry-max-backoff=1h"]);
+    let log = until(PATIENCE, "a failure of each key", || {
+        fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.matches("retrying in").count() == 20)
+    });
+    assert_eq!(log.matches("[WARN]").count(), 1, "{log}");
 }

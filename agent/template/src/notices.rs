@@ -1,0 +1,82 @@
+//! Logs failing queries and the data that a child process is waiting for, without flooding the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_render::Dependency;
+use agent_runtime::telemetry::Level;
+use tokio::time::Instant;
+
+use super::runner::Report;
+
+/// How long data may be missing before that is logged. All data is missing until its first response.
+const WAITING_DELAY: Duration = Duration::from_secs(2);
+
+/// The most dependencies that one message names.
+const NAMES_MAX: usize = 5;
+
+/// The log state of one session.
+pub struct Notices {
+    report: Report,
+    /// The recently logged causes of failures, each with the end of its retry round.
+    rounds: BTreeMap<String, Instant>,
+    /// The missing data of each template.
+    missing: BTreeMap<usize, Vec<Dependency>>,
+    waiting_due: Option<Instant>,
+}
+
+impl Notices {
+    /// Creates the state.
+    pub fn new(report: &Report) -> Notices {
+        Notices { report: Arc::clone(report), rounds: BTreeMap::new(), missing: BTreeMap::new(), waiting_due: None }
+    }
+
+    /// Logs a failed query: as a warning if it is the first with this cause in its retry round, else at debug level.
+    pub fn retrying(&mut self, dependency: &Dependency, reason: &str, wait: Duration) {
+        let now = Instant::now();
+        self.rounds.retain(|_, end| *end > now);
+        // The start of a query's error may contain its URL, which differs for each key.
+        let cause = match dependency {
+            Dependency::File { .. } | Dependency::Vault(_) => reason,
+            _ => reason.rsplit(": ").next().unwrap_or(reason),
+        };
+        let mut level = Level::Debug;
+        if !self.rounds.contains_key(cause) {
+            self.rounds.insert(cause.to_owned(), now + wait);
+            level = Level::Warn;
+        }
+        (self.report)(level, &format!("{dependency}: {reason} (retrying in {wait:?})"));
+    }
+
+    /// Records which templates lack data, and which have been rendered.
+    pub fn track(&mut self, waiting: &[(usize, Vec<Dependency>)], rendered: impl Iterator<Item = usize>) {
+        for place in rendered {
+            self.missing.remove(&place);
+        }
+        for (place, missing) in waiting {
+            if self.missing.insert(*place, missing.clone()).as_ref() != Some(missing) {
+                self.waiting_due.get_or_insert_with(|| Instant::now() + WAITING_DELAY);
+            }
+        }
+    }
+
+    /// When to call [`Notices::log_waiting`].
+    pub fn waiting_due(&self) -> Option<Instant> {
+        self.waiting_due
+    }
+
+    /// Logs the data that keeps the child process from starting.
+    pub fn log_waiting(&mut self) {
+        self.waiting_due = None;
+        let missing: BTreeSet<&Dependency> = self.missing.values().flatten().collect();
+        if missing.is_empty() {
+            return;
+        }
+        let mut names = missing.iter().take(NAMES_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        if missing.len() > NAMES_MAX {
+            names = format!("{names} and {} more", missing.len() - NAMES_MAX);
+        }
+        (self.report)(Level::Warn, &format!("the child process has not started: templates are waiting for {names}"));
+    }
+}
