@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use agent_api::{BlockingQuery, Rejection};
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
 use agent_runtime::env::Env;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::identity::Identity;
 use crate::listener::Caller;
-use crate::source::{ProxySource, RemoteDialer, latest, next_value};
+use crate::source::{ProxySource, RemoteDialer, latest, log_failure, next_value};
 use crate::{ProxyMetrics, Upstream};
 
 /// What a process provides to its proxies and gateways. Cheap to clone.
@@ -35,6 +36,8 @@ pub(crate) struct Context {
     pub service: String,
     pub identity: Identity,
     pub settings: watch::Receiver<Option<Arc<Settings>>>,
+    /// Whether the servers have rejected the token. An outage does not change this.
+    revoked: watch::Receiver<bool>,
     _tasks: JoinSet<()>,
 }
 
@@ -50,9 +53,27 @@ impl Context {
     pub fn start(host: &Host, service: &str) -> Arc<Context> {
         let mut tasks = JoinSet::new();
         let identity = Identity::watch(&mut tasks, Arc::clone(&host.source), service);
-        let (tx, settings) = watch::channel(None);
-        tasks.spawn(publish(Arc::clone(&host.source), service.to_owned(), tx));
-        Arc::new(Context { host: host.clone(), service: service.to_owned(), identity, settings, _tasks: tasks })
+        let ((tx, settings), (revoked_tx, revoked)) = (watch::channel(None), watch::channel(false));
+        tasks.spawn(publish(Arc::clone(&host.source), service.to_owned(), tx, revoked_tx));
+        Arc::new(Context {
+            host: host.clone(),
+            service: service.to_owned(),
+            identity,
+            settings,
+            revoked,
+            _tasks: tasks,
+        })
+    }
+
+    /// Whether the token no longer exists. The cached certificate must then not be used to call other services.
+    pub fn is_revoked(&self) -> bool {
+        *self.revoked.borrow()
+    }
+
+    /// Resolves once the token no longer exists, or the context is dropped.
+    pub fn until_revoked(&self) -> impl Future<Output = ()> + use<> {
+        let mut revoked = self.revoked.clone();
+        async move { drop(revoked.wait_for(|is_revoked| *is_revoked).await) }
     }
 
     /// The current settings. No traffic is forwarded before they are loaded, because they contain restrictions.
@@ -101,7 +122,30 @@ impl AccessEntry {
     }
 }
 
-async fn publish(source: Arc<dyn ProxySource>, name: String, tx: watch::Sender<Option<Arc<Settings>>>) {
+/// The next `mesh` entry. Every token may read it, even under `down_policy = "deny"`, so a denial shows that the token
+/// does not exist.
+async fn next_mesh_entry(query: &mut BlockingQuery<ProxySettings>, revoked: &watch::Sender<bool>) -> ProxySettings {
+    loop {
+        match query.next().await {
+            Ok(response) => {
+                revoked.send_if_modified(std::mem::take);
+                return response.value;
+            }
+            Err(error) if error.rejection().is_some_and(Rejection::is_denial) => {
+                tracing::warn!(%error, "the proxy is not forwarding traffic: its ACL token was deleted or has expired");
+                revoked.send_replace(true);
+            }
+            Err(error) => log_failure("mesh config entry", &error),
+        }
+    }
+}
+
+async fn publish(
+    source: Arc<dyn ProxySource>,
+    name: String,
+    tx: watch::Sender<Option<Arc<Settings>>>,
+    revoked: watch::Sender<bool>,
+) {
     let mut service_query = source.settings("service-defaults", &name);
     let (mut proxy_query, mut mesh_query) =
         (source.settings("proxy-defaults", "global"), source.settings("mesh", "global"));
@@ -109,7 +153,7 @@ async fn publish(source: Arc<dyn ProxySource>, name: String, tx: watch::Sender<O
     let (service, proxy, mesh) = tokio::join!(
         next_value(&mut service_query, &name),
         next_value(&mut proxy_query, "proxy-defaults"),
-        next_value(&mut mesh_query, "mesh config entry"),
+        next_mesh_entry(&mut mesh_query, &revoked),
     );
     let mut settings = Settings { service, proxy, mesh };
     loop {
@@ -118,7 +162,7 @@ async fn publish(source: Arc<dyn ProxySource>, name: String, tx: watch::Sender<O
             biased;
             next = next_value(&mut service_query, &name) => settings.service = next,
             next = next_value(&mut proxy_query, "proxy-defaults") => settings.proxy = next,
-            next = next_value(&mut mesh_query, "mesh config entry") => settings.mesh = next,
+            next = next_mesh_entry(&mut mesh_query, &revoked) => settings.mesh = next,
         }
     }
 }

@@ -8,8 +8,8 @@ use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 
 use crate::Context;
-use crate::http::{Body, reply};
-use crate::inbound::{LocalService, PlainAddress, remove_identity_headers};
+use crate::http::{Body, remove_identity_headers, reply};
+use crate::inbound::{LocalService, PlainAddress};
 
 /// The paths of one listener.
 pub(crate) struct Exposed {

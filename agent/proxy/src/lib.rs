@@ -11,7 +11,8 @@
 //! uses its cached data. The rules are in `agent_core::mesh`; this crate performs the I/O.
 //!
 //! - **Outbound.** The discovery chain selects a destination and its failover destinations, for each request or TCP
-//!   connection. The proxy tries their instances and verifies that the certificate names the expected service.
+//!   connection. The proxy tries their instances and verifies that the certificate names the expected service. It
+//!   stops when its own token is deleted.
 //! - **Inbound.** The proxy verifies the client certificate and evaluates the service's intentions locally. It checks
 //!   open connections again whenever they change, and closes them if its own token is rejected.
 //! - **Between proxies.** The TLS connection carries the service's own protocol, without negotiation. The other side

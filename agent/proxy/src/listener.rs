@@ -67,10 +67,11 @@ pub(crate) async fn bind(env: &Env, address: &str) -> Result<Box<dyn Listener>, 
     env.network.listen(&ListenAddress::Tcp(parsed)).await.map_err(|error| ListenError::Bind(address.to_owned(), error))
 }
 
-/// As [`serve`], but first binds the address, for as long as that takes.
+/// As [`serve`], but first binds the address, for as long as that takes, and then calls `opened` with it.
 pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
     env: &Env,
     address: &str,
+    opened: impl FnOnce(&str),
     shutdown: Shutdown,
     connection: impl Fn(Box<dyn Stream>, Caller, Shutdown) -> F,
 ) {
@@ -79,6 +80,7 @@ pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
         () = shutdown.requested() => return,
         listener = bind_when_free(env, address) => listener,
     };
+    opened(address);
     serve(listener, shutdown, connection).await;
 }
 
@@ -96,19 +98,19 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
         }
         open.spawn(connection(stream, Caller { address: caller }, for_connections.clone()));
     };
-    accept::connections(listener, "a proxy connection", admit, shutdown.requested(), DRAIN).await;
+    let address = listener.local_address();
+    let closed = async move {
+        shutdown.requested().await;
+        tracing::info!(%address, "Closing a proxy or gateway listener");
+    };
+    accept::connections(listener, "a proxy connection", admit, closed, DRAIN).await;
 }
 
 async fn bind_when_free(env: &Env, address: &str) -> Box<dyn Listener> {
     let (mut backoff, mut has_warned) = (BACKOFF, false);
     loop {
         match bind(env, address).await {
-            Ok(listener) => {
-                if has_warned {
-                    tracing::info!(address, "Proxy listener is now open");
-                }
-                return listener;
-            }
+            Ok(listener) => return listener,
             Err(error) if backoff >= Duration::from_secs(1) && !has_warned => {
                 tracing::warn!(%error, "could not open a proxy listener; retrying");
                 has_warned = true;

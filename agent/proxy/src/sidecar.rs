@@ -161,26 +161,23 @@ impl Sidecar {
     }
 
     fn listen(&mut self, address: &str, role: Role) -> (watch::Sender<Role>, ShutdownGuard) {
-        let service = &self.context.service;
-        match &role {
-            Role::Inbound(_) => tracing::info!(service, address, "Proxy is listening for inbound connections"),
-            Role::Upstream(client) => {
-                tracing::info!(
-                    service,
-                    address,
-                    to = client.upstream.service,
-                    "Proxy is listening for upstream connections"
-                );
-            }
-            Role::Exposed(_) => tracing::info!(service, address, "Proxy is listening for exposed paths, without TLS"),
-        }
+        let service = self.context.service.clone();
+        let (purpose, to) = match &role {
+            Role::Inbound(_) => ("inbound connections", None),
+            Role::Upstream(client) => ("upstream connections", Some(client.upstream.service.clone())),
+            Role::Exposed(_) => ("exposed paths, without TLS", None),
+        };
+        let opened = move |address: &str| tracing::info!(service, address, to, "Proxy is listening for {purpose}");
         let ((tx, role), (guard, shutdown)) = (watch::channel(role), Shutdown::channel());
         let role = Arc::new(CurrentRole(role));
         let connection = move |stream, caller, shutdown| Arc::clone(&role).serve(stream, caller, shutdown);
         let (env, address) = (self.context.host.env.clone(), address.to_owned());
         match self.bound.remove(&address) {
-            Some(bound) => self.tasks.spawn(listener::serve(bound, shutdown, connection)),
-            None => self.tasks.spawn(async move { listener::run(&env, &address, shutdown, connection).await }),
+            Some(bound) => {
+                opened(&address);
+                self.tasks.spawn(listener::serve(bound, shutdown, connection))
+            }
+            None => self.tasks.spawn(async move { listener::run(&env, &address, opened, shutdown, connection).await }),
         };
         (tx, guard)
     }
@@ -193,22 +190,37 @@ impl CurrentRole {
 
     async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
         match self.get() {
-            Role::Inbound(proxy) => return Box::pin(proxy.serve(stream, caller, shutdown)).await,
-            Role::Upstream(client) => match client.protocol().await {
-                Ok(Protocol::Tcp) => return client.forward(stream, &caller).await,
-                Ok(Protocol::Http | Protocol::Http2) => {}
-                Err(error) => {
-                    tracing::warn!(
-                        upstream = client.upstream.service,
-                        error,
-                        "could not connect to the upstream service"
-                    );
-                    return;
+            Role::Inbound(proxy) => Box::pin(proxy.serve(stream, caller, shutdown)).await,
+            Role::Upstream(client) => {
+                let revoked = client.context.until_revoked();
+                tokio::select! {
+                    biased;
+                    () = self.serve_upstream(client, stream, caller, shutdown) => {}
+                    () = revoked => {}
                 }
-            },
-            Role::Exposed(_) => {}
+            }
+            Role::Exposed(_) => http::serve(stream, caller, self, shutdown).await,
         }
-        http::serve(stream, caller, self, shutdown).await;
+    }
+
+    async fn serve_upstream(
+        self: Arc<Self>,
+        client: Arc<UpstreamClient>,
+        stream: Box<dyn Stream>,
+        caller: Caller,
+        shutdown: Shutdown,
+    ) {
+        match client.protocol().await {
+            Ok(Protocol::Tcp) => client.forward(stream, &caller).await,
+            Ok(Protocol::Http | Protocol::Http2) => {
+                // Each request uses the current client, so this one may stop when it is replaced.
+                drop(client);
+                http::serve(stream, caller, self, shutdown).await;
+            }
+            Err(error) => {
+                tracing::warn!(upstream = client.upstream.service, error, "could not connect to the upstream service");
+            }
+        }
     }
 }
 

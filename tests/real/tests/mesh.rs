@@ -321,17 +321,29 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
 
 #[test]
 fn a_proxy_whose_token_is_deleted_closes_and_rejects_connections() {
+    delete_the_token_of(0);
+}
+
+#[test]
+fn a_proxy_whose_token_is_deleted_stops_calling_its_upstreams() {
+    delete_the_token_of(1);
+}
+
+/// Deletes the token of one of the two [`services`], and expects all traffic between them to stop.
+fn delete_the_token_of(place: usize) {
     let config = r#"-hcl=connect { sidecars = true } acl { enabled = true tokens { master = "root" } }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", config]);
     agent.wait_for_leadership();
     shout(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
     let (accessor, secret) = ("6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11", "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d12");
     write(agent.address, "PUT", "/v1/acl/token?token=root", &json!({"AccessorID": accessor, "SecretID": secret}));
-    for (service, token) in services(agent.address, "").iter().zip([secret, "root"]) {
+    let mut tokens = ["root"; 2];
+    tokens[place] = secret;
+    for (service, token) in services(agent.address, "").iter().zip(tokens) {
         write(agent.address, "PUT", &format!("/v1/agent/service/register?token={token}"), service);
     }
     let open = until(PATIENCE, "a connection through both proxies", || connect(agent.address));
     write(agent.address, "DELETE", &format!("/v1/acl/token/{accessor}?token=root"), &Value::Null);
-    until(PATIENCE, "closed connection", || greet(open.try_clone().unwrap()).is_none().then_some(()));
+    until(PATIENCE, "closed connection", || greet(open.try_clone().expect("a socket")).is_none().then_some(()));
     assert!(connect(agent.address).is_none());
 }

@@ -1,5 +1,6 @@
 //! Warnings about accepted definitions: ignored fields, unsupported checks, and durations without a unit.
 
+use agent_core::mesh::gateway;
 use serde_json::Value;
 
 use super::duration::{OF_CHECKS, lacks_unit, nanoseconds};
@@ -8,7 +9,21 @@ use super::{Fields, Source};
 /// One text for all services that ask for a proxy of the mesh, and one for whatever else is worth knowing.
 pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<String> {
     let durations = services.iter().chain(checks).flat_map(|written| of_checks(written, source));
-    proxies_left_out(services, source).into_iter().chain(durations).collect()
+    let kinds = services.iter().filter_map(|service| unknown_kind(service, source));
+    proxies_left_out(services, source).into_iter().chain(kinds).chain(durations).collect()
+}
+
+fn unknown_kind(service: &Value, source: Source) -> Option<String> {
+    let fields = Fields::open_any(service, source, "").ok()?;
+    let kind = fields.get("Kind")?.as_str()?;
+    let is_known = matches!(kind, "" | "connect-proxy" | "mesh-gateway") || gateway::KINDS.contains(&kind);
+    (!is_known).then(|| {
+        format!(
+            "{}: kind {kind:?} is unknown, so no proxy or gateway runs for this service. Use connect-proxy or one of {}.",
+            name(service, source),
+            gateway::KINDS.join(", ")
+        )
+    })
 }
 
 /// The ID of each service in a file whose `sidecar_service` is invalid, with the error.

@@ -71,7 +71,7 @@ async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerEr
 
 /// The parts of an entry that do not behave as written.
 pub fn warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
-    server.read(|state| report::warnings(entry, &|kind, name| Entry::find(state, kind, name)))
+    server.read(|state| report::in_state(entry, state))
 }
 
 /// Deletes an entry. Returns false if `cas` does not match.

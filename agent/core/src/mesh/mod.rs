@@ -26,6 +26,7 @@ pub mod intention;
 pub mod jwt_provider;
 mod kinds;
 pub mod leaf;
+mod mistakes;
 pub mod namespaced;
 pub mod normalization;
 mod overrides;

@@ -169,9 +169,21 @@ pub(super) fn lenient_reading(path: &str) -> Option<String> {
     if !path.starts_with('/') || is_plain(path) && !path.contains(';') {
         return None;
     }
+    Some(remove_dot_segments(&merge_slashes(&decode_leniently(path)))).filter(|reading| reading != path)
+}
+
+/// Whether any server could find a `.` or `..` segment in a path, as in `/a/..%2Fb` or `/a/..;/b`. Such a path can leave
+/// the prefix that a route has matched.
+#[must_use]
+pub fn has_dot_segment(path: &str) -> bool {
+    !is_plain(path) && decode_leniently(path).split('/').any(|segment| matches!(segment, "." | ".."))
+}
+
+/// Decodes escaped slashes and removes `;parameters`.
+fn decode_leniently(path: &str) -> String {
     let unescaped = unescape_slashes(&normalize_escapes(path).replace('\\', "/"));
     let segments: Vec<&str> = unescaped.split('/').map(|segment| segment.split(';').next().unwrap_or("")).collect();
-    Some(remove_dot_segments(&merge_slashes(&segments.join("/")))).filter(|reading| reading != path)
+    segments.join("/")
 }
 
 /// Whether no setting changes the path. This is the common case, and needs no allocation.

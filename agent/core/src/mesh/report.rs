@@ -13,7 +13,8 @@ use super::entry::{Entry, text_in};
 use super::intention::{self, ALL};
 use super::jwt_provider::{self, Provider};
 use super::shape::{is_same, select};
-use super::{gateway, rules, unsupported};
+use super::{gateway, mistakes, rules, unsupported};
+use crate::state::State;
 
 /// The paths that take effect, by kind. A path covers everything below it. `*` is any field, and `a|b` is either one.
 const EFFECTIVE: [(&str, &str); 16] = [
@@ -97,6 +98,7 @@ pub fn of_entry(entry: &Entry) -> Vec<String> {
     let invalid = rules::check_routing(entry).err();
     warnings.extend(invalid.map(|why| format!("requests that reach an invalid route or split fail: {why}")));
     warnings.extend(header_variables(entry));
+    warnings.extend(mistakes::of_entry(entry));
     match entry.kind {
         intention::KIND => warnings.extend(denying_sources(entry)),
         jwt_provider::KIND => warnings.extend(unusable_provider(entry)),
@@ -106,11 +108,19 @@ pub fn of_entry(entry: &Entry) -> Vec<String> {
     warnings.iter().map(|warning| one_line(warning)).collect()
 }
 
-/// All warnings, including those that depend on other entries.
+/// The warnings that depend on the entry and on those that it names.
 #[must_use]
 pub fn warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let others = if entry.kind == intention::KIND { unmet_needs(entry, find) } else { gateway::problems(entry, find) };
     of_entry(entry).into_iter().chain(others.iter().map(|warning| one_line(warning))).collect()
+}
+
+/// All warnings, including those about the entries that depend on this one.
+#[must_use]
+pub fn in_state(entry: &Entry, state: &State) -> Vec<String> {
+    let mut all = warnings(entry, &|kind, name| Entry::find(state, kind, name));
+    all.extend(mistakes::conflicts(entry, state).iter().map(|warning| one_line(warning)));
+    all
 }
 
 fn one_line(text: &str) -> String {

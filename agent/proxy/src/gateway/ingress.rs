@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerTls, Routes, Snapshot};
-use agent_core::mesh::normalization::Normalization;
+use agent_core::mesh::normalization::{Normalization, has_dot_segment};
 use agent_core::mesh::routing::{InboundSettings, RequestHead};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::gateway::{certificate, server_config};
@@ -19,8 +19,10 @@ use tokio_rustls::TlsAcceptor;
 
 use super::certificates::{Reloaded, read_certificates, read_key};
 use super::{Gateway, Snapshots};
-use crate::http::{self, Body, Handler, Head, apply, normalize, reply, set_path};
-use crate::inbound::remove_identity_headers;
+use crate::http::{
+    self, Body, FORWARDING_HEADERS, Handler, Head, apply, apply_to_request, normalize, remove_header,
+    remove_identity_headers, reply, rewrite_path,
+};
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
 use crate::source::latest;
 use crate::upstream::{Counter, UpstreamClient};
@@ -139,7 +141,8 @@ impl Ingress {
 
     fn listen(&mut self, number: u16, port: Arc<Port>) -> (watch::Sender<Arc<Port>>, ShutdownGuard) {
         let (env, address) = (self.gateway.host.env.clone(), self.gateway.spec.listen_address(number));
-        tracing::info!(gateway = self.gateway.spec.name, address, tls = port.tls.is_some(), "Gateway is listening");
+        let (gateway, tls) = (self.gateway.spec.name.clone(), port.tls.is_some());
+        let opened = move |address: &str| tracing::info!(gateway, address, tls, "Gateway is listening");
         let ((tx, current), (guard, shutdown)) = (watch::channel(port), Shutdown::channel());
         let current = Arc::new(CurrentPort {
             port: current,
@@ -147,7 +150,7 @@ impl Ingress {
             connections: Arc::default(),
         });
         let connection = move |stream, caller, shutdown| Arc::clone(&current).serve(stream, caller, shutdown);
-        self.tasks.spawn(async move { listener::run(&env, &address, shutdown, connection).await });
+        self.tasks.spawn(async move { listener::run(&env, &address, opened, shutdown, connection).await });
         (tx, guard)
     }
 }
@@ -228,9 +231,12 @@ impl Handler for CurrentPort {
 
 impl Port {
     async fn forward(&self, request: Request<Body>, caller: Caller) -> Response<Body> {
-        let (mut head, body) = request.into_parts();
+        let (mut head, mut body) = request.into_parts();
         if let Some(rejection) = normalize(&mut head, self.normalization) {
             return rejection;
+        }
+        if has_dot_segment(head.uri.path()) {
+            return reply(StatusCode::BAD_REQUEST, "the request path contains a dot segment");
         }
         remove_identity_headers(&mut head.headers);
         add_forwarding_headers(&mut head, caller, self.tls.is_some());
@@ -241,10 +247,10 @@ impl Port {
         let Some((backend, path)) = routed else {
             return reply(StatusCode::NOT_FOUND, "the gateway has no route for this host and path");
         };
-        if path.is_some_and(|path| !set_path(&mut head, &path)) {
+        if path.is_some_and(|path| !rewrite_path(&mut head, &path)) {
             return reply(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
         }
-        apply(&backend.policy.request_headers, &mut head.headers);
+        apply_to_request(&backend.policy.request_headers, &mut head, &mut body);
         let client = self.upstreams.client(backend);
         let mut response = client.send_with(Request::from_parts(head, body), &caller, &backend.policy).await;
         apply(&backend.policy.response_headers, response.headers_mut());
@@ -256,7 +262,9 @@ impl Port {
 fn add_forwarding_headers(head: &mut Parts, caller: Caller, is_tls: bool) {
     let sent = Head(head).header("x-forwarded-for").map(|sent| format!("{sent}, ")).unwrap_or_default();
     let addresses = caller.address.map(|address| format!("{sent}{}", address.ip().to_canonical()));
-    head.headers.remove("x-forwarded-for");
+    for name in FORWARDING_HEADERS {
+        remove_header(&mut head.headers, name);
+    }
     if let Some(value) = addresses.and_then(|addresses| HeaderValue::try_from(addresses).ok()) {
         head.headers.insert("x-forwarded-for", value);
     }

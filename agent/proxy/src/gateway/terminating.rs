@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_core::health::spec::TlsOptions;
 use agent_core::mesh::gateway::Link;
-use agent_core::mesh::routing::Protocol;
+use agent_core::mesh::routing::{InboundSettings, Protocol};
 use agent_runtime::dial::{connect, joined};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::gateway::{certificate, client_config};
@@ -41,15 +41,15 @@ pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
             services.apply(links);
             loaded.send_replace(());
         }
-        services.apply(Vec::new());
+        lock(&services.linked).clear();
         drop((guard, loaded));
     };
     let served = async {
         // A TCP health check must not pass before the gateway knows its services.
         if is_loaded.clone().changed().await.is_ok() {
-            tracing::info!(gateway = gateway.spec.name, address, "Gateway is listening");
+            let opened = |address: &str| tracing::info!(gateway = gateway.spec.name, address, "Gateway is listening");
             let connection = |stream, caller, _| Arc::clone(&services).serve(stream, caller);
-            listener::run(&gateway.host.env, &address, shutdown, connection).await;
+            listener::run(&gateway.host.env, &address, opened, shutdown, connection).await;
         }
     };
     tokio::join!(configured, served);
@@ -66,13 +66,33 @@ struct Linked {
     link: Link,
     /// A service that a wildcard covers starts with its first connection.
     running: OnceLock<Running>,
-}
-
-struct Running {
-    proxy: Arc<InboundProxy>,
     unlinked: Shutdown,
     _guard: ShutdownGuard,
+}
+
+/// The proxy of a service. It outlives changes to the link, so that draining connections use the new TLS settings too.
+struct Running {
+    target: Arc<Target>,
+    instances: watch::Receiver<Option<Arc<[Endpoint]>>>,
     _task: JoinSet<()>,
+}
+
+/// Where a proxy forwards its traffic.
+struct Target {
+    proxy: Arc<InboundProxy>,
+    settings: InboundSettings,
+    service: Mutex<Arc<dyn Connect>>,
+}
+
+impl Target {
+    /// Replaces the proxy's connection pool and, if one is given, its service.
+    fn reset(&self, replacement: Option<Arc<dyn Connect>>) {
+        let mut service = lock(&self.service);
+        if let Some(replacement) = replacement {
+            *service = replacement;
+        }
+        self.proxy.reconfigure(Arc::clone(&service), self.settings);
+    }
 }
 
 impl Services {
@@ -81,12 +101,17 @@ impl Services {
         let mut before = std::mem::take(&mut *linked);
         for link in links {
             let name = link.service.to_ascii_lowercase();
-            let unchanged = before.remove(&name).filter(|known| known.link == link);
-            let service = unchanged.unwrap_or_else(|| Linked { link, running: OnceLock::new() });
+            let service = match before.remove(&name) {
+                Some(known) if known.link == link => known,
+                known => Linked::new(&self.gateway, link, known.and_then(|known| known.running.into_inner())),
+            };
             if !service.link.from_wildcard {
                 service.running(&self.gateway);
             }
             linked.insert(name, service);
+        }
+        for running in before.values().filter_map(|removed| removed.running.get()) {
+            running.target.reset(Some(Arc::new(Unlinked)));
         }
     }
 
@@ -98,7 +123,7 @@ impl Services {
             None => linked.values().next().filter(|_| linked.len() == 1)?,
         };
         let running = service.running(&self.gateway);
-        Some((Arc::clone(&running.proxy), running.unlinked.clone()))
+        Some((Arc::clone(&running.target.proxy), service.unlinked.clone()))
     }
 
     async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller) {
@@ -128,30 +153,60 @@ fn service_of(server_name: &str) -> Option<&str> {
 }
 
 impl Linked {
+    fn new(gateway: &Arc<Gateway>, link: Link, running: Option<Running>) -> Linked {
+        running.iter().for_each(|running| running.link(gateway, &link));
+        let (guard, unlinked) = Shutdown::channel();
+        Linked { link, running: running.map_or_else(OnceLock::new, OnceLock::from), unlinked, _guard: guard }
+    }
+
     fn running(&self, gateway: &Arc<Gateway>) -> &Running {
         self.running.get_or_init(|| {
-            let (tx, instances) = watch::channel(None);
-            let (link, tls) = (self.link.clone(), Reloaded::new());
-            let service = Arc::new(ExternalService { gateway: Arc::clone(gateway), link, instances, tls });
-            let proxy = InboundProxy::start(&Context::start(&gateway.host, &self.link.service), service.clone());
-            proxy.reconfigure(service.clone(), gateway.spec.inbound());
-            let mut task = JoinSet::new();
-            task.spawn(publish(service, Arc::clone(&proxy), tx));
-            let (guard, unlinked) = Shutdown::channel();
-            Running { proxy, unlinked, _guard: guard, _task: task }
+            let (name, service): (_, Arc<dyn Connect>) = (&self.link.service, Arc::new(Unlinked));
+            let proxy = InboundProxy::start(&Context::start(&gateway.host, name), Arc::clone(&service));
+            let target = Arc::new(Target { proxy, settings: gateway.spec.inbound(), service: Mutex::new(service) });
+            let ((tx, instances), mut task) = (watch::channel(None), JoinSet::new());
+            task.spawn(publish(Arc::clone(gateway), name.clone(), Arc::clone(&target), tx));
+            let running = Running { target, instances, _task: task };
+            running.link(gateway, &self.link);
+            running
         })
     }
 }
 
-async fn publish(service: Arc<ExternalService>, proxy: Arc<InboundProxy>, tx: watch::Sender<Option<Arc<[Endpoint]>>>) {
-    let mut query = service.gateway.instances(&service.link.service);
-    let name = format!("instances of {}", service.link.service);
+impl Running {
+    fn link(&self, gateway: &Arc<Gateway>, link: &Link) {
+        let (gateway, instances) = (Arc::clone(gateway), self.instances.clone());
+        self.target.reset(Some(Arc::new(ExternalService {
+            gateway,
+            link: link.clone(),
+            instances,
+            tls: Reloaded::new(),
+        })));
+    }
+}
+
+async fn publish(
+    gateway: Arc<Gateway>,
+    service: String,
+    target: Arc<Target>,
+    tx: watch::Sender<Option<Arc<[Endpoint]>>>,
+) {
+    let (mut query, name) = (gateway.instances(&service), format!("instances of {service}"));
     loop {
         let instances: Arc<[Endpoint]> = next_value(&mut query, &name).await.into();
         if tx.send_replace(Some(Arc::clone(&instances))).is_some_and(|before| before != instances) {
-            // This replaces the pool, whose connections may lead to an instance that is gone.
-            proxy.reconfigure(service.clone(), service.gateway.spec.inbound());
+            // Pooled connections may lead to an instance that is gone.
+            target.reset(None);
         }
+    }
+}
+
+/// Rejects the requests that still arrive for a service after its link was removed.
+struct Unlinked;
+
+impl Connect for Unlinked {
+    fn connect(&self, _timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
+        Box::pin(async { Err("the service is no longer linked to the gateway".to_owned()) })
     }
 }
 

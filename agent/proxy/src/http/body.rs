@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
 
+use super::message::{FORWARDING_HEADERS, IDENTITY_HEADERS, remove_header};
 use super::replay::Replay;
 use super::{BoxError, Deadline};
 
@@ -15,6 +16,7 @@ pub(crate) struct Body {
     source: Source,
     deadline: Option<Deadline>,
     held: Vec<Box<dyn Send + Sync>>,
+    removed_trailers: Vec<String>,
 }
 
 #[derive(Default)]
@@ -28,7 +30,7 @@ enum Source {
 
 impl Body {
     fn new(source: Source) -> Body {
-        Body { source, deadline: None, held: Vec::new() }
+        Body { source, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
     }
 
     /// Keeps a value, such as a pooled connection, until the body ends or is dropped.
@@ -36,10 +38,26 @@ impl Body {
         self.held.push(Box::new(value));
     }
 
+    /// Removes the trailers with these names when they arrive.
+    pub fn remove_trailers<'a>(&mut self, names: impl Iterator<Item = &'a String>) {
+        if !hyper::body::Body::is_end_stream(self) {
+            self.removed_trailers.extend(names.cloned());
+        }
+    }
+
     /// Makes the body fail at a deadline.
     pub fn set_deadline(&mut self, deadline: Option<Deadline>) {
         self.deadline = deadline;
     }
+}
+
+/// Some servers merge trailers into the headers. `None` if no trailer remains, which ends the body.
+fn filter_trailers(mut frame: Frame<Bytes>, removed: &[String]) -> Option<Frame<Bytes>> {
+    let Some(trailers) = frame.trailers_mut() else { return Some(frame) };
+    for name in removed.iter().map(String::as_str).chain(IDENTITY_HEADERS).chain(FORWARDING_HEADERS) {
+        remove_header(trailers, name);
+    }
+    (!trailers.is_empty()).then_some(frame)
 }
 
 impl From<String> for Body {
@@ -65,7 +83,7 @@ impl hyper::body::Body for Body {
     type Error = BoxError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let Body { source, deadline, .. } = self.get_mut();
+        let Body { source, deadline, removed_trailers, .. } = self.get_mut();
         let polled = match source {
             Source::Empty => Poll::Ready(None),
             Source::Bytes(bytes) => {
@@ -73,7 +91,9 @@ impl hyper::body::Body for Body {
                 *source = Source::Empty;
                 Poll::Ready(Some(Ok(frame)))
             }
-            Source::Incoming(incoming) => Pin::new(incoming).poll_frame(cx).map_err(BoxError::from),
+            Source::Incoming(incoming) => Pin::new(incoming).poll_frame(cx).map(|frame| {
+                frame?.map(|frame| filter_trailers(frame, removed_trailers)).map_err(BoxError::from).transpose()
+            }),
             Source::Replay(replay) => replay.poll_frame(cx),
         };
         let Some(deadline) = deadline else { return polled };

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use agent_core::mesh::normalization::{HeaderAction, Normalization, PathError};
+use agent_core::mesh::normalization::{HeaderAction, Normalization, PathError, has_dot_segment};
 use agent_core::mesh::routing::{HeaderChanges, RequestHead};
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderName, HeaderValue, LOCATION, TE, TRANSFER_ENCODING,
@@ -13,6 +13,12 @@ use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Method, Response, StatusCode, Uri, Version};
 
 use super::Body;
+
+/// The headers that a service may trust because only its proxy sets them.
+pub(super) const IDENTITY_HEADERS: [&str; 2] = ["x-forwarded-client-cert", "x-envoy-original-path"];
+
+/// The headers in which a gateway describes its client.
+pub(crate) const FORWARDING_HEADERS: [&str; 2] = ["x-forwarded-for", "x-forwarded-proto"];
 
 /// A request as the routing and authorization rules see it.
 pub(crate) struct Head<'a>(pub &'a Parts);
@@ -60,10 +66,37 @@ pub(crate) fn closing(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
+/// Removes a header in every spelling. CGI and WSGI servers read an underscore in a name as a hyphen.
+pub(crate) fn remove_header(headers: &mut HeaderMap, name: &str) {
+    let fold = |byte: u8| if byte == b'_' { b'-' } else { byte };
+    let is_same = |sent: &&HeaderName| sent.as_str().bytes().map(fold).eq(name.bytes().map(fold));
+    let spellings: Vec<HeaderName> = headers.keys().filter(is_same).cloned().collect();
+    for spelling in spellings {
+        headers.remove(spelling);
+    }
+}
+
+/// Removes the headers that only the service's proxy may set.
+pub(crate) fn remove_identity_headers(headers: &mut HeaderMap) {
+    for name in IDENTITY_HEADERS {
+        remove_header(headers, name);
+    }
+}
+
+/// Applies header changes to a request. The caller cannot send a removed or replaced header as a trailer instead.
+pub(crate) fn apply_to_request(changes: &HeaderChanges, head: &mut Parts, body: &mut Body) {
+    apply(changes, &mut head.headers);
+    body.remove_trailers(replaced(changes));
+}
+
+fn replaced(changes: &HeaderChanges) -> impl Iterator<Item = &String> {
+    changes.remove.iter().chain(changes.set.iter().map(|(name, _)| name))
+}
+
 /// Applies header changes. A header whose new value is invalid is removed.
 pub(crate) fn apply(changes: &HeaderChanges, headers: &mut HeaderMap) {
-    for name in changes.remove.iter().chain(changes.set.iter().map(|(name, _)| name)) {
-        headers.remove(name.as_str());
+    for name in replaced(changes) {
+        remove_header(headers, name);
     }
     for (name, value) in changes.set.iter().chain(&changes.add) {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) {
@@ -72,9 +105,15 @@ pub(crate) fn apply(changes: &HeaderChanges, headers: &mut HeaderMap) {
     }
 }
 
+/// Sets the path that a route has rewritten. Returns false if the path is invalid or could leave the new prefix.
+#[must_use]
+pub(crate) fn rewrite_path(head: &mut Parts, path: &str) -> bool {
+    !has_dot_segment(path) && set_path(head, path)
+}
+
 /// Replaces the path and keeps the query. Returns false if the result is not a valid request target.
 #[must_use]
-pub(crate) fn set_path(head: &mut Parts, path: &str) -> bool {
+fn set_path(head: &mut Parts, path: &str) -> bool {
     let target = head.uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     let uri = Uri::try_from(target).ok().filter(|_| path.starts_with('/'));
     uri.map(|uri| head.uri = uri).is_some()
@@ -130,12 +169,18 @@ pub(super) fn accept_request(head: &mut Parts) -> Result<(), &'static str> {
     if !is_plain_chunked(&head.headers) {
         return Err("the only supported Transfer-Encoding is chunked");
     }
+    // HTTP/2 delimits the body itself, so hyper accepts such a request. An HTTP/1.1 service could not.
+    let mut lengths = head.headers.get_all(CONTENT_LENGTH).into_iter();
+    if lengths.next().is_some_and(|first| lengths.any(|other| other != first)) {
+        return Err("the request has several different Content-Length headers");
+    }
     if !head.uri.path().starts_with('/') && (head.method != Method::OPTIONS || head.uri.path() != "*") {
         return Err("the request target must be a path");
     }
     let host = take_host(head)?;
     // After an upgrade to HTTP/2, the proxy would not see the following requests.
-    let is_allowed = |protocol: &&HeaderValue| tokens(protocol).all(|name| !name.eq_ignore_ascii_case("h2c"));
+    let is_allowed =
+        |protocol: &&HeaderValue| protocol.to_str().is_ok_and(|names| !names.to_ascii_lowercase().contains("h2c"));
     let upgrade = head.headers.get(UPGRADE).filter(is_allowed).cloned();
     let upgrade = upgrade.filter(|_| head.version == Version::HTTP_11 && lists(&head.headers, CONNECTION, "upgrade"));
     let accepts_trailers = lists(&head.headers, TE, "trailers");

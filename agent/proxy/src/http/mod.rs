@@ -12,7 +12,10 @@ mod server;
 
 pub(crate) use body::Body;
 pub(crate) use deadline::{Deadline, within};
-pub(crate) use message::{Head, apply, closing, host, is_upgrade, normalize, reply, set_path};
+pub(crate) use message::{
+    FORWARDING_HEADERS, Head, apply, apply_to_request, closing, host, is_upgrade, normalize, remove_header,
+    remove_identity_headers, reply, rewrite_path,
+};
 pub(crate) use pool::{Connect, Failure, FailureLog, Outgoing, Pool, STREAMS_PER_CONNECTION};
 pub(crate) use server::{Handler, serve};
 

@@ -8,7 +8,7 @@ use agent_runtime::dial::connect;
 use agent_runtime::env::{BoxFuture, Env, Stream};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{HeaderMap, Response, StatusCode};
+use hyper::{Response, StatusCode};
 
 use crate::http::{Body, Connect, Deadline, FailureLog, Outgoing, Pool, reply, within};
 use crate::{CONNECT_TIMEOUT, NOT_DELIVERED};
@@ -70,17 +70,4 @@ pub(super) fn not_delivered(mut response: Response<Body>, service: &str) -> Resp
         response.headers_mut().insert(NOT_DELIVERED, service);
     }
     response
-}
-
-/// Removes the headers that a service may trust because only its proxy sets them. CGI and WSGI servers read an
-/// underscore in a name as a hyphen.
-pub(crate) fn remove_identity_headers(headers: &mut HeaderMap) {
-    let is_identity = |name: &&HeaderName| {
-        let name = name.as_str().bytes().map(|byte| if byte == b'_' { b'-' } else { byte });
-        ["x-forwarded-client-cert", "x-envoy-original-path"].iter().any(|known| name.clone().eq(known.bytes()))
-    };
-    let names: Vec<HeaderName> = headers.keys().filter(is_identity).cloned().collect();
-    for name in names {
-        headers.remove(name);
-    }
 }

@@ -17,7 +17,7 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use self::authorizer::{Authorizer, MeshClient};
 use self::jwks::RemoteKeys;
-pub(crate) use self::local::{LocalService, PlainAddress, remove_identity_headers};
+pub(crate) use self::local::{LocalService, PlainAddress};
 use self::request::InboundRequests;
 use crate::http::{self, Connect};
 use crate::listener::{Caller, DRAIN, Shutdown};

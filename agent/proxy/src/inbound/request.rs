@@ -10,9 +10,9 @@ use hyper::{Request, Response, StatusCode};
 
 use super::InboundProxy;
 use super::authorizer::MeshClient;
-use super::local::{CLIENT_CERT, not_delivered, remove_identity_headers};
+use super::local::{CLIENT_CERT, not_delivered};
 use crate::context::Settings;
-use crate::http::{Body, Handler, apply, closing, normalize, reply};
+use crate::http::{Body, Handler, apply_to_request, closing, normalize, remove_identity_headers, reply};
 use crate::listener::Caller;
 
 /// The body of a denial. It is Envoy's, which runbooks for Consul mention.
@@ -33,9 +33,9 @@ impl Handler for InboundRequests {
                 Ok(settings) => settings,
                 Err(error) => return self.unavailable(error),
             };
-            let (mut head, body) = request.into_parts();
+            let (mut head, mut body) = request.into_parts();
             let logged = settings.access_entry(&head);
-            let response = match self.admit(&mut head, &settings).await {
+            let response = match self.admit(&mut head, &mut body, &settings).await {
                 Some(rejection) => rejection,
                 None => {
                     let local = self.proxy.local();
@@ -59,7 +59,7 @@ impl InboundRequests {
     }
 
     /// Normalizes and authorizes a request. Returns the response if the request is rejected.
-    async fn admit(&self, head: &mut Parts, settings: &Settings) -> Option<Response<Body>> {
+    async fn admit(&self, head: &mut Parts, body: &mut Body, settings: &Settings) -> Option<Response<Body>> {
         let normalization = settings.mesh.normalization;
         if let Some(rejection) = normalize(head, normalization) {
             return Some(rejection);
@@ -70,13 +70,13 @@ impl InboundRequests {
         }
         match self.proxy.authorizer.access(&self.client).await {
             Ok((Access::Allow, _)) => None,
-            Ok((Access::PerRequest(rules), _)) => Box::pin(self.check(&rules, head)).await,
+            Ok((Access::PerRequest(rules), _)) => Box::pin(self.check(&rules, head, body)).await,
             Ok((Access::Deny(reason), _)) => Some(closing(self.deny(StatusCode::FORBIDDEN, &reason))),
             Err(error) => Some(self.unavailable(&error)),
         }
     }
 
-    async fn check(&self, rules: &RequestRules, head: &mut Parts) -> Option<Response<Body>> {
+    async fn check(&self, rules: &RequestRules, head: &mut Parts, body: &mut Body) -> Option<Response<Body>> {
         // Any other protocol could carry further requests that the proxy does not see.
         if head.headers.get(UPGRADE).is_some_and(|protocol| !protocol.as_bytes().eq_ignore_ascii_case(b"websocket")) {
             head.headers.remove(UPGRADE);
@@ -85,7 +85,7 @@ impl InboundRequests {
         let env = &self.proxy.context.host.env;
         match self.proxy.keys.authorize(env, &self.proxy.authorizer.remote_jwks(), rules, head).await {
             Ok(changes) => {
-                apply(&changes, &mut head.headers);
+                apply_to_request(&changes, head, body);
                 None
             }
             Err(denial) => {

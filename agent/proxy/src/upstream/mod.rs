@@ -30,7 +30,7 @@ const NO_INSTANCE: &str = "the service has no healthy instance in the mesh";
 /// The client for one upstream of a proxy or gateway. Dropping it stops its queries and closes its idle connections.
 pub(crate) struct UpstreamClient {
     pub upstream: Upstream,
-    context: Arc<Context>,
+    pub context: Arc<Context>,
     routing: watch::Receiver<Option<Arc<Routing>>>,
     limiter: Limiter,
     meter: Arc<Meter>,
@@ -90,6 +90,9 @@ impl UpstreamClient {
     }
 
     async fn current(&self) -> Result<(Arc<Settings>, Arc<Routing>), &'static str> {
+        if self.context.is_revoked() {
+            return Err("the proxy's ACL token was deleted or has expired");
+        }
         let settings = self.context.settings().await?;
         let routing = latest(&self.routing).await;
         Ok((settings, routing.ok_or("timed out waiting for the discovery chain of the upstream service")?))

@@ -12,7 +12,8 @@ use super::{NO_INSTANCE, UpstreamClient};
 use crate::NOT_DELIVERED;
 use crate::context::Settings;
 use crate::http::{
-    Body, Deadline, Failure, Head, Outgoing, STREAMS_PER_CONNECTION, apply, normalize, reply, set_path, within,
+    Body, Deadline, Failure, Head, Outgoing, STREAMS_PER_CONNECTION, apply, apply_to_request, normalize, reply,
+    rewrite_path, within,
 };
 use crate::listener::Caller;
 
@@ -49,7 +50,7 @@ impl UpstreamClient {
         &self,
         settings: &Settings,
         routing: &Routing,
-        (mut head, body): (Parts, Body),
+        (mut head, mut body): (Parts, Body),
         caller: &Caller,
         overrides: &RoutePolicy,
     ) -> Response<Body> {
@@ -61,10 +62,10 @@ impl UpstreamClient {
         let Selection { policy, resolution, .. } = selection;
         let source = caller.address.map(|address| address.ip());
         let affinity = resolution.balancer.affinity(Some(&Head(&head)), source, random.u64());
-        if selection.path.is_some_and(|path| !set_path(&mut head, &path)) {
+        if selection.path.is_some_and(|path| !rewrite_path(&mut head, &path)) {
             return reply(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
         }
-        selection.request_headers.iter().for_each(|changes| apply(changes, &mut head.headers));
+        selection.request_headers.iter().for_each(|changes| apply_to_request(changes, &mut head, &mut body));
 
         let total = overrides.request_timeout.or(policy.request_timeout).or(resolution.request_timeout);
         let mut deadline = Deadline::new(total, overrides.idle_timeout.or(policy.idle_timeout));

@@ -1,9 +1,14 @@
 //! Intentions that check requests, and the validation of requests in the inbound proxy.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use rustls::pki_types::PrivateKeyDer;
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::*;
 
@@ -156,4 +161,95 @@ fn a_jwt_is_verified_with_the_current_remote_keys() {
     *provider.state.keys.lock().unwrap() = new_keys.to_string();
     mesh.wait_for("GET /", &new, |response| response.status == 200);
     assert_eq!(mesh.send("GET /", &old).status, 401);
+}
+
+/// An HTTPS server on 127.0.0.1 that responds with a key set, and its self-signed certificate.
+fn https_provider(keys: &Value) -> (SocketAddr, String) {
+    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
+    let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
+    let config = ServerConfig::builder().with_no_client_auth().with_single_cert(vec![issued.cert.der().clone()], key);
+    let (config, keys) = (Arc::new(config.expect("the key belongs to the certificate")), keys.to_string());
+    let address = real::servers::ours(move |stream| {
+        let connection = ServerConnection::new(Arc::clone(&config)).expect("a valid configuration");
+        let mut stream = StreamOwned::new(connection, stream);
+        if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+            let _ = write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{keys}", keys.len());
+        }
+    });
+    (address, issued.cert.pem())
+}
+
+/// Requires a JWT for `api`, whose payload the service receives in `x-user`.
+fn require_jwt(mesh: &Mesh, provider: SocketAddr, ca: &str) {
+    let cluster = json!({"TLSCertificates": {"TrustedCA": {"InlineString": ca}}});
+    let keys = json!({"Remote": {"URI": format!("https://{provider}/keys"), "JWKSCluster": cluster}});
+    mesh.config(
+        &json!({"Kind": "jwt-provider", "Name": "idp", "JSONWebKeySet": keys, "Forwarding": {"HeaderName": "x-user"}}),
+    );
+    let mut entry = intentions(json!({"Name": "web", "Action": "allow"}));
+    entry["JWT"] = json!({"Providers": [{"Name": "idp"}]});
+    mesh.config(&entry);
+}
+
+#[test]
+fn keys_are_fetched_over_https_only_from_a_trusted_server() {
+    let (mut mesh, (keys, token)) = (Mesh::start(), key_set_and_token());
+    let [(provider, ca), (_, other_ca)] = [(); 2].map(|()| https_provider(&keys));
+    require_jwt(&mesh, provider, &other_ca);
+    let (_backend, bearer) = (mesh.add("api", "api"), format!("Authorization: Bearer {token}\r\n"));
+    mesh.wait_for("GET /", &bearer, |response| response.status == 401);
+    let logged = mesh.agent.wait_for_line("could not fetch the keys of a JWT provider");
+    assert!(logged.contains("certificate"), "{logged}");
+
+    require_jwt(&mesh, provider, &ca);
+    mesh.wait_for("GET /", &bearer, |response| response.status == 200);
+}
+
+#[test]
+fn a_caller_cannot_forge_an_identity_with_underscores_or_trailers() {
+    let ((mesh, _backend), (keys, token)) = (with_raw_upstream(), key_set_and_token());
+    let (provider, ca) = https_provider(&keys);
+    require_jwt(&mesh, provider, &ca);
+    let headers = format!("Authorization: Bearer {token}\r\nX_User: forged\r\n");
+    mesh.wait_for("GET /", &headers, |response| response.text().contains("x-user: ey"));
+    let framing = "Transfer-Encoding: chunked\r\nTrailer: x-user, x_user, x-forwarded-client-cert, sum\r\n";
+    let forged = "x-user: forged\r\nx_user: forged\r\nx-forwarded-client-cert: forged\r\n";
+    for (port, kept) in [(UPSTREAM, "sum: 7\r\n"), (RAW, "sum: 7\r\n"), (RAW, "")] {
+        let mut connection = mesh.open(port).unwrap();
+        let sent = format!("POST / HTTP/1.1\r\nHost: api\r\n{headers}{framing}\r\n1\r\na\r\n0\r\n{forged}{kept}\r\n");
+        connection.send(sent.as_bytes()).unwrap();
+        let echo = connection.response().unwrap().text();
+        assert!(echo.ends_with(&format!("a\r\n0\r\n{kept}\r\n")) && !echo.contains("forged"), "{echo}");
+    }
+}
+
+#[test]
+fn a_repeated_header_or_another_spelling_of_the_host_does_not_evade_a_deny() {
+    let (mesh, _backend) = with_raw_upstream();
+    let deny =
+        |name: &str, value: &str| json!({"Action": "deny", "HTTP": {"Header": [{"Name": name, "Exact": value}]}});
+    mesh.config(&intentions(json!({"Name": "web", "Permissions": [deny("x-debug", "1"), deny("Host", "internal")]})));
+    mesh.wait_for("GET /", "X-Debug: 1\r\n", |response| response.status == 403);
+    for (target, headers, status) in [
+        ("GET /", "X-Debug: 1\r\nX-Debug: 1\r\n", 403),
+        ("GET /", "X-Debug: 0, 1\r\n", 403),
+        ("GET /", "X-Debug: 0, 11\r\n", 200),
+        ("GET http://INTERNAL/", "", 403),
+        ("GET http://internal.:80/", "", 403),
+        ("GET http://internal.test/", "", 200),
+    ] {
+        assert_eq!(mesh.send_to(RAW, target, headers, "").unwrap().status, status, "{target} {headers}");
+    }
+}
+
+#[test]
+fn an_http2_request_with_two_lengths_does_not_reach_an_http1_service() {
+    let (mesh, backend) = with_raw_upstream();
+    for (path, more, expected) in [("one", "X-Other: 1", 1), ("two", "Content-Length: 1", 0)] {
+        let mut curl = Command::new("curl");
+        curl.args(["-sf", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge", "-d", "abc"]);
+        curl.args(["-H", "Content-Length: 3", "-H", more, &format!("http://{}:{RAW}/{path}", mesh.agent.address)]);
+        assert_eq!(curl.output().unwrap().status.success(), expected == 1, "{path}");
+        assert_eq!(backend.count(&format!("POST /{path}")), expected);
+    }
 }

@@ -7,6 +7,7 @@ mod intentions;
 mod reloads;
 mod remote;
 mod routing;
+mod timeouts;
 
 use std::io;
 use std::net::TcpStream;

@@ -52,6 +52,7 @@ fn a_router_matches_rewrites_and_times_out_requests() {
     assert!(echo.contains(": ops\r\n") && !echo.contains("X-Secret") && !echo.contains(": dev\r\n"), "{echo}");
     assert_eq!(response.header("x-route"), Some("admin"));
     assert_eq!(instance(&mesh.send("GET /admin/../other", "")), "api");
+    assert_eq!(["GET /admin/..%2fother", "GET /admin/..;/other"].map(|target| mesh.send(target, "").status), [400; 2]);
     assert_eq!(["", "X-Idle: 1\r\n"].map(|headers| mesh.send("GET /hang", headers).status), [504, 504]);
 
     let metrics = get(mesh.agent.address, "/v1/agent/metrics");

@@ -101,6 +101,7 @@ impl Permission {
             }
         }
         let http = RequestMatch::read(&fields["HTTP"]).map_err(|why| format!("HTTP: {why}"))?;
+        let http = RequestMatch { splits_header_values: !allows, ..http };
         Ok(Permission { allows, http, jwt: JwtRequirement::read(&fields["JWT"])? })
     }
 }

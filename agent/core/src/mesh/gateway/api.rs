@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::http_route::{self, NO_JWT, service_name};
-use super::listener::host_name;
 use super::{API, FILE_CERTIFICATE, HTTP_ROUTE, INLINE_CERTIFICATE, TCP_ROUTE};
 use super::{Backend, Certificate, Listener, ListenerTls, Routes, VirtualHosts};
 use super::{check_tenancy, list, port, protocol, texts};
 use crate::mesh::chain::EntryLookup;
 use crate::mesh::entry::{Entry, text_in};
 use crate::mesh::proxy_policy::TlsParameters;
+use crate::mesh::routing::host_name;
 use crate::mesh::shape::select;
 
 pub(super) fn check(entry: &mut Entry) -> Result<(), String> {

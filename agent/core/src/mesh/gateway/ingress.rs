@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::listener::{Rule, host_name};
+use super::listener::Rule;
 use super::{Backend, Certificate, Link, Listener, ListenerTls, Routes, VirtualHosts};
 use super::{check_tenancy, list, port, protocol, texts};
 use crate::mesh::chain::EntryLookup;
@@ -13,6 +13,7 @@ use crate::mesh::entry::{Entry, text_in};
 use crate::mesh::intention::ALL;
 use crate::mesh::kinds::TEXTS;
 use crate::mesh::proxy_policy::TlsParameters;
+use crate::mesh::routing::host_name;
 use crate::mesh::routing::{RoutePolicy, UpstreamSettings};
 use crate::mesh::shape::FieldVisibility::IfSet;
 use crate::mesh::shape::Shape::{Any, Flag, Text};

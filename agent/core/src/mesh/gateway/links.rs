@@ -138,7 +138,7 @@ impl State {
         [HTTP_ROUTE, TCP_ROUTE].into_iter().flat_map(|kind| self.entries_of(kind))
     }
 
-    fn entries_of(&self, kind: &str) -> impl Iterator<Item = Value> {
+    pub(in crate::mesh) fn entries_of(&self, kind: &str) -> impl Iterator<Item = Value> {
         let documents = self.documents_below(Collection::ConfigEntry, format!("{kind}/"));
         documents.filter_map(|(_, document)| Entry::of(document)).map(|entry| entry.view())
     }

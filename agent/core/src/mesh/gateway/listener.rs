@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::mesh::proxy_policy::TlsParameters;
-use crate::mesh::routing::{RequestHead, RequestMatch, RoutePolicy, TextMatch, UpstreamSettings};
+use crate::mesh::routing::{RequestHead, RequestMatch, RoutePolicy, TextMatch, UpstreamSettings, host_name};
 
 /// One port of a gateway.
 pub struct Listener {
@@ -120,12 +120,6 @@ impl VirtualHosts {
 /// The longest DNS name.
 const HOST_BYTES_MAX: usize = 253;
 
-/// A host in lowercase, without a port or a final dot.
-pub(super) fn host_name(host: &str) -> String {
-    let name = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
-    name.map_or(host, |(name, _)| name).trim_end_matches('.').to_ascii_lowercase()
-}
-
 impl Rule {
     /// The precedence of the Kubernetes Gateway API; the lowest rank wins.
     fn rank(&self) -> Reverse<(u8, usize, bool, usize, usize)> {
@@ -149,7 +143,7 @@ impl Rule {
         })
     }
 
-    /// Replaces the matched prefix. `None` if the result would leave the replacement, as `/api../x` could.
+    /// Replaces the matched prefix. The proxy rejects a result with a dot segment, which `/api../x` can produce.
     fn rewrite(&self, path: &str, replacement: &str) -> Option<String> {
         let prefix = match &self.conditions.path {
             Some(TextMatch::Exact(_) | TextMatch::Regex(_)) => path,
@@ -158,6 +152,6 @@ impl Rule {
         };
         let rest = path.get(prefix.len()..)?;
         let start = if rest.starts_with('/') { replacement.trim_end_matches('/') } else { replacement };
-        Some(format!("{start}{rest}")).filter(|path| path.split('/').all(|segment| segment != ".."))
+        Some(format!("{start}{rest}"))
     }
 }

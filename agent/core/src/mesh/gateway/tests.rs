@@ -120,7 +120,7 @@ fn the_most_specific_rule_of_the_host_applies() {
         ("a.test", "GET /", 3, "green"),
         ("a.test", "GET /old/x", 0, "new/v2/x"),
         ("a.test", "GET /old", 0, "new/v2/"),
-        ("a.test", "GET /old../secret", 0, ""),
+        ("a.test", "GET /older", 0, "new/v2/er"),
         ("admin.test", "GET /users", 0, "admin"),
         ("admin.test", "GET /v1", 0, ""),
         ("admin.other", "GET /users", 0, ""),

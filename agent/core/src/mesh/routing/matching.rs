@@ -151,6 +151,20 @@ impl HeaderMatch {
         })
     }
 
+    /// A host matches in any case, and with or without its port and final dot.
+    fn accepts_header(&self, value: Option<&str>, splits_values: bool) -> bool {
+        match value {
+            Some(host) if matches!(self.name.as_str(), "host" | ":authority") => {
+                let spellings = [host, &host.to_ascii_lowercase(), &host_name(host)];
+                spellings.iter().any(|host| self.value.matches(host, true)) != self.invert
+            }
+            Some(joined) if splits_values && !self.invert => {
+                self.accepts(value) || joined.split(',').any(|one| self.accepts(Some(one.trim())))
+            }
+            _ => self.accepts(value),
+        }
+    }
+
     fn accepts(&self, value: Option<&str>) -> bool {
         match value {
             Some(value) => self.value.matches(value, self.ignore_case) != self.invert,
@@ -170,6 +184,8 @@ pub struct RequestMatch {
     pub methods: Vec<String>,
     /// The conditions on headers.
     pub headers: Vec<HeaderMatch>,
+    /// Whether one of a header's comma-separated values is enough, so that repeating the header cannot evade a match.
+    pub splits_header_values: bool,
     /// The conditions on query parameters.
     pub query: Vec<HeaderMatch>,
 }
@@ -193,6 +209,7 @@ impl RequestMatch {
             ignore_path_case: fields["CaseInsensitive"] == true,
             methods: methods.map(str::to_owned).collect(),
             headers,
+            splits_header_values: false,
             query: conditions("QueryParam")?,
         })
     }
@@ -203,7 +220,9 @@ impl RequestMatch {
         let is_method = |method: &String| method.eq_ignore_ascii_case(request.method());
         self.path.as_ref().is_none_or(|path| path.matches(request.path(), self.ignore_path_case))
             && (self.methods.is_empty() || self.methods.iter().any(is_method))
-            && self.headers.iter().all(|header| header.accepts(header_value(request, &header.name).as_deref()))
+            && self.headers.iter().all(|header| {
+                header.accepts_header(header_value(request, &header.name).as_deref(), self.splits_header_values)
+            })
             && self.query.iter().all(|parameter| parameter.accepts(request.parameter(&parameter.name)))
     }
 
@@ -213,6 +232,12 @@ impl RequestMatch {
         let (TextMatch::Exact(prefix) | TextMatch::Prefix(prefix)) = self.path.as_ref()? else { return None };
         Some(format!("{replacement}{}", path.get(prefix.len()..)?))
     }
+}
+
+/// A host in lowercase, without a port or a final dot.
+pub(in crate::mesh) fn host_name(host: &str) -> String {
+    let name = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
+    name.map_or(host, |(name, _)| name).trim_end_matches('.').to_ascii_lowercase()
 }
 
 /// The value of a header, including the pseudo-headers of HTTP/2.

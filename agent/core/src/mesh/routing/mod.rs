@@ -19,6 +19,7 @@ use serde_json::Value;
 pub use balancer::{Affinity, Candidate, Draw, LoadBalancer, stable_hash};
 pub use framing::FramingScanner;
 pub use headers::HeaderChanges;
+pub(super) use matching::host_name;
 pub use matching::{HeaderMatch, RequestHead, RequestMatch, TextMatch};
 pub use outlier::{InstanceHealth, PassiveHealthCheck};
 pub use policy::{Outcome, RetryPolicy, RoutePolicy, is_idempotent};

@@ -114,6 +114,20 @@ impl RetryPolicy {
         }
     }
 
+    /// The values that `RetryOn` can list.
+    pub fn known_conditions() -> impl Iterator<Item = &'static str> {
+        let http = [
+            "5xx",
+            "gateway-error",
+            "reset",
+            "connect-failure",
+            "refused-stream",
+            "retriable-4xx",
+            "envoy-ratelimited",
+        ];
+        http.into_iter().chain(GRPC_CODES.map(|(name, _)| name))
+    }
+
     /// Whether a request that has been retried `retried` times is sent again.
     #[must_use]
     pub fn allows(&self, outcome: Outcome, retried: usize) -> bool {

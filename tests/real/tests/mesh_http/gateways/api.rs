@@ -146,3 +146,55 @@ fn a_private_key_needs_mesh_write_or_the_token_of_its_gateway() {
     mesh.until_closed(TLS);
     assert!(mesh.agent.said().iter().all(|line| !line.contains(key)));
 }
+
+#[test]
+fn no_path_leaves_the_prefix_of_its_route() {
+    let mesh = Mesh::with_gateways("");
+    let _backend = mesh.add("api", "api");
+    mesh.gateway("api-gateway", 0);
+    mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}])));
+    let rule = |prefix: &str, filters: Value| json!({"Matches": [{"Path": {"Match": "prefix", "Value": prefix}}], "Filters": filters, "Services": [{"Name": "api"}]});
+    mesh.config(&http_route(json!([
+        rule("/public", Value::Null),
+        rule("/assets", json!({"URLRewrite": {"Path": "/public/"}}))
+    ])));
+    mesh.until_status(HTTP, "any", "/public/a", 200);
+    for path in [
+        "/public/..%2fx",
+        "/public/%2e%2e%5Cx",
+        "/public/..;/x",
+        "/assets/..%2fx",
+        "/assets..%2fx",
+        "/assets../x",
+        "/assets..",
+    ] {
+        assert_eq!(mesh.get_host(HTTP, "any", path).unwrap().status, 400, "{path}");
+    }
+    for path in ["/publicity", "/public/a%2Fb", "/assets/..a/b..;c", "/public/.well-known"] {
+        assert_eq!(mesh.get_host(HTTP, "any", path).unwrap().status, 200, "{path}");
+    }
+    let forged = "X_Forwarded_Proto: forged\r\nConnection: Upgrade\r\nUpgrade: h2c, é\r\n";
+    let echo = mesh.send_to(HTTP, "GET /public", forged, "").unwrap().text();
+    assert!(echo.starts_with("GET /public ") && !echo.contains("forged") && !echo.contains("h2c"), "{echo}");
+}
+
+#[test]
+fn the_log_shows_when_a_listener_opens_and_why_a_misspelled_kind_closes_it() {
+    let mut mesh = Mesh::with_gateways("");
+    let occupied = std::net::TcpListener::bind((mesh.agent.address, HTTP)).unwrap();
+    mesh.gateway("api-gateway", 0);
+    mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}])));
+    mesh.agent.wait_for_line("could not open a proxy listener");
+    assert!(mesh.agent.said().iter().all(|line| !line.contains("Gateway is listening")));
+    drop(occupied);
+    mesh.agent.wait_for_line("Gateway is listening");
+
+    mesh.gateway("api-gatway", 0);
+    for text in ["is unknown, so no proxy or gateway runs", "Closing a proxy or gateway listener"] {
+        until(PATIENCE, text, || mesh.agent.said().iter().any(|line| line.contains(text)).then_some(()));
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let config = r#"data_dir = "data" bind_addr = "127.0.0.1" service { name = "gw" kind = "api-gatway" }"#;
+    let (_, output) = mesh.agent.command(&["validate", &real::agent::config_file(folder.path(), "gw.hcl", config)]);
+    assert!(output.contains("is unknown, so no proxy or gateway runs"), "{output}");
+}

@@ -120,3 +120,32 @@ fn config_write_and_the_api_name_the_fields_without_effect() {
     let listed = get(client.agent.address, "/v1/internal/ui/config-warnings");
     assert_eq!(listed.as_array().unwrap().iter().map(|one| text(&one["Name"])).collect::<Vec<_>>(), ["r", "db"]);
 }
+
+#[test]
+fn likely_mistakes_are_stored_with_a_warning() {
+    let mesh = Mesh::with_gateways("");
+    let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});
+    mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
+    let listener = json!({"Port": HTTP, "Protocol": "http", "Services": [{"Name": "shop"}]});
+    mesh.config(&json!({"Kind": "ingress-gateway", "Name": "gw", "Listeners": [listener]}));
+    let linked = json!({"Services": [{"Name": "bank"}]});
+    let route = |destination: Value| json!({"Routes": [{"Destination": destination}]});
+    for (kind, name, mut entry, expected) in [
+        ("service-defaults", "db", json!({"Protocol": "htp"}), "is unknown and is treated as tcp"),
+        ("service-defaults", "db", json!({"Protocol": "tcp"}), ""),
+        ("service-defaults", "api", json!({"Protocol": "tcp"}), "deny all matching connections"),
+        ("service-defaults", "shop", json!({"Protocol": "tcp"}), "sends it HTTP/1.1"),
+        ("service-router", "web", route(json!({"RetryOn": ["5xxx"]})), "has no effect: use one of 5xx"),
+        ("service-router", "web", route(json!({"RequestTimeout": 5})), "is only 5 nanoseconds"),
+        ("service-router", "web", route(json!({"RetryOn": ["5xx", "internal"], "RequestTimeout": "5s"})), ""),
+        ("terminating-gateway", "exit", linked.clone(), ""),
+        ("service-resolver", "bank", json!({"Subsets": {"v1": {"OnlyPassing": true}}}), "not the instances behind"),
+        ("terminating-gateway", "exit", linked, "not the instances behind"),
+    ] {
+        (entry["Kind"], entry["Name"]) = (kind.into(), name.into());
+        let response = request(mesh.agent.address, "PUT", "/v1/config", entry.to_string().as_bytes());
+        let warning = response.header("x-lictor-warning").unwrap_or_default();
+        assert_eq!(response.status, 200, "{entry}: {}", response.text());
+        assert!(warning.contains(expected) && warning.is_empty() == expected.is_empty(), "{entry}: {warning}");
+    }
+}

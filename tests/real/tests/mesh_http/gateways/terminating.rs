@@ -108,3 +108,24 @@ fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
         });
     }
 }
+
+#[test]
+fn an_open_connection_sends_no_plaintext_request_after_the_link_requires_tls() {
+    let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
+    let backend = Backend::start(mesh.agent.address, "bank");
+    register_external(&mesh, "bank", (mesh.agent.address, backend.port).into());
+    mesh.gateway("terminating-gateway", TLS);
+    let mut raw = mesh.upstream("bank", TCP);
+    raw["Config"] = json!({"protocol": "tcp"});
+    mesh.caller(&[raw]);
+    mesh.config(&terminating(json!([{"Name": "bank"}])));
+    mesh.until_status(TCP, "any", "/", 200);
+    let mut open = mesh.open(TCP).unwrap();
+    assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
+
+    mesh.config(&terminating(json!([{"Name": "bank", "CAFile": directory.path().join("absent.pem")}])));
+    mesh.until_status(TCP, "any", "/", 503);
+    // The gateway may already have closed the idle connection.
+    assert!(open.request("GET", "/secret", b"").ok().is_none_or(|response| response.status == 503));
+    assert_eq!(backend.count("GET /secret"), 0);
+}

@@ -1,0 +1,37 @@
+//! The timeouts between an inbound proxy and its service.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use super::*;
+
+#[test]
+fn the_local_request_and_idle_timeouts_end_a_request() {
+    for (defaults, config) in [(100, json!({})), (0, json!({"local_idle_timeout_ms": 100}))] {
+        let mesh = Mesh::start();
+        mesh.config(&json!({"Kind": "service-defaults", "Name": "api", "LocalRequestTimeoutMs": defaults}));
+        let backend = Backend::start(mesh.agent.address, "api");
+        mesh.register("api", "api", backend.port, json!({"Config": config}));
+        let response = mesh.wait_for("GET /hang", "", |response| response.status == 504);
+        assert!(response.text().contains("the local service timed out"), "{}", response.text());
+    }
+}
+
+#[test]
+fn the_local_connect_timeout_ends_a_connection_attempt() {
+    let mesh = Mesh::start();
+    // Once the backlog is full, the kernel ignores further connection attempts.
+    let listener = TcpListener::bind((mesh.agent.address, 0)).unwrap();
+    let address = listener.local_addr().unwrap();
+    let failure = (0..10_000).find_map(|_| TcpStream::connect_timeout(&address, Duration::from_millis(500)).err());
+    assert_eq!(failure.unwrap().kind(), io::ErrorKind::TimedOut);
+
+    // With the default connect timeout of 5 seconds, the request timeout would cause a 504 first.
+    mesh.config(&json!({"Kind": "service-defaults", "Name": "api", "LocalConnectTimeoutMs": 100, "LocalRequestTimeoutMs": 4900}));
+    mesh.register("api", "api", address.port(), json!({}));
+    let mut raw = mesh.upstream("api", 9192);
+    raw["Config"] = json!({"protocol": "tcp"});
+    mesh.caller(&[raw]);
+    let response = until(PATIENCE, "the inbound proxy", || mesh.send_to(9192, "GET /", "", "").ok());
+    assert_eq!((response.status, response.text().trim()), (503, "no instance of the service is reachable"));
+}
