@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use real::http::{get, get_until};
+use real::http::get;
 use serde_json::{Value, json};
 
 use super::vault::MockVault;
@@ -23,8 +23,11 @@ fn agent_with(folder: &Path, config: &str, templates: &[&str]) -> Agent {
 
 /// Waits until the first template's error contains `text`, or is empty like it. Returns all states.
 fn wait_for_error(agent: &Agent, text: &str) -> Value {
-    get_until(agent.address, "/v1/agent/templates", |states| {
-        states[0]["Error"].as_str().is_some_and(|error| error.contains(text) && error.is_empty() == text.is_empty())
+    until(PATIENCE, &format!("the error {text:?}"), || {
+        let states = get(agent.address, "/v1/agent/templates");
+        let error = states[0]["Error"].as_str()?;
+        let is_expected = error.contains(text) && error.is_empty() == text.is_empty();
+        is_expected.then_some(states)
     })
 }
 
