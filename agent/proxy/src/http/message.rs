@@ -169,11 +169,6 @@ pub(super) fn accept_request(head: &mut Parts) -> Result<(), &'static str> {
     if !is_plain_chunked(&head.headers) {
         return Err("the only supported Transfer-Encoding is chunked");
     }
-    // HTTP/2 delimits the body itself, so hyper accepts such a request. An HTTP/1.1 service could not.
-    let mut lengths = head.headers.get_all(CONTENT_LENGTH).into_iter();
-    if lengths.next().is_some_and(|first| lengths.any(|other| other != first)) {
-        return Err("the request has several different Content-Length headers");
-    }
     if !head.uri.path().starts_with('/') && (head.method != Method::OPTIONS || head.uri.path() != "*") {
         return Err("the request target must be a path");
     }
