@@ -18,6 +18,11 @@ pub async fn resolve(network: &dyn Network, hosts: &[String], default_port: u16)
             reasons.push(format!("Failed to resolve provider={name}: auto-join is supported only in retry_join"));
             continue;
         }
+        if let Some((key, _)) = host.split_once('=') {
+            // A mistyped auto-join entry must reach neither the log nor a DNS server.
+            reasons.push(format!("Failed to resolve {key}=...: expected a host name, an address or provider=NAME"));
+            continue;
+        }
         match literal(host, default_port) {
             Some(address) => found.push(address),
             None => match look_up(network, host, default_port).await {
@@ -77,7 +82,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_has_no_address_is_said_in_consuls_words() {
-        let hosts = ["", "10.0.0.1", "h:x", "provider=aws tag=x"].map(str::to_owned);
+        let hosts = ["", "10.0.0.1", "h:x", "provider=aws tag=x", "provder=aws key=secret"].map(str::to_owned);
         let (found, reasons) = resolve(&*Env::real().network, &hosts, 8301).await;
         assert_eq!(found.len(), 1);
         assert_eq!(
@@ -86,6 +91,7 @@ mod tests {
                 "Failed to resolve : lookup : no such host",
                 "Failed to resolve h:x: invalid port \"x\"",
                 "Failed to resolve provider=aws: auto-join is supported only in retry_join",
+                "Failed to resolve provder=...: expected a host name, an address or provider=NAME",
             ]
         );
     }
