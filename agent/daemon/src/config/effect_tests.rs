@@ -13,7 +13,7 @@ pub(crate) fn with(
     key: Option<(&str, &Value)>,
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
     let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
-        "enable_syslog": true, "connect": {"enabled": true}, "plugin": {"base": {}}});
+        "enable_syslog": true, "connect": {"enabled": true, "gateways": true}, "plugin": {"base": {}}});
     // The base must not hide the default of the key under test.
     if let Some(preset) = key.and_then(|(path, _)| base.pointer_mut(&format!("/{}", path.replace('.', "/")))) {
         *preset = Value::Null;

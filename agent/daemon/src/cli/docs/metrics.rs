@@ -46,7 +46,7 @@ mod tests {
             let code = source.split("\nmod tests {").next().unwrap();
             if MARKERS.iter().any(|marker| code.contains(marker)) {
                 let is_word = |word: &str| {
-                    !word.is_empty() && word.chars().all(|c| c.is_ascii_alphabetic() || "_-{}".contains(c))
+                    !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "_-{}".contains(c))
                 };
                 let is_name = |text: &&str| {
                     text.starts_with(char::is_lowercase) && text.contains('.') && text.split('.').all(is_word)
