@@ -84,5 +84,5 @@ fn of_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
 fn name(definition: &Value, source: Source) -> String {
     let fields = Fields::open_any(definition, source, "").ok();
     let text = |name| fields.as_ref().and_then(|fields| fields.get(name)).and_then(Value::as_str);
-    format!("{:?}", text("ID").or_else(|| text("Name")).unwrap_or_default())
+    format!("{:?}", text("ID").filter(|id| !id.is_empty()).or_else(|| text("Name")).unwrap_or_default())
 }
