@@ -111,7 +111,10 @@ fn an_archive_of_0_6_is_restored_whole_on_a_new_server() {
     let restored = request(root.address, "PUT", &format!("/v1/snapshot?token={ROOT}"), archive);
 
     assert_eq!(restored.status, 200, "{}", restored.text());
-    let expected: Value = serde_json::from_str(include_str!("../../../cases/data/backup-0.6.json")).unwrap();
+    let mut expected: Value = serde_json::from_str(include_str!("../../../cases/data/backup-0.6.json")).unwrap();
+    // Unlike Consul, 0.6 repeated a session's `NodeChecks` in the deprecated field `Checks`.
+    let session = expected["session/list"][0].as_object_mut().unwrap();
+    assert_eq!(session.remove("Checks").as_ref(), session.get("NodeChecks"));
     for (path, expected) in expected.as_object().unwrap() {
         assert!(contains(&root.ok(&format!("GET {path}")), expected), "{path}: {}", root.ok(&format!("GET {path}")));
     }
