@@ -1,16 +1,18 @@
 //! The catalog operations of anti-entropy: read a node, write commands, and detect a change of servers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_cluster::acl::{AccessControl, DENIED, UnknownToken};
 use agent_cluster::catalog::{Catalog, sync_result};
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::propose::propose;
 use agent_core::acl::effect::Writer;
+use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::{Access, Resource};
 use agent_core::local::anti_entropy::Remote;
 use agent_core::local::{Input, SyncId, SyncResult};
-use agent_core::state::tables::{Index, fold};
+use agent_core::state::tables::{Collection, Index, fold};
 use agent_core::state::{Command, Refusal, Reply};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
@@ -19,8 +21,12 @@ use agent_runtime::env::BoxFuture;
 use agent_runtime::telemetry::{Counter, Metrics};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 use tracing::field::Empty;
+
+/// How long a write waits for the leader to create the configured management token.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many commands of one batch are on the way at once: enough that one sync to disk serves many.
 const WRITES_MAX: usize = 32;
@@ -69,7 +75,11 @@ impl RaftCatalog {
         }
         // A follower that lags behind knows neither a new token nor the current owner of a record.
         self.consensus.barrier(ReadMode::Lease).await.map_err(|_| WriteError::NoLeader)?;
-        let found = self.access.resolve(&self.store, token).await;
+        let mut found = self.access.resolve(&self.store, token).await;
+        if found.is_err() && !token.is_empty() && token == self.access.settings.first_secret.0 {
+            Box::pin(self.wait_for_bootstrap()).await;
+            found = self.access.resolve(&self.store, token).await;
+        }
         let resolved = match found {
             Ok(None) => return Ok(None),
             Ok(Some(resolved)) => resolved,
@@ -77,6 +87,14 @@ impl RaftCatalog {
         };
         let decision = Writer { rights: &resolved.rights, own_node }.command(&self.store.snapshot(), command);
         Ok(decision.err().map(|missing| missing.to_string()))
+    }
+
+    /// The first sync of a new datacenter can precede the creation of `acl.tokens.initial_management`. A rejected write
+    /// would not be retried before the next full sync.
+    async fn wait_for_bootstrap(&self) {
+        let mut changed = self.store.watch(&[Topic::documents(Collection::AclToken)]);
+        let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
+        while !self.store.read(is_bootstrapped) && timeout_at(deadline, &mut changed).await.is_ok() {}
     }
 
     /// The records of a node as [`Catalog::read`] has them, for an agent that may not see everything.
