@@ -1,6 +1,8 @@
-//! Any bytes from a proxy's client: the framing scanner's result does not depend on how they arrive.
+//! Any bytes from a proxy's client: the framing scanner's result does not depend on how they arrive, and a normalized
+//! path is stable.
 #![no_main]
 
+use agent_core::mesh::normalization::{Normalization, has_dot_segment};
 use agent_core::mesh::routing::FramingScanner;
 use libfuzzer_sys::fuzz_target;
 
@@ -9,4 +11,10 @@ fuzz_target!(|bytes: &[u8]| {
     whole.feed(bytes);
     bytes.chunks(3).for_each(|chunk| split.feed(chunk));
     assert!((0..8).all(|request| whole.is_ambiguous(request) == split.is_ambiguous(request)));
+
+    let (settings, path) = (Normalization::default(), format!("/{}", String::from_utf8_lossy(bytes)));
+    if let Ok(normal) = settings.path(&path) {
+        assert_eq!(settings.path(&normal).as_ref(), Ok(&normal));
+        assert!(has_dot_segment(&path) || !has_dot_segment(&normal));
+    }
 });

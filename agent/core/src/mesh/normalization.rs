@@ -172,6 +172,35 @@ pub(super) fn lenient_reading(path: &str) -> Option<String> {
     Some(remove_dot_segments(&merge_slashes(&decode_leniently(path)))).filter(|reading| reading != path)
 }
 
+/// The path with every escape decoded, as most servers read it. Control characters stay escaped, because `.` in a
+/// regular expression does not match a line break.
+pub(super) fn decoded(path: &str) -> Cow<'_, str> {
+    if !path.contains('%') {
+        return Cow::Borrowed(path);
+    }
+    let mut parts = path.split('%');
+    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for part in parts {
+        match escaped_byte(part).filter(|byte| !byte.is_ascii_control()) {
+            Some(byte) => bytes.extend([&[byte], &part.as_bytes()[2..]].concat()),
+            None => bytes.extend([b"%", part.as_bytes()].concat()),
+        }
+    }
+    Cow::Owned(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The spelling of a path in a normalized request from an ordinary client.
+pub(super) fn as_requested(path: &str) -> String {
+    let escape = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
+    normalize_escapes(path).bytes().map(escape).collect()
+}
+
+/// The byte that the text after a percent sign encodes.
+fn escaped_byte(text: &str) -> Option<u8> {
+    let digits = text.get(..2).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+    u8::from_str_radix(digits, 16).ok()
+}
+
 /// Whether any server could find a `.` or `..` segment in a path, as in `/a/..%2Fb` or `/a/..;/b`. Such a path can leave
 /// the prefix that a route has matched.
 #[must_use]
@@ -197,16 +226,14 @@ fn normalize_escapes(path: &str) -> String {
     let mut parts = path.split('%');
     let mut normal = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let digits = part.get(..2).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        let Some((digits, byte)) = digits.and_then(|digits| Some((digits, u8::from_str_radix(digits, 16).ok()?)))
-        else {
+        let Some(byte) = escaped_byte(part) else {
             normal.extend(["%25", part]);
             continue;
         };
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             normal.push(char::from(byte));
         } else {
-            normal.extend(["%", &digits.to_ascii_uppercase()]);
+            normal.extend(["%", &part[..2].to_ascii_uppercase()]);
         }
         normal.push_str(&part[2..]);
     }

@@ -10,8 +10,8 @@ use super::Providers;
 use crate::mesh::entry::{Entry, items, text_in};
 use crate::mesh::jwt_provider::{KeyLookup, VerifiedToken, includes};
 use crate::mesh::kinds::{HEADER_MATCH, TEXTS};
-use crate::mesh::normalization::lenient_reading;
-use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch};
+use crate::mesh::normalization::{decoded, lenient_reading};
+use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch, TextMatch};
 use crate::mesh::shape::FieldVisibility::IfSet;
 use crate::mesh::shape::Shape::{List, Object, Text};
 use crate::mesh::shape::{self, Member, Shape};
@@ -56,6 +56,8 @@ pub struct RequestRules {
 pub(in crate::mesh) struct Permission {
     allows: bool,
     http: RequestMatch,
+    /// The same conditions with the escapes in the path decoded, if it has any.
+    decoded: Option<RequestMatch>,
     pub jwt: Option<JwtRequirement>,
 }
 
@@ -96,13 +98,23 @@ impl Permission {
         };
         // A deny with such a path would never match.
         for field in ["PathExact", "PathPrefix"] {
-            if fields["HTTP"][field].as_str().is_some_and(|path| !path.starts_with('/')) {
+            let Some(path) = fields["HTTP"][field].as_str() else { continue };
+            if !path.starts_with('/') {
                 return Err(format!("HTTP.{field} must start with a slash"));
+            }
+            if !allows && path.contains('?') {
+                return Err(format!("HTTP.{field} must not contain a query: only the path is matched"));
             }
         }
         let http = RequestMatch::read(&fields["HTTP"]).map_err(|why| format!("HTTP: {why}"))?;
         let http = RequestMatch { splits_header_values: !allows, ..http };
-        Ok(Permission { allows, http, jwt: JwtRequirement::read(&fields["JWT"])? })
+        let decoded = match &http.path {
+            Some(TextMatch::Exact(path)) if path.contains('%') => Some(TextMatch::Exact(decoded(path).into())),
+            Some(TextMatch::Prefix(path)) if path.contains('%') => Some(TextMatch::Prefix(decoded(path).into())),
+            _ => None,
+        };
+        let decoded = decoded.map(|path| RequestMatch { path: Some(path), ..http.clone() });
+        Ok(Permission { allows, http, decoded, jwt: JwtRequirement::read(&fields["JWT"])? })
     }
 }
 
@@ -153,17 +165,25 @@ impl RequestRules {
         for requirement in &self.required {
             tokens.satisfy(requirement)?;
         }
-        self.permit(request, &mut tokens)?;
-        // Many servers read `//admin` or `/public/..%2Fadmin` as `/admin`, so that reading must be allowed too.
-        if let Some(path) = lenient_reading(request.path()) {
-            self.permit(&WithPath { request, path }, &mut tokens)?;
+        self.permit(&|one| one.http.matches(request), &mut tokens)?;
+        // Many servers read `//admin` and `/public/..%2Fadmin` as `/admin`, and `/%40me` as `/@me`, so that reading
+        // must be allowed too.
+        let lenient = lenient_reading(request.path());
+        if lenient.is_some() || request.path().contains('%') || self.permissions.iter().any(|one| one.decoded.is_some())
+        {
+            let path = lenient.as_deref().unwrap_or(request.path());
+            let (lenient, decoded) = (WithPath { request, path }, WithPath { request, path: &decoded(path) });
+            let matches = |one: &Permission| {
+                one.http.matches(&lenient) || one.decoded.as_ref().unwrap_or(&one.http).matches(&decoded)
+            };
+            self.permit(&matches, &mut tokens)?;
         }
         Ok(tokens.header_changes())
     }
 
-    fn permit(&self, request: &dyn RequestHead, tokens: &mut Tokens<'_>) -> Result<(), Denial> {
+    fn permit(&self, matches: &dyn Fn(&Permission) -> bool, tokens: &mut Tokens<'_>) -> Result<(), Denial> {
         let mut unsatisfied = None;
-        for (place, permission) in self.permissions.iter().enumerate().filter(|(_, one)| one.http.matches(request)) {
+        for (place, permission) in self.permissions.iter().enumerate().filter(|(_, one)| matches(one)) {
             match (permission.jwt.as_ref().map_or(Ok(()), |jwt| tokens.satisfy(jwt)), permission.allows) {
                 (Ok(()), true) => return Ok(()),
                 (Ok(()), false) => return Err(forbidden(format!("Permissions[{place}] denies the request"))),
@@ -230,7 +250,7 @@ impl Tokens<'_> {
 /// A request with another path.
 struct WithPath<'a> {
     request: &'a dyn RequestHead,
-    path: String,
+    path: &'a str,
 }
 
 impl RequestHead for WithPath<'_> {
@@ -239,7 +259,7 @@ impl RequestHead for WithPath<'_> {
     }
 
     fn path(&self) -> &str {
-        &self.path
+        self.path
     }
 
     fn query(&self) -> &str {

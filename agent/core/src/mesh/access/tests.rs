@@ -112,6 +112,52 @@ fn the_first_matching_permission_decides_and_then_the_default() {
 }
 
 #[test]
+fn a_deny_matches_every_spelling_of_its_path() {
+    for (field, rule, denied, allowed) in [
+        ("PathPrefix", "/users/@me", "/users/@me /users/%40me/x /x/..%2Fusers/%40me", "/users/%2540me /users/me"),
+        ("PathExact", "/job:run", "/job%3Arun /job%3Arun;x", "/job%3Arun2"),
+        ("PathPrefix", "/café", "/café /caf%C3%A9/%FF", "/caf%C3%A8"),
+        ("PathPrefix", "/caf%c3%a9", "/café /caf%C3%A9", "/cafe"),
+        ("PathExact", "/%7Eadmin", "/~admin", "/admin"),
+        ("PathPrefix", "/.", "/.git", "/a%20b"),
+        ("PathRegex", "/users/@me/.*", "/users/%40me/%0A /users/%40me/%FF", "/users/%40you/"),
+        ("PathRegex", "/a%20b", "/a%20b", "/a%20c"),
+    ] {
+        let permissions =
+            json!([{"Action": "deny", "HTTP": {field: rule}}, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
+        let state = stored(&[intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
+        for (paths, expected) in [(denied, 403), (allowed, 200)] {
+            for path in paths.split(' ') {
+                assert_eq!(status(&state, false, &Request(&format!("GET {path}"), &[])), expected, "{rule}: {path}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_deny_for_a_query_denies_the_source() {
+    let permission = json!({"Action": "deny", "HTTP": {"PathExact": "/admin?x=1"}});
+    let state = stored(&[intentions("db", json!({"Name": "web", "Permissions": permission}))]);
+    assert_eq!(status(&state, true, &Request("GET /admin?x=1", &[])), 0);
+}
+
+#[test]
+fn an_escape_neither_evades_a_jwt_nor_widens_an_allow() {
+    let jwt = json!({"Providers": [{"Name": "idp"}]});
+    let permissions = json!([
+        {"Action": "allow", "HTTP": {"PathPrefix": "/@me"}, "JWT": jwt},
+        {"Action": "allow", "HTTP": {"PathRegex": "/files/[a-z0-9%]+"}},
+        {"Action": "allow", "HTTP": {"PathExact": "/job:run"}},
+    ]);
+    let state = stored(&[provider(json!({})), intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
+    for (line, default, expected) in
+        [("GET /%40me", true, 401), ("GET /files/a%20b", false, 200), ("GET /job%3Arun", false, 403)]
+    {
+        assert_eq!(status(&state, default, &Request(line, &[])), expected, "{line}");
+    }
+}
+
+#[test]
 fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
     let allow_all = json!([{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
     let rules = [
