@@ -1,6 +1,6 @@
 //! Warnings about accepted definitions: ignored fields, unsupported checks, and durations without a unit.
 
-use agent_core::mesh::gateway;
+use agent_core::mesh::{gateway, report};
 use serde_json::Value;
 
 use super::duration::{OF_CHECKS, lacks_unit, nanoseconds};
@@ -10,7 +10,10 @@ use super::{Fields, Source};
 pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<String> {
     let durations = services.iter().chain(checks).flat_map(|written| of_checks(written, source));
     let kinds = services.iter().filter_map(|service| unknown_kind(service, source));
-    proxies_left_out(services, source).into_iter().chain(kinds).chain(durations).collect()
+    let proxies = services.iter().flat_map(|service| {
+        report::of_registration(service).into_iter().map(move |warning| format!("{}: {warning}", name(service, source)))
+    });
+    proxies_left_out(services, source).into_iter().chain(kinds).chain(proxies).chain(durations).collect()
 }
 
 fn unknown_kind(service: &Value, source: Source) -> Option<String> {

@@ -1,5 +1,6 @@
 //! `config`: manages config entries.
 
+use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use agent_compat::hcl;
@@ -49,7 +50,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "config read",
         synopsis: "Show a config entry",
-        about: "Shows an entry as JSON.",
+        about: "Shows an entry as JSON, and prints its warnings to standard error.",
         flags: &[KIND, NAME],
         run: Some(read),
         ..ENTRY
@@ -65,7 +66,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "config delete",
         synopsis: "Delete a config entry",
-        about: "Deletes an entry.",
+        about: "Deletes an entry. Prints a warning if a gateway or an intention still names it.",
         flags: &[
             KIND,
             NAME,
@@ -117,6 +118,17 @@ fn load(file: &str) -> Result<(Value, Entry), Failure> {
     Ok((written, entry))
 }
 
+fn warnings_in(response: &RawResponse) -> Vec<String> {
+    let sent = response.headers.get_all(&WARNING).into_iter().filter_map(|warning| warning.to_str().ok());
+    sent.map(str::to_owned).collect()
+}
+
+fn warn(run: &mut Invocation, warnings: &[String]) {
+    for warning in warnings {
+        run.eprint_line(&format!("Warning: {warning}"));
+    }
+}
+
 fn write(run: &mut Invocation) -> Result<(), Failure> {
     let [file] = run.args() else {
         return Err(Failure::new("Must provide exactly one positional argument to specify the config entry to write"));
@@ -132,12 +144,9 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
         ))),
         _ => {
             run.line(&format!("Config entry written: {id}"));
-            let sent = response.headers.get_all(&WARNING).into_iter().filter_map(|warning| warning.to_str().ok());
-            let sent: Vec<String> = sent.map(str::to_owned).collect();
+            let sent = warnings_in(&response);
             // A server of version 0.6 sends no warnings.
-            for warning in if sent.is_empty() { report::of_entry(&entry) } else { sent } {
-                run.eprint_line(&format!("Warning: {warning}"));
-            }
+            warn(run, &if sent.is_empty() { report::of_entry(&entry) } else { sent });
             Ok(())
         }
     }
@@ -145,9 +154,11 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     let (kind, name) = (required(run, "kind")?, required(run, "name")?);
-    let found = run.client()?.json(Call::new("GET", path(&kind, &name)));
-    let found = found.map_err(|error| Failure::new(format!("Error reading config entry {kind}/{name}: {error}")))?;
+    let failed = |error: String| Failure::new(format!("Error reading config entry {kind}/{name}: {error}"));
+    let response = run.client()?.execute(Call::new("GET", path(&kind, &name))).map_err(failed)?;
+    let found: Value = response.json().map_err(|error| failed(error.to_string()))?;
     run.bytes(&json::encode(&Ordered(&found, &order(&kind)), true));
+    warn(run, &warnings_in(&response));
     Ok(())
 }
 
@@ -174,12 +185,13 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
         Some(file) => load(file).map(|(_, entry)| (entry.kind.to_owned(), entry.name))?,
     };
     let call = conditional(run, Call::new("DELETE", path(&kind, &name)));
-    let answer = run.client()?.json(call);
     let failed = |error| Failure::new(format!("Error deleting config entry {kind}/{name}: {error}"));
-    match answer.map_err(failed)? {
+    let response = run.client()?.execute(call).map_err(failed)?;
+    match response.json::<Value>().map_err(|error| failed(error.to_string()))? {
         Value::Bool(false) => Err(failed("the entry's index does not match -modify-index".to_owned())),
         _ => {
             run.line(&format!("Config entry deleted: {kind}/{name}"));
+            warn(run, &warnings_in(&response));
             Ok(())
         }
     }

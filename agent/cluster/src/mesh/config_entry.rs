@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use agent_compat::go::format_time;
 use agent_core::level;
+use agent_core::mesh::gateway::INLINE_CERTIFICATE;
 use agent_core::mesh::{Entry, chain, check, intention, report};
 use agent_core::state::Refusal;
 use agent_core::state::tables::Index;
@@ -71,7 +72,13 @@ async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerEr
 
 /// The parts of an entry that do not behave as written.
 pub fn warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
-    server.read(|state| report::in_state(entry, state))
+    let mut warnings = server.read(|state| report::in_state(entry, state));
+    let validity = (entry.kind == INLINE_CERTIFICATE).then(|| agent_tls::validity_of(entry.text("Certificate")));
+    if validity.flatten().is_some_and(|(from_ms, until_ms)| !(from_ms..until_ms).contains(&server.env.clock.wall_ms()))
+    {
+        warnings.push("Certificate has expired or is not valid yet, so clients reject it".to_owned());
+    }
+    warnings
 }
 
 /// Deletes an entry. Returns false if `cas` does not match.

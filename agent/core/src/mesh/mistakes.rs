@@ -6,16 +6,45 @@ use serde_json::Value;
 
 use super::chain::protocol;
 use super::entry::{Entry, text_in};
-use super::gateway::{HTTP_ROUTE, INGRESS, TERMINATING};
-use super::routing::{Protocol, RetryPolicy, duration_at};
+use super::gateway::{self, HTTP_ROUTE, INGRESS, TCP_ROUTE, TERMINATING};
+use super::normalization::as_requested;
+use super::proxy_policy::count;
+use super::routing::{ExposedPath, Protocol, RetryPolicy, duration_at};
 use super::shape::select;
 use super::{intention, unsupported};
 use crate::state::State;
 
 const PROTOCOLS: [&str; 3] = ["Protocol", "Config.Protocol", "UpstreamConfig.*.Protocol"];
 
-const RETRY_CONDITIONS: [&str; 3] =
-    ["Routes.Destination.RetryOn", "Rules.Filters.RetryFilter.RetryOn", "Rules.Services.Filters.RetryFilter.RetryOn"];
+/// The blocks that configure retries.
+const RETRIES: [&str; 3] = ["Routes.Destination", "Rules.Filters.RetryFilter", "Rules.Services.Filters.RetryFilter"];
+
+/// Fields with a fixed set of values, beside the protocols and retry conditions.
+const CHOICES: [(&str, &[&str]); 2] = [
+    ("LoadBalancer.Policy", &["round_robin", "random", "least_request", "ring_hash", "maglev"]),
+    ("LoadBalancer.HashPolicies.Field", &["header", "cookie", "query_parameter"]),
+];
+
+const MILLISECONDS: [&str; 5] = [
+    "Config.HandshakeTimeoutMs",
+    "Config.LocalConnectTimeoutMs",
+    "Config.LocalRequestTimeoutMs",
+    "Config.LocalIdleTimeoutMs",
+    "UpstreamConfig.*.ConnectTimeoutMs",
+];
+
+const PERCENTAGES: [&str; 2] = [
+    "UpstreamConfig.*.PassiveHealthCheck.MaxEjectionPercent",
+    "UpstreamConfig.*.PassiveHealthCheck.EnforcingConsecutive5xx",
+];
+
+/// Paths that are compared with those of requests.
+const PATHS: [&str; 4] = [
+    "Routes.Match.HTTP.PathExact",
+    "Routes.Match.HTTP.PathPrefix",
+    "Sources.Permissions.HTTP.PathExact",
+    "Sources.Permissions.HTTP.PathPrefix",
+];
 
 const DURATIONS: [&str; 10] = [
     "ConnectTimeout",
@@ -30,27 +59,114 @@ const DURATIONS: [&str; 10] = [
     "UpstreamConfig.*.PassiveHealthCheck.BaseEjectionTime",
 ];
 
-/// Unknown names, and durations without a unit.
-pub(super) fn of_entry(entry: &Entry) -> Vec<String> {
+/// The mistakes in the fields of an entry, or of a registration that is laid out like one.
+pub(super) fn of_fields(fields: &Value) -> Vec<String> {
+    let checks: [fn(&Value) -> Vec<String>; 5] = [names, numbers, retries, paths, incomplete_blocks];
+    checks.iter().flat_map(|check| check(fields)).collect()
+}
+
+fn texts<'a>(fields: &'a Value, path: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    select(fields, path).into_iter().filter_map(Value::as_str)
+}
+
+fn unknown_names(fields: &Value, path: &str, known: &[&str]) -> Vec<String> {
+    let unknown = texts(fields, path).filter(|name| !known.contains(name));
+    unknown.map(|name| format!("{path} {name:?} has no effect: use one of {}", known.join(", "))).collect()
+}
+
+fn names(fields: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
-    let names = |path: &str| entry.select(path).into_iter().filter_map(Value::as_str).collect::<Vec<_>>();
     for path in PROTOCOLS {
-        let unknown = names(path).into_iter().filter(|name| is_tcp(name) && !name.eq_ignore_ascii_case("tcp"));
-        warnings.extend(
-            unknown
-                .map(|name| format!("{path} {name:?} is unknown and is treated as tcp: use tcp, http, http2 or grpc")),
-        );
+        for name in texts(fields, path).filter(|name| is_tcp(name) && !name.eq_ignore_ascii_case("tcp")) {
+            warnings.push(format!("{path} {name:?} is unknown and is treated as tcp: use tcp, http, http2 or grpc"));
+        }
     }
-    let known: Vec<&str> = RetryPolicy::known_conditions().collect();
-    for path in RETRY_CONDITIONS {
-        let unknown = names(path).into_iter().filter(|name| !known.contains(name));
-        warnings.extend(unknown.map(|name| format!("{path} {name:?} has no effect: use one of {}", known.join(", "))));
-    }
+    warnings.extend(CHOICES.iter().flat_map(|(path, known)| unknown_names(fields, path, known)));
+    warnings
+}
+
+fn numbers(fields: &Value) -> Vec<String> {
+    let mut warnings = Vec::new();
     for path in DURATIONS {
-        let durations = entry.select(path).into_iter().filter_map(|value| duration_at(value, ""));
+        let durations = select(fields, path).into_iter().filter_map(|value| duration_at(value, ""));
         warnings.extend(durations.filter(|duration| *duration < Duration::from_millis(1)).map(|duration| {
             format!("{path} is only {} nanoseconds: write a duration with a unit, such as \"5s\"", duration.as_nanos())
         }));
+    }
+    for path in MILLISECONDS {
+        for value in select(fields, path).into_iter().filter(|value| count(value).is_none()) {
+            warnings.push(format!("{path} {value} has no effect: write a number of milliseconds without a unit"));
+        }
+    }
+    for path in PERCENTAGES {
+        for value in select(fields, path).into_iter().filter(|value| count(value).is_none_or(|percent| percent > 100)) {
+            warnings.push(format!("{path} {value} is not a percentage: write a number from 0 to 100"));
+        }
+    }
+    warnings
+}
+
+fn retries(fields: &Value) -> Vec<String> {
+    let (known, mut warnings) = (Vec::from_iter(RetryPolicy::known_conditions()), Vec::new());
+    for path in RETRIES {
+        warnings.extend(unknown_names(fields, &format!("{path}.RetryOn"), &known));
+        for block in select(fields, path) {
+            let is_set = |name: &str| !select(block, name).is_empty();
+            let conditions = ["RetryOn", "RetryOnStatusCodes", "RetryOnConnectFailure", "RetryOnConnectionFailure"];
+            if is_set("NumRetries") && !conditions.into_iter().any(is_set) {
+                warnings.push(format!(
+                    "{path}.NumRetries has no effect: set RetryOn, RetryOnStatusCodes or RetryOnConnectFailure"
+                ));
+            }
+            let is_status = |value: &Value| count(value).is_some_and(|status| (100..600).contains(&status));
+            for value in select(block, "RetryOnStatusCodes").into_iter().filter(|value| !is_status(value)) {
+                warnings.push(format!("{path}.RetryOnStatusCodes {value} has no effect: it is not an HTTP status"));
+            }
+        }
+    }
+    warnings
+}
+
+fn paths(fields: &Value) -> Vec<String> {
+    let literal = select(fields, "Rules.Matches.Path").into_iter();
+    let literal = literal.filter(|path| !text_in(path, "Match").eq_ignore_ascii_case("regex"));
+    let of_rules = literal.map(|path| ("Rules.Matches.Path.Value", text_in(path, "Value")));
+    let all = PATHS.iter().flat_map(|field| texts(fields, field).map(|path| (*field, path))).chain(of_rules);
+    let warning = |(field, path): (&str, &str)| match as_requested(path) {
+        _ if path.contains('?') => Some(format!("{field} {path:?} never matches: remove the query")),
+        normal if normal != path => {
+            Some(format!("{field} is not spelled as in a normalized request: write {normal:?}"))
+        }
+        _ => None,
+    };
+    all.filter_map(warning).collect()
+}
+
+fn incomplete_blocks(fields: &Value) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (place, path) in select(fields, "Expose.Paths").into_iter().enumerate() {
+        if ExposedPath::read(path).is_none() {
+            warnings.push(format!(
+                "Expose.Paths[{place}] has no effect: set ListenerPort, LocalPathPort and a Path that starts with a slash"
+            ));
+        }
+    }
+    for (place, rule) in select(fields, "Rules").into_iter().enumerate() {
+        let services = select(rule, "Services");
+        let weighted = services.iter().filter(|service| !select(service, "Weight").is_empty()).count();
+        if services.is_empty() {
+            warnings.push(format!("Rules[{place}] has no Services, so matching requests get status 404"));
+        } else if (1..services.len()).contains(&weighted) {
+            warnings.push(format!(
+                "Rules[{place}] has a service whose Weight is 0 or missing, which counts as 1: remove a service to \
+                 stop its traffic"
+            ));
+        }
+    }
+    for path in ["JWT", "Sources.Permissions.JWT"] {
+        if select(fields, path).into_iter().any(|jwt| select(jwt, "*").is_empty()) {
+            warnings.push(format!("{path} has no Providers, so it requires no JWT"));
+        }
     }
     warnings
 }
@@ -64,6 +180,7 @@ pub(super) fn conflicts(entry: &Entry, state: &State) -> Vec<String> {
         "service-resolver" if has_subsets(entry) && !state.gateways_of(TERMINATING, &entry.name).is_empty() => {
             vec![unused_subsets(&entry.name)]
         }
+        TCP_ROUTE => gateway::shadowed_listeners(entry, state),
         TERMINATING => {
             let linked = entry.select("Services.Name").into_iter().filter_map(Value::as_str);
             let resolvers = linked.filter_map(|name| find("service-resolver", name));
@@ -103,4 +220,59 @@ fn http_dependents(service: &str, state: &State) -> Vec<String> {
     let warning =
         |effect| format!("{service:?} has the protocol tcp, but {effect}: set Protocol to http, http2 or grpc");
     effects.into_iter().map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_mistake_has_one_warning_and_its_correction_has_none() {
+        type Layout = fn(Value) -> Value;
+        let cases: [(Layout, Value, Value, &str); 11] = [
+            (|v| json!({"LoadBalancer": {"policy": v}}), json!("ring-hash"), json!("ring_hash"), "use one of"),
+            (
+                |v| json!({"LoadBalancer": {"HashPolicies": [{"Field": v}]}}),
+                json!("headers"),
+                json!("header"),
+                "one of",
+            ),
+            (|v| json!({"Config": {"local_request_timeout_ms": v}}), json!("500ms"), json!("500"), "without a unit"),
+            (
+                |v| json!({"Expose": {"Paths": {"Path": v, "ListenerPort": 1, "LocalPathPort": 2}}}),
+                json!("a"),
+                json!("/a"),
+                "Paths[0]",
+            ),
+            (
+                |v| json!({"Routes": {"Destination": {"NumRetries": 2, "RetryOn": v}}}),
+                json!([]),
+                json!(["5xx"]),
+                "NumRetries",
+            ),
+            (|v| json!({"Routes": {"Destination": {"RetryOnStatusCodes": [v]}}}), json!(5030), json!(503), "5030"),
+            (
+                |v| json!({"UpstreamConfig": {"Defaults": {"PassiveHealthCheck": {"MaxEjectionPercent": v}}}}),
+                json!(500),
+                json!(50),
+                "500",
+            ),
+            (
+                |v| json!({"Routes": {"Match": {"HTTP": {"PathPrefix": v}}}}),
+                json!("/é %7e"),
+                json!("/%C3%A9%20~"),
+                "/%C3%A9%20~",
+            ),
+            (|v| json!({"Rules": {"Services": v}}), json!([]), json!([{"Name": "a"}, {"Name": "b"}]), "404"),
+            (|v| json!({"Rules": {"Services": [{"Weight": 100}, {"Weight": v}]}}), json!(0), json!(1), "counts as 1"),
+            (|v| json!({"JWT": {"Providers": v}}), json!([]), json!([{"Name": "idp"}]), "requires no JWT"),
+        ];
+        for (layout, wrong, right, expected) in cases {
+            let warnings = of_fields(&layout(wrong));
+            assert!(warnings.len() == 1 && warnings[0].contains(expected), "{expected}: {warnings:?}");
+            assert_eq!(of_fields(&layout(right)), Vec::<String>::new());
+        }
+    }
 }

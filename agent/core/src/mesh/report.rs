@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::access::{JwtRequirement, Permission};
 use super::chain::{EntryLookup, protocol};
@@ -59,6 +59,14 @@ const EFFECTIVE: [(&str, &str); 16] = [
     ("terminating-gateway", "*"),
 ];
 
+/// The paths that take effect in the `Config` of a registered proxy or gateway.
+const PROXY_CONFIG: &str = "BindAddress|BindPort|Protocol|MaxInboundConnections|HandshakeTimeoutMs
+    LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs";
+
+/// The same for the `Config` of one of its upstreams.
+const UPSTREAM_CONFIG: &str = "Protocol|ConnectTimeoutMs Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
+    PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx|MaxEjectionPercent|BaseEjectionTime";
+
 /// Values that describe what proxies do anyway.
 const DEFAULTS: [(&str, &str); 5] = [
     ("Namespace", "default"),
@@ -70,6 +78,7 @@ const DEFAULTS: [(&str, &str); 5] = [
 
 const NO_TRANSPARENT_PROXY: &str = "transparent proxying is not supported, so list the upstreams in the registration";
 const NO_MESH_GATEWAY: &str = "the servers relay connections to other datacenters and peers, not mesh gateways";
+const UNKNOWN: &str = "it is misspelled, or lictor's proxy does not implement it";
 const ALWAYS_MTLS: &str = "proxies always require mTLS";
 
 /// Why a field has no effect, by the first of these names in its path.
@@ -93,12 +102,12 @@ pub fn of_entry(entry: &Entry) -> Vec<String> {
     let mut warnings: Vec<String> = unsupported::check(entry).err().into_iter().collect();
     warnings.extend(ineffective_fields(entry).iter().map(|path| {
         let known = REASONS.iter().find(|(name, _)| path.split('.').any(|field| is_same(field, name)));
-        format!("{path} has no effect: {}", known.map_or("lictor's proxy does not implement it", |(_, why)| why))
+        format!("{path} has no effect: {}", known.map_or(UNKNOWN, |(_, why)| why))
     }));
     let invalid = rules::check_routing(entry).err();
     warnings.extend(invalid.map(|why| format!("requests that reach an invalid route or split fail: {why}")));
     warnings.extend(header_variables(entry));
-    warnings.extend(mistakes::of_entry(entry));
+    warnings.extend(mistakes::of_fields(&Value::Object(entry.members.clone())));
     match entry.kind {
         intention::KIND => warnings.extend(denying_sources(entry)),
         jwt_provider::KIND => warnings.extend(unusable_provider(entry)),
@@ -111,8 +120,7 @@ pub fn of_entry(entry: &Entry) -> Vec<String> {
 /// The warnings that depend on the entry and on those that it names.
 #[must_use]
 pub fn warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    let others = if entry.kind == intention::KIND { unmet_needs(entry, find) } else { gateway::problems(entry, find) };
-    of_entry(entry).into_iter().chain(others.iter().map(|warning| one_line(warning))).collect()
+    [of_entry(entry), of_references(entry, find)].concat()
 }
 
 /// All warnings, including those about the entries that depend on this one.
@@ -121,6 +129,51 @@ pub fn in_state(entry: &Entry, state: &State) -> Vec<String> {
     let mut all = warnings(entry, &|kind, name| Entry::find(state, kind, name));
     all.extend(mistakes::conflicts(entry, state).iter().map(|warning| one_line(warning)));
     all
+}
+
+/// The warnings that deleting an entry would add to the entries that name it.
+#[must_use]
+pub fn of_deletion(kind: &str, name: &str, state: &State) -> Vec<(Entry, String)> {
+    let dependent_kinds: &[&str] = match kind {
+        gateway::INLINE_CERTIFICATE | gateway::FILE_CERTIFICATE => &[gateway::API],
+        jwt_provider::KIND => &[intention::KIND],
+        _ => &[],
+    };
+    let before = |kind: &str, name: &str| Entry::find(state, kind, name);
+    let is_deleted = |entry: &Entry| Entry::id(entry.kind, &entry.name) == Entry::id(kind, name);
+    let after = |kind: &str, name: &str| before(kind, name).filter(|entry| !is_deleted(entry));
+    let mut added = Vec::new();
+    for entry in dependent_kinds.iter().flat_map(|kind| Entry::list(state, Some(kind))) {
+        let known = of_references(&entry, &before);
+        let new = of_references(&entry, &after).into_iter().filter(|warning| !known.contains(warning));
+        added.extend(new.map(|warning| (entry.clone(), warning)));
+    }
+    added
+}
+
+/// The warnings about the proxy in a service definition, which may be the proxy itself or have a sidecar.
+#[must_use]
+pub fn of_registration(service: &Value) -> Vec<String> {
+    let (mut ineffective, mut warnings) = (BTreeSet::new(), Vec::new());
+    for proxy in ["Proxy", "Connect.SidecarService.Proxy"].iter().flat_map(|path| select(service, path)) {
+        for (path, listed) in [("Config", PROXY_CONFIG), ("Upstreams.Config", UPSTREAM_CONFIG)] {
+            let patterns: Vec<&str> = listed.split_whitespace().collect();
+            for (name, value) in select(proxy, path).into_iter().filter_map(Value::as_object).flatten() {
+                collect(name, value, path, &patterns, &mut ineffective);
+            }
+        }
+        let upstreams = json!({"UpstreamConfig": {"Defaults": select(proxy, "Upstreams.Config")}});
+        let of_upstreams = mistakes::of_fields(&upstreams);
+        warnings.extend(mistakes::of_fields(proxy));
+        warnings.extend(of_upstreams.iter().map(|warning| warning.replace("UpstreamConfig.*", "Upstreams.Config")));
+    }
+    warnings.extend(ineffective.iter().map(|path| format!("{path} has no effect: {UNKNOWN}")));
+    warnings.iter().map(|warning| format!("Proxy.{}", one_line(warning))).collect()
+}
+
+fn of_references(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+    let found = if entry.kind == intention::KIND { unmet_needs(entry, find) } else { gateway::problems(entry, find) };
+    found.iter().map(|warning| one_line(warning)).collect()
 }
 
 fn one_line(text: &str) -> String {
@@ -232,8 +285,6 @@ fn unused_tls_settings(entry: &Entry) -> impl Iterator<Item = String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::mesh::kinds::KINDS;
 
@@ -271,6 +322,22 @@ mod tests {
             let found: Vec<String> = ineffective_fields(&entry(kind, fields)).into_iter().collect();
             assert_eq!(found.join(" "), expected);
         }
+    }
+
+    #[test]
+    fn mistakes_in_a_registration_are_named() {
+        let upstream = json!({"config": {"protocol": "htpp", "limits": [{"max_connections": 1, "max_conections": 1}]}});
+        let config = json!({"bind_address": "::1", "max_inbound_conections": 1, "local_idle_timeout_ms": "1s"});
+        let service = json!({"connect": {"sidecar_service": {"proxy": {"config": config, "upstreams": [upstream]}}}});
+        let warnings = of_registration(&service);
+        let fields: Vec<&str> = warnings.iter().filter_map(|warning| warning.split(' ').next()).collect();
+        let expected = [
+            "Proxy.Config.LocalIdleTimeoutMs",
+            "Proxy.Upstreams.Config.Protocol",
+            "Proxy.Config.max_inbound_conections",
+            "Proxy.Upstreams.Config.limits.max_conections",
+        ];
+        assert_eq!(fields, expected);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use agent_core::filter::{Family, Filter, JsonRow};
 use agent_core::mesh::check;
 use agent_core::mesh::entry::{Entry, kind, order};
 use agent_core::mesh::gateway::INLINE_CERTIFICATE;
+use agent_core::mesh::report;
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -47,12 +48,11 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
             .map_err(ApiError::internal)?;
     }
     let done = config_entry::put(api.server(), entry.clone(), cas).await?;
-    Ok(with_warnings(api, &entry, Response::json(request, api.limits.pretty, &done)))
+    Ok(with_warnings(config_entry::warnings(api.server(), &entry), Response::json(request, api.limits.pretty, &done)))
 }
 
 /// Adds a header for each part of an entry that does not behave as written. The body stays as Consul's clients expect it.
-fn with_warnings(api: &ServerApi, entry: &Entry, mut response: Response) -> Response {
-    let mut warnings = config_entry::warnings(api.server(), entry);
+fn with_warnings(mut warnings: Vec<String>, mut response: Response) -> Response {
     if warnings.len() > WARNINGS_MAX {
         let omitted = warnings.drain(WARNINGS_MAX - 1..).count();
         warnings.push(format!("{omitted} more warnings are in the server's log and on the Mesh page of the web UI"));
@@ -115,7 +115,10 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     };
     let found = read_entry(api, &request.authorizer, &options, kind, name).await?;
     Ok(match &found.value {
-        Some(entry) => with_warnings(api, entry, found.json(api, request, &view(&request.authorizer, entry))),
+        Some(entry) => with_warnings(
+            config_entry::warnings(api.server(), entry),
+            found.json(api, request, &view(&request.authorizer, entry)),
+        ),
         None => {
             let why = format!("Config entry not found for {kind:?} / {name:?}");
             found.with_headers(Response::text(StatusCode::NOT_FOUND, why))
@@ -166,10 +169,14 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let kind = kind(wanted).map_err(ApiError::bad_request)?;
     require_write(api, request, &Entry::new(kind, name))?;
     let cas = uint(request, "cas")?;
+    let affected = api.server().read(|state| report::of_deletion(kind, name, state));
     let done = config_entry::delete(api.server(), kind, name, cas).await?;
-    match cas {
-        Some(_) => Ok(Response::json(request, api.limits.pretty, &done)),
-        None if done => Ok(Response::json(request, api.limits.pretty, &json!({}))),
-        None => Err(ServerError::Conflict.into()),
-    }
+    let response = match cas {
+        Some(_) => Response::json(request, api.limits.pretty, &done),
+        None if done => Response::json(request, api.limits.pretty, &json!({})),
+        None => return Err(ServerError::Conflict.into()),
+    };
+    let visible = affected.iter().filter(|(entry, _)| done && may_read(&request.authorizer, entry.kind, &entry.name));
+    let warnings = visible.map(|(entry, warning)| format!("{}/{}: {warning}", entry.kind, entry.name));
+    Ok(with_warnings(warnings.collect(), response))
 }

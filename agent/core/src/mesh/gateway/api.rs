@@ -13,6 +13,7 @@ use crate::mesh::entry::{Entry, text_in};
 use crate::mesh::proxy_policy::TlsParameters;
 use crate::mesh::routing::host_name;
 use crate::mesh::shape::select;
+use crate::state::State;
 
 pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
     entry.members.remove("Status");
@@ -214,14 +215,9 @@ pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<Strin
         problems.push("the route has no effect: name an api-gateway in Parents".to_owned());
     }
     for (place, parent) in list(&route, "Parents").iter().enumerate() {
-        let name = text_in(parent, "Name");
-        let gateway = find(API, name).as_ref().map(Entry::view).unwrap_or_default();
-        if !list(&gateway, "Listeners").iter().any(|listener| selects(parent, &route, &gateway, listener)) {
-            problems.push(format!(
-                "Parents[{place}] has no effect: there is no api-gateway {name:?} with a listener that has the \
-                 route's SectionName, protocol and hostname"
-            ));
-        }
+        let gateway = find(API, text_in(parent, "Name")).as_ref().map(Entry::view);
+        let why = why_unbound(parent, &route, gateway.as_ref());
+        problems.extend(why.map(|why| format!("Parents[{place}] has no effect: {why}")));
     }
     if entry.kind == HTTP_ROUTE {
         let names: BTreeSet<&str> = services(&route).collect();
@@ -230,12 +226,50 @@ pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<Strin
     problems
 }
 
+/// Why a parent of a route selects no listener; `None` if it selects one.
+fn why_unbound(parent: &Value, route: &Value, gateway: Option<&Value>) -> Option<String> {
+    let (name, section) = (text_in(parent, "Name"), text_in(parent, "SectionName"));
+    let Some(gateway) = gateway else { return Some(format!("the api-gateway entry {name:?} does not exist")) };
+    let mut listeners: Vec<&Value> = list(gateway, "Listeners").iter().collect();
+    if listeners.iter().any(|listener| selects(parent, route, gateway, listener)) {
+        return None;
+    }
+    listeners.retain(|listener| section.is_empty() || section == text_in(listener, "Name"));
+    let protocol = if route["Kind"] == HTTP_ROUTE { "http" } else { "tcp" };
+    let missing = if listeners.is_empty() {
+        format!("the name {section:?}")
+    } else if listeners.iter().all(|listener| listener["Protocol"] != protocol) {
+        format!("the protocol {protocol}")
+    } else {
+        "a Hostname that overlaps the route's Hostnames".to_owned()
+    };
+    Some(format!("the route selects no listener of {name:?} with {missing}"))
+}
+
+/// Reports the listeners at which an older `tcp-route` applies instead of this one.
+pub(in crate::mesh) fn shadowed_listeners(entry: &Entry, state: &State) -> Vec<String> {
+    let (route, mut warnings) = (entry.view(), Vec::new());
+    for gateway in state.entries_of(API) {
+        for listener in list(&gateway, "Listeners").iter().filter(|listener| is_bound(&route, &gateway, listener)) {
+            let bound = state.entries_of(TCP_ROUTE).filter(|other| is_bound(other, &gateway, listener));
+            let oldest = bound.min_by_key(|other| other["CreateIndex"].as_u64());
+            warnings.extend(oldest.filter(|oldest| !text_in(oldest, "Name").eq_ignore_ascii_case(&entry.name)).map(
+                |oldest| {
+                    let (listener, oldest) = (&listener["Name"], &oldest["Name"]);
+                    format!("the route has no effect at the listener {listener}: the older tcp-route {oldest} applies")
+                },
+            ));
+        }
+    }
+    warnings
+}
+
 /// Reports a TCP service behind an HTTP listener.
 pub(super) fn protocol_problem(find: &EntryLookup<'_>, service: &str) -> Option<String> {
     (protocol(find, service) == "tcp").then(|| {
         format!(
-            "service {service:?} has the protocol tcp, so the gateway sends it HTTP/1.1: set Protocol in its \
-             service-defaults entry"
+            "service {service:?} has the protocol tcp, so the gateway sends it HTTP/1.1: check its name, and set \
+             Protocol in its service-defaults entry"
         )
     })
 }

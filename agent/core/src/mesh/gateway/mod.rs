@@ -19,6 +19,7 @@ use serde_json::Value;
 use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, items, text_in};
 
+pub(super) use api::shadowed_listeners;
 pub use links::Link;
 pub use listener::{Backend, Certificate, Listener, ListenerTls, Routes, VirtualHosts};
 pub use snapshot::Snapshot;

@@ -116,15 +116,16 @@ impl ExposedPath {
     /// Reads the `Paths` of an `Expose` block. An incomplete path is not exposed.
     #[must_use]
     pub fn read_all(expose: &Value) -> Vec<ExposedPath> {
-        let read = |block: &Value| {
-            let port = |field: &str| u16::try_from(number(block, field)?).ok();
-            Some(ExposedPath {
-                listener_port: port("ListenerPort")?,
-                path: Some(text(block, "Path")).filter(|path| path.starts_with('/'))?.to_owned(),
-                local_port: port("LocalPathPort")?,
-                protocol: Protocol::parse(text(block, "Protocol")).unwrap_or(Protocol::Http),
-            })
-        };
-        select(expose, "Paths").into_iter().filter_map(read).collect()
+        select(expose, "Paths").into_iter().filter_map(ExposedPath::read).collect()
+    }
+
+    pub(in crate::mesh) fn read(block: &Value) -> Option<ExposedPath> {
+        let port = |field: &str| u16::try_from(number(block, field)?).ok();
+        Some(ExposedPath {
+            listener_port: port("ListenerPort")?,
+            path: Some(text(block, "Path")).filter(|path| path.starts_with('/'))?.to_owned(),
+            local_port: port("LocalPathPort")?,
+            protocol: Protocol::parse(text(block, "Protocol")).unwrap_or(Protocol::Http),
+        })
     }
 }

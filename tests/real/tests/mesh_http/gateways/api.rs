@@ -198,3 +198,42 @@ fn the_log_shows_when_a_listener_opens_and_why_a_misspelled_kind_closes_it() {
     let (_, output) = mesh.agent.command(&["validate", &real::agent::config_file(folder.path(), "gw.hcl", config)]);
     assert!(output.contains("is unknown, so no proxy or gateway runs"), "{output}");
 }
+
+#[test]
+fn config_read_and_delete_say_why_a_route_or_listener_does_not_work() {
+    let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
+    let config = |verb: &str, kind: &str, name: &str| {
+        let (succeeded, output) =
+            mesh.agent.command(&["config", verb, &format!("-kind={kind}"), &format!("-name={name}")]);
+        assert!(succeeded, "{output}");
+        output
+    };
+    mesh.config(&api_gateway(json!([{"Name": "raw", "Port": TCP, "Protocol": "tcp"}])));
+    for (kind, name, parent, expected) in [
+        ("tcp-route", "first", json!({"Name": "gw"}), ""),
+        ("tcp-route", "second", json!({"Name": "gw"}), "the older tcp-route \"first\" applies"),
+        ("tcp-route", "third", json!({"Name": "gx"}), "\"gx\" does not exist"),
+        ("tcp-route", "fourth", json!({"Name": "gw", "SectionName": "row"}), "with the name \"row\""),
+        ("http-route", "fifth", json!({"Name": "gw"}), "with the protocol http"),
+    ] {
+        let mut route = json!({"Kind": kind, "Name": name, "Parents": [parent]});
+        if kind == "tcp-route" {
+            route["Services"] = json!([{"Name": "api"}]);
+        }
+        mesh.config(&route);
+        let output = config("read", kind, name);
+        assert!(output.contains(expected) && output.contains("Warning") != expected.is_empty(), "{output}");
+    }
+
+    let (key, mut expired) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
+    let (chain, key) = (expired.self_signed(&key).unwrap().pem(), key.serialize_pem());
+    mesh.config(&json!({"Kind": "inline-certificate", "Name": "old", "Certificate": chain, "PrivateKey": key}));
+    assert!(config("read", "inline-certificate", "old").contains("Warning: Certificate has expired"));
+
+    mesh.config(&inline(directory.path(), "a.test"));
+    mesh.config(&secured("inline-certificate", &["a.test"]));
+    assert!(!config("delete", "inline-certificate", "old").contains("Warning"));
+    let output = config("delete", "inline-certificate", "a.test");
+    assert!(output.contains("Warning: api-gateway/gw: listener") && output.contains("stays closed"), "{output}");
+}
