@@ -1,8 +1,15 @@
 //! Opens TCP connections to `HOST:PORT` addresses.
 
+use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use tokio::time::timeout;
+
 use crate::env::{Env, Stream};
+
+/// The time limit for connecting to one address of a host that has more.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `HOST:PORT`, with brackets where the host has colons.
 pub fn joined(host: &str, port: impl std::fmt::Display) -> String {
@@ -15,17 +22,51 @@ pub fn joined(host: &str, port: impl std::fmt::Display) -> String {
 /// The address does not resolve, or the connection fails or times out.
 pub async fn connect(env: &Env, address: &str, limit: Duration) -> Result<Box<dyn Stream>, String> {
     let connecting = async {
-        let parsed = match address.parse() {
-            Ok(parsed) => parsed,
-            Err(_) => {
-                let (host, port) = address.rsplit_once(':').ok_or_else(|| format!("{address:?} has no port"))?;
-                let port = port.parse().map_err(|_| format!("{address:?} has no port"))?;
-                let found = env.network.look_up(host, port).await.map_err(|error| error.to_string())?;
-                *found.first().ok_or_else(|| format!("{host} does not resolve to an IP address"))?
-            }
-        };
-        env.network.connect(parsed).await.map_err(|error| error.to_string())
+        if let Ok(parsed) = address.parse() {
+            return env.network.connect(parsed).await;
+        }
+        let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+        let (host, port) = parts.ok_or_else(|| io::Error::other("the address has no port"))?;
+        connect_to_host(env, host, port).await
     };
-    let connected = tokio::time::timeout(limit, connecting).await;
+    let connected = timeout(limit, connecting).await;
     connected.map_err(|_| "the connection timed out".to_owned())?.map_err(|error| format!("{address}: {error}"))
+}
+
+/// Tries each address of a host: `localhost` often resolves to an IPv6 address on which the server does not listen.
+///
+/// # Errors
+/// The host does not resolve, or no address accepts the connection. The error is that of the last address.
+pub async fn connect_to_host(env: &Env, host: &str, port: u16) -> io::Result<Box<dyn Stream>> {
+    connect_to_any(env, &env.network.look_up(host, port).await?).await
+}
+
+async fn connect_to_any(env: &Env, addresses: &[SocketAddr]) -> io::Result<Box<dyn Stream>> {
+    let no_address = || io::Error::other("the host does not resolve to an IP address");
+    let (last, others) = addresses.split_last().ok_or_else(no_address)?;
+    for address in others {
+        if let Ok(Ok(stream)) = timeout(ADDRESS_TIMEOUT, env.network.connect(*address)).await {
+            return Ok(stream);
+        }
+    }
+    env.network.connect(*last).await
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_address_that_refuses_the_connection_is_skipped() {
+        let closed = TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let open = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (env, closed, open) = (Env::real(), closed.local_addr().unwrap(), open.local_addr().unwrap());
+        assert!(connect_to_any(&env, &[closed, open]).await.is_ok());
+        assert!(connect_to_any(&env, &[open, closed]).await.is_ok());
+        let error = connect_to_any(&env, &[closed, closed]).await.err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+    }
 }

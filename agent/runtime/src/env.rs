@@ -8,14 +8,17 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::state::tables::UnixMs;
 pub use agent_http::Stream;
 use rand::Rng;
+use rustix::net::sockopt;
 
 /// The name of this machine.
 pub fn hostname() -> String {
@@ -191,13 +194,27 @@ impl Random for SystemRandom {
 /// Absorbs the burst when thousands of sites reconnect at once.
 const QUIC_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
+/// How long a TCP connection is idle before the kernel probes it. It is long because uplinks may be metered.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(300);
+
+/// Without probes, a connection to a host that lost power would stay open forever. Accepted connections inherit the
+/// setting from their listener.
+fn enable_keepalive(socket: &impl AsFd) -> io::Result<()> {
+    sockopt::set_tcp_keepidle(socket, TCP_KEEPALIVE)?;
+    Ok(sockopt::set_socket_keepalive(socket, true)?)
+}
+
 struct SystemNetwork;
 
 impl Network for SystemNetwork {
     fn listen<'a>(&'a self, address: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let listener: Box<dyn Listener> = match address {
-                ListenAddress::Tcp(address) => Box::new(TcpListener(tokio::net::TcpListener::bind(address).await?)),
+                ListenAddress::Tcp(address) => {
+                    let listener = tokio::net::TcpListener::bind(address).await?;
+                    enable_keepalive(&listener)?;
+                    Box::new(TcpListener(listener))
+                }
                 ListenAddress::Unix(path) => {
                     Box::new(UnixListener(tokio::net::UnixListener::bind(path)?, path.clone()))
                 }
@@ -210,6 +227,7 @@ impl Network for SystemNetwork {
         Box::pin(async move {
             let stream = tokio::net::TcpStream::connect(to).await?;
             stream.set_nodelay(true)?;
+            enable_keepalive(&stream)?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }
@@ -224,7 +242,7 @@ impl Network for SystemNetwork {
     fn quic_socket(&self, address: SocketAddr) -> io::Result<QuicSocket> {
         let socket = std::net::UdpSocket::bind(address)?;
         // Best effort: Linux caps the size at net.core.rmem_max, and QUIC retransmits what overflows.
-        let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, QUIC_RECEIVE_BUFFER_BYTES);
+        let _ = sockopt::set_socket_recv_buffer_size(&socket, QUIC_RECEIVE_BUFFER_BYTES);
         let socket = quinn::Runtime::wrap_udp_socket(&quinn::TokioRuntime, socket)?;
         Ok(QuicSocket { socket, path_mtu: None })
     }
