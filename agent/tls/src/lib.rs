@@ -8,6 +8,7 @@
 //! | [`WanTls`] | QUIC between datacenters and peers |
 //! | [`mesh`] | mTLS between services |
 //! | [`gateway`] | TLS between a gateway and the world outside the mesh |
+//! | [`fetch`] | requests to identity providers and the Kubernetes API |
 //! | [`issue`] | creating CAs and signing certificates |
 //!
 //! # Design
@@ -18,7 +19,7 @@
 //!   invitation.
 //! - webpki builds certificate paths, and `x509-parser` reads fields. webpki rejects X.509 version 1, so such a
 //!   certificate is verified directly against a trusted CA.
-//! - RPC and WAN certificates are verified against the agent's clock, which the simulator replaces.
+//! - RPC, WAN and mesh certificates are verified against the agent's clock, which the simulator replaces.
 //! - A reload that fails changes nothing. Open connections keep their configuration.
 
 mod accepted;
@@ -30,6 +31,7 @@ mod clock;
 mod connector;
 mod defect;
 mod explain;
+pub mod fetch;
 pub mod files;
 mod first_bytes;
 pub mod gateway;

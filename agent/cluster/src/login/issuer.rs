@@ -8,9 +8,8 @@ use agent_core::acl::jwt::{Jwt, RemoteKeys};
 use agent_core::acl::key_cache::{KeyCache, MAX_AGE};
 use agent_core::acl::key_set::{Discovery, KeySet};
 use agent_runtime::env::Env;
+use agent_tls::fetch::{Client, below, follow, parse_url};
 use url::Url;
-
-use super::http::{Client, below, follow, parse_url};
 
 /// The time limit of a fetch, including discovery and redirects.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);

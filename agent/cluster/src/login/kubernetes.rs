@@ -6,11 +6,10 @@ use std::time::Duration;
 use agent_core::Instant;
 use agent_core::acl::kubernetes::{ApiServer, REVIEW_PATH, ServiceAccount, review_request};
 use agent_runtime::env::Env;
+use agent_tls::fetch::{Client, below, parse_url};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use url::Url;
-
-use super::http::{Client, below, parse_url};
 
 /// The time limit of a review, including the wait for a slot.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);

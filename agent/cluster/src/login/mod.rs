@@ -2,7 +2,6 @@
 //!
 //! Login needs no token, so errors sent to the client omit addresses and causes. Those go to the server's log.
 
-pub mod http;
 mod issuer;
 mod kubernetes;
 

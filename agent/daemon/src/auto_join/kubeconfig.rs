@@ -5,10 +5,10 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use agent_cluster::login::http::{Client, parse_url};
 use agent_compat::{go, text};
 use agent_core::health::spec::TlsOptions;
 use agent_render::notation::{json, yaml};
+use agent_tls::fetch::{Client, parse_url};
 use agent_tls::{OwnCertificate, TlsConnector, TrustedRoots};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};

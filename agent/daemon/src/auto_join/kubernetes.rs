@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use agent_cluster::login::http::below;
 use agent_core::auto_join::{PodQuery, pods};
 use agent_runtime::env::Env;
+use agent_tls::fetch::below;
 use serde_json::{Value, json};
 use url::Url;
 

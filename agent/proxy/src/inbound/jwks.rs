@@ -3,29 +3,22 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::acl::key_cache::KeyCache;
-use agent_core::health::spec::TlsOptions;
 use agent_core::mesh::access::{Denial, RequestRules};
 use agent_core::mesh::jwt_provider::{KeySet, RemoteJwks};
-use agent_core::mesh::routing::{HeaderChanges, Protocol};
-use agent_runtime::dial::connect;
-use agent_runtime::env::{BoxFuture, Env, Stream};
-use agent_tls::{TlsConnector, TrustedRoots, handshake};
-use http_body_util::{BodyExt, Limited};
+use agent_core::mesh::routing::HeaderChanges;
+use agent_runtime::env::Env;
+use agent_tls::fetch::{Client, parse_url};
+use hyper::StatusCode;
 use hyper::http::request::Parts;
-use hyper::{Request, StatusCode, Uri};
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep_until, timeout};
 
-use crate::http::{Body, Connect, Head, Outgoing, Pool};
+use crate::http::Head;
 use crate::lock;
-
-/// The largest key set.
-const BYTES_MAX: usize = 1 << 20;
 
 /// The remote key sets of one service, by provider.
 #[derive(Default)]
@@ -126,44 +119,11 @@ impl Provider {
 
 /// Redirects are not followed.
 async fn fetch(env: &Env, source: &RemoteJwks) -> Result<KeySet, String> {
-    let uri: Uri = source.uri.parse().map_err(|_| "the URI is invalid")?;
-    let (Some(authority), Some("http" | "https")) = (uri.authority(), uri.scheme_str()) else {
-        return Err("the URI must start with http:// or https://".to_owned());
-    };
-    let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
-    let (head, ()) = Request::get(target).body(()).map_err(|error| error.to_string())?.into_parts();
-    let outgoing = Outgoing::new(head, Body::default(), Protocol::Http, authority.as_str(), None);
-    let (pool, server) = (Pool::default(), Server { env, uri: &uri, ca_pem: &source.ca_pem });
-    let response = pool.send(&server, source.timeout, &outgoing).await.map_err(|failure| failure.error)?;
+    let url = parse_url(&source.uri, false).map_err(|why| format!("the URI {why}"))?;
+    let client = Client::new(&source.ca_pem).map_err(|why| format!("TrustedCA {why}"))?;
+    let response = client.send(env, &url, None, None).await?;
     if response.status() != StatusCode::OK {
         return Err(format!("the server responded with status {}", response.status()));
     }
-    let body: BoxFuture<'_, _> = Box::pin(Limited::new(response.into_body(), BYTES_MAX).collect());
-    KeySet::parse(&body.await.map_err(|error| error.to_string())?.to_bytes())
-}
-
-struct Server<'a> {
-    env: &'a Env,
-    uri: &'a Uri,
-    /// The trusted CAs; empty for those of the system.
-    ca_pem: &'a str,
-}
-
-impl Connect for Server<'_> {
-    fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
-        Box::pin(async move {
-            let (host, is_tls) = (self.uri.host().unwrap_or_default(), self.uri.scheme_str() == Some("https"));
-            let port = self.uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-            let stream = connect(self.env, &format!("{host}:{port}"), timeout).await?;
-            if !is_tls {
-                return Ok(stream);
-            }
-            let mut roots = TrustedRoots::none();
-            roots.add_pem(self.ca_pem)?;
-            let connector =
-                if self.ca_pem.is_empty() { TlsConnector::default() } else { TlsConnector::trusting(roots) };
-            let (config, options) = (connector.client_config().await?, TlsOptions::default());
-            Ok(Box::new(handshake(config, stream, host.trim_matches(['[', ']']), &options).await?) as Box<dyn Stream>)
-        })
-    }
+    KeySet::parse(response.body())
 }

@@ -1,11 +1,10 @@
-//! Size-limited HTTP requests to an identity provider or the Kubernetes API. The caller sets the timeout.
+//! Size-limited HTTP and HTTPS requests to an identity provider or the Kubernetes API. The caller sets the timeout.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use agent_core::health::spec::TlsOptions;
+use agent_runtime::dial::connect_to_host;
 use agent_runtime::env::{Env, Stream};
-use agent_tls::{TlsConnector, TrustedRoots, handshake};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
@@ -13,13 +12,12 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use url::{Position, Url};
 
+use crate::{TlsConnector, TrustedRoots, handshake};
+
 /// The size limit of a response, in bytes.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 const REDIRECTS_MAX: usize = 3;
-
-/// The time limit for connecting to one address of a host that has more.
-const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Parses the URL of an identity provider.
 ///
@@ -136,24 +134,13 @@ impl Client {
 
     async fn connect(&self, env: &Env, url: &Url) -> Result<Box<dyn Stream>, String> {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        let stream = dial(env, host, url.port_or_known_default().unwrap_or_default()).await?;
+        let port = url.port_or_known_default().unwrap_or_default();
+        let stream = connect_to_host(env, host, port).await.map_err(|error| error.to_string())?;
         if url.scheme() != "https" {
             return Ok(stream);
         }
         Ok(Box::new(handshake(Arc::new(self.tls.config(&self.options).await?), stream, host, &self.options).await?))
     }
-}
-
-/// Tries each address of a host: `localhost` often resolves to an IPv6 address on which the issuer does not listen.
-async fn dial(env: &Env, host: &str, port: u16) -> Result<Box<dyn Stream>, String> {
-    let addresses = env.network.look_up(host, port).await.map_err(|error| error.to_string())?;
-    let (last, others) = addresses.split_last().ok_or("the host does not resolve to an IP address")?;
-    for address in others {
-        if let Ok(Ok(stream)) = tokio::time::timeout(ADDRESS_TIMEOUT, env.network.connect(*address)).await {
-            return Ok(stream);
-        }
-    }
-    env.network.connect(*last).await.map_err(|error| error.to_string())
 }
 
 async fn exchange(stream: Box<dyn Stream>, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, String> {
