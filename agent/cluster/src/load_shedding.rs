@@ -99,6 +99,11 @@ impl LoadShedding {
         }
     }
 
+    /// Watches the load shedding level; `None` without a memory limit.
+    pub fn subscribe(&self) -> Option<watch::Receiver<Level>> {
+        self.limited.as_ref().map(|limited| limited.level.subscribe())
+    }
+
     /// Rejects a request if the current level requires it.
     ///
     /// # Errors

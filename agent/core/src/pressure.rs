@@ -11,10 +11,32 @@ pub enum Level {
     None,
     /// Answers that are kept to be quicker, or for the time without servers: all can be made or asked for again.
     Caches,
-    /// Blocking queries: they are what thousands of idle connections cost. Clients ask again.
+    /// Blocking queries, which keep thousands of idle connections open, and new requests at gateways. Clients retry.
     BlockingQueries,
-    /// Every request that is not about this agent itself. Checks, DNS, gossip and Raft go on.
+    /// Every request that is not about this agent itself, and the open connections of gateways. Health checks, DNS,
+    /// gossip, Raft and sidecar proxies keep running.
     Requests,
+}
+
+impl Level {
+    /// Whether ingress and API gateways reject new connections and requests.
+    #[must_use]
+    pub fn rejects_gateway_clients(self) -> bool {
+        self >= Level::BlockingQueries
+    }
+
+    /// Whether ingress and API gateways close their open connections.
+    #[must_use]
+    pub fn disconnects_gateway_clients(self) -> bool {
+        self >= Level::Requests
+    }
+}
+
+/// The most connections, and the most requests in flight, of all ingress and API gateways of an agent. A request to a
+/// local service takes four file descriptors, so gateways leave half of them to the rest of the agent.
+#[must_use]
+pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
+    (open_files_max.unwrap_or(u64::MAX) / 8).clamp(1, 8192) as usize
 }
 
 /// The levels, and at what share of the limit each begins, in percent.

@@ -52,7 +52,7 @@ pub(crate) struct Settings {
 impl Context {
     pub fn start(host: &Host, service: &str) -> Arc<Context> {
         let mut tasks = JoinSet::new();
-        let identity = Identity::watch(&mut tasks, Arc::clone(&host.source), service);
+        let identity = Identity::watch(&mut tasks, Arc::clone(&host.source), Arc::clone(&host.env.clock), service);
         let ((tx, settings), (revoked_tx, revoked)) = (watch::channel(None), watch::channel(false));
         tasks.spawn(publish(Arc::clone(&host.source), service.to_owned(), tx, revoked_tx));
         Arc::new(Context {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::proxy_policy::ProxySettings;
+use agent_runtime::env::Clock;
 use agent_tls::mesh::{MeshTls, claimed_names};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -21,6 +22,7 @@ type Tls = Result<Arc<MeshTls>, String>;
 pub(crate) struct Identity {
     tls: watch::Receiver<Option<Tls>>,
     remote: Arc<RemoteRoots>,
+    clock: Arc<dyn Clock>,
 }
 
 /// The verified identity of the other side of a connection.
@@ -42,10 +44,15 @@ impl VerifiedIdentity {
 }
 
 impl Identity {
-    pub fn watch(tasks: &mut JoinSet<()>, source: Arc<dyn ProxySource>, service: &str) -> Identity {
+    pub fn watch(
+        tasks: &mut JoinSet<()>,
+        source: Arc<dyn ProxySource>,
+        clock: Arc<dyn Clock>,
+        service: &str,
+    ) -> Identity {
         let (tx, tls) = watch::channel(None);
         tasks.spawn(publish(Arc::clone(&source), service.to_owned(), tx));
-        Identity { tls, remote: Arc::new(RemoteRoots::new(source)) }
+        Identity { tls, remote: Arc::new(RemoteRoots::new(source)), clock }
     }
 
     /// The current TLS configuration. Waits until the first one is loaded.
@@ -57,13 +64,13 @@ impl Identity {
 
     /// Verifies a certificate against the local roots, or against those of the mesh that it names.
     pub async fn verify(&self, tls: &MeshTls, chain: &[CertificateDer<'_>]) -> Result<VerifiedIdentity, String> {
-        let local_error = match tls.names(chain) {
+        let local_error = match tls.names(chain, &*self.clock) {
             Ok(names) => return Ok(VerifiedIdentity { services: services(&names), peer: String::new() }),
             Err(error) => error,
         };
         let Some(claimed) = services(&claimed_names(chain)).into_iter().next() else { return Err(local_error) };
         let mesh = self.remote.mesh_of(&claimed).await.map_err(|error| format!("{local_error}; {error}"))?;
-        let mut services = services(&mesh.roots.names(chain)?);
+        let mut services = services(&mesh.roots.names(chain, &*self.clock)?);
         // A remote CA authenticates only its own services.
         services.retain(|name| match mesh.peer.as_str() {
             "" => name.datacenter == claimed.datacenter,

@@ -22,6 +22,7 @@
 //!   [`RemoteDialer`], connections are tunneled through the servers, which cannot decrypt them.
 
 mod context;
+mod counter;
 mod definition;
 mod expose;
 mod gateway;
@@ -47,7 +48,7 @@ use tokio::io::copy_bidirectional_with_sizes;
 use context::Context;
 pub use context::Host;
 pub use definition::{Inbound, ProxySpec, Upstream};
-pub use gateway::{Gateway, GatewaySource, GatewaySpec};
+pub use gateway::{Gateway, GatewayCapacity, GatewaySource, GatewaySpec};
 pub use http_source::HttpSource;
 pub use listener::ListenError;
 pub use metrics::{ProxyMetrics, UpstreamStats};

@@ -70,6 +70,7 @@ pub(crate) async fn bind(env: &Env, address: &str) -> Result<Box<dyn Listener>, 
 /// As [`serve`], but first binds the address, for as long as that takes, and then calls `opened` with it.
 pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
     env: &Env,
+    service: &str,
     address: &str,
     opened: impl FnOnce(&str),
     shutdown: Shutdown,
@@ -78,7 +79,7 @@ pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
     let listener = tokio::select! {
         biased;
         () = shutdown.requested() => return,
-        listener = bind_when_free(env, address) => listener,
+        listener = bind_when_free(env, service, address) => listener,
     };
     opened(address);
     serve(listener, shutdown, connection).await;
@@ -106,13 +107,13 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
     accept::connections(listener, "a proxy connection", admit, closed, DRAIN).await;
 }
 
-async fn bind_when_free(env: &Env, address: &str) -> Box<dyn Listener> {
+async fn bind_when_free(env: &Env, service: &str, address: &str) -> Box<dyn Listener> {
     let (mut backoff, mut has_warned) = (BACKOFF, false);
     loop {
         match bind(env, address).await {
             Ok(listener) => return listener,
             Err(error) if backoff >= Duration::from_secs(1) && !has_warned => {
-                tracing::warn!(%error, "could not open a proxy listener; retrying");
+                tracing::warn!(service, %error, "could not open a proxy listener; retrying");
                 has_warned = true;
             }
             Err(_) => {}

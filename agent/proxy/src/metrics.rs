@@ -8,6 +8,7 @@ use agent_runtime::telemetry::exposition::Gauge;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use crate::counter::Counter;
 use crate::lock;
 
 /// Rates and percentiles cover this many slots, including the current one.
@@ -20,9 +21,16 @@ const BUCKETS: usize = 40;
 
 const FIRST_BUCKET_MS: f64 = 0.1;
 
+/// The time for a connection to write the buffered end of its last response.
+const FLUSH_TIME: Duration = Duration::from_millis(100);
+
 /// The metrics of all upstreams in a process. An upstream is listed for as long as a proxy has it.
 #[derive(Default)]
-pub struct ProxyMetrics(Mutex<BTreeMap<(String, String), Weak<Meter>>>);
+pub struct ProxyMetrics {
+    meters: Mutex<BTreeMap<(String, String), Weak<Meter>>>,
+    /// The HTTP requests whose responses are not complete, in either direction.
+    pub(crate) in_flight: Arc<Counter>,
+}
 
 /// The traffic from one service to one upstream. For a TCP upstream, each connection counts as a request.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -68,7 +76,7 @@ struct Slot {
 impl ProxyMetrics {
     /// Instances of a service that share an agent also share their meters.
     pub(crate) fn meter(&self, service: &str, upstream: &str) -> Arc<Meter> {
-        let mut meters = lock(&self.0);
+        let mut meters = lock(&self.meters);
         meters.retain(|_, meter| meter.strong_count() > 0);
         let known = meters.entry((service.to_owned(), upstream.to_owned())).or_default();
         known.upgrade().unwrap_or_else(|| {
@@ -78,9 +86,17 @@ impl ProxyMetrics {
         })
     }
 
+    /// Resolves when the HTTP requests in flight have finished.
+    pub async fn until_idle(&self) {
+        while self.in_flight.count() > 0 {
+            drop(self.in_flight.wait(Some(1)).await);
+            tokio::time::sleep(FLUSH_TIME).await;
+        }
+    }
+
     /// The current values, by service and upstream.
     pub fn snapshot(&self) -> Vec<UpstreamStats> {
-        let meters = lock(&self.0);
+        let meters = lock(&self.meters);
         meters
             .iter()
             .filter_map(|((service, upstream), meter)| Some(meter.upgrade()?.stats(service, upstream)))

@@ -171,13 +171,15 @@ impl Sidecar {
         let ((tx, role), (guard, shutdown)) = (watch::channel(role), Shutdown::channel());
         let role = Arc::new(CurrentRole(role));
         let connection = move |stream, caller, shutdown| Arc::clone(&role).serve(stream, caller, shutdown);
-        let (env, address) = (self.context.host.env.clone(), address.to_owned());
+        let (env, service, address) = (self.context.host.env.clone(), self.context.service.clone(), address.to_owned());
         match self.bound.remove(&address) {
             Some(bound) => {
                 opened(&address);
                 self.tasks.spawn(listener::serve(bound, shutdown, connection))
             }
-            None => self.tasks.spawn(async move { listener::run(&env, &address, opened, shutdown, connection).await }),
+            None => self
+                .tasks
+                .spawn(async move { listener::run(&env, &service, &address, opened, shutdown, connection).await }),
         };
         (tx, guard)
     }

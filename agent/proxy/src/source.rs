@@ -113,5 +113,5 @@ pub(crate) async fn latest<T: Clone>(rx: &watch::Receiver<Option<T>>) -> Option<
 }
 
 pub(crate) fn log_failure(query: &str, error: &Error) {
-    tracing::warn!(query, %error, "blocking query failed; proxy is using cached data");
+    tracing::warn!(query, %error, "blocking query failed; the proxy keeps the last result, if it has one");
 }

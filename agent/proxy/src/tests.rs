@@ -6,7 +6,7 @@ use std::sync::Arc;
 use agent_api::{Call, Client, Error, RawResponse, Transport};
 use agent_core::mesh::access::Access;
 use agent_core::mesh::authority::SpiffeId;
-use agent_runtime::env::{BoxFuture, Env};
+use agent_runtime::env::{BoxFuture, Env, SystemClock};
 use agent_tls::issue::{self, Names, Validity};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -138,12 +138,12 @@ async fn a_replaced_root_is_dropped_although_the_index_of_the_roots_is_unchanged
     });
     let old_chain = [CertificateDer::from_pem_slice(old_leaf.certificate.as_bytes()).unwrap()];
     let (agent, mut tasks) = (Agent::default(), JoinSet::new());
-    let identity = Identity::watch(&mut tasks, agent.source(), "web");
+    let identity = Identity::watch(&mut tasks, agent.source(), Arc::new(SystemClock), "web");
     agent.set("/v1/config/mesh/global", 404, 1, Value::Null).await;
     for (leaf_index, roots, is_trusted) in [(1, json!([new_root, old_root]), true), (2, json!([new_root]), false)] {
         agent.set("/v1/agent/connect/ca/roots", 200, 1, json!({"Roots": roots})).await;
         let leaf = json!({"CertPEM": new_leaf.certificate, "PrivateKeyPEM": new_leaf.key});
         agent.set("/v1/agent/connect/ca/leaf/web", 200, leaf_index, leaf).await;
-        assert_eq!(identity.current().await.unwrap().names(&old_chain).is_ok(), is_trusted);
+        assert_eq!(identity.current().await.unwrap().names(&old_chain, &SystemClock).is_ok(), is_trusted);
     }
 }

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use agent_core::mesh::proxy_policy::{TlsParameters, TlsPolicy};
 use agent_core::state::tables::UnixMs;
+use agent_runtime::env::Clock;
 use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 
+use super::clock::now;
 use super::sites::{AnyAgent, names_by, names_on};
 use super::{OwnCertificate, TrustedRoots, validity_of};
 
@@ -46,12 +48,12 @@ impl MeshRoots {
     ///
     /// # Errors
     /// No root has signed it; or it has expired.
-    pub fn names(&self, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
-        let now_ms = UnixTime::now().as_secs().saturating_mul(1000);
+    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
+        let now_ms = clock.wall_ms();
         let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
         let mut verified = Err("every root certificate of the mesh has expired".to_owned());
         for (root, _) in current {
-            verified = verified.or_else(|_| names_by(root, chain, UnixTime::now()));
+            verified = verified.or_else(|_| names_by(root, chain, now(clock)));
         }
         verified
     }
@@ -79,8 +81,8 @@ impl MeshTls {
     ///
     /// # Errors
     /// As [`MeshRoots::names`].
-    pub fn names(&self, chain: &[CertificateDer<'_>]) -> Result<Vec<String>, String> {
-        self.roots.names(chain)
+    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
+        self.roots.names(chain, clock)
     }
 }
 
@@ -117,13 +119,15 @@ pub(super) fn provider(allowed: &TlsParameters) -> Arc<CryptoProvider> {
 
 #[cfg(test)]
 mod tests {
+    use agent_runtime::env::SystemClock;
+
     use super::*;
     use crate::issue::mesh::root;
     use crate::issue::{Names, SigningCa, Validity};
 
     #[test]
     fn a_current_leaf_of_an_expired_root_is_rejected() {
-        let current = Validity { from_ms: 0, until_ms: (UnixTime::now().as_secs() + 3600) * 1000 };
+        let current = Validity { from_ms: 0, until_ms: SystemClock.wall_ms() + 3_600_000 };
         for (validity, is_accepted) in [(current, true), (Validity { from_ms: 0, until_ms: 1000 }, false)] {
             let root = root("mesh", "a.consul", 1, None, validity).unwrap();
             let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
@@ -134,7 +138,10 @@ mod tests {
             };
             let leaf = signer.issue(&names, current).unwrap();
             let chain = [CertificateDer::from_pem_slice(leaf.certificate.as_bytes()).unwrap()];
-            assert_eq!(MeshRoots::new([root.certificate.as_str()]).unwrap().names(&chain).is_ok(), is_accepted);
+            assert_eq!(
+                MeshRoots::new([root.certificate.as_str()]).unwrap().names(&chain, &SystemClock).is_ok(),
+                is_accepted
+            );
         }
     }
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use agent_endpoints::Api;
 use agent_endpoints::mesh::AgentSource;
-use agent_proxy::{Gateway, GatewaySpec};
+use agent_proxy::{Gateway, GatewayCapacity, GatewaySpec};
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -14,9 +15,9 @@ use crate::config::GatewaySettings;
 /// The service ID, the registration and the token. A change to any of them replaces the gateway.
 type GatewayKey = (String, Result<GatewaySpec, String>, String);
 
-/// Runs the gateways for as long as it is polled.
-pub async fn supervise(api: Arc<Api>, settings: GatewaySettings) {
-    let mut tasks = JoinSet::new();
+/// Runs the gateways in `tasks`. They start to drain when the future is dropped.
+pub async fn supervise(api: &Arc<Api>, settings: GatewaySettings, tasks: &mut JoinSet<()>) {
+    let capacity = Arc::new(GatewayCapacity::new(getrlimit(Resource::Nofile).current));
     // Dropping a sender makes its gateway drain.
     let mut running: BTreeMap<GatewayKey, oneshot::Sender<()>> = BTreeMap::new();
     let mut view = api.local.view();
@@ -29,9 +30,10 @@ pub async fn supervise(api: Arc<Api>, settings: GatewaySettings) {
                 let (tx, stopped) = oneshot::channel();
                 match spec {
                     Ok(spec) => {
-                        let source = AgentSource::new(Arc::clone(&api), &known.token);
+                        let source = AgentSource::new(Arc::clone(api), &known.token);
                         let (host, key_directory) = (source.clone().into_host(), settings.key_directory.clone());
-                        let gateway = Gateway { spec, host, source: Arc::new(source), key_directory };
+                        let (source, capacity) = (Arc::new(source), Arc::clone(&capacity));
+                        let gateway = Gateway { spec, host, source, capacity, key_directory };
                         tasks.spawn(gateway.run(async { stopped.await.unwrap_or_default() }));
                     }
                     Err(error) => tracing::error!(service = known.service.id, error, "could not start the gateway"),

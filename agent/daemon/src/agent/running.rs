@@ -13,8 +13,7 @@ use agent_runtime::telemetry::collector::Collector;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::Settings;
-use crate::agent::sidecars::supervise;
+use super::{Settings, gateways, sidecars};
 use crate::config::checked::Containers;
 use crate::memory;
 
@@ -56,10 +55,10 @@ impl Running {
             self.spawn_until_stopped(crate::backup::run(Arc::clone(server), backup.clone()));
         }
         if settings.runs_sidecars {
-            self.run_sidecars(api);
+            self.run_proxies(api, |api, tasks| Box::pin(sidecars::supervise(api, tasks)));
         }
-        if let Some(gateways) = settings.gateways.clone() {
-            self.spawn_until_stopped(super::gateways::supervise(Arc::clone(api), gateways));
+        if let Some(settings) = settings.gateways.clone() {
+            self.run_proxies(api, |api, tasks| Box::pin(gateways::supervise(api, settings, tasks)));
         }
     }
 
@@ -103,9 +102,22 @@ impl Running {
         }
     }
 
-    /// Runs the proxies of the agent's own services.
-    fn run_sidecars(&mut self, api: &Arc<Api>) {
-        self.spawn_until_stopped(supervise(Arc::clone(api)));
+    /// Runs proxies or gateways. When the agent stops, they close their listeners and finish their HTTP requests.
+    fn run_proxies(
+        &mut self,
+        api: &Arc<Api>,
+        supervise: impl for<'a> FnOnce(&'a Arc<Api>, &'a mut JoinSet<()>) -> BoxFuture<'a, ()> + Send + 'static,
+    ) {
+        let (api, stopped) = (Arc::clone(api), self.until_stopped());
+        self.tasks.spawn(async move {
+            let mut proxies = JoinSet::new();
+            tokio::select! {
+                biased;
+                () = stopped => {}
+                () = supervise(&api, &mut proxies) => {}
+            }
+            api.proxies.until_idle().await;
+        });
     }
 
     /// Runs something that never ends by itself.

@@ -15,9 +15,8 @@ use tokio::task::JoinSet;
 /// The service ID, the proxied service and the token. A change to any of them replaces the proxy.
 type ProxyKey = (String, String, String);
 
-/// Runs the proxies for as long as it is polled.
-pub async fn supervise(api: Arc<Api>) {
-    let mut tasks = JoinSet::new();
+/// Runs the proxies in `tasks`. They start to drain when the future is dropped.
+pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
     // Dropping a sender makes its proxy drain.
     let mut running: BTreeMap<ProxyKey, watch::Sender<ProxySpec>> = BTreeMap::new();
     let mut view = api.local.view();
@@ -28,7 +27,7 @@ pub async fn supervise(api: Arc<Api>) {
             let key = (known.service.id.clone(), spec.service.clone(), known.token.clone());
             let tx = before.remove(&key).unwrap_or_else(|| {
                 let (tx, rx) = watch::channel(spec.clone());
-                tasks.spawn(run_sidecar(AgentSource::new(Arc::clone(&api), &known.token).into_host(), rx));
+                tasks.spawn(run_sidecar(AgentSource::new(Arc::clone(api), &known.token).into_host(), rx));
                 tx
             });
             if *tx.borrow() != spec {

@@ -18,14 +18,16 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::certificates::{Reloaded, read_certificates, read_key};
+use super::overload::OverloadGuard;
 use super::{Gateway, Snapshots};
+use crate::counter::Counter;
 use crate::http::{
-    self, Body, FORWARDING_HEADERS, Handler, Head, apply, apply_to_request, normalize, remove_header,
+    self, Body, FORWARDING_HEADERS, Handler, Head, apply, apply_to_request, closing, normalize, remove_header,
     remove_identity_headers, reply, rewrite_path,
 };
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
 use crate::source::latest;
-use crate::upstream::{Counter, UpstreamClient};
+use crate::upstream::UpstreamClient;
 use crate::{Context, HANDSHAKE_TIMEOUT, LeafCertificate, Upstream, lock};
 
 /// Applies each configuration until the channel closes, and then drains the listeners.
@@ -78,6 +80,7 @@ struct CurrentPort {
     port: watch::Receiver<Arc<Port>>,
     registered: InboundSettings,
     connections: Arc<Counter>,
+    overload: OverloadGuard,
 }
 
 struct Termination {
@@ -148,9 +151,11 @@ impl Ingress {
             port: current,
             registered: self.gateway.spec.inbound(),
             connections: Arc::default(),
+            overload: OverloadGuard::new(&self.gateway.capacity, &self.gateway.source),
         });
         let connection = move |stream, caller, shutdown| Arc::clone(&current).serve(stream, caller, shutdown);
-        self.tasks.spawn(async move { listener::run(&env, &address, opened, shutdown, connection).await });
+        let name = self.gateway.spec.name.clone();
+        self.tasks.spawn(async move { listener::run(&env, &name, &address, opened, shutdown, connection).await });
         (tx, guard)
     }
 }
@@ -194,7 +199,17 @@ impl CurrentPort {
         Arc::clone(&self.port.borrow())
     }
 
-    async fn serve(self: Arc<Self>, mut stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
+    async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
+        let Some(_slot) = self.overload.admit_connection() else { return };
+        let stream = self.overload.observe(stream);
+        tokio::select! {
+            biased;
+            () = Arc::clone(&self).serve_admitted(stream, caller, shutdown) => {}
+            () = self.overload.out_of_memory() => {}
+        }
+    }
+
+    async fn serve_admitted(self: Arc<Self>, mut stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
         let port = self.get();
         let context = &port.upstreams.context;
         let Ok(settings) = context.settings().await else { return };
@@ -225,7 +240,14 @@ impl CurrentPort {
 
 impl Handler for CurrentPort {
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
-        Box::pin(async move { self.get().forward(request, caller).await })
+        Box::pin(async move {
+            let Some(slot) = self.overload.admit_request() else {
+                return closing(reply(StatusCode::SERVICE_UNAVAILABLE, "the gateway is overloaded"));
+            };
+            let mut response = self.get().forward(request, caller).await;
+            response.body_mut().hold(slot);
+            response
+        })
     }
 }
 
@@ -245,7 +267,7 @@ impl Port {
             Routes::Tcp(_) => None,
         };
         let Some((backend, path)) = routed else {
-            return reply(StatusCode::NOT_FOUND, "the gateway has no route for this host and path");
+            return self.not_found(&head, &caller).await;
         };
         if path.is_some_and(|path| !rewrite_path(&mut head, &path)) {
             return reply(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
@@ -255,6 +277,14 @@ impl Port {
         let mut response = client.send_with(Request::from_parts(head, body), &caller, &backend.policy).await;
         apply(&backend.policy.response_headers, response.headers_mut());
         response
+    }
+
+    async fn not_found(&self, head: &Parts, caller: &Caller) -> Response<Body> {
+        let context = &self.upstreams.context;
+        if let Some(entry) = context.settings().await.ok().and_then(|settings| settings.access_entry(head)) {
+            entry.write(&context.service, "", caller, StatusCode::NOT_FOUND);
+        }
+        reply(StatusCode::NOT_FOUND, "the gateway has no route for this host and path")
     }
 }
 

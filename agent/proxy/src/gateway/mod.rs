@@ -10,6 +10,7 @@
 
 mod certificates;
 mod ingress;
+mod overload;
 mod terminating;
 
 use std::net::IpAddr;
@@ -21,12 +22,14 @@ use agent_api::{BlockingQuery, Call, Rejection};
 use agent_compat::go::escape_path;
 use agent_core::mesh::gateway::{self, Snapshot};
 use agent_core::mesh::routing::InboundSettings;
+use agent_core::pressure::Level;
 use agent_core::state::tables::Service;
 use agent_runtime::dial::joined;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+pub use self::overload::GatewayCapacity;
 use crate::http_source::decode_instances;
 use crate::source::{log_failure, next_value};
 use crate::{Endpoint, Host, HttpSource, LeafCertificate};
@@ -38,6 +41,12 @@ pub trait GatewaySource: Send + Sync {
 
     /// Watches a leaf certificate that is signed now, and so has the gateway's current DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
+
+    /// Watches the agent's load shedding level; `None` if the agent has no memory limit.
+    fn shedding_level(&self) -> Option<watch::Receiver<Level>>;
+
+    /// Counts memory that a client may have caused, so that the agent measures its memory early during a burst.
+    fn record_input(&self, bytes: u64);
 }
 
 /// The registration of a gateway.
@@ -95,6 +104,8 @@ pub struct Gateway {
     pub host: Host,
     /// The gateway's own data.
     pub source: Arc<dyn GatewaySource>,
+    /// The limits that it shares with the other gateways of the agent.
+    pub capacity: Arc<GatewayCapacity>,
     /// The only directory from which config entries can make the gateway read a private key.
     pub key_directory: Option<PathBuf>,
 }

@@ -49,7 +49,7 @@ pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
         if is_loaded.clone().changed().await.is_ok() {
             let opened = |address: &str| tracing::info!(gateway = gateway.spec.name, address, "Gateway is listening");
             let connection = |stream, caller, _| Arc::clone(&services).serve(stream, caller);
-            listener::run(&gateway.host.env, &address, opened, shutdown, connection).await;
+            listener::run(&gateway.host.env, &gateway.spec.name, &address, opened, shutdown, connection).await;
         }
     };
     tokio::join!(configured, served);

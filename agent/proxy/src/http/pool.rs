@@ -110,7 +110,7 @@ impl Outgoing {
 pub(crate) struct FailureLog(Mutex<Option<Instant>>);
 
 impl FailureLog {
-    fn is_due(&self) -> bool {
+    pub fn is_due(&self) -> bool {
         let mut last = lock(&self.0);
         let is_due = last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL);
         if is_due {

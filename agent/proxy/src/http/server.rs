@@ -1,11 +1,9 @@
 //! Serves one connection as HTTP/1.1 or HTTP/2, depending on its first bytes.
 
 use std::convert::Infallible;
-use std::io::{self, IoSlice};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use agent_core::mesh::routing::FramingScanner;
@@ -18,12 +16,14 @@ use hyper::service::service_fn;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
+use tokio_util::io::InspectReader;
 
 use super::message::accept_request;
 use super::{Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, closing, is_upgrade, reply};
+use crate::counter::Counter;
 use crate::listener::{Caller, Shutdown};
 use crate::{forward, lock};
 
@@ -97,7 +97,8 @@ async fn read_method(mut stream: Box<dyn Stream>) -> Option<PrefixedStream> {
 
 impl Connection {
     async fn serve_http1(self: Arc<Self>, stream: PrefixedStream) -> hyper::Result<()> {
-        let stream = TokioIo::new(Scanned { stream, connection: Arc::clone(&self) });
+        let scanned = Arc::clone(&self);
+        let stream = TokioIo::new(InspectReader::new(stream, move |bytes| lock(&scanned.scanner).feed(bytes)));
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_TIMEOUT)
@@ -124,6 +125,15 @@ impl Connection {
     }
 
     async fn serve_http2(self: Arc<Self>, stream: PrefixedStream) -> hyper::Result<()> {
+        let in_flight = Arc::<Counter>::default();
+        let respond = |request| {
+            let (connection, slot) = (Arc::clone(&self), in_flight.admit(None));
+            async move {
+                let Ok(mut response) = connection.respond(request).await;
+                response.body_mut().hold(slot);
+                Ok::<_, Infallible>(response)
+            }
+        };
         let connection = http2::Builder::new(TokioExecutor::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -131,7 +141,7 @@ impl Connection {
             .max_header_list_size(HEAD_BYTES_MAX as u32)
             .max_concurrent_streams(STREAMS_MAX)
             .auto_date_header(false)
-            .serve_connection(TokioIo::new(stream), service_fn(|request| Arc::clone(&self).respond(request)));
+            .serve_connection(TokioIo::new(stream), service_fn(respond));
         let mut connection = pin!(connection);
         tokio::select! {
             biased;
@@ -141,7 +151,21 @@ impl Connection {
             () = self.idle() => {}
         }
         connection.as_mut().graceful_shutdown();
-        connection.await
+        // A graceful shutdown waits for the client, which may never respond.
+        let abandoned = async {
+            loop {
+                drop(in_flight.wait(Some(1)).await);
+                sleep(IDLE_TIMEOUT).await;
+                if in_flight.count() == 0 {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            served = connection => served,
+            () = abandoned => Ok(()),
+        }
     }
 
     /// Resolves when no request has started for a whole period.
@@ -196,43 +220,44 @@ impl Connection {
     }
 }
 
-/// Shows the bytes from the client to the connection's [`FramingScanner`].
-struct Scanned {
-    stream: PrefixedStream,
-    connection: Arc<Connection>,
-}
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncWriteExt, duplex};
+    use tokio::time::Instant;
 
-impl AsyncRead for Scanned {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = into.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(cx, into))?;
-        lock(&self.connection.scanner).feed(&into.filled()[before..]);
-        Poll::Ready(Ok(()))
-    }
-}
+    use super::*;
 
-impl AsyncWrite for Scanned {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
+    /// Responds after an hour.
+    struct Slow;
 
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+    impl Handler for Slow {
+        fn handle(self: Arc<Self>, _: Request<Body>, _: Caller) -> BoxFuture<'static, Response<Body>> {
+            Box::pin(async {
+                sleep(Duration::from_secs(3600)).await;
+                reply(StatusCode::OK, "done")
+            })
+        }
     }
 
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_falls_silent_is_disconnected() {
+        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        for sent in [&b""[..], b"GET", b"GET / HTTP/1.1\r\nHost", &preface[..6], preface] {
+            let ((mut client, server), (_guard, shutdown)) = (duplex(4096), Shutdown::channel());
+            client.write_all(sent).await.unwrap();
+            let served = serve(Box::new(server), Caller::default(), Arc::new(Slow), shutdown);
+            assert!(timeout(IDLE_TIMEOUT * 3, served).await.is_ok(), "{}", sent.escape_ascii());
+        }
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    #[tokio::test(start_paused = true)]
+    async fn an_http2_request_outlasts_the_idle_timeout() {
+        let ((client, server), (_guard, shutdown), started) = (duplex(4096), Shutdown::channel(), Instant::now());
+        tokio::spawn(serve(Box::new(server), Caller::default(), Arc::new(Slow), shutdown));
+        let (mut sender, connection) = h2::client::handshake(client).await.unwrap();
+        tokio::spawn(connection);
+        let (response, _) = sender.send_request(Request::get("http://api/").body(()).unwrap(), true).unwrap();
+        assert_eq!(response.await.unwrap().status(), StatusCode::OK);
+        assert!(started.elapsed() > IDLE_TIMEOUT * 3);
     }
 }

@@ -19,9 +19,9 @@ use self::authorizer::{Authorizer, MeshClient};
 use self::jwks::RemoteKeys;
 pub(crate) use self::local::{LocalService, PlainAddress};
 use self::request::InboundRequests;
+use crate::counter::Counter;
 use crate::http::{self, Connect};
 use crate::listener::{Caller, DRAIN, Shutdown};
-use crate::upstream::Counter;
 use crate::{Context, HANDSHAKE_TIMEOUT, forward, lock};
 
 /// Forwards traffic from other services to one service. Dropping it stops its queries.

@@ -38,8 +38,10 @@ impl Handler for InboundRequests {
             let response = match self.admit(&mut head, &mut body, &settings).await {
                 Some(rejection) => rejection,
                 None => {
-                    let local = self.proxy.local();
-                    local.send(&context.service, &settings.inbound(local.config), head, body).await
+                    let (local, in_flight) = (self.proxy.local(), context.host.metrics.in_flight.admit(None));
+                    let mut response = local.send(&context.service, &settings.inbound(local.config), head, body).await;
+                    response.body_mut().hold(in_flight);
+                    response
                 }
             };
             if let Some(entry) = logged {

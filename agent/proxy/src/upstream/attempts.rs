@@ -4,15 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_core::mesh::routing::{Candidate, Draw, Resolution, UpstreamSettings};
+use agent_core::mesh::routing::{AttemptHistory, Candidate, Draw, InstanceKey, Resolution, UpstreamSettings};
 use agent_runtime::dial::joined;
 
 use super::destinations::{Group, Instance, Routing};
 use super::dial::MeshDialer;
 use crate::{CONNECT_TIMEOUT, Context, lock};
-
-/// How many unreachable instances of a destination are tried before its failover destinations.
-const TRIES: usize = 3;
 
 /// The attempts of one request or connection.
 pub(super) struct Attempts<'a> {
@@ -21,10 +18,7 @@ pub(super) struct Attempts<'a> {
     resolution: &'a Resolution,
     settings: &'a UpstreamSettings,
     hash: Option<u64>,
-    /// The group and the ID of each instance that could not be reached.
-    unreachable: Vec<(usize, u64)>,
-    /// The instances that a retry avoids if there are others.
-    retried: Vec<u64>,
+    pub history: AttemptHistory,
 }
 
 /// One attempt on an instance.
@@ -47,6 +41,10 @@ impl Attempt<'_> {
     pub fn service(&self) -> &str {
         &self.group.destination.service
     }
+
+    pub fn key(&self) -> InstanceKey {
+        InstanceKey { destination: self.group_index, id: self.active.0.id }
+    }
 }
 
 impl<'a> Attempts<'a> {
@@ -57,7 +55,7 @@ impl<'a> Attempts<'a> {
         settings: &'a UpstreamSettings,
         hash: Option<u64>,
     ) -> Self {
-        Attempts { context, routing, resolution, settings, hash, unreachable: Vec::new(), retried: Vec::new() }
+        Attempts { context, routing, resolution, settings, hash, history: AttemptHistory::default() }
     }
 
     pub fn connect_timeout(&self) -> Duration {
@@ -77,7 +75,7 @@ impl<'a> Attempts<'a> {
         let passes = if self.settings.passive_health_check.is_some() { &[true, false][..] } else { &[false] };
         for skips_ejected in passes {
             for index in &self.resolution.destinations {
-                if self.unreachable.iter().filter(|(group, _)| group == index).count() >= TRIES {
+                if self.history.is_exhausted(*index) {
                     continue;
                 }
                 let group: &'a Group = &self.routing.groups[*index];
@@ -92,14 +90,9 @@ impl<'a> Attempts<'a> {
 
     fn pick(&self, group: usize, instances: &[Arc<Instance>], skips_ejected: bool) -> Option<Arc<Instance>> {
         let env = &self.context.host.env;
-        let is_usable = |one: &&Arc<Instance>| {
-            let is_ejected = skips_ejected && lock(&one.health).is_ejected(env.now());
-            !is_ejected && !self.unreachable.contains(&(group, one.id))
-        };
+        let is_usable = |one: &&Arc<Instance>| !skips_ejected || !lock(&one.health).is_ejected(env.now());
         let mut usable: Vec<&Arc<Instance>> = instances.iter().filter(is_usable).collect();
-        if usable.iter().any(|one| !self.retried.contains(&one.id)) {
-            usable.retain(|one| !self.retried.contains(&one.id));
-        }
+        self.history.narrow(group, &mut usable, |one| one.id);
         let candidate = |one: &&Arc<Instance>| Candidate {
             id: one.id,
             weight: one.endpoint.weight,
@@ -108,23 +101,10 @@ impl<'a> Attempts<'a> {
         let candidates: Vec<Candidate> = usable.iter().map(candidate).collect();
         let random = env.random.u64();
         // A retry takes no turn: with two instances, every first attempt would otherwise go to the same one.
-        let is_first = self.unreachable.is_empty() && self.retried.is_empty();
+        let is_first = self.history.is_empty();
         let turn = if is_first { self.routing.groups[group].turn.fetch_add(1, Ordering::Relaxed) } else { random };
         let picked = self.resolution.balancer.pick(&candidates, Draw { turn, random, hash: self.hash })?;
         Some(Arc::clone(usable[picked]))
-    }
-
-    /// Excludes an instance that did not receive the request.
-    pub fn exclude(&mut self, attempt: &Attempt<'_>) {
-        self.unreachable.push((attempt.group_index, attempt.active.0.id));
-    }
-
-    /// Prepares a configured retry. Without an attempt, no instance was reachable, and all are tried again.
-    pub fn retry(&mut self, attempt: Option<&Attempt<'_>>) {
-        match attempt {
-            Some(attempt) => self.retried.push(attempt.active.0.id),
-            None => self.unreachable.clear(),
-        }
     }
 
     /// Feeds the passive health check.

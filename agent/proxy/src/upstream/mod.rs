@@ -16,16 +16,16 @@ use tokio::time::Instant;
 
 use self::attempts::{Active, Attempts};
 use self::destinations::Routing;
-pub(crate) use self::limits::Counter;
-use self::limits::{Limiter, Slot};
+use self::limits::Limiter;
 use crate::context::Settings;
+use crate::counter::Slot;
 use crate::http::{Connect, FailureLog};
 use crate::listener::Caller;
 use crate::metrics::Meter;
 use crate::source::latest;
 use crate::{Context, Upstream, forward};
 
-const NO_INSTANCE: &str = "the service has no healthy instance in the mesh";
+const NO_INSTANCE: &str = "the service has no healthy instance in the mesh that the proxy's token may read";
 
 /// The client for one upstream of a proxy or gateway. Dropping it stops its queries and closes its idle connections.
 pub(crate) struct UpstreamClient {
@@ -84,7 +84,7 @@ impl UpstreamClient {
                 Ok(stream) => return Ok((stream, attempt.active, slot)),
                 Err(error) => failure = error,
             }
-            attempts.exclude(&attempt);
+            attempts.history.exclude(attempt.key());
         }
         Err(failure)
     }

@@ -1,6 +1,6 @@
 //! Sends one HTTP request to an upstream: routes it, rewrites it, and retries it.
 
-use agent_core::mesh::routing::{Outcome, RetryPolicy, RoutePolicy, Selection};
+use agent_core::mesh::routing::{AfterAttempt, Outcome, RetryPolicy, RoutePolicy, Selection};
 use hyper::header::{HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
@@ -78,11 +78,12 @@ impl UpstreamClient {
                 Ok(slot) => slot,
                 Err(error) => return reply(StatusCode::SERVICE_UNAVAILABLE, error),
             };
+            let in_flight = self.context.host.metrics.in_flight.admit(None);
             let attempts = Attempts::new(&self.context, routing, resolution, &settings, affinity.hash);
             let result = self.exchange(attempts, &outgoing, retry).await;
             let mut response =
                 result.unwrap_or_else(|failure| failure.into_response(&self.upstream.service, &outgoing, &self.log));
-            response.body_mut().hold(slot);
+            response.body_mut().hold((slot, in_flight));
             response
         };
         let Some(mut response) = within(&mut deadline, exchange).await else {
@@ -105,7 +106,7 @@ impl UpstreamClient {
         outgoing: &Outgoing,
         retry: &RetryPolicy,
     ) -> Result<Response<Body>, Failure> {
-        let (mut retried, mut last_failure) = (0, None);
+        let mut last_failure = None;
         loop {
             let attempt = attempts.next().await;
             let result = match &attempt {
@@ -115,21 +116,20 @@ impl UpstreamClient {
             let outcome = result.as_ref().map_or_else(|failure| failure.outcome, outcome_of);
             if let Some(attempt) = attempt.as_ref().filter(|_| !outgoing.is_aborted()) {
                 attempts.record(attempt, outcome.is_failure());
-                if matches!(outcome, Outcome::ConnectFailure | Outcome::Refused) && outgoing.can_resend() {
-                    attempts.exclude(attempt);
-                    last_failure = result.err();
-                    continue;
+            }
+            let (instance, random) = (attempt.as_ref().map(Attempt::key), self.context.host.env.random.u64());
+            match outgoing.can_resend().then(|| attempts.history.step(instance, outcome, retry, random)) {
+                Some(AfterAttempt::OtherInstance) => last_failure = result.err(),
+                Some(AfterAttempt::Retry(backoff)) => {
+                    drop((result, attempt));
+                    sleep(backoff).await;
+                }
+                Some(AfterAttempt::Finish) | None => {
+                    let mut response = result?;
+                    response.body_mut().hold(attempt.map(|attempt| attempt.active));
+                    return Ok(response);
                 }
             }
-            if !retry.allows(outcome, retried) || !outgoing.can_resend() {
-                let mut response = result?;
-                response.body_mut().hold(attempt.map(|attempt| attempt.active));
-                return Ok(response);
-            }
-            attempts.retry(attempt.as_ref());
-            drop((result, attempt));
-            sleep(RetryPolicy::backoff(retried, self.context.host.env.random.u64())).await;
-            retried += 1;
         }
     }
 

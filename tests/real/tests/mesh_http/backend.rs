@@ -24,6 +24,8 @@ pub struct State {
     pub is_failing: AtomicBool,
     /// Whether `/bytes/N` has had to wait for its reader.
     pub has_stalled: AtomicBool,
+    /// Whether `/count` has received the head of a request.
+    pub is_counting: AtomicBool,
     /// The body of `/keys`.
     pub keys: Mutex<String>,
 }
@@ -58,6 +60,7 @@ fn serve(mut stream: TcpStream, id: &str, state: &State) -> io::Result<()> {
         let path = line.split(' ').nth(1).unwrap_or_default();
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
         if path == "/count" {
+            state.is_counting.store(true, Ordering::Relaxed);
             echo = io::copy(&mut reader.by_ref().take(length), &mut io::sink())?.to_string();
         } else if head.contains("transfer-encoding: chunked") {
             echo += &read_block(&mut reader)?;

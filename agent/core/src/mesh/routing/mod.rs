@@ -2,6 +2,7 @@
 //!
 //! A [`RouteTable`] is compiled once for each version of a discovery chain. Random numbers and the time are inputs.
 
+mod attempts;
 mod balancer;
 mod framing;
 mod headers;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use agent_compat::duration;
 use serde_json::Value;
 
+pub use attempts::{AfterAttempt, AttemptHistory, InstanceKey};
 pub use balancer::{Affinity, Candidate, Draw, LoadBalancer, stable_hash};
 pub use framing::FramingScanner;
 pub use headers::HeaderChanges;

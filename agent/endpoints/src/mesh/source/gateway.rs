@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use agent_api::BlockingQuery;
 use agent_cluster::mesh::LeafCertificates;
+use agent_core::pressure::Level;
 use agent_proxy::{GatewaySource, HttpSource, LeafCertificate};
+use tokio::sync::watch;
 
 use super::AgentSource;
 
@@ -19,5 +21,13 @@ impl GatewaySource for AgentSource {
         BlockingQuery::from_fn(move |index, wait| {
             Box::pin(source.clone().read_leaf(Some(Arc::clone(&cache)), gateway.clone(), index, wait))
         })
+    }
+
+    fn shedding_level(&self) -> Option<watch::Receiver<Level>> {
+        self.api.shedding.subscribe()
+    }
+
+    fn record_input(&self, bytes: u64) {
+        self.api.shedding.record_input(bytes);
     }
 }

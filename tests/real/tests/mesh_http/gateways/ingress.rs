@@ -1,13 +1,16 @@
 //! `ingress-gateway` entries.
 
+use std::sync::atomic::Ordering;
+
 use real::namespaces::Network;
 use real::routed::ask;
 use real::tools::succeeded;
+use rustix::process::Signal;
 
 use super::super::clients::{Services, python};
 use super::*;
 
-fn ingress(listeners: Value) -> Value {
+pub fn ingress(listeners: Value) -> Value {
     json!({"Kind": "ingress-gateway", "Name": "gw", "Listeners": listeners})
 }
 
@@ -165,4 +168,22 @@ fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
         json!({"Kind": "service-intentions", "Name": "camera", "Sources": {"Name": "gw", "Action": "deny"}}),
     );
     until_status(403);
+}
+
+#[test]
+fn a_request_in_flight_finishes_when_the_agent_stops() {
+    let mesh = Mesh::with_gateways("");
+    let backend = mesh.add("api", "api");
+    mesh.gateway("ingress-gateway", 0);
+    mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
+    mesh.until_status(HTTP, "any", "/", 200);
+    let mut open = mesh.open(HTTP).unwrap();
+    open.send(b"POST /count HTTP/1.1\r\nHost: any\r\nContent-Length: 4\r\n\r\nab").unwrap();
+    until(PATIENCE, "the start of the request", || backend.state.is_counting.load(Ordering::Relaxed).then_some(()));
+
+    mesh.agent.signal(Signal::TERM);
+    mesh.until_closed(HTTP);
+    open.send(b"cd").unwrap();
+    let response = open.response().unwrap();
+    assert_eq!((response.status, response.text().as_str()), (200, "4"));
 }

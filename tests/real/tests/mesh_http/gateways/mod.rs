@@ -2,6 +2,7 @@
 
 mod api;
 mod ingress;
+mod overload;
 mod terminating;
 
 use std::fs;

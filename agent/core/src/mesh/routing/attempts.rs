@@ -1,0 +1,141 @@
+//! Decides which instances one request or connection may still try, and whether it tries again.
+
+use std::time::Duration;
+
+use super::{Outcome, RetryPolicy};
+
+/// How many unreachable instances of a destination are tried before its failover destinations.
+const TRIES: usize = 3;
+
+/// An instance of one of a route table's destinations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InstanceKey {
+    /// The index of the destination.
+    pub destination: usize,
+    /// The hash of the instance's address.
+    pub id: u64,
+}
+
+/// What follows an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AfterAttempt {
+    /// The instance has not received the request, so another one gets it at once.
+    OtherInstance,
+    /// The route's policy sends the request again after this backoff.
+    Retry(Duration),
+    /// The result goes to the client.
+    Finish,
+}
+
+/// The earlier attempts of one request or connection.
+#[derive(Debug, Default)]
+pub struct AttemptHistory {
+    unreachable: Vec<InstanceKey>,
+    /// The instances that a retry avoids if there are others.
+    avoided: Vec<u64>,
+    retries: usize,
+}
+
+impl AttemptHistory {
+    /// Whether no instance has failed yet.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.unreachable.is_empty() && self.avoided.is_empty()
+    }
+
+    /// Whether the failover destinations take over from this one.
+    #[must_use]
+    pub fn is_exhausted(&self, destination: usize) -> bool {
+        self.unreachable.iter().filter(|key| key.destination == destination).count() >= TRIES
+    }
+
+    /// Keeps those instances of a destination that the next attempt may use.
+    pub fn narrow<T>(&self, destination: usize, instances: &mut Vec<T>, id: impl Fn(&T) -> u64) {
+        instances.retain(|one| !self.unreachable.contains(&InstanceKey { destination, id: id(one) }));
+        if instances.iter().any(|one| !self.avoided.contains(&id(one))) {
+            instances.retain(|one| !self.avoided.contains(&id(one)));
+        }
+    }
+
+    /// Excludes an instance that could not be reached.
+    pub fn exclude(&mut self, instance: InstanceKey) {
+        self.unreachable.push(instance);
+    }
+
+    /// Records an attempt of a request that could be sent again. `instance` is `None` if none was left to try.
+    pub fn step(
+        &mut self,
+        instance: Option<InstanceKey>,
+        outcome: Outcome,
+        policy: &RetryPolicy,
+        random: u64,
+    ) -> AfterAttempt {
+        match instance {
+            Some(instance) if matches!(outcome, Outcome::ConnectFailure | Outcome::Refused) => {
+                self.exclude(instance);
+                return AfterAttempt::OtherInstance;
+            }
+            _ if !policy.allows(outcome, self.retries) => return AfterAttempt::Finish,
+            Some(instance) => self.avoided.push(instance.id),
+            None => self.unreachable.clear(),
+        }
+        self.retries += 1;
+        AfterAttempt::Retry(RetryPolicy::backoff(self.retries - 1, random))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const UNAVAILABLE: Outcome = Outcome::Response { status: 503, grpc_status: None, rate_limited: false };
+
+    fn key(id: u64) -> InstanceKey {
+        InstanceKey { destination: 0, id }
+    }
+
+    fn usable(history: &AttemptHistory, destination: usize) -> Vec<u64> {
+        let mut ids = vec![1, 2];
+        history.narrow(destination, &mut ids, |id| *id);
+        ids
+    }
+
+    #[test]
+    fn without_a_policy_only_an_undelivered_request_is_sent_again() {
+        let (mut history, policy) = (AttemptHistory::default(), RetryPolicy::default());
+        for outcome in [Outcome::Reset, UNAVAILABLE] {
+            assert_eq!(history.step(Some(key(1)), outcome, &policy, 0), AfterAttempt::Finish);
+        }
+        assert!(history.is_empty());
+        for (id, outcome) in [(1, Outcome::ConnectFailure), (3, Outcome::Refused), (4, Outcome::ConnectFailure)] {
+            assert!(!history.is_exhausted(0));
+            assert_eq!(history.step(Some(key(id)), outcome, &policy, 0), AfterAttempt::OtherInstance);
+        }
+        assert_eq!((history.is_exhausted(0), history.is_exhausted(1)), (true, false));
+        assert_eq!((usable(&history, 0), usable(&history, 1)), (vec![2], vec![1, 2]));
+        assert_eq!(history.step(None, Outcome::ConnectFailure, &policy, 0), AfterAttempt::Finish);
+    }
+
+    #[test]
+    fn a_retry_prefers_another_instance_until_the_retries_are_used_up() {
+        let policy = RetryPolicy::read(&json!({"NumRetries": 2, "RetryOnStatusCodes": [503]}));
+        let mut history = AttemptHistory::default();
+        for (id, remaining) in [(1, vec![2]), (2, vec![1, 2])] {
+            assert!(matches!(history.step(Some(key(id)), UNAVAILABLE, &policy, 0), AfterAttempt::Retry(_)));
+            assert_eq!(usable(&history, 0), remaining);
+        }
+        assert_eq!(history.step(Some(key(1)), UNAVAILABLE, &policy, 0), AfterAttempt::Finish);
+    }
+
+    #[test]
+    fn a_retry_after_all_instances_were_unreachable_tries_them_again() {
+        let policy = RetryPolicy::read(&json!({"RetryOnConnectFailure": true}));
+        let mut history = AttemptHistory::default();
+        [1, 2].into_iter().for_each(|id| history.exclude(key(id)));
+        assert!(usable(&history, 0).is_empty());
+        assert!(matches!(history.step(None, Outcome::ConnectFailure, &policy, 0), AfterAttempt::Retry(_)));
+        assert_eq!(usable(&history, 0), [1, 2]);
+    }
+}

@@ -1,0 +1,47 @@
+//! Counts connections and requests up to a limit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tokio::sync::Notify;
+
+/// Counts something up to a limit. The limit is an argument, because it can change at any time.
+#[derive(Default)]
+pub(crate) struct Counter {
+    count: AtomicUsize,
+    freed: Notify,
+}
+
+/// One counted connection or request, until it is dropped.
+pub(crate) struct Slot(Arc<Counter>);
+
+impl Counter {
+    pub fn admit(self: &Arc<Self>, limit: Option<usize>) -> Option<Slot> {
+        let increment = |count: usize| (count < limit.unwrap_or(usize::MAX)).then_some(count + 1);
+        self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment).ok().map(|_| Slot(Arc::clone(self)))
+    }
+
+    /// As [`Counter::admit`], but waits for a free slot.
+    pub async fn wait(self: &Arc<Self>, limit: Option<usize>) -> Slot {
+        loop {
+            // Enabled before the check, so that no release in between is missed.
+            let mut freed = std::pin::pin!(self.freed.notified());
+            freed.as_mut().enable();
+            if let Some(slot) = self.admit(limit) {
+                return slot;
+            }
+            freed.await;
+        }
+    }
+
+    pub fn count(&self) -> usize {
+        self.count.load(Ordering::Acquire)
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.0.count.fetch_sub(1, Ordering::AcqRel);
+        self.0.freed.notify_one();
+    }
+}

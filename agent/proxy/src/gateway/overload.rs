@@ -1,0 +1,90 @@
+//! Protects the agent's memory and file descriptors from the clients of gateways, which are not authenticated.
+
+use std::sync::Arc;
+
+use agent_core::pressure::{Level, gateway_clients_max};
+use agent_runtime::env::Stream;
+use tokio::sync::watch;
+use tokio_util::io::InspectReader;
+
+use super::GatewaySource;
+use crate::counter::{Counter, Slot};
+use crate::http::FailureLog;
+
+/// The buffers that a connection or a request may fill without reading from its client, such as a response that the
+/// client does not read.
+const BUFFERED_BYTES: u64 = 256 << 10;
+
+/// The connections and requests that all ingress and API gateways of an agent share.
+pub struct GatewayCapacity {
+    limit: usize,
+    connections: Arc<Counter>,
+    requests: Arc<Counter>,
+    log: FailureLog,
+}
+
+impl GatewayCapacity {
+    /// The capacity of a process that may open this many files; `None` is unlimited.
+    pub fn new(open_files_max: Option<u64>) -> GatewayCapacity {
+        let limit = gateway_clients_max(open_files_max);
+        GatewayCapacity { limit, connections: Arc::default(), requests: Arc::default(), log: FailureLog::default() }
+    }
+
+    fn admit(&self, counter: &Arc<Counter>) -> Option<Slot> {
+        let slot = counter.admit(Some(self.limit));
+        if slot.is_none() && self.log.is_due() {
+            tracing::warn!(
+                limit = self.limit,
+                "gateways are rejecting clients at their limit of connections or requests, which depends on the \
+                 agent's open file limit (ulimit -n)"
+            );
+        }
+        slot
+    }
+}
+
+/// Admits the connections and requests of one listener.
+pub(super) struct OverloadGuard {
+    capacity: Arc<GatewayCapacity>,
+    source: Arc<dyn GatewaySource>,
+    level: Option<watch::Receiver<Level>>,
+}
+
+impl OverloadGuard {
+    pub fn new(capacity: &Arc<GatewayCapacity>, source: &Arc<dyn GatewaySource>) -> OverloadGuard {
+        OverloadGuard { capacity: Arc::clone(capacity), source: Arc::clone(source), level: source.shedding_level() }
+    }
+
+    fn admit(&self, counter: &Arc<Counter>) -> Option<Slot> {
+        if self.level.as_ref().is_some_and(|level| level.borrow().rejects_gateway_clients()) {
+            return None;
+        }
+        self.capacity.admit(counter).inspect(|_| self.source.record_input(BUFFERED_BYTES))
+    }
+
+    /// Counts a connection until the slot is dropped.
+    pub fn admit_connection(&self) -> Option<Slot> {
+        self.admit(&self.capacity.connections)
+    }
+
+    /// Counts a request until the slot is dropped.
+    pub fn admit_request(&self) -> Option<Slot> {
+        self.admit(&self.capacity.requests)
+    }
+
+    /// Makes a client's input count toward the next memory measurement.
+    pub fn observe(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
+        if self.level.is_none() {
+            return stream;
+        }
+        let source = Arc::clone(&self.source);
+        Box::new(InspectReader::new(stream, move |bytes| source.record_input(bytes.len() as u64)))
+    }
+
+    /// Resolves when open connections must be closed.
+    pub async fn out_of_memory(&self) {
+        let Some(mut level) = self.level.clone() else { return std::future::pending().await };
+        // An error means that the agent is stopping.
+        drop(level.wait_for(|level| level.disconnects_gateway_clients()).await);
+    }
+}

@@ -1,0 +1,79 @@
+//! Clients of a gateway that take memory and file descriptors, or disappear.
+
+use std::io::Write;
+
+use real::tools::succeeded;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::ingress::ingress;
+use super::*;
+
+/// Starts a gateway for the service `api`, in an agent that may open `open_files` files. This process gets its hard
+/// limit afterward.
+fn start(open_files: Option<u64>, hcl: &str) -> (Mesh, Backend) {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let set_limit = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).expect("within the hard limit");
+    set_limit(open_files.or(maximum));
+    let mesh = Mesh::with_gateways(hcl);
+    set_limit(maximum);
+    let backend = mesh.add("api", "api");
+    mesh.gateway("ingress-gateway", 0);
+    mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
+    mesh.until_status(HTTP, "any", "/", 200);
+    (mesh, backend)
+}
+
+/// Opens connections that each send `text` and then stay open.
+fn flood(mesh: &Mesh, count: usize, text: &str) -> Vec<TcpStream> {
+    let open = |_| {
+        let mut stream = TcpStream::connect((mesh.agent.address, HTTP)).ok()?;
+        stream.write_all(text.as_bytes()).ok().map(|()| stream)
+    };
+    (0..count).filter_map(open).collect()
+}
+
+fn status_kib(mesh: &Mesh, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", mesh.agent.id())).expect("the agent runs");
+    let value = status.lines().find_map(|line| line.strip_prefix(field)?.trim().strip_suffix(" kB")?.parse().ok());
+    value.expect("Linux reports the field")
+}
+
+#[test]
+fn clients_cannot_push_the_agent_far_past_its_memory_limit() {
+    // A debug build needs much more than a release before it has any client.
+    let limit_kib = status_kib(&start(None, "").0, "VmRSS:") * 4 / 3 + (8 << 10);
+    let (mut mesh, _backend) = start(None, &format!("limits {{ memory = \"{limit_kib}KiB\" }}"));
+    let clients = flood(&mesh, 2000, &format!("GET / HTTP/1.1\r\nX-Padding: {}", "x".repeat(60_000)));
+    mesh.agent.wait_for_line("memory usage is near limits.memory");
+    assert!(status_kib(&mesh, "VmHWM:") < limit_kib * 5 / 4);
+
+    drop(clients);
+    mesh.until_status(HTTP, "any", "/", 200);
+}
+
+#[test]
+fn clients_cannot_use_up_the_file_descriptors_of_the_agent() {
+    let (mut mesh, backend) = start(Some(256), "");
+    let clients = flood(&mesh, 400, "GET /hang HTTP/1.1\r\nHost: any\r\n\r\n");
+    mesh.agent.wait_for_line("gateways are rejecting clients");
+    until(PATIENCE, "the admitted requests", || (backend.count("GET /hang") >= 31).then_some(()));
+    assert_eq!(request(mesh.agent.address, "PUT", "/v1/kv/key", b"value").status, 200);
+    assert!(backend.count("GET /hang") <= 32);
+
+    drop(clients);
+    mesh.until_status(HTTP, "any", "/", 200);
+}
+
+#[test]
+fn connections_to_clients_and_services_have_tcp_keepalive() {
+    let (mesh, backend) = start(None, "");
+    let mut held = mesh.open(HTTP).unwrap();
+    assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
+    for (end, port) in [("src", HTTP), ("dst", backend.port)] {
+        let filter = format!("{end} {}:{port}", mesh.agent.address);
+        until(PATIENCE, &format!("a keepalive timer at {filter}"), || {
+            let listed = Command::new("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
+            succeeded(listed).contains("timer:(keepalive").then_some(())
+        });
+    }
+}
