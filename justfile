@@ -137,6 +137,10 @@ worlds COUNT="1000" FIRST="0":
 views COUNT="500" FIRST="0":
     SEED={{FIRST}} SEEDS={{COUNT}} cargo test -p features -p sim --quiet --test agents views_equal_direct_reads
 
+# Simulate sidecars and a gateway through an upgrade, a canary and server outages: COUNT seeds starting at FIRST.
+meshes COUNT="50" FIRST="0":
+    SEED={{FIRST}} SEEDS={{COUNT}} cargo test -p features -p sim --quiet --test agents mesh_traffic
+
 # Simulate a week at a small site in an optimized build: COUNT seeds starting at FIRST, on all cores.
 week COUNT="100" FIRST="0":
     cargo test --workspace --test week --no-run --quiet --config profile.dev.opt-level=1

@@ -114,6 +114,17 @@ fn views_equal_direct_reads() {
     }
 }
 
+/// The seeds from `SEED`, as many as `SEEDS` says; without them a few.
+#[test]
+fn mesh_traffic_survives_server_outages_and_obeys_intentions() {
+    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let (first, count) = (number("SEED").unwrap_or(0), number("SEEDS").unwrap_or(seeds::selected(2, 50).end));
+    for seed in first..first + count {
+        let report = sim::agents::mesh::run(seed);
+        assert!(report.broken.is_empty(), "{}\n{:#?}\njust meshes 1 {seed}", report.tail, report.broken);
+    }
+}
+
 /// The first seed that finds a bug, with what it says.
 fn first_to_find(bugs: Bugs) -> (u64, String) {
     let found = (0..40).find_map(|seed| Some((seed, world(seed, bugs).broken.into_iter().next()?)));

@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_cluster::acl::Secret;
 use agent_cluster::gossip::{self, RetryJoin};
 use agent_cluster::notify::NotificationSender;
 use agent_core::acl::Default as ByDefault;
@@ -16,6 +17,7 @@ use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::level::Level;
 use agent_core::state::tables::Status;
 use agent_daemon::agent::Settings;
+use agent_daemon::config::GatewaySettings;
 use agent_local::checks::Prober;
 use agent_runtime::env::{BoxFuture, ListenAddress};
 
@@ -109,6 +111,12 @@ impl Host {
     /// Has its agent control access from its next life on, and deny what no rule allows.
     pub fn control_access(&mut self) {
         (self.settings.access.enabled, self.settings.access.default) = (true, ByDefault::Deny);
+    }
+
+    /// Enables the mesh CA, sidecar proxies and gateways from the next start.
+    pub fn enable_mesh(&mut self) {
+        self.settings.mesh_authority = Some(Secret::default());
+        (self.settings.runs_sidecars, self.settings.gateways) = (true, Some(GatewaySettings { key_directory: None }));
     }
 
     /// Replaces the `notify` blocks, and reloads the running agent. `sender` applies from the next start.

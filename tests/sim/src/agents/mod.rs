@@ -14,6 +14,7 @@ pub mod clock;
 pub mod end;
 pub mod hosts;
 pub mod life;
+pub mod mesh;
 pub mod moves;
 mod nat;
 pub mod net;

@@ -121,7 +121,12 @@ impl Scene {
 
     /// A client of one agent.
     pub fn client(&self, name: &str, door: usize) -> Client {
-        Client::new(&format!("{name}@{door}"), self.doors[door], self.network.clone(), &self.trace)
+        self.client_of(&format!("{name}@{door}"), self.doors[door])
+    }
+
+    /// An HTTP client of any address.
+    pub fn client_of(&self, name: &str, address: SocketAddr) -> Client {
+        Client::new(name, address, self.network.clone(), &self.trace)
     }
 
     /// A client of any agent, which may be down.

@@ -1,0 +1,284 @@
+//! Sidecar proxies and an API gateway on client agents, through an upgrade, a canary deployment and server outages.
+//!
+//! One client agent runs the gateway `edge` and the callers `shop`, `batch` and `stranger`. The other runs two versions
+//! of the service `api`, whose intentions deny `stranger` and the path `/admin`.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use agent_core::level::{GATEWAYS, LEVEL};
+use agent_runtime::env::{ListenAddress, Network};
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+
+use super::clients::ask;
+use super::hosts::Host;
+use super::scene::Scene;
+use super::sockets::HostNetwork;
+use super::{Plan, World};
+use crate::client::Response;
+use crate::world::Report;
+
+const SERVERS: usize = 3;
+
+/// The host of the callers and the gateway.
+const FRONT: usize = SERVERS;
+
+/// The host of `api`.
+const BACK: usize = SERVERS + 1;
+
+/// The ports on [`FRONT`] through which each caller reaches `api`.
+const EDGE: u16 = 8080;
+const SHOP: u16 = 9191;
+const BATCH: u16 = 9192;
+const STRANGER: u16 = 9193;
+
+/// The versions of `api`, with their ports.
+const VERSIONS: [(&str, u16); 2] = [("v1", 9001), ("v2", 9002)];
+
+const REGISTER: &str = "/v1/agent/service/register";
+
+/// The time limit for each step.
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// The time limit for each request.
+const REQUEST_LIMIT: Duration = Duration::from_secs(10);
+
+/// Runs one seed. Call outside a runtime.
+///
+/// # Panics
+/// When a client panics.
+pub fn run(seed: u64) -> Report {
+    agent_raft::runtime::seed(seed);
+    let mut world = World::new(seed, Plan { servers: SERVERS, clients: 2, ..Plan::of(seed) });
+    world.hosts.iter_mut().for_each(Host::enable_mesh);
+    let old = world.scene.below(SERVERS);
+    world.hosts[old].set_level(GATEWAYS - 1);
+    if world.gather() {
+        let verdict = world.mesh_scenario(old);
+        world.scene.judge(verdict.map_err(|why| format!("mesh: {why}")));
+    }
+    world.report()
+}
+
+impl World {
+    fn mesh_scenario(&mut self, old: usize) -> Result<(), String> {
+        self.upgrade_for_gateways(old)?;
+        self.deploy()?;
+        for port in [SHOP, EDGE] {
+            self.until_response(port, "/", "v1")?;
+        }
+
+        let is_running = Arc::new(AtomicBool::new(true));
+        let load = [SHOP, EDGE].map(|port| {
+            let address = SocketAddr::new(self.hosts[FRONT].ip, port);
+            self.people.spawn(send_load(self.scene.clone(), address, Arc::clone(&is_running)))
+        });
+        self.canary_without_a_leader()?;
+        self.lose_all_servers()?;
+        is_running.store(false, Ordering::Relaxed);
+        self.run_until(LIMIT, |_| load.iter().all(|task| task.is_finished()));
+        for task in load {
+            self.people.block_on(task).expect("clients do not panic")?;
+        }
+
+        self.put(FRONT, "/v1/config", &intentions("deny"))?;
+        self.until_response(SHOP, "/", "RBAC: access denied\n")?;
+        self.restart_without_servers()
+    }
+
+    /// Entries that an old server cannot read are rejected until it is upgraded.
+    fn upgrade_for_gateways(&mut self, old: usize) -> Result<(), String> {
+        let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
+        self.put(FRONT, "/v1/config", &defaults)?;
+        let listener = json!({"Name": "http", "Port": EDGE, "Protocol": "http"});
+        let gateway = json!({"Kind": "api-gateway", "Name": "edge", "Listeners": [listener]});
+        let names_old_server = format!("s{old}");
+        self.repeat(self.hosts[FRONT].http(), "PUT", "/v1/config", &gateway, |response| {
+            let text = String::from_utf8_lossy(&response.body);
+            text.contains("requires lictor 0.7") && text.contains(&names_old_server)
+        })?;
+        self.crash(old, false);
+        self.hosts[old].set_level(LEVEL);
+        self.boot(old);
+        self.put(FRONT, "/v1/config", &gateway)
+    }
+
+    fn deploy(&mut self) -> Result<(), String> {
+        let subset = |version: &str| json!({"Filter": format!("Service.Meta.version == {version}")});
+        let subsets = json!({"v1": subset("v1"), "v2": subset("v2")});
+        let rules = json!([{"Services": [{"Name": "api"}]}]);
+        for entry in [
+            json!({"Kind": "service-resolver", "Name": "api", "Subsets": subsets}),
+            json!({"Kind": "http-route", "Name": "all", "Parents": [{"Name": "edge"}], "Rules": rules}),
+            splitter(0),
+            intentions("allow"),
+        ] {
+            self.put(FRONT, "/v1/config", &entry)?;
+        }
+        self.start_services()?;
+        let front = self.hosts[FRONT].ip;
+        for (name, port) in [("shop", SHOP), ("batch", BATCH), ("stranger", STRANGER)] {
+            let upstream = json!({"DestinationName": "api", "LocalBindAddress": front, "LocalBindPort": port});
+            let connect = sidecar(&json!({"Upstreams": [upstream]}));
+            self.put(FRONT, REGISTER, &json!({"Name": name, "Port": 1, "Connect": connect}))?;
+        }
+        self.put(FRONT, REGISTER, &json!({"Name": "edge", "Kind": "api-gateway"}))
+    }
+
+    /// Moves all traffic to `v2` in steps. The leader loses power at one of them.
+    fn canary_without_a_leader(&mut self) -> Result<(), String> {
+        let crash_at = self.scene.below(4);
+        for (step, percent) in [10, 50, 90, 100].into_iter().enumerate() {
+            self.put(FRONT, "/v1/config", &splitter(percent))?;
+            if step == crash_at {
+                let leader = (0..SERVERS).find(|place| self.scene.leads(*place)).unwrap_or_default();
+                self.crash(leader, true);
+            }
+            let pause = Duration::from_millis(self.random.below(1000));
+            self.run_for(pause);
+        }
+        self.heal();
+        self.until_response(EDGE, "/", "v2")?;
+        self.run_for(Duration::from_secs(10));
+        Ok(())
+    }
+
+    /// `batch` and `stranger` have never connected, so no earlier decision about them can be cached.
+    fn lose_all_servers(&mut self) -> Result<(), String> {
+        let power_failed = self.random.below(2) == 0;
+        (0..SERVERS).for_each(|place| self.crash(place, power_failed));
+        let outage = Duration::from_millis(self.random.below(20_000));
+        self.run_for(outage);
+        for (port, path, status) in [(BATCH, "/", 200), (STRANGER, "/", 403), (EDGE, "/a/../admin", 403)] {
+            let address = SocketAddr::new(self.hosts[FRONT].ip, port);
+            let response = self.request(address, "GET", path, &Value::Null);
+            if response.as_ref().is_none_or(|response| response.status != status) {
+                return Err(format!("without servers, {path} at port {port} gets {response:?} instead of {status}"));
+            }
+        }
+        self.heal();
+        Ok(())
+    }
+
+    /// An agent that restarts has no intentions, so it must not deliver any request until a server is back.
+    fn restart_without_servers(&mut self) -> Result<(), String> {
+        (0..SERVERS).for_each(|place| self.crash(place, false));
+        self.crash(BACK, false);
+        self.boot(BACK);
+        self.start_services()?;
+        self.run_for(Duration::from_secs(2));
+        let response = self.request(SocketAddr::new(self.hosts[FRONT].ip, STRANGER), "GET", "/", &Value::Null);
+        if response.as_ref().is_some_and(|response| response.status == 200) {
+            return Err("a restarted agent without servers admits a denied caller".to_owned());
+        }
+        self.heal();
+        self.until_response(EDGE, "/", "v2")?;
+        self.until_response(STRANGER, "/", "RBAC: access denied\n")
+    }
+
+    /// Starts and registers the instances of `api`. A simulated agent does not store its registrations.
+    fn start_services(&mut self) -> Result<(), String> {
+        let ip = self.hosts[BACK].ip;
+        for (version, port) in VERSIONS {
+            let network = HostNetwork { net: self.ground.net.clone(), host: ip.into() };
+            self.hosts[BACK].life.as_ref().ok_or("the agent is down")?.spawn(respond_with(version, network, port));
+            let (connect, meta) = (sidecar(&json!({"LocalServiceAddress": ip})), json!({"version": version}));
+            let service = json!({"Name": "api", "ID": version, "Port": port, "Meta": meta, "Connect": connect});
+            self.put(BACK, REGISTER, &service)?;
+        }
+        Ok(())
+    }
+
+    fn request(&mut self, address: SocketAddr, method: &'static str, path: &str, body: &Value) -> Option<Response> {
+        let (mut client, path) = (self.scene.client_of("operator", address), path.to_owned());
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let sent = self.people.spawn(async move { ask(&mut client, method, &path, body, REQUEST_LIMIT).await });
+        self.run_until(LIMIT, |_| sent.is_finished());
+        self.people.block_on(sent).expect("clients do not panic")
+    }
+
+    /// Repeats a request until the response satisfies a condition.
+    fn repeat(
+        &mut self,
+        address: SocketAddr,
+        method: &'static str,
+        path: &str,
+        body: &Value,
+        is_expected: impl Fn(&Response) -> bool,
+    ) -> Result<(), String> {
+        let deadline = self.ground.clock.after(LIMIT);
+        loop {
+            match self.request(address, method, path, body) {
+                Some(response) if is_expected(&response) => return Ok(()),
+                other if self.ground.clock.us() > deadline => {
+                    return Err(format!("{method} {address}{path} {body} still gets {other:?}"));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn put(&mut self, host: usize, path: &str, body: &Value) -> Result<(), String> {
+        self.repeat(self.hosts[host].http(), "PUT", path, body, |response| response.status == 200)
+    }
+
+    fn until_response(&mut self, port: u16, path: &str, body: &str) -> Result<(), String> {
+        let address = SocketAddr::new(self.hosts[FRONT].ip, port);
+        self.repeat(address, "GET", path, &Value::Null, |response| response.body == body)
+    }
+}
+
+fn sidecar(proxy: &Value) -> Value {
+    json!({"SidecarService": {"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}}})
+}
+
+fn splitter(percent_v2: u32) -> Value {
+    let splits =
+        json!([{"ServiceSubset": "v1", "Weight": 100 - percent_v2}, {"ServiceSubset": "v2", "Weight": percent_v2}]);
+    json!({"Kind": "service-splitter", "Name": "api", "Splits": splits})
+}
+
+fn intentions(action_for_shop: &str) -> Value {
+    let permissions = json!([
+        {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
+        {"Action": "allow", "HTTP": {"PathPrefix": "/"}},
+    ]);
+    json!({"Kind": "service-intentions", "Name": "api", "Sources": [
+        {"Name": "shop", "Action": action_for_shop},
+        {"Name": "batch", "Action": "allow"},
+        {"Name": "edge", "Permissions": permissions},
+        {"Name": "*", "Action": "deny"},
+    ]})
+}
+
+/// Sends POST requests, which no proxy may repeat. Every one must succeed.
+async fn send_load(scene: Scene, address: SocketAddr, is_running: Arc<AtomicBool>) -> Result<(), String> {
+    let mut client = scene.client_of("load", address);
+    while is_running.load(Ordering::Relaxed) {
+        let response = ask(&mut client, "POST", "/orders", "", REQUEST_LIMIT).await;
+        if response.as_ref().is_none_or(|response| response.status != 200) {
+            return Err(format!("a request to {address} got {response:?}"));
+        }
+        scene.pause(20, 200).await;
+    }
+    Ok(())
+}
+
+/// An instance of `api`.
+async fn respond_with(version: &'static str, network: HostNetwork, port: u16) {
+    let address = ListenAddress::Tcp(SocketAddr::new(network.host.ip(), port));
+    let listener = network.listen(&address).await.expect("the port is free");
+    while let Ok((stream, _)) = listener.accept().await {
+        let respond = move |_| async move { Ok::<_, Infallible>(hyper::Response::new(Full::<Bytes>::from(version))) };
+        let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(respond));
+        tokio::spawn(async move { drop(connection.await) });
+    }
+}
