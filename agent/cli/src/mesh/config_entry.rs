@@ -66,7 +66,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "config delete",
         synopsis: "Delete a config entry",
-        about: "Deletes an entry. Prints a warning if a gateway or an intention still names it.",
+        about: "Deletes an entry. Prints a warning if a gateway, route or intention depends on it.",
         flags: &[
             KIND,
             NAME,

@@ -104,8 +104,9 @@ pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
     // Invalid entries were reported when the configuration was loaded.
     let read = |written| Entry::read(written).and_then(|mut entry| check(&mut entry).map(|()| entry)).ok();
     let mut entries: Vec<Entry> = configured.iter().filter_map(read).collect();
-    // Routers and splitters depend on the protocol that the defaults set.
-    entries.sort_by_key(|entry| (entry.level(), chain::KINDS.iter().position(|kind| *kind == entry.kind)));
+    // All other entries depend on the protocol that the defaults set, and routers and splitters depend on resolvers.
+    let rank = |entry: &Entry| chain::KINDS.iter().position(|kind| *kind == entry.kind);
+    entries.sort_by_key(|entry| (entry.level(), !entry.kind.ends_with("-defaults"), rank(entry)));
     for entry in entries {
         server.levels.until(entry.level()).await;
         while let Err(error) = create(server, &entry).await {

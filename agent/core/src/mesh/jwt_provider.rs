@@ -257,7 +257,10 @@ impl Keys {
         let ca_pem = ca_pem.unwrap_or_default();
         // Falling back to the CAs of the system would trust more than the entry says.
         if ca_pem.is_empty() && !super::shape::select(certificates, "*.*").is_empty() {
-            return Ok(Keys::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without InlineString"));
+            return Ok(Keys::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without inline CAs"));
+        }
+        if !ca_pem.is_empty() && !ca_pem.contains("-----BEGIN CERTIFICATE-----") {
+            return Err(".JWKSCluster.TLSCertificates.TrustedCA must be in PEM format".to_owned());
         }
         let cache_ns = duration::parse(text_in(fields, "CacheDuration")).ok().and_then(|ns| u64::try_from(ns).ok());
         Ok(Keys::Remote(RemoteJwks {

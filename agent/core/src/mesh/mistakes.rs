@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use agent_compat::duration;
 use serde_json::Value;
 
-use super::chain::protocol;
+use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, text_in};
 use super::gateway::{self, HTTP_ROUTE, INGRESS, TCP_ROUTE, TERMINATING};
 use super::normalization::as_requested;
@@ -31,6 +32,14 @@ const MILLISECONDS: [&str; 5] = [
     "Config.LocalRequestTimeoutMs",
     "Config.LocalIdleTimeoutMs",
     "UpstreamConfig.*.ConnectTimeoutMs",
+];
+
+/// A malformed limit counts as 0.
+const LIMITS: [&str; 4] = [
+    "Config.MaxInboundConnections",
+    "UpstreamConfig.*.Limits.MaxConnections",
+    "UpstreamConfig.*.Limits.MaxPendingRequests",
+    "UpstreamConfig.*.Limits.MaxConcurrentRequests",
 ];
 
 const PERCENTAGES: [&str; 2] = [
@@ -93,6 +102,16 @@ fn numbers(fields: &Value) -> Vec<String> {
             format!("{path} is only {} nanoseconds: write a duration with a unit, such as \"5s\"", duration.as_nanos())
         }));
     }
+    for path in DURATIONS {
+        for text in texts(fields, path).filter(|text| duration::parse(text).is_err()) {
+            warnings.push(format!("{path} {text:?} has no effect: write a duration with a unit, such as \"5s\""));
+        }
+    }
+    for path in LIMITS {
+        for value in select(fields, path).into_iter().filter(|value| count(value).is_none()) {
+            warnings.push(format!("{path} {value} allows no traffic: write a non-negative number"));
+        }
+    }
     for path in MILLISECONDS {
         for value in select(fields, path).into_iter().filter(|value| count(value).is_none()) {
             warnings.push(format!("{path} {value} has no effect: write a number of milliseconds without a unit"));
@@ -139,7 +158,17 @@ fn paths(fields: &Value) -> Vec<String> {
         }
         _ => None,
     };
-    all.filter_map(warning).collect()
+    let mut warnings: Vec<String> = all.filter_map(warning).collect();
+    for permission in select(fields, "Sources.Permissions") {
+        let is_deny = texts(permission, "Action").any(|action| action == "deny");
+        let advice = |pattern: &str| match is_deny {
+            true => pattern.contains('%').then_some("misses other spellings of the path: write it without escapes"),
+            false => (!pattern.is_ascii()).then_some("misses escaped requests: write non-ASCII characters as %XX"),
+        };
+        let found = texts(permission, "HTTP.PathRegex").filter_map(advice);
+        warnings.extend(found.map(|advice| format!("Sources.Permissions.HTTP.PathRegex {advice}")));
+    }
+    warnings
 }
 
 fn incomplete_blocks(fields: &Value) -> Vec<String> {
@@ -190,6 +219,12 @@ pub(super) fn conflicts(entry: &Entry, state: &State) -> Vec<String> {
     }
 }
 
+/// The effects of deleting the `service-defaults` of a service. `after` no longer finds that entry.
+pub(super) fn without_defaults(service: &str, state: &State, after: &EntryLookup<'_>) -> Vec<String> {
+    let was_tcp = is_tcp(&protocol(&|kind, name| Entry::find(state, kind, name), service));
+    if !was_tcp && is_tcp(&protocol(after, service)) { http_dependents(service, state) } else { Vec::new() }
+}
+
 fn is_tcp(protocol: &str) -> bool {
     Protocol::parse(protocol) == Some(Protocol::Tcp)
 }
@@ -231,7 +266,26 @@ mod tests {
     #[test]
     fn each_mistake_has_one_warning_and_its_correction_has_none() {
         type Layout = fn(Value) -> Value;
-        let cases: [(Layout, Value, Value, &str); 11] = [
+        let cases: [(Layout, Value, Value, &str); 15] = [
+            (|v| json!({"Config": {"max_inbound_connections": v}}), json!("ten"), json!("10"), "allows no traffic"),
+            (
+                |v| json!({"UpstreamConfig": {"Defaults": {"PassiveHealthCheck": {"Interval": v}}}}),
+                json!("10"),
+                json!("0s"),
+                "with a unit",
+            ),
+            (
+                |v| json!({"Sources": {"Permissions": {"Action": "deny", "HTTP": {"PathRegex": v}}}}),
+                json!("/%40"),
+                json!("/@é"),
+                "without escapes",
+            ),
+            (
+                |v| json!({"Sources": {"Permissions": {"Action": "allow", "HTTP": {"PathRegex": v}}}}),
+                json!("/é"),
+                json!("/%C3%A9"),
+                "%XX",
+            ),
             (|v| json!({"LoadBalancer": {"policy": v}}), json!("ring-hash"), json!("ring_hash"), "use one of"),
             (
                 |v| json!({"LoadBalancer": {"HashPolicies": [{"Field": v}]}}),

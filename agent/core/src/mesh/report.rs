@@ -131,11 +131,12 @@ pub fn in_state(entry: &Entry, state: &State) -> Vec<String> {
     all
 }
 
-/// The warnings that deleting an entry would add to the entries that name it.
+/// What deleting an entry would break. Each warning comes with the entry that it is about.
 #[must_use]
 pub fn of_deletion(kind: &str, name: &str, state: &State) -> Vec<(Entry, String)> {
     let dependent_kinds: &[&str] = match kind {
         gateway::INLINE_CERTIFICATE | gateway::FILE_CERTIFICATE => &[gateway::API],
+        gateway::API => &[gateway::HTTP_ROUTE, gateway::TCP_ROUTE],
         jwt_provider::KIND => &[intention::KIND],
         _ => &[],
     };
@@ -143,6 +144,10 @@ pub fn of_deletion(kind: &str, name: &str, state: &State) -> Vec<(Entry, String)
     let is_deleted = |entry: &Entry| Entry::id(entry.kind, &entry.name) == Entry::id(kind, name);
     let after = |kind: &str, name: &str| before(kind, name).filter(|entry| !is_deleted(entry));
     let mut added = Vec::new();
+    if let Some(deleted) = before(kind, name).filter(|entry| entry.kind == "service-defaults") {
+        let effects = mistakes::without_defaults(name, state, &after);
+        added.extend(effects.iter().map(|warning| (deleted.clone(), one_line(warning))));
+    }
     for entry in dependent_kinds.iter().flat_map(|kind| Entry::list(state, Some(kind))) {
         let known = of_references(&entry, &before);
         let new = of_references(&entry, &after).into_iter().filter(|warning| !known.contains(warning));

@@ -25,7 +25,7 @@ use crate::metrics::Meter;
 use crate::source::latest;
 use crate::{Context, Upstream, forward};
 
-const NO_INSTANCE: &str = "the service has no healthy instance in the mesh that the proxy's token may read";
+const NO_INSTANCE: &str = "the service has no healthy instance in the mesh, or ACLs hide its instances";
 
 /// The client for one upstream of a proxy or gateway. Dropping it stops its queries and closes its idle connections.
 pub(crate) struct UpstreamClient {

@@ -264,6 +264,8 @@ fn a_key_set_that_cannot_be_trusted_as_written_is_not_fetched() {
         intentions.remote_jwks().into_iter().map(|remote| remote.ca_pem).collect::<Vec<_>>()
     };
     assert_eq!(fetched(Value::Null), [""]);
-    assert_eq!(fetched(json!({"InlineString": "PEM"})), ["PEM"]);
+    let pem = "-----BEGIN CERTIFICATE-----";
+    assert_eq!(fetched(json!({"InlineString": pem})), [pem]);
+    assert!(fetched(json!({"InlineString": "junk"})).is_empty());
     assert_eq!(fetched(json!({"Filename": "/ca.pem"})), Vec::<String>::new());
 }

@@ -149,4 +149,10 @@ fn likely_mistakes_are_stored_with_a_warning() {
         assert_eq!(response.status, 200, "{entry}: {}", response.text());
         assert!(warning.contains(expected) && warning.is_empty() == expected.is_empty(), "{entry}: {warning}");
     }
+
+    mesh.config(&json!({"Kind": "service-defaults", "Name": "api", "Protocol": "http"}));
+    mesh.write("DELETE", "/v1/config/service-router/web", &Value::Null);
+    mesh.write("DELETE", "/v1/config/proxy-defaults/global", &Value::Null);
+    let deleted = request(mesh.agent.address, "DELETE", "/v1/config/service-defaults/api", b"");
+    assert!(deleted.header("x-lictor-warning").unwrap().contains("deny all matching connections"), "{deleted:?}");
 }
