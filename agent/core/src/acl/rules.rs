@@ -301,18 +301,19 @@ fn grant(said: &str, kind: Kind) -> Option<Grant> {
 /// Rules as people write them.
 #[must_use]
 pub fn write(rules: &[Rule]) -> String {
-    let written =
-        rules.iter().filter(|rule| rule.kind != Kind::Intention).map(|Rule { kind, name, is_prefix, grant }| {
-            let grant = grant.word();
-            let suffix = if *is_prefix { "_prefix" } else { "" };
-            match kind.has_names() {
-                false => format!("{} = {grant:?}", kind.word()),
-                true => {
-                    format!("{}{suffix} {} {{\n  policy = {grant:?}\n}}", kind.word(), agent_compat::go::quote(name))
-                }
-            }
+    let (mut rules, mut written) = (rules.iter().peekable(), Vec::new());
+    while let Some(Rule { kind, name, is_prefix, grant }) = rules.next() {
+        let (word, grant) = (kind.word(), grant.word());
+        // An intention rule follows the service rule in whose block it belongs.
+        let intentions = rules.next_if(|next| next.kind == Kind::Intention);
+        let intentions = intentions.map(|rule| format!("  intentions = {:?}\n", rule.grant.word())).unwrap_or_default();
+        let (suffix, name) = (if *is_prefix { "_prefix" } else { "" }, agent_compat::go::quote(name));
+        written.push(match kind.has_names() {
+            false => format!("{word} = {grant:?}"),
+            true => format!("{word}{suffix} {name} {{\n  policy = {grant:?}\n{intentions}}}"),
         });
-    written.collect::<Vec<_>>().join("\n")
+    }
+    written.join("\n")
 }
 
 /// Rules of Consul before 1.4 as they are written now.
@@ -407,5 +408,11 @@ mod tests {
         let translated = translate(text).expect("they are right");
         assert_eq!(translated, "key_prefix \"a\" {\n  policy = \"read\"\n}\noperator = \"write\"");
         assert_eq!(read(&translated), parse(text, Notation::Legacy));
+    }
+
+    #[test]
+    fn a_translation_keeps_the_rules_for_intentions() {
+        let text = r#"service "a" { policy = "write" intentions = "deny" } service "b" { policy = "read" }"#;
+        assert_eq!(read(&translate(text).expect("valid rules")), parse(text, Notation::Legacy));
     }
 }
