@@ -12,7 +12,10 @@ import urllib.request
 FLAGS = ["--headless=new", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update",
          "--disable-sync", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
 FIRST = "return document.querySelector(arguments[0])"
-CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
+TOOLS = os.environ.get("LICTOR_TOOLS") or os.path.expanduser("~/.cache/lictor/tools")
+PATH = os.pathsep.join([f"{TOOLS}/bin", *os.get_exec_path()])
+CHROMEDRIVER = shutil.which("chromedriver", path=PATH) or "chromedriver"
+CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium", path=PATH) or shutil.which("google-chrome")
 
 
 def request(method, url, body=None, headers=None, timeout=20):
@@ -46,7 +49,7 @@ def until(what, seconds=15):
 class Browser:
     def __init__(self, folder):
         [port] = free_ports(1)
-        self.process = subprocess.Popen(["chromedriver", f"--port={port}", "--log-level=SEVERE"], stdout=subprocess.DEVNULL)
+        self.process = subprocess.Popen([CHROMEDRIVER, f"--port={port}", "--log-level=SEVERE"], stdout=subprocess.DEVNULL)
         self.driver = f"http://127.0.0.1:{port}"
         until(self.listens)
         options = {"binary": CHROMIUM, "args": [*FLAGS, f"--user-data-dir={folder}/profile"]}

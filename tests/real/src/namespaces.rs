@@ -24,6 +24,7 @@ use std::time::Duration;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::http::Connection;
+use crate::tools::installed;
 
 /// How many of a hundred packets [`Network::lose`] loses in each direction.
 pub const LOSS_PERCENT: u8 = 20;
@@ -200,7 +201,7 @@ impl Network {
 
 /// Adds rules to the firewall of a namespace.
 fn nft(namespace: &str, rules: &str) {
-    let mut command = Command::new("ip");
+    let mut command = installed("ip");
     command.args(["netns", "exec", namespace, "nft", "-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut nft = command.spawn().expect("ip can be started: run tests/setup");
     let mut input = nft.stdin.take().expect("standard input is piped");
@@ -227,7 +228,7 @@ impl Host {
 
     /// A command that runs on this host; processes get the id that its child has.
     pub fn command(&self, program: &Path) -> Command {
-        let mut command = Command::new("ip");
+        let mut command = installed("ip");
         command.args(["netns", "exec", &self.namespace]).arg(program);
         command
     }
@@ -333,7 +334,7 @@ fn unmount(path: &Path) {
 
 /// Removes a namespace, after whatever still runs in it.
 fn remove(namespace: &str) {
-    let listed = Command::new("ip").args(["netns", "pids", namespace]).output();
+    let listed = installed("ip").args(["netns", "pids", namespace]).output();
     for process in listed.iter().flat_map(|output| output.stdout.split(|byte| *byte == b'\n')) {
         let number = std::str::from_utf8(process).ok().and_then(|text| text.trim().parse().ok());
         if let Some(process) = number.and_then(rustix::process::Pid::from_raw) {
@@ -341,7 +342,7 @@ fn remove(namespace: &str) {
             let _ = rustix::process::kill_process(process, rustix::process::Signal::KILL);
         }
     }
-    let _ = Command::new("ip").args(["netns", "delete", namespace]).stderr(Stdio::null()).status();
+    let _ = installed("ip").args(["netns", "delete", namespace]).stderr(Stdio::null()).status();
 }
 
 /// Removes what processes made that are no more.
@@ -360,7 +361,7 @@ fn remove_what_is_left_behind() {
 }
 
 fn ip(words: &[&str]) {
-    run(Command::new("ip").args(words));
+    run(installed("ip").args(words));
 }
 
 fn run(command: &mut Command) {

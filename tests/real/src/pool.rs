@@ -17,6 +17,7 @@ use tempfile::TempDir;
 use crate::agent::{Agent, PATIENCE, config_file};
 use crate::http::Response;
 use crate::namespaces::{Host, Network, SmallDisk};
+use crate::tools::faketime_library;
 
 /// How long one answer may take before a test goes on without it.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
@@ -49,9 +50,6 @@ pub struct Plan<'a> {
 
 /// The configuration file that all agents read.
 const CONFIG: &str = "all.hcl";
-
-/// Debian's libfaketime. It answers what a program asks the C library about the wall clock.
-const FAKE_TIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 /// Where libfaketime finds how far the clock is off.
 const CLOCK: &str = "FAKETIME_TIMESTAMP_FILE";
@@ -264,11 +262,10 @@ fn member(plan: &Plan, place: usize, network: &Network, folder: &Path) -> Member
     arguments.extend(seeds.map(|seed| format!("-retry-join={seed}")));
     let mut variables = Vec::new();
     if plan.clocks {
-        assert!(Path::new(FAKE_TIME).exists(), "{FAKE_TIME} is not there: run tests/setup");
         let clock = config_file(folder, &format!("{name}.clock"), "+0");
         let only_the_wall_clock = ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned());
         let at_once = ("FAKETIME_NO_CACHE", "1".to_owned());
-        variables.extend([("LD_PRELOAD", FAKE_TIME.to_owned()), (CLOCK, clock), only_the_wall_clock, at_once]);
+        variables.extend([("LD_PRELOAD", faketime_library()), (CLOCK, clock), only_the_wall_clock, at_once]);
     }
     Member { name, arguments, variables, said: Vec::new() }
 }

@@ -89,6 +89,13 @@ pub fn mosquitto() -> Server {
     })
 }
 
+/// Directives for the `http` block of nginx that keep it out of `/var`, where it logs and buffers by default.
+pub fn nginx_paths(directory: &Path) -> String {
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|module| format!("{module}_temp_path {}/{module};", directory.display()));
+    format!("access_log off; {}", temporary.join(" "))
+}
+
 /// `openssl s_server` with a certificate of its own for so many days, and these further arguments.
 pub fn tls(days: u32, arguments: &[&str]) -> Server {
     Server::start(|folder, address| {

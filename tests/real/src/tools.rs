@@ -16,11 +16,27 @@ pub fn peers_folder() -> PathBuf {
     env::var_os("PEERS_CACHE").map_or(home.join(".cache/lictor-peers"), PathBuf::from)
 }
 
-/// A program that `tests/setup` installed from Debian: those of servers lie where not every user looks.
+/// The link or wrapper that `tests/setup` creates for a program of `tests/programs.txt`.
+pub fn tool(program: &str) -> PathBuf {
+    tools_folder().join("bin").join(program)
+}
+
+/// A command for a program that `tests/setup` provides. Its child processes find those programs too.
 pub fn installed(program: &str) -> Command {
     let mut command = Command::new(program);
-    command.env("PATH", format!("{}:/usr/sbin:/sbin", env::var("PATH").unwrap_or_default()));
+    let inherited = env::var("PATH").unwrap_or_default();
+    command.env("PATH", format!("{}:{inherited}:/usr/sbin:/sbin", tools_folder().join("bin").display()));
     command
+}
+
+/// The path of libfaketime, for `LD_PRELOAD`. It changes the wall clock that a process reads from the C library.
+///
+/// # Panics
+/// When the library is missing.
+pub fn faketime_library() -> String {
+    let library = tools_folder().join("lib/libfaketimeMT.so.1");
+    assert!(library.exists(), "{} is missing: run tests/setup", library.display());
+    library.display().to_string()
 }
 
 /// What a program said that succeeded.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::{env, fs};
 
 use real::address::own_address;
@@ -12,6 +11,7 @@ use real::cases;
 use real::command_case::Bench;
 use real::http::{Connection, Response};
 use real::pool::until;
+use real::tools::installed;
 use serde_json::{Value, json};
 
 /// The secret of the first token.
@@ -343,7 +343,7 @@ fn dns_answers_by_the_rights_of_the_agent_for_it() {
     let agent = start(Binary::Lictor, &[]);
     let ask = |[name, kind]: [&str; 2]| {
         let server = format!("@{}", agent.address);
-        let answered = Command::new("dig").args([&server, "-p", "8600", "+short", name, kind]).output();
+        let answered = installed("dig").args([&server, "-p", "8600", "+short", name, kind]).output();
         let answer = answered.expect("tests/setup has installed it").stdout;
         String::from_utf8_lossy(&answer).trim_end().to_owned()
     };

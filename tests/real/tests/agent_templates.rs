@@ -12,7 +12,8 @@ use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::http::{get, request};
 use real::plugins::component;
 use real::pool::until;
-use real::tools::installed;
+use real::servers::nginx_paths;
+use real::tools::{installed, tool};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -336,15 +337,18 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
             "template {{\n  renderer = {name:?}\n  config = {{ services = [{{ name = \"web\" }}] }}\n  destination = \"{shown}/{destination}\"\n  command = \"{reload}\"\n}}\n"
         )
     };
-    let nginx_reload =
-        format!("test ! -e {shown}/nginx.pid || PATH=$PATH:/usr/sbin nginx -e stderr -c {shown}/nginx.conf -s reload");
+    let nginx_reload = format!(
+        "test ! -e {shown}/nginx.pid || '{}' -e stderr -c {shown}/nginx.conf -s reload",
+        tool("nginx").display()
+    );
     let haproxy = format!(
         "defaults\n    mode http\n    timeout connect 1s\n    timeout client 5s\n    timeout server 5s\nfrontend all\n    bind {address}:8081\n    default_backend web\n"
     );
     let haproxy = config_file(folder, "haproxy.cfg", &haproxy);
     // HAProxy ignores SIGUSR2 while it is reloading. This command returns only when the new process runs.
     let haproxy_reload = format!(
-        "PATH=$PATH:/usr/sbin haproxy -D -p {shown}/haproxy.pid -f {haproxy} -f {shown}/backends.cfg -sf $(cat {shown}/haproxy.pid)"
+        "'{}' -D -p {shown}/haproxy.pid -f {haproxy} -f {shown}/backends.cfg -sf $(cat {shown}/haproxy.pid)",
+        tool("haproxy").display()
     );
     let _haproxy = Daemon(config_file(folder, "haproxy.pid", ""));
     let config = [
@@ -365,8 +369,9 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
             fs::read_to_string(folder.join(file)).is_ok_and(|text| text.contains("9001")).then_some(())
         });
     }
+    let paths = nginx_paths(folder);
     let nginx = format!(
-        "daemon off;\npid {shown}/nginx.pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ access_log off; include {shown}/upstreams.conf; server {{ listen {address}:8080; location / {{ proxy_pass http://web; }} }} }}\n"
+        "daemon off;\npid {shown}/nginx.pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/upstreams.conf; server {{ listen {address}:8080; location / {{ proxy_pass http://web; }} }} }}\n"
     );
     let nginx = config_file(folder, "nginx.conf", &nginx);
     let _nginx = Proxy(installed("nginx").args(["-e", "stderr", "-c", &nginx]).spawn().expect("run tests/setup first"));

@@ -8,6 +8,7 @@ use std::thread;
 
 use real::address::own_address;
 use real::agent::{Agent, Binary, config_file};
+use real::tools::installed;
 use tempfile::TempDir;
 
 /// The options of `dig` for a server that proves its name by the authority in the folder where `dig` runs.
@@ -37,7 +38,7 @@ fn agent() -> (Agent, TempDir) {
 /// What `program` is told about `web` on this port.
 fn ask(program: &str, folder: &Path, server: Ipv4Addr, port: u16, options: &[&str]) -> String {
     let (server, port) = (format!("@{server}"), port.to_string());
-    let mut command = Command::new(program);
+    let mut command = installed(program);
     command.args([&server, "-p", &port, "+short", "web.service.consul"]).args(options).current_dir(folder);
     let answered = command.output().expect("tests/setup has installed it");
     String::from_utf8_lossy(&[answered.stdout, answered.stderr].concat()).into_owned()
@@ -84,7 +85,7 @@ fn a_client_that_goes_silent_in_the_handshake_keeps_nobody_waiting() {
     let silent = UdpSocket::bind((own_address(), 0)).expect("a free port");
     let port = silent.local_addr().expect("it is bound").port().to_string();
     let server = format!("@{}", silent.local_addr().expect("it is bound").ip());
-    let asking = Command::new("kdig")
+    let asking = installed("kdig")
         .args(["+quic", "+retry=0", "+time=1", &server, "-p", &port, "web.service.consul"])
         .stdout(Stdio::null())
         .stderr(Stdio::null())

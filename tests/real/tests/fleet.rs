@@ -8,6 +8,7 @@ use real::address::own_address;
 use real::agent::{Agent, PATIENCE};
 use real::http::{Connection, Response, request};
 use real::pool::until;
+use real::tools::installed;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -88,10 +89,8 @@ fn until_reached(from: &Agent, datacenter: &str) {
 }
 
 fn dig(agent: &Agent, name: &str) -> String {
-    let output = Command::new("dig")
-        .args([&format!("@{}", agent.address), "-p", "8600", name])
-        .output()
-        .expect("dig is installed");
+    let output =
+        installed("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output().expect("dig is installed");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use real::agent::{Agent, Binary};
 use real::http::{Response, get, request};
+use real::tools::faketime_library;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -79,7 +80,7 @@ impl Server {
         let clock = directory.path().join("clock");
         fs::write(&clock, "+0").expect("the directory is writable");
         let variables = [
-            ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1".to_owned()),
+            ("LD_PRELOAD", faketime_library()),
             ("FAKETIME_TIMESTAMP_FILE", clock.display().to_string()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
             ("FAKETIME_NO_CACHE", "1".to_owned()),

@@ -2,13 +2,13 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use real::agent::{Agent, Binary, PATIENCE};
 use real::http::{Connection, get, request};
 use real::pool::until;
+use real::tools::installed;
 use serde_json::{Value, json};
 
 fn cluster(node: &str) -> Agent {
@@ -49,7 +49,7 @@ fn peer(west: &Agent, east: &Agent) -> String {
 
 fn dig(agent: &Agent, words: &[&str]) -> String {
     let server = format!("@{}", agent.address);
-    let answered = Command::new("dig").args([&server, "-p", "8600", "+short"]).args(words).output();
+    let answered = installed("dig").args([&server, "-p", "8600", "+short"]).args(words).output();
     String::from_utf8_lossy(&answered.expect("tests/setup has installed it").stdout).trim().to_owned()
 }
 

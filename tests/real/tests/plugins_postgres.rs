@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::chown;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -11,7 +10,7 @@ use real::agent::PATIENCE;
 use real::plugins::expect;
 use real::pool::until;
 use real::servers::Server;
-use real::tools::succeeded;
+use real::tools::{installed, succeeded};
 use serde_json::json;
 
 /// PostgreSQL refuses to run as root; this is the user `nobody` of Debian.
@@ -60,18 +59,16 @@ fn by_scram() {
     lets_in_by("scram-sha-256");
 }
 
-fn program(name: &str) -> PathBuf {
-    let versions = fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed: run tests/setup first");
-    let newest = versions.flatten().map(|version| version.path()).max().expect("a version of PostgreSQL");
-    newest.join("bin").join(name)
-}
-
-/// A command as a user whom PostgreSQL takes.
+/// A command that runs as a user other than root.
 fn as_user(name: &str) -> Command {
-    let mut command = Command::new(program(name));
-    if rustix::process::geteuid().is_root() {
-        command.uid(NOBODY).gid(NOBODY).current_dir("/");
+    if !rustix::process::geteuid().is_root() {
+        return installed(name);
     }
+    let mut command = installed("setpriv");
+    command.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]).arg("--clear-groups");
+    // PostgreSQL may be unpacked in root's home directory. The secure bit makes the capability apply to access(2) too.
+    command.args(["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", "--securebits=+no_setuid_fixup"]);
+    command.arg(name).current_dir("/");
     command
 }
 
@@ -86,7 +83,7 @@ fn postgres(method: &str) -> Server {
     });
     // It listens before it has started, and turns everybody away until then.
     until(PATIENCE, "PostgreSQL that lets clients in", || {
-        let asked = Command::new(program("pg_isready")).arg("-q").args(at(server.address)).status();
+        let asked = installed("pg_isready").arg("-q").args(at(server.address)).status();
         asked.expect("pg_isready runs").success().then_some(())
     });
     server

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use real::http::get_until;
 use real::plugins::PluginAgent;
+use real::servers::nginx_paths;
 use real::tools::installed;
 use serde_json::{Value, json};
 
@@ -41,9 +42,8 @@ fn nginx_takes_the_upstreams() {
     let folder = tempfile::tempdir().expect("a folder");
     let (file, main) = (folder.path().join("upstreams.conf"), folder.path().join("nginx.conf"));
     fs::write(&file, &text).expect("a file");
-    let pid = folder.path().join("pid");
-    let config =
-        format!("pid {};\nevents {{}}\nhttp {{ access_log off; include {}; }}\n", pid.display(), file.display());
+    let (pid, paths) = (folder.path().join("pid"), nginx_paths(folder.path()));
+    let config = format!("pid {};\nevents {{}}\nhttp {{ {paths} include {}; }}\n", pid.display(), file.display());
     fs::write(&main, config).expect("a file");
     accepted(installed("nginx").args(["-t", "-q", "-e", "stderr", "-c"]).arg(&main), &text);
 }

@@ -11,6 +11,7 @@ use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::http::{Connection, request};
 use real::pool::until;
 use real::routed::{Routed, ask};
+use real::tools::installed;
 use serde_json::Value;
 
 /// The only server of a data centre, with a key and a service that are called after it.
@@ -49,7 +50,7 @@ fn until_known(agent: &Agent, names: &[&str]) {
 
 fn dig(agent: &Agent, name: &str) -> String {
     let server = format!("@{}", agent.address);
-    let answered = Command::new("dig").args([&server, "-p", "8600", "+short", name]).output();
+    let answered = installed("dig").args([&server, "-p", "8600", "+short", name]).output();
     String::from_utf8_lossy(&answered.expect("tests/setup has installed it").stdout).into_owned()
 }
 

@@ -5,13 +5,13 @@
 //! `LICTOR` (the build to try), `LICTOR_PEER` (the one it joins) and `LICTOR_PLUGIN` (a plugin that it can load).
 
 use std::net::{Ipv4Addr, TcpListener};
-use std::process::Command;
 use std::{env, fs};
 
 use real::address::own_address;
 use real::agent::{Agent, Binary, config_file};
 use real::guests::guest;
 use real::http::Connection;
+use real::tools::installed;
 use serde_json::{Value, json};
 
 fn put(address: Ipv4Addr, path: &str, body: &Value) {
@@ -40,7 +40,7 @@ fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> Value {
 /// What DNS says to a question of one type, a line for each record.
 fn dig(address: Ipv4Addr, name: &str, kind: &str) -> String {
     let arguments = ["+short", "+tries=1", "-p", "8600", &format!("@{address}"), name, kind];
-    let output = Command::new("dig").args(arguments).output().expect("dig can be started: run tests/setup");
+    let output = installed("dig").args(arguments).output().expect("dig can be started: run tests/setup");
     assert!(output.status.success(), "dig: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -9,6 +9,7 @@ use real::address::own_address;
 use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::http::{get, request};
 use real::pool::until;
+use real::tools::installed;
 use serde_json::Value;
 
 #[test]
@@ -231,6 +232,6 @@ fn verify(data: &Path, flags: &[&str]) -> (Option<i32>, String) {
 }
 
 fn dig(address: Ipv4Addr) -> String {
-    let output = Command::new("dig").args([&format!("@{address}"), "-p", "8600", "db.service.consul"]).output();
+    let output = installed("dig").args([&format!("@{address}"), "-p", "8600", "db.service.consul"]).output();
     String::from_utf8_lossy(&output.expect("tests/setup has installed dig").stdout).into_owned()
 }

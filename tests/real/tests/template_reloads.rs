@@ -9,7 +9,8 @@ use real::address::own_address;
 use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::http::Connection;
 use real::pool::until;
-use real::tools::{installed, succeeded};
+use real::servers::nginx_paths;
+use real::tools::{installed, succeeded, tool};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// What nginx is to be told, with a place for the name that a template fills in.
@@ -31,9 +32,9 @@ impl Nginx {
     /// Starts it once there is a file to read.
     fn start(folder: &Path, renders: Child) -> Nginx {
         let main = folder.join("nginx.conf");
-        let shown = folder.display();
+        let (shown, paths) = (folder.display(), nginx_paths(folder));
         let text = format!(
-            "daemon off;\npid {shown}/pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ access_log off; include {shown}/sites.conf; }}\n"
+            "daemon off;\npid {shown}/pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/sites.conf; }}\n"
         );
         fs::write(&main, text).expect("a new file");
         until(PATIENCE, "sites.conf", || folder.join("sites.conf").exists().then_some(()));
@@ -68,7 +69,7 @@ fn wait_for_answer(address: Ipv4Addr, expected: &str) {
 
 /// The command that reloads the nginx of a folder. It fails until there is one.
 fn reload(folder: &Path) -> String {
-    format!("PATH=$PATH:/usr/sbin nginx -e stderr -c {}/nginx.conf -s reload", folder.display())
+    format!("'{}' -e stderr -c {}/nginx.conf -s reload", tool("nginx").display(), folder.display())
 }
 
 fn started(folder: &Path) -> Agent {

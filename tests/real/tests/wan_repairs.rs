@@ -9,6 +9,7 @@ use real::address::own_address;
 use real::agent::{Agent, Binary, PATIENCE};
 use real::http::request;
 use real::pool::until;
+use real::tools::{faketime_library, installed};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -84,7 +85,7 @@ fn until_unlisted(agent: &Agent, datacenter: &str) {
 
 /// The response code of a DNS query.
 fn dns(agent: &Agent, name: &str) -> String {
-    let output = Command::new("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
+    let output = installed("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
     let output = String::from_utf8(output.expect("dig is installed").stdout).expect("text");
     output.split("status: ").nth(1).and_then(|rest| rest.split(',').next()).unwrap_or(&output).to_owned()
 }
@@ -290,7 +291,7 @@ fn a_first_boot_in_1970_connects_once_the_clock_is_set() {
     let [clock, staged] = ["clock", "staged"].map(|name| hosts[0].directory.path().join(name));
     fs::write(&clock, "@1970-01-02 00:00:00").expect("the directory is writable");
     let variables = [
-        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1".to_owned()),
+        ("LD_PRELOAD", faketime_library()),
         ("FAKETIME_TIMESTAMP_FILE", clock.display().to_string()),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
         ("FAKETIME_NO_CACHE", "1".to_owned()),

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use real::plugins::component;
+use real::tools::tool;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -20,7 +21,8 @@ pub const PING: &str = "500 ping checks every 10 s";
 /// 32 MB.
 pub const RESIDENT_MIB_MAX: f64 = 32e6 / (1 << 20) as f64;
 
-const CHECK_PING: &str = "/usr/lib/nagios/plugins/check_ping";
+/// `check_ping` runs this program, which must be installed because it needs a file capability.
+const SYSTEM_PING: &str = "/bin/ping";
 const CHECKS: u32 = 500;
 /// Echo requests per run. This is the plugin's default.
 const PACKETS: u32 = 3;
@@ -82,9 +84,13 @@ fn precompile(options: &Options, directory: &Path) -> io::Result<PathBuf> {
 
 /// Both agents warn at a round-trip time of 500 ms and at any packet loss.
 fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<String> {
+    let check_ping = tool("check_ping").display().to_string();
     let head = match kind {
-        Kind::Consul if !Path::new(CHECK_PING).exists() => {
-            return Err(io::Error::other(format!("{CHECK_PING} is missing: run tests/setup")));
+        Kind::Consul if !Path::new(&check_ping).exists() => {
+            return Err(io::Error::other(format!("{check_ping} is missing: run tests/setup")));
+        }
+        Kind::Consul if !Path::new(SYSTEM_PING).exists() => {
+            return Err(io::Error::other(format!("{SYSTEM_PING} is missing: install the package iputils-ping")));
         }
         Kind::Consul => "enable_local_script_checks = true".to_owned(),
         _ => format!(
@@ -97,7 +103,7 @@ fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<
         let probe = match kind {
             Kind::Consul => {
                 format!(
-                    r#"args = ["{CHECK_PING}", "-H", "{host}", "-p", "{PACKETS}", "-w", "500,1%", "-c", "900,100%"]"#
+                    r#"args = ["{check_ping}", "-H", "{host}", "-p", "{PACKETS}", "-w", "500,1%", "-c", "900,100%"]"#
                 )
             }
             _ => format!(

@@ -1,11 +1,11 @@
 //! Starts agents with ACLs and calls their API with a token.
 
 use std::net::Ipv4Addr;
-use std::process::Command;
 
 use real::agent::{Agent, Binary, PATIENCE};
 use real::http::{Response, request};
 use real::pool::until;
+use real::tools::installed;
 use serde_json::{Value, json};
 
 /// The secret of the configured management token.
@@ -37,7 +37,7 @@ pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 pub fn dig(agent: &Agent, name: &str) -> String {
-    let output = Command::new("dig").args([&format!("@{}", agent.address), "-p", "8600", "+short", name]).output();
+    let output = installed("dig").args([&format!("@{}", agent.address), "-p", "8600", "+short", name]).output();
     String::from_utf8_lossy(&output.expect("tests/setup installs dig").stdout).trim().to_owned()
 }
 

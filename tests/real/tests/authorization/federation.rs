@@ -2,6 +2,7 @@
 
 use real::address::own_address;
 use real::agent::{Agent, Binary};
+use real::tools::installed;
 use serde_json::json;
 
 use super::api::{Api, ROOT, deny, dig, eventually, server};
@@ -119,7 +120,7 @@ fn dns_fails_while_its_token_cannot_be_resolved() {
     let mut agent = Agent::start(Binary::Lictor, &flags);
     agent.wait_for_leadership();
     let arguments = [&format!("@{}", agent.address), "-p", "8600", "s2.node.consul"];
-    let output = real::tools::succeeded(std::process::Command::new("dig").args(arguments).output().unwrap());
+    let output = real::tools::succeeded(installed("dig").args(arguments).output().unwrap());
     assert!(output.contains("SERVFAIL"), "{output}");
 }
 

@@ -1,12 +1,12 @@
 //! One request ID links the debug logs of all agents that handle a request.
 
 use std::path::Path;
-use std::process::Command;
 
 use real::address::own_address;
 use real::agent::{Agent, PATIENCE, config_file};
 use real::http::request;
 use real::pool::until;
+use real::tools::installed;
 
 const HEADER: &str = "x-lictor-request-id";
 const DEBUG: &str = "-log-level=debug";
@@ -79,7 +79,7 @@ fn send(agent: &Agent, method: &str, path: &str) -> Option<String> {
 
 /// Sends the agent's first DNS query, and returns its ID.
 fn dig(agent: &mut Agent, name: &str) -> String {
-    let output = Command::new("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
+    let output = installed("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
     output.expect("tests/setup has installed dig");
     let line = agent.wait_for_line("DNS query finished");
     line.split_once("request_id=").expect("the line has an ID").1[..16].to_owned()

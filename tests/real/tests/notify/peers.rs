@@ -7,7 +7,7 @@ use std::process::Output;
 use real::http::Connection;
 use real::pool::until;
 use real::servers::{self, Server as Peer};
-use real::tools::{installed, succeeded};
+use real::tools::{faketime_library, installed, succeeded};
 use serde_json::{Value, json};
 
 use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set, status};
@@ -67,9 +67,8 @@ fn an_alertmanager_alert_fires_until_its_recovery() {
 #[test]
 fn an_alertmanager_alert_is_resolved_although_the_agents_clock_is_ahead() {
     let peer = alertmanager();
-    let preload = installed("faketime").args(["-m", "now", "printenv", "LD_PRELOAD"]).output().unwrap();
     let environment = [
-        ("LD_PRELOAD", succeeded(preload).trim().to_owned()),
+        ("LD_PRELOAD", faketime_library()),
         ("FAKETIME", "+1h".to_owned()),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
     ];

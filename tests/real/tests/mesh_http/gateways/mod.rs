@@ -11,6 +11,7 @@ use std::process::Command;
 
 use real::address::own_address;
 use real::http::get;
+use real::tools::installed;
 use tempfile::TempDir;
 
 use super::*;
@@ -84,7 +85,7 @@ impl Mesh {
 
     fn dig(&self, name: &str) -> String {
         let output =
-            Command::new("dig").args([&format!("@{}", self.agent.address), "-p", "8600", "+short", name]).output();
+            installed("dig").args([&format!("@{}", self.agent.address), "-p", "8600", "+short", name]).output();
         String::from_utf8_lossy(&output.expect("dig is installed").stdout).trim().to_owned()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use real::tools::succeeded;
+use real::tools::{installed, succeeded};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::ingress::ingress;
@@ -72,7 +72,7 @@ fn connections_to_clients_and_services_have_tcp_keepalive() {
     for (end, port) in [("src", HTTP), ("dst", backend.port)] {
         let filter = format!("{end} {}:{port}", mesh.agent.address);
         until(PATIENCE, &format!("a keepalive timer at {filter}"), || {
-            let listed = Command::new("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
+            let listed = installed("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
             succeeded(listed).contains("timer:(keepalive").then_some(())
         });
     }
