@@ -49,7 +49,8 @@ pub fn record_upgrade(state: &State) -> Option<Command> {
 mod tests {
     use super::*;
     use crate::level::{TLS, raise};
-    use crate::state::command::{KvOp, KvWrite};
+    use crate::state::command::{KvOp, KvWrite, Register};
+    use crate::state::tables::{Node, Service, Session};
     use crate::state::{Proposal, apply};
 
     fn write(state: &mut State, command: impl FnOnce(&State) -> Command) {
@@ -71,6 +72,24 @@ mod tests {
             assert_eq!(record_upgrade(&state), None, "the first server decides");
             write(&mut state, |_| Command::Documents(vec![Record::new(Collection::Setting, BOOTSTRAP_ID, "").put()]));
             assert!(!is_left_open(&state));
+        }
+    }
+
+    #[test]
+    fn services_and_sessions_count_as_data_but_the_servers_do_not() {
+        let cases = [(SERVER_SERVICE, false, false), ("web", false, true), (SERVER_SERVICE, true, true)];
+        for (name, has_session, expected) in cases {
+            let mut state = State::default();
+            write(&mut state, |state| raise(state, ACLS));
+            let node = Node { name: "n1".into(), ..Node::default() };
+            let service = Some(Service { name: name.into(), ..Service::default() });
+            write(&mut state, |_| Command::Register(Box::new(Register { node, service, ..Register::default() })));
+            if has_session {
+                let session = Session { id: "s1".into(), node: "n1".into(), ..Session::default() };
+                write(&mut state, |_| Command::SessionCreate(Box::new(session)));
+            }
+            write(&mut state, |state| record_upgrade(state).unwrap());
+            assert_eq!(is_left_open(&state), expected, "{name}, session: {has_session}");
         }
     }
 }

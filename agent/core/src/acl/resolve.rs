@@ -309,4 +309,11 @@ mod tests {
         write(&mut state, Command::Documents(vec![delete]));
         assert_eq!(index(&state), 5);
     }
+
+    #[test]
+    fn a_token_is_unresolved_only_if_the_down_policy_denies_it() {
+        assert!(ResolvedToken::by_down_policy(Default::Deny).is_unresolved());
+        assert!(!ResolvedToken::by_down_policy(Default::Allow).is_unresolved());
+        assert!(!ResolvedToken::new(Vec::new(), Default::Deny, "accessor").is_unresolved());
+    }
 }

@@ -255,6 +255,52 @@ mod tests {
         }
     }
 
+    #[test]
+    fn an_intention_without_a_service_rule_follows_the_default_policy() {
+        for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
+            let rights = rights(r#"service "db" { policy = "read" }"#, default);
+            assert_eq!(rights.allows(Access::Write, Resource::Intention("web")), expected);
+        }
+    }
+
+    #[test]
+    fn a_tree_is_writable_unless_a_key_rule_inside_it_is_narrower() {
+        for (narrower, expected) in [
+            (r#"key "a/" { policy = "read" }"#, false),
+            (r#"key "a/b" { policy = "read" }"#, false),
+            (r#"key_prefix "a/b/" { policy = "list" }"#, false),
+            (r#"key "a" { policy = "deny" }"#, true),
+            (r#"key "b" { policy = "deny" }"#, true),
+            (r#"service "a/b" { policy = "deny" }"#, true),
+        ] {
+            let rights = rights(narrower, Default::Allow);
+            assert_eq!(rights.allows(Access::Write, Resource::KeyPrefix("a/")), expected, "{narrower}");
+        }
+    }
+
+    #[test]
+    fn an_intersection_allows_only_requests_that_every_limit_allows() {
+        let limit = |prefix| {
+            Permissions::new([Rule { is_prefix: true, ..Rule::exact(Kind::Key, prefix, Grant::Write) }], Default::Deny)
+        };
+        let both = Permissions::intersection(vec![limit("a"), limit("ab")]);
+        assert_eq!(["abc", "ac", "b"].map(|key| both.allows(Access::Write, Resource::Key(key))), [true, false, false]);
+        assert!(both.is_intersection() && !limit("a").is_intersection());
+    }
+
+    #[test]
+    fn permissions_are_empty_or_read_only_only_if_the_rules_and_the_default_policy_are() {
+        for (policy, default, expected) in [
+            ("deny", Default::Deny, [true, true]),
+            ("list", Default::Deny, [false, true]),
+            ("write", Default::Deny, [false, false]),
+            ("deny", Default::Allow, [false, false]),
+        ] {
+            let rights = rights(&format!(r#"key_prefix "a" {{ policy = "{policy}" }}"#), default);
+            assert_eq!([rights.are_none(), rights.are_read_only()], expected, "{policy} {default:?}");
+        }
+    }
+
     /// All rules read one after the other, as one would by hand.
     fn naively(rules: &[Rule], access: Access, name: &str) -> bool {
         let matches = |rule: &&Rule| if rule.is_prefix { name.starts_with(&rule.name) } else { name == rule.name };

@@ -1,12 +1,160 @@
-//! Cases that cannot be sent over HTTP: a sender that is identified by its certificate. The HTTP endpoints are tested
-//! against a running agent in `tests/real/tests/authorization`.
+//! The permissions that each write requires, as the "Writes" section of `docs/access.md` states them.
+//!
+//! The tables list the requirements of a write, and [`assert_requires`] shows that they are sufficient and that each is
+//! necessary. The HTTP endpoints are tested against a running agent in `tests/real/tests/authorization`.
+
+use std::fmt::Debug;
+use std::sync::Arc;
 
 use super::*;
-use crate::acl::Default as ByDefault;
+use crate::acl::rules::{Grant, Rule};
+use crate::acl::{Default as ByDefault, ResolvedToken};
+use crate::health::spec::ServiceSpec;
+use crate::local::{LocalCheck, LocalService, Source};
+use crate::state::Reply;
+use crate::state::command::KvWrite;
+use crate::state::tables::{Session, Status};
+
+#[test]
+fn a_catalog_registration_requires_the_old_and_the_new_owner() {
+    let on_n1 = |service, checks| Register { node: node("n1", "id-1"), service, checks, skip_node_update: false };
+    let of_node = |node| Register { node, ..Register::default() };
+    let of_service = |service| on_n1(Some(service), vec![]);
+    let of_check = |id, service_id| on_n1(None, vec![check(id, service_id)]);
+    let api = || Some(service("api-1", "api"));
+    let moved = || Node { address: "192.0.2.9".into(), ..node("n1", "id-1") };
+    let state = catalog();
+    for (register, required) in [
+        (of_node(node("n3", "id-3")), "node:n3"),
+        (of_node(node("n1", "id-1")), "node:n1"),
+        (of_node(node("n3", "id-2")), "node:n3 node:n2"),
+        (of_service(service("api-1", "api")), "service:api"),
+        (of_service(service("db-1", "api")), "service:api service:db"),
+        (of_service(service("", "db-1")), "service:db-1 service:db"),
+        (of_service(service("consul", "api")), "service:api service:consul"),
+        (of_service(proxy("api-1", "db")), "service:proxy service:db"),
+        (Register { node: moved(), ..on_n1(api(), vec![]) }, "node:n1 service:api"),
+        (Register { node: moved(), skip_node_update: true, ..on_n1(api(), vec![]) }, "service:api"),
+        (Register { node: node("n3", ""), skip_node_update: true, ..on_n1(api(), vec![]) }, "node:n3 service:api"),
+        (of_check("new", ""), "node:n1"),
+        (of_check("new", "web-1"), "service:web"),
+        (of_check("db-check", "web-1"), "service:web service:db"),
+        (of_check("disk", "web-1"), "service:web node:n1"),
+        (of_check("serfHealth", "web-1"), "service:web node:n1"),
+        (of_check("_node_maintenance", "web-1"), "service:web node:n1"),
+        (of_check("_service_maintenance:db-1", "web-1"), "service:web service:db"),
+        (on_n1(None, vec![Check { name: "db-check".into(), ..check("", "web-1") }]), "service:web service:db"),
+        (on_n1(api(), vec![check("new", "api-1"), check("_service_maintenance:api-1", "api-1")]), "service:api"),
+        (on_n1(api(), vec![check("new", "db-1")]), "service:api service:db"),
+    ] {
+        let command = Command::Register(Box::new(register));
+        assert_requires(required, &command, |writer| writer.command(&state, &command));
+    }
+}
+
+#[test]
+fn other_commands_require_the_owner_of_their_record() {
+    let deregister = |service_id: Option<&str>, check_id: Option<&str>| Command::Deregister {
+        node: "n1".into(),
+        service_id: service_id.map(String::from),
+        check_id: check_id.map(String::from),
+    };
+    let state = catalog();
+    for (command, required) in [
+        (deregister(None, None), "node:n1"),
+        (deregister(Some("db-1"), None), "node:n1|service:db"),
+        (deregister(Some("unknown"), None), "node:n1"),
+        (deregister(None, Some("db-check")), "node:n1|service:db"),
+        (deregister(None, Some("disk")), "node:n1"),
+        (deregister(None, Some("unknown")), "node:n1"),
+        (Command::Kv(set_key("a")), "key:a"),
+        (Command::Kv(KvOp::Delete { key: "a".into() }), "key:a"),
+        (Command::SessionCreate(Box::new(Session { node: "n2".into(), ..Session::default() })), "session:n2"),
+        (Command::SessionDestroy { id: SESSION_ID.into() }, "session:n1"),
+        (Command::Documents(vec![]), "acl:"),
+        (Command::TombstoneReap { up_to: 1 }, "acl:"),
+    ] {
+        assert_requires(required, &command, |writer| writer.command(&state, &command));
+    }
+}
+
+#[test]
+fn deleting_a_tree_requires_every_key_below_it() {
+    let rules = [Rule::all(Kind::Key, Grant::Write), Rule::exact(Kind::Key, "a/b", Grant::Read)];
+    let rights = Permissions::new(rules, ByDefault::Deny);
+    let delete = |prefix: &str| Command::Kv(KvOp::DeleteTree { prefix: prefix.into() });
+    let allowed = ["a/", "b/"].map(|prefix| Writer::new(&rights).command(&State::default(), &delete(prefix)).is_ok());
+    assert_eq!(allowed, [false, true]);
+}
+
+#[test]
+fn each_operation_of_a_transaction_is_authorized_against_the_result_of_the_earlier_ones() {
+    use CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
+    let of_service = |verb, id, name| TxnOp::Service { verb, service: service(id, name) };
+    let of_check = |verb, id, service_id| TxnOp::Check { verb, check: check(id, service_id) };
+    let claiming = |name: &str, service_id| TxnOp::Check {
+        verb: Set,
+        check: Check { service_name: name.into(), ..check("new", service_id) },
+    };
+    let state = catalog();
+    for (ops, required) in [
+        (vec![TxnOp::KvGet { key: "a".into() }, of_service(Get, "db-1", "db"), of_check(Get, "disk", "")], ""),
+        (vec![TxnOp::KvCheckNotExists { key: "a".into() }, TxnOp::Kv(set_key("b"))], "key:a:read key:b"),
+        (vec![TxnOp::SessionDelete { id: SESSION_ID.into() }], "session:n1"),
+        (vec![TxnOp::Node { verb: Set, node: node("n3", "id-2") }], "node:n3 node:n2"),
+        (vec![of_service(Delete, "db-1", "web")], "service:web service:db"),
+        (vec![of_check(Set, "db-check", "web-1")], "service:web service:db"),
+        (vec![claiming("api", "web-1")], "service:web service:api"),
+        (vec![claiming("api", "")], "node:n1"),
+        (vec![of_service(Set, "api-1", "api"), of_check(Set, "new", "api-1")], "service:api"),
+        (vec![of_service(Cas, "db-1", "api"), of_check(Set, "new", "db-1")], "service:api service:db"),
+        (vec![of_service(DeleteCas, "db-1", "db"), of_check(Set, "new", "db-1")], "service:db node:n1"),
+        (vec![of_service(Get, "db-1", "api"), of_check(Set, "new", "db-1")], "service:db"),
+    ] {
+        let command = Command::Txn(ops);
+        assert_requires(required, &command, |writer| writer.command(&state, &command));
+    }
+}
+
+#[test]
+fn a_change_at_an_agent_requires_the_old_and_the_new_owner() {
+    let add_service = |service, checks| Input::AddService {
+        spec: Box::new(ServiceSpec { service, checks, token: String::new() }),
+        source: Source::Api,
+        replace_existing_checks: false,
+    };
+    let spec = |id, service_id: &str, kind| CheckSpec { service_id: service_id.into(), ..CheckSpec::new(id, kind) };
+    let ttl = |id, service_id| spec(id, service_id, CheckKind::Ttl { ttl_ms: 1000 });
+    let alias = |node: &str, id: &str| spec("new", "web-1", CheckKind::Alias { node: node.into(), service: id.into() });
+    let add_check = |spec| Input::AddCheck { spec: Box::new(spec), source: Source::Api };
+    let token = Arc::new(ResolvedToken::by_down_policy(ByDefault::Allow));
+    let view = local_view();
+    for (input, required) in [
+        (add_service(service("api-1", "api"), vec![ttl("new", "api-1")]), "service:api"),
+        (add_service(service("db-1", "api"), vec![]), "service:api service:db"),
+        (add_service(service("api-1", "api"), vec![ttl("db-check", "api-1")]), "service:api service:db"),
+        (add_service(proxy("api-1", "db"), vec![]), "service:proxy service:db"),
+        (add_check(ttl("new", "")), "node:n1"),
+        (add_check(ttl("new", "web-1")), "service:web"),
+        (add_check(ttl("disk", "web-1")), "service:web node:n1"),
+        (add_check(alias("", "db-1")), "service:web service:db:read"),
+        (add_check(alias("n2", "db-1")), "service:web node:n2:read"),
+        (Input::RemoveService { id: "db-1".into() }, "service:db"),
+        (Input::RemoveService { id: "web-1".into() }, "service:web"),
+        (Input::RemoveService { id: "cache-1".into() }, "service:cache service:db|service:proxy"),
+        (Input::RemoveCheck { id: "disk".into() }, "node:n1"),
+        (Input::TtlUpdate { id: "db-check".into(), status: Status::Passing, output: String::new() }, "service:db"),
+        (Input::ServiceMaintenance { id: "db-1".into(), enable: true, reason: String::new() }, "service:db"),
+        (Input::NodeMaintenance { enable: true, reason: String::new() }, "node:n1"),
+        (Input::Restricted { token, input: Box::new(Input::RemoveCheck { id: "db-check".into() }) }, "service:db"),
+        (Input::ServersChanged, "agent:n1"),
+    ] {
+        assert_requires(required, &input, |writer| writer.local(&view, "n1", &input));
+    }
+}
 
 #[test]
 fn a_certificate_grants_its_own_node_and_no_other() {
-    let node = |name: &str, id: &str| Node { name: name.to_owned(), id: id.to_owned(), ..Node::default() };
     let register = |node, service| Command::Register(Box::new(Register { node, service, ..Register::default() }));
     let db = Service { name: "db".to_owned(), ..Service::default() };
     let mut state = State::default();
@@ -28,4 +176,96 @@ fn a_certificate_grants_its_own_node_and_no_other() {
         let found = writer.command(&state, &command).err().map(|error| error.to_string());
         assert_eq!(found, missing.map(|missing| format!("Permission denied: Missing {missing}")), "{command:?}");
     }
+}
+
+const SESSION_ID: &str = "00000000-0000-0000-0000-000000000001";
+
+/// Spaces separate the requirements, and `|` the alternatives of one. A permission is `kind:name` for write access, or
+/// `kind:name:read`.
+fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(Writer<'_>) -> Decision) {
+    let requirements: Vec<Vec<Rule>> =
+        required.split_whitespace().map(|alternatives| alternatives.split('|').map(rule).collect()).collect();
+    for choose in [<[Rule]>::first, <[Rule]>::last] {
+        let granted = requirements.iter().filter_map(|alternatives| choose(alternatives).cloned());
+        let rights = Permissions::new(granted, ByDefault::Deny);
+        assert_eq!(decide(Writer::new(&rights)), Ok(()), "{required:?} must be sufficient for {write:?}");
+    }
+    for alternatives in requirements {
+        let weaken = |rule: &Rule| Rule {
+            grant: if rule.grant == Grant::Write { Grant::Read } else { Grant::Deny },
+            ..rule.clone()
+        };
+        let rights = Permissions::new(alternatives.iter().map(weaken), ByDefault::Allow);
+        let missing = decide(Writer::new(&rights)).err();
+        let is_named = |missing: &MissingPermission| {
+            alternatives.iter().any(|rule| (rule.kind, &rule.name) == (missing.kind, &missing.name))
+        };
+        assert!(missing.as_ref().is_some_and(is_named), "{write:?} must require {alternatives:?}, not {missing:?}");
+    }
+}
+
+fn rule(permission: &str) -> Rule {
+    let (word, name) = permission.split_once(':').unwrap();
+    let kinds = [Kind::Acl, Kind::Agent, Kind::Key, Kind::Node, Kind::Service, Kind::Session];
+    let kind = kinds.into_iter().find(|kind| kind.word() == word).unwrap();
+    match name.strip_suffix(":read") {
+        Some(name) => Rule::exact(kind, name, Grant::Read),
+        None => Rule::exact(kind, name, Grant::Write),
+    }
+}
+
+/// The nodes `n1` and `n2`. The first has two services, two checks and a session.
+fn catalog() -> State {
+    let register = |node, service, checks| {
+        Command::Register(Box::new(Register { node, service, checks, skip_node_update: false }))
+    };
+    let session = Session { id: SESSION_ID.into(), node: "n1".into(), ..Session::default() };
+    let mut state = State::default();
+    for (index, command) in (1..).zip([
+        register(node("n1", "id-1"), Some(service("web-1", "web")), vec![check("disk", "")]),
+        register(node("n1", "id-1"), Some(service("db-1", "db")), vec![check("db-check", "db-1")]),
+        register(node("n2", "id-2"), None, vec![]),
+        Command::SessionCreate(Box::new(session)),
+    ]) {
+        assert_eq!(apply(&mut state, index, &Proposal { id: index.into(), now_ms: 0, command }).reply, Reply::Done);
+    }
+    state
+}
+
+/// The records of `n1`, a sidecar of `web-1`, and `cache-1` with a sidecar whose destination is another service.
+fn local_view() -> LocalView {
+    let mut view = LocalView::default();
+    let services = [service("web-1", "web"), service("db-1", "db"), service("cache-1", "cache")];
+    for service in services.into_iter().chain([proxy("web-1", "web"), proxy("cache-1", "db")]) {
+        let local = LocalService { service, token: String::new(), source: Source::Api };
+        view.services.insert(local.service.id.clone(), Arc::new(local));
+    }
+    for check in [check("disk", ""), check("db-check", "db-1")] {
+        let local = LocalCheck { spec: Arc::default(), check, source: Source::Api };
+        view.checks.insert(local.check.id.clone(), Arc::new(local));
+    }
+    view
+}
+
+fn node(name: &str, id: &str) -> Node {
+    Node { name: name.into(), id: id.into(), ..Node::default() }
+}
+
+fn service(id: &str, name: &str) -> Service {
+    Service { node: "n1".into(), id: id.into(), name: name.into(), ..Service::default() }
+}
+
+/// The sidecar of an instance. Its own service name is `proxy`.
+fn proxy(parent_id: &str, destination: &str) -> Service {
+    let proxy = serde_json::json!({"DestinationServiceID": parent_id, "DestinationServiceName": destination});
+    let sidecar = service(&format!("{parent_id}-sidecar-proxy"), "proxy");
+    Service { kind: "connect-proxy".into(), proxy_json: proxy.to_string(), ..sidecar }
+}
+
+fn check(id: &str, service_id: &str) -> Check {
+    Check { node: "n1".into(), id: id.into(), service_id: service_id.into(), ..Check::default() }
+}
+
+fn set_key(key: &str) -> KvOp {
+    KvOp::Set(KvWrite { key: key.into(), ..KvWrite::default() })
 }

@@ -85,3 +85,45 @@ fn shortened(mut reason: String) -> String {
     reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
     reason
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+    use crate::fleet::report::RejectedRevision;
+
+    #[test]
+    fn a_site_with_many_problems_is_compared_by_their_number() {
+        let baseline = Baseline::of(&report(0..20));
+        let rose = Condition::Unhealthy("the number of problems rose from 20 to 21".into());
+        for (checks, expected) in [(0..19, Condition::Healthy), (5..25, Condition::Healthy), (0..21, rose)] {
+            assert_eq!(baseline.condition(2, Some(&report(checks.clone()))), expected, "{checks:?}");
+        }
+    }
+
+    #[test]
+    fn the_rejection_of_another_revision_is_not_a_failure() {
+        let rejected = Some(RejectedRevision { revision: 1, error: "no command".into() });
+        assert_eq!(Baseline::default().condition(2, Some(&Report { rejected, ..report(0..0) })), Condition::Healthy);
+    }
+
+    /// The report of a site that runs revision 2, and whose checks with these numbers are critical.
+    fn report(checks: Range<u32>) -> Report {
+        let problem = |number| Problem {
+            kind: ProblemKind::Check,
+            node: "box".into(),
+            service: String::new(),
+            name: format!("check-{number}"),
+            detail: String::new(),
+        };
+        let problem_count = checks.end - checks.start;
+        Report {
+            applied: 2,
+            converged: true,
+            problem_count,
+            problems: checks.map(problem).collect(),
+            ..Report::default()
+        }
+    }
+}

@@ -133,6 +133,7 @@ impl Hub {
     fn step(&mut self) -> bool {
         let sites = self.sites();
         let step = self.controller.step(self.now, 0, &self.state, || sites);
+        assert!(step.deadline.is_none_or(|at| at > self.now), "a deadline that has passed makes the leader spin");
         for probe in &step.probes {
             let device = Some(&self.devices[&probe.site]).filter(|device| !device.is_offline && !device.is_frozen);
             self.controller.answer(self.now, probe, device.map(Device::report).as_ref());
@@ -203,6 +204,88 @@ fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
 }
 
 #[test]
+fn a_site_fails_exactly_at_the_time_limit_of_its_condition() {
+    type Fault = fn(&mut Device);
+    let faults: [(Fault, &str, u64); 5] = [
+        (|site| site.rejects = Some(1), "", 0),
+        (|site| site.breaks_on = Some(1), "", 60),
+        (|site| site.is_offline = true, "", 120),
+        (|site| site.is_offline = true, "30s", 30),
+        (|site| site.never_converges = true, "", 600),
+    ];
+    for (fault, timeout, limit_seconds) in faults {
+        let mut hub = Hub::new(3);
+        hub.start(1, "ring=0", PolicyText { wait: "1h", timeout, ..DEFAULTS });
+        hub.run(40);
+        fault(hub.site("s1"));
+        // The hub sees the fault in the first of these seconds.
+        hub.run(limit_seconds);
+        assert_eq!(hub.rollout().phase, Phase::Running, "{limit_seconds}");
+        hub.run(1);
+        assert_eq!(hub.rollout().phase, Phase::Undone, "{limit_seconds}");
+    }
+}
+
+#[test]
+fn a_site_that_goes_offline_before_it_updates_is_not_reported_as_updated() {
+    let mut hub = Hub::new(3);
+    hub.start(1, "ring=0", QUICK);
+    hub.run(1);
+    hub.site("s1").is_offline = true;
+    hub.run(121);
+    let failure = hub.rollout().failure.unwrap();
+    assert!(failure.ends_with("s1: stopped responding after it was sent the revision"), "{failure}");
+}
+
+#[test]
+fn a_rollout_stops_only_when_the_failures_exceed_the_limit() {
+    for (failures, broken, expected) in [
+        ("", 1, Phase::Undone),
+        ("2", 2, Phase::Complete),
+        ("2", 3, Phase::Undone),
+        ("14.9%", 3, Phase::Undone),
+        ("15%", 3, Phase::Complete),
+        ("100%", 19, Phase::Complete),
+        ("100%", 20, Phase::Undone),
+    ] {
+        let mut hub = Hub::new(20);
+        hub.devices.values_mut().take(broken).for_each(|device| device.breaks_on = Some(1));
+        hub.start(1, "100%", PolicyText { failures, ..QUICK });
+        hub.run(20);
+        assert_eq!(hub.rollout().phase, expected, "{broken} of 20 sites failed with the limit {failures:?}");
+    }
+}
+
+#[test]
+fn the_wait_time_starts_when_the_last_site_has_updated() {
+    let mut hub = Hub::new(3);
+    hub.site("s1").never_converges = true;
+    hub.start(1, "ring=0", QUICK);
+    hub.run(30);
+    assert_eq!(hub.rollout().activity, Some(Activity::Updates));
+    hub.site("s1").never_converges = false;
+    hub.run(10);
+    assert_eq!((hub.rollout().activity, hub.rollout().wait_until_ms), (Some(Activity::Wait), Some(10_000)));
+    hub.run(1);
+    assert_eq!(hub.position(), (Phase::Running, 1));
+}
+
+#[test]
+fn the_leader_wakes_for_the_end_of_the_wait_time_and_for_the_retry_of_a_probe() {
+    let mut hub = Hub::new(3);
+    hub.start(1, "ring=0", QUICK);
+    hub.run(2);
+    hub.site("s1").is_frozen = true;
+    let updated = hub.now;
+    for (seconds, deadline_seconds) in [(1, 10), (10, 15)] {
+        hub.run(seconds);
+        let sites = hub.sites();
+        let deadline = hub.controller.step(hub.now, 0, &hub.state, || sites).deadline;
+        assert_eq!(deadline, Some(updated + Duration::from_secs(deadline_seconds)));
+    }
+}
+
+#[test]
 fn only_a_new_problem_that_lasts_is_a_failure() {
     let mut hub = Hub::new(4);
     hub.site("s0").old_problems = vec!["printer"];
@@ -232,6 +315,22 @@ fn a_new_leader_or_a_pause_starts_the_wait_time_again() {
     hub.run(9);
     assert_eq!((hub.position(), hub.reached(1)), ((Phase::Running, 0), 1));
     hub.run(5);
+    assert_eq!(hub.position(), (Phase::Running, 1));
+}
+
+#[test]
+fn a_failure_that_the_previous_leader_stored_does_not_block_the_gate() {
+    let mut hub = Hub::new(3);
+    hub.start(1, "ring=0", PolicyText { failures: "1", ..QUICK });
+    hub.run(1);
+    hub.site("s1").is_offline = true;
+    hub.run(120);
+    let (mut previous, sites) = (std::mem::take(&mut hub.controller), hub.sites());
+    hub.run(1);
+    // The new leader already waits for the site when this write is applied.
+    let failure = previous.step(hub.now, 0, &hub.state, || sites).ops;
+    assert!(hub.write(failure));
+    hub.run(12);
     assert_eq!(hub.position(), (Phase::Running, 1));
 }
 
