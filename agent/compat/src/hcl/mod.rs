@@ -60,6 +60,13 @@ pub fn parse_with_repeats(text: &str) -> Result<serde_json::Map<String, Value>, 
     Ok(document.as_object_mut().map(std::mem::take).unwrap_or_default())
 }
 
+/// Writes a string literal that [`parse`] reads as `text`.
+#[must_use]
+pub fn quote(text: &str) -> String {
+    // Inside `${...}`, HCL does not interpret escapes, and a quotation mark does not end the literal.
+    crate::go::quote(text).replace("${", "\\u0024{")
+}
+
 /// Reads a JSON document, which must be an object. An empty document is an empty object.
 ///
 /// # Errors

@@ -123,4 +123,9 @@ proptest! {
     fn no_text_panics(text in r#"([a-c"{}\[\]=,<\-0xX9.\\u$\n #/*é]|EOF|<<E\n){0,40}"#) {
         let _ = parse(&text);
     }
+
+    #[test]
+    fn a_quoted_string_is_read_unchanged(text in r#"(\$\{|[${}"\\\n\x01\x7f]|\PC){0,12}"#) {
+        prop_assert_eq!(parse(&format!("a = {}", quote(&text))), Ok(json!({"a": text})));
+    }
 }

@@ -307,7 +307,7 @@ pub fn write(rules: &[Rule]) -> String {
         // An intention rule follows the service rule in whose block it belongs.
         let intentions = rules.next_if(|next| next.kind == Kind::Intention);
         let intentions = intentions.map(|rule| format!("  intentions = {:?}\n", rule.grant.word())).unwrap_or_default();
-        let (suffix, name) = (if *is_prefix { "_prefix" } else { "" }, agent_compat::go::quote(name));
+        let (suffix, name) = (if *is_prefix { "_prefix" } else { "" }, hcl::quote(name));
         written.push(match kind.has_names() {
             false => format!("{word} = {grant:?}"),
             true => format!("{word}{suffix} {name} {{\n  policy = {grant:?}\n{intentions}}}"),
@@ -408,6 +408,15 @@ mod tests {
         let translated = translate(text).expect("they are right");
         assert_eq!(translated, "key_prefix \"a\" {\n  policy = \"read\"\n}\noperator = \"write\"");
         assert_eq!(read(&translated), parse(text, Notation::Legacy));
+    }
+
+    #[test]
+    fn a_translation_keeps_names_that_look_like_interpolations() {
+        for name in ["${a}", "${\u{1}}", r"${a\b}", r#"${"}"#, "${"] {
+            let text = serde_json::json!({"key": {name: {"policy": "deny"}}}).to_string();
+            let expected = Rule { is_prefix: true, ..Rule::exact(Kind::Key, name, Grant::Deny) };
+            assert_eq!(read(&translate(&text).expect("valid rules")), Ok(vec![expected]));
+        }
     }
 
     #[test]
