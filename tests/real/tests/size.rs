@@ -1,10 +1,11 @@
-//! What the agent takes does not grow unnoticed: memory at rest, memory of a key, and the code of the binary.
+//! What the agent takes does not grow unnoticed: memory at rest, and the memory of a key.
+//! `cross/check` limits the size of the shipped binary.
 //!
 //! Figures are recorded in `sizes.txt` beside this file, which says why a tenth: a test fails when one has grown by more. It
 //! measures the build the tests run with, because a release build takes minutes: what grows in one grows in the
 //! other. To keep it from failing by chance, memory is that of the process alone (`RssAnon`, so neither debug
 //! information nor the C library counts), the agent runs on one processor (each one more brings a thread and its
-//! stacks), the binary counts as what is loaded of it, and memory above the limit has time to be given back.
+//! stacks), and memory above the limit has time to be given back.
 
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a process of its own runs in real time")]
 
@@ -13,7 +14,6 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use real::Binary;
 use real::agent::Agent;
 use real::http::Connection;
 
@@ -78,22 +78,4 @@ fn memory_does_not_grow_unnoticed() {
         assert_eq!(answer.status, 200, "{}", answer.text());
     }
     stays("memory with 20 000 keys, KiB", || anonymous_kib(&agent));
-}
-
-/// The bytes of an ELF file that are loaded to run it (64-bit, little-endian; elf(5)).
-fn loaded_bytes(elf: &[u8]) -> u64 {
-    let number = |at: usize, bytes: usize| {
-        elf[at..at + bytes].iter().rev().fold(0_u64, |number, byte| number << 8 | u64::from(*byte))
-    };
-    const PT_LOAD: u64 = 1;
-    let (headers, size, count) = (number(32, 8) as usize, number(54, 2) as usize, number(56, 2) as usize);
-    let loaded = (0..count).map(|place| headers + place * size).filter(|header| number(*header, 4) == PT_LOAD);
-    loaded.map(|header| number(header + 32, 8)).sum()
-}
-
-#[test]
-fn the_binary_does_not_grow_unnoticed() {
-    let elf = fs::read(Binary::Lictor.path()).expect("the binary is readable");
-    assert!(elf.starts_with(b"\x7fELF\x02\x01"), "not a 64-bit little-endian ELF file");
-    stays("loaded code and data of the binary, KiB", || loaded_bytes(&elf) / 1024);
 }
