@@ -7,6 +7,7 @@ from pathlib import Path
 
 from lab import AGENT, Cluster, Process, passed, run, start, until, write
 
+NOBODY = 65534
 PORTS = (5432, 5433)
 
 
@@ -29,8 +30,8 @@ def start_member(port: int, token: str) -> Process:
         },
     }
     # PostgreSQL refuses to run as root. The capability lets Patroni read its installation in root's cache.
-    user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
-    capability = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+    user = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
+    capability = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", "--securebits=+no_setuid_fixup"]
     return start(name, *user, *capability, "patroni", write(f"{name}.yml", config))
 
 
@@ -45,7 +46,7 @@ def main() -> None:
     def tagged(tag: str) -> list[int]:
         return [service["Port"] for service in cluster.healthy("db", tag)]
 
-    shutil.chown(".", "postgres")
+    shutil.chown(".", NOBODY)
     members = {port: start_member(port, token) for port in PORTS}
     [primary] = until("a primary", lambda: tagged("primary"))
     [replica] = until("a replica", lambda: [port for port in tagged("replica") if port != primary])

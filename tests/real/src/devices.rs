@@ -58,7 +58,7 @@ impl Device {
             let text = format!("[Unit]\nDefaultDependencies=no\n{content}\n");
             fs::write(directory.path().join("units").join(name), text).expect("the directory is writable");
         }
-        let mut command = Command::new(script("systemd"));
+        let mut command = installed(&script("systemd").to_string_lossy());
         command.arg(directory.path());
         Device::start(command, directory, true, |device| Path::new(&device.path("bus")).exists())
     }
