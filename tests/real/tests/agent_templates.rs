@@ -138,7 +138,7 @@ fn a_group_goes_back_when_its_reload_fails() {
     // Three files, the log and the configuration.
     let count = || fs::read_dir(folder).expect("it is there").count();
     until(PATIENCE, "nothing else in the folder", || (count() == 5).then_some(()));
-    assert_eq!(error(), "");
+    until(PATIENCE, "a status without the error", || error().is_empty().then_some(()));
 }
 
 #[test]
