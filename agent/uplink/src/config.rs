@@ -12,7 +12,7 @@ use quinn::{
     ClientConfig, ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, ServerConfig, TimeSource,
     TransportConfig, VarInt,
 };
-use ring::hmac;
+use ring::{hkdf, hmac};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::address::AllowList;
@@ -64,7 +64,7 @@ pub(crate) struct Config {
 
 impl Config {
     pub fn new(env: &Env, allowed: AllowList, path_mtu: Option<u16>, tls: &WanTls) -> Result<Config, Box<dyn Error>> {
-        let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls.incoming()?)?));
+        let mut server = ServerConfig::new(Arc::new(QuicServerConfig::try_from(tls.incoming()?)?), token_key(env));
         server
             .transport_config(Arc::new(transport(path_mtu, idle_timeout(*KEEP_ALIVE_RANGE.end()))))
             .max_incoming(PENDING_MAX)
@@ -72,7 +72,7 @@ impl Config {
             .time_source(Arc::new(SteadyClock(env.clone())));
         let mut pool = transport(path_mtu, POOL_IDLE_TIMEOUT);
         pool.keep_alive_interval(Some(POOL_KEEP_ALIVE)).max_concurrent_bidi_streams(POOL_STREAMS_FIRST.into());
-        let mut pool_client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.outgoing()?)?));
+        let mut pool_client = client(env, QuicClientConfig::try_from(tls.outgoing()?)?);
         pool_client.transport_config(Arc::new(pool));
         Ok(Config {
             env: env.clone(),
@@ -80,7 +80,7 @@ impl Config {
             path_mtu,
             server,
             pool_client,
-            site_client: ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.outgoing_to_hub()?)?)),
+            site_client: client(env, QuicClientConfig::try_from(tls.outgoing_to_hub()?)?),
             tunnel_acceptor: Arc::new(tls.incoming_tunnel()?).into(),
             tunnel_connector: Arc::new(WanTls::outgoing_tunnel()?).into(),
         })
@@ -109,7 +109,7 @@ impl Config {
     pub fn endpoint(&self, reset_key: &ResetKey, packet_bytes_max: Option<u16>) -> Result<EndpointConfig, String> {
         let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
         let random = Arc::clone(&self.env.random);
-        config.rng_seed(Some(std::array::from_fn(|_| random.u64() as u8)));
+        config.rng_seed(Some(random_bytes(&*random)));
         config.cid_generator(move || Box::new(RandomIds(Arc::clone(&random))));
         // A restarted hub must reset every site. A reset is smaller than its trigger, so it cannot amplify or loop.
         config.min_reset_interval(Duration::ZERO);
@@ -118,6 +118,22 @@ impl Config {
         }
         Ok(config)
     }
+}
+
+/// The key of Retry tokens. quinn would take it, and a client's first connection ID, from the system's generator. The
+/// simulator could then not repeat a run, because a closing connection reacts to the bytes of a Retry packet.
+fn token_key(env: &Env) -> Arc<hkdf::Prk> {
+    Arc::new(hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&random_bytes::<64>(&*env.random)))
+}
+
+fn client(env: &Env, tls: QuicClientConfig) -> ClientConfig {
+    let (mut config, random) = (ClientConfig::new(Arc::new(tls)), Arc::clone(&env.random));
+    config.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&random_bytes::<20>(&*random))));
+    config
+}
+
+fn random_bytes<const N: usize>(random: &dyn Random) -> [u8; N] {
+    std::array::from_fn(|_| random.u64() as u8)
 }
 
 pub(crate) fn tcp_interval(keep_alive: Duration) -> Duration {
