@@ -70,3 +70,72 @@ pub(super) async fn throttle(bucket: &mut TokenBucket, bytes: usize, env: &Env) 
 pub(super) async fn transfer<T>(bytes: usize, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(TRANSFER_GRACE + Duration::from_secs(bytes as u64 / TRANSFER_RATE_MIN), work).await?
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    /// The time that these requests take, each given by its bytes.
+    async fn throttled(requests: impl IntoIterator<Item = usize>) -> Duration {
+        let (env, started, mut bucket) = (Env::real(), Instant::now(), TokenBucket::default());
+        for bytes in requests {
+            throttle(&mut bucket, bytes, &env).await;
+        }
+        started.elapsed()
+    }
+
+    fn assert_about(time: Duration, seconds: u64) {
+        assert!(time.abs_diff(Duration::from_secs(seconds)) <= Duration::from_millis(20), "{time:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_of_250_requests_is_followed_by_50_per_second() {
+        assert_eq!(throttled([0; 250]).await, Duration::ZERO);
+        assert_eq!(throttled([0; 251]).await, Duration::from_millis(20));
+        assert_about(throttled([0; 750]).await, 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_32_kib_count_as_another_request() {
+        assert_eq!(throttled([(32 << 10) - 1; 250]).await, Duration::ZERO);
+        assert_about(throttled([32 << 10; 250]).await, 5);
+        assert_about(throttled([349 * (32 << 10)]).await, 2);
+    }
+
+    #[test]
+    fn a_full_allowance_admits_only_small_messages_until_capacity_is_released() {
+        for (allowance, bytes) in [(Allowance::of_site(), 4 << 20), (Allowance::shared(), 128 << 20)] {
+            let first = allowance.reserve(bytes / 2).unwrap();
+            assert!(allowance.reserve(bytes / 2 + 1).is_none());
+            let _second = allowance.reserve(bytes / 2).unwrap();
+            assert!(allowance.reserve(8 << 10).is_some());
+            assert!(allowance.reserve((8 << 10) + 1).is_none());
+            drop(first);
+            assert!(allowance.reserve(bytes / 2).is_some());
+        }
+    }
+
+    #[test]
+    fn a_message_above_the_whole_allowance_passes_only_alone() {
+        let allowance = Allowance::of_site();
+        let other = allowance.reserve(9 << 10).unwrap();
+        assert!(allowance.reserve(16 << 20).is_none());
+        drop(other);
+        let _large = allowance.reserve(16 << 20).unwrap();
+        assert!(allowance.reserve(9 << 10).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_gets_30_seconds_and_one_more_for_each_2_kib() {
+        let taking = async |ms| {
+            sleep(Duration::from_millis(ms)).await;
+            Ok(())
+        };
+        for (bytes, limit_ms) in [(0, 30_000), (1 << 20, 542_000)] {
+            assert!(transfer(bytes, taking(limit_ms - 1)).await.is_ok());
+            assert_eq!(transfer(bytes, taking(limit_ms + 1)).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        }
+    }
+}

@@ -1,5 +1,6 @@
 //! Compromised sites: they speak the wire protocol directly, and skip every check that an honest site makes.
 
+mod quotas;
 mod reports;
 
 use std::collections::BTreeSet;
@@ -37,7 +38,7 @@ async fn hub(acls: bool) -> (Secured, Invitation) {
         settings.access.first_secret.0 = ROOT.to_owned();
     });
     let hub = hub.await;
-    let created = hub.call(ROOT, Method::PUT, "/v1/operator/invitation", json!({"Site": true, "Uses": 9})).await;
+    let created = hub.call(ROOT, Method::PUT, "/v1/operator/invitation", json!({"Site": true, "Uses": 40})).await;
     (hub, Invitation::parse(created.unwrap()["Invitation"].as_str().unwrap()).unwrap())
 }
 
@@ -87,8 +88,7 @@ impl RawSite {
     /// Returns the status and the body.
     async fn http(&self, to: &str, method: &str, uri: &str, body: &Value) -> (u16, String) {
         let mut stream = self.send(to, method, uri, body).await;
-        let (_, status, ..): ReplyStart = taken(&read(&mut stream).await.unwrap()).unwrap().0;
-        let mut body = Vec::new();
+        let (status, mut body) = (status(&mut stream).await, Vec::new());
         stream.read_to_end(&mut body).await.unwrap();
         (status, String::from_utf8_lossy(&body).into_owned())
     }
@@ -102,6 +102,12 @@ impl RawSite {
         stream.shutdown().await.unwrap();
         String::from_utf8_lossy(&request).into_owned()
     }
+}
+
+/// Reads the start of an HTTP reply.
+async fn status(stream: &mut Box<dyn agent_runtime::env::Stream>) -> u16 {
+    let (_, status, ..): ReplyStart = taken(&read(stream).await.unwrap()).unwrap().0;
+    status
 }
 
 /// Stores records named `target` that contain the word `classified`.
@@ -235,14 +241,9 @@ async fn a_site_key_is_good_for_one_name_and_not_for_the_wan_pool() {
 }
 
 #[tokio::test]
-async fn a_flooding_site_is_throttled_and_malformed_data_disconnects_only_its_sender() {
+async fn malformed_data_disconnects_only_its_sender() {
     let (hub, invitation) = hub(false).await;
-    let (honest, flooding) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
-    let started = tokio::time::Instant::now();
-    for _ in 0..352 {
-        flooding.http("nowhere", "GET", "/", &Value::Null).await;
-    }
-    assert!(started.elapsed() >= Duration::from_secs(2), "a burst of 250, then 50 per second");
+    let honest = RawSite::join(&hub, &invitation, "a").await;
     for (name, bytes) in [("c", &[0, 0, 0, 1, 99][..]), ("d", &[255; 4])] {
         let site = RawSite::join(&hub, &invitation, name).await;
         let mut stream = site.uplink.open().await.unwrap();

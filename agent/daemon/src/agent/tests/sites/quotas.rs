@@ -1,0 +1,139 @@
+//! The hub's limits on the size, buffers and forwarding of a site's requests. The simulator tests the request rate.
+
+use agent_runtime::env::Stream;
+use tokio::task::JoinSet;
+
+use super::*;
+
+/// A request may have 1 MiB of data after a head of 64 KiB.
+const REQUEST_BYTES_MAX: u32 = (1 << 20) + (64 << 10);
+
+/// Announces a request of this size and sends none of it, so that the hub keeps a buffer reserved.
+async fn announce(site: &RawSite, bytes: u32) -> Box<dyn Stream> {
+    let mut stream = site.uplink.open().await.unwrap();
+    stream.write_u32(bytes).await.unwrap();
+    stream
+}
+
+/// Announces five requests of 1 MiB. The hub rejects one, and the other four fill the site's buffers until the result
+/// is dropped.
+async fn fill_buffers(site: &RawSite) -> JoinSet<u16> {
+    let mut requests = JoinSet::new();
+    for _ in 0..5 {
+        let mut stream = announce(site, 1 << 20).await;
+        requests.spawn(async move { status(&mut stream).await });
+    }
+    assert_eq!(requests.join_next().await.unwrap().unwrap(), 429);
+    requests
+}
+
+/// The status of a read whose request has this many bytes of data.
+async fn read_nodes(site: &RawSite, bytes: usize) -> u16 {
+    site.http("dc1", "GET", "/v1/catalog/nodes", &"x".repeat(bytes).into()).await.0
+}
+
+#[tokio::test]
+async fn an_oversized_request_disconnects_its_site() {
+    let (hub, invitation) = hub(false).await;
+    let site = RawSite::join(&hub, &invitation, "shop").await;
+    let mut largest = announce(&site, REQUEST_BYTES_MAX).await;
+    let ping = postcard::to_allocvec(&SiteRequest::Ping).unwrap();
+    largest.write_all(&[ping.clone(), vec![0; REQUEST_BYTES_MAX as usize - ping.len()]].concat()).await.unwrap();
+    read(&mut largest).await.unwrap();
+
+    let _oversized = announce(&site, REQUEST_BYTES_MAX + 1).await;
+
+    assert!(site.uplink.closed().await.contains("the request is too large"));
+}
+
+#[tokio::test]
+async fn full_buffers_reject_only_the_large_messages_of_their_site() {
+    let (hub, invitation) = hub(false).await;
+    let (full, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
+    let policy = json!({"Rules": r#"key "large" { policy = "read" }"#});
+    hub.call("", Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
+    hub.call("", Method::PUT, "/v1/kv/large", "x".repeat(9_000).into()).await.unwrap();
+    let read_large = async |site: &RawSite| site.http("dc1", "GET", "/v1/kv/large", &Value::Null).await.0;
+
+    let stalled = fill_buffers(&full).await;
+
+    assert_eq!([read_nodes(&full, 9_000).await, read_large(&full).await], [429, 429]);
+    assert_eq!(read_nodes(&full, 8_000).await, 200);
+    assert_eq!([read_nodes(&other, 9_000).await, read_large(&other).await], [200, 200]);
+    assert_eq!(stalled.len(), 4);
+    drop(stalled);
+    while read_large(&full).await != 200 {}
+}
+
+#[tokio::test]
+async fn all_sites_share_128_mib_of_buffers() {
+    let (hub, invitation) = hub(false).await;
+    let (other, mut stalled) = (RawSite::join(&hub, &invitation, "other").await, Vec::new());
+    for number in 0..32 {
+        assert_eq!(read_nodes(&other, 9_000).await, 200, "after {number} sites");
+        let site = RawSite::join(&hub, &invitation, &format!("shop-{number}")).await;
+        stalled.push((fill_buffers(&site).await, site));
+    }
+
+    assert_eq!([read_nodes(&other, 9_000).await, read_nodes(&other, 8_000).await], [429, 200]);
+}
+
+/// A hub that lets all sites reach each other, and a site that responds to no request.
+async fn hub_with_a_silent_site() -> (Secured, Invitation, RawSite) {
+    let (hub, invitation) = hub(false).await;
+    let policy = json!({"To": {"name": "*"}, "Rules": r#"key "a" { policy = "read" }"#});
+    hub.call("", Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
+    let silent = RawSite::join(&hub, &invitation, "silent").await;
+    silent.uplink.allow(4_096);
+    (hub, invitation, silent)
+}
+
+/// Sends 64 requests, and returns both ends of their streams once the hub has forwarded all of them.
+async fn fill_forwarding(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn Stream>> {
+    let mut streams = Vec::new();
+    for _ in 0..64 {
+        streams.push(from.send("silent", "GET", "/v1/kv/a", &Value::Null).await);
+        streams.push(silent.uplink.next().await.unwrap());
+    }
+    streams
+}
+
+/// The status of one more request to the silent site, which responds if the hub forwards it.
+async fn forward_one(from: &RawSite, silent: &RawSite) -> u16 {
+    let respond = async {
+        silent.receive(&[]).await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        (status, _) = from.http("silent", "GET", "/v1/kv/a", &Value::Null) => status,
+        never = respond => never,
+    }
+}
+
+#[tokio::test]
+async fn a_hub_forwards_64_requests_of_one_site_at_once() {
+    let (hub, invitation, silent) = hub_with_a_silent_site().await;
+    let (busy, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
+
+    let open = fill_forwarding(&busy, &silent).await;
+
+    assert_eq!([forward_one(&busy, &silent).await, forward_one(&other, &silent).await], [429, 200]);
+    assert_eq!(read_nodes(&busy, 0).await, 200);
+    drop(open);
+    while forward_one(&busy, &silent).await != 200 {}
+}
+
+#[tokio::test]
+async fn a_hub_forwards_512_requests_to_one_site_and_still_sends_its_own() {
+    let (hub, invitation, silent) = hub_with_a_silent_site().await;
+    let mut open = Vec::new();
+    for number in 0..8 {
+        let site = RawSite::join(&hub, &invitation, &format!("shop-{number}")).await;
+        open.push((fill_forwarding(&site, &silent).await, site));
+    }
+
+    assert_eq!(forward_one(&RawSite::join(&hub, &invitation, "late").await, &silent).await, 429);
+    let own = hub.call("", Method::GET, "/v1/kv/a?dc=silent", Value::Null);
+    assert_eq!(tokio::join!(own, silent.receive(&[])).0, Ok(json!([])));
+}
