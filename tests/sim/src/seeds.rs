@@ -1,25 +1,119 @@
-//! Selects the seeds of a test, and runs them on virtual time.
+//! Selects the seeds of a test, runs them, and prints the command that repeats a failure.
+//!
+//! | Variable | Seeds |
+//! |---|---|
+//! | none | the first few, on one core |
+//! | `SIM_SEEDS=all` | the test's full range, on all cores |
+//! | `SEED=17 SEEDS=100` | 100 seeds from 17, on all cores; the defaults are 0 and 1 |
 
-use std::future::Future;
+use std::num::NonZero;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::{env, thread};
 
-/// The first `subset` seeds, or the first `all` with `SIM_SEEDS=all`.
-///
-/// # Panics
-/// `SIM_SEEDS` has another value.
-pub fn selected(subset: u64, all: u64) -> Range<u64> {
-    match std::env::var("SIM_SEEDS").unwrap_or_default().as_str() {
-        "" => 0..subset,
-        "all" => 0..all,
-        other => panic!("SIM_SEEDS must be unset or \"all\", not {other:?}"),
+use crate::log;
+use crate::world::Report;
+
+/// The number of seeds within which a planted bug must be detected.
+const DETECTION_SEEDS: u64 = 40;
+
+/// The number of seeds of a test.
+#[derive(Clone, Copy, Debug)]
+pub struct Seeds {
+    /// In an ordinary test run.
+    pub ci: u64,
+    /// With `SIM_SEEDS=all`.
+    pub all: u64,
+}
+
+impl Seeds {
+    /// Requires that no seed breaks an invariant.
+    ///
+    /// # Panics
+    /// A seed fails, or a variable has an invalid value.
+    pub fn check(self, simulate: impl Fn(u64) -> Report + Sync) {
+        self.for_each(|seed| {
+            let report = simulate(seed);
+            report.assert_passed();
+            let ((hash, lines), last) = (report.digest, report.tail.lines().last().unwrap_or_default());
+            println!("seed {seed}: {lines} lines, digest {hash:016x}, {}", last.trim());
+        });
+    }
+
+    /// Requires that two runs of each seed have the same trace.
+    ///
+    /// # Panics
+    /// The traces differ, or a variable has an invalid value.
+    pub fn check_repeatable(self, simulate: impl Fn(u64) -> Report + Sync) {
+        self.for_each(|seed| {
+            let (first, second) = (simulate(seed), simulate(seed));
+            assert_eq!(first.digest, second.digest, "the runs differ:\n{}---\n{}", first.tail, second.tail);
+        });
+    }
+
+    /// Runs a test for each seed, until the first one panics.
+    ///
+    /// # Panics
+    /// The test panics, or a variable has an invalid value.
+    pub fn for_each(self, test: impl Fn(u64) + Sync) {
+        log::listen();
+        let (seeds, threads) = self.select();
+        let (next, has_failed) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
+        let name = thread::current().name().unwrap_or_default().to_owned();
+        let work = || {
+            while !has_failed.load(Ordering::Relaxed) {
+                let seed = next.fetch_add(1, Ordering::Relaxed);
+                if !seeds.contains(&seed) {
+                    break;
+                }
+                if catch_unwind(AssertUnwindSafe(|| test(seed))).is_err() {
+                    has_failed.store(true, Ordering::Relaxed);
+                    eprintln!("seed {seed} failed; repeat it with: LOG=1 SEED={seed} just sim --no-capture {name}");
+                }
+            }
+        };
+        thread::scope(|scope| {
+            (1..threads).for_each(|_| drop(scope.spawn(work)));
+            work();
+        });
+        assert!(!has_failed.into_inner(), "a seed failed");
+    }
+
+    /// The seeds, and the number of threads that run them. An ordinary run leaves the other cores to other tests.
+    fn select(self) -> (Range<u64>, usize) {
+        let cores = thread::available_parallelism().map_or(1, NonZero::get);
+        match (requested(), env::var("SIM_SEEDS").unwrap_or_default().as_str()) {
+            (Some(seeds), _) => (seeds, cores),
+            (None, "all") => (0..self.all, cores),
+            (None, "") => (0..self.ci, 1),
+            (None, other) => panic!("SIM_SEEDS must be unset or \"all\", not {other:?}"),
+        }
     }
 }
 
-/// Runs `world` on one thread with a paused clock that jumps to the next timer when nothing else can run.
+/// The seeds that `SEED` and `SEEDS` select, if either is set.
 ///
 /// # Panics
-/// When the runtime cannot be built, and when `world` panics.
-pub fn on_virtual_time<T>(world: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    runtime.expect("a runtime without I/O asks nothing of the system").block_on(world)
+/// A value is not a number.
+pub fn requested() -> Option<Range<u64>> {
+    let number = |name: &str| {
+        let text = env::var(name).ok()?;
+        Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")))
+    };
+    let (first, count) = (number("SEED"), number("SEEDS"));
+    first.or(count)?;
+    let first = first.unwrap_or(0);
+    Some(first..first + count.unwrap_or(1))
+}
+
+/// The first failure that the seeds find in a simulation with a planted bug.
+///
+/// # Panics
+/// No seed detects the bug.
+pub fn first_failure(simulate: impl Fn(u64) -> Report) -> String {
+    let found = (0..DETECTION_SEEDS).find_map(|seed| Some((seed, simulate(seed).broken.into_iter().next()?)));
+    let (seed, failure) = found.expect("a seed detects the planted bug");
+    println!("seed {seed}: {failure}");
+    failure
 }

@@ -68,6 +68,16 @@ pub struct Report {
     pub tail: String,
 }
 
+impl Report {
+    /// Requires that no invariant was broken.
+    ///
+    /// # Panics
+    /// An invariant was broken. The message has the end of the trace.
+    pub fn assert_passed(&self) {
+        assert!(self.broken.is_empty(), "{}{:#?}", self.tail, self.broken);
+    }
+}
+
 /// Runs the world that follows from `seed`. Call on a paused clock.
 ///
 /// # Panics

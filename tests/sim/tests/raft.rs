@@ -15,7 +15,8 @@ use agent_raft::{Config, Consensus, Server, Timing};
 use agent_runtime::env::Random;
 use sim::disk::{SimDisks, Speed};
 use sim::outside::SimRandom;
-use sim::seeds;
+use sim::runtime::on_virtual_time;
+use sim::seeds::Seeds;
 use sim::trace::Trace;
 
 /// Writers that write at the same time.
@@ -119,21 +120,17 @@ async fn run(seed: u64, lies: bool) -> (u64, Vec<String>) {
 }
 
 fn run_seed(seed: u64, lies: bool) -> (u64, Vec<String>) {
-    seeds::on_virtual_time(run(seed, lies))
+    on_virtual_time(seed, run(seed, lies))
 }
 
 #[test]
 fn no_crash_loses_an_acknowledged_write() {
-    for seed in 0..40 {
-        assert_eq!(run_seed(seed, false).1, [""; 0], "seed {seed}");
-    }
+    Seeds { ci: 40, all: 40 }.for_each(|seed| assert_eq!(run_seed(seed, false).1, [""; 0]));
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    for seed in 0..5 {
-        assert_eq!(run_seed(seed, false).0, run_seed(seed, false).0, "seed {seed}");
-    }
+    Seeds { ci: 5, all: 5 }.for_each(|seed| assert_eq!(run_seed(seed, false).0, run_seed(seed, false).0));
 }
 
 #[test]

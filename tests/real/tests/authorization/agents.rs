@@ -6,7 +6,7 @@ use real::address::own_address;
 use real::agent::{Agent, Binary};
 use serde_json::json;
 
-use super::api::{Api, deny, dig, eventually, root_token, server};
+use super::api::{Api, deny, dig, eventually, server};
 
 /// The client agent `c1`, whose agent token has only its node identity.
 fn client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
@@ -61,11 +61,4 @@ fn cached_responses_follow_the_down_policy_and_token_deletion() {
         assert_eq!(valid.status("GET kv/a?stale") == 200, serves_cached, "{policy}");
         assert_eq!(!dig(&client, "agent.node.consul").is_empty(), serves_cached, "{policy}");
     }
-}
-
-#[test]
-fn the_first_sync_waits_for_the_initial_management_token() {
-    let mut agent = Agent::start(Binary::Lictor, &["-dev", &deny(""), &root_token()]);
-    agent.wait_for_line("Synced node info");
-    assert!(!agent.said().iter().any(|line| line.contains("blocked by ACLs")), "{:#?}", agent.said());
 }

@@ -18,13 +18,14 @@ use agent_dns::{DnsResponder, policy};
 use agent_local::checks::Prober;
 use agent_raft::Consensus;
 use agent_runtime::env::Env;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 
 use super::blocking::BlockingGate;
 use super::clock::WallClock;
 use super::sockets::HostNetwork;
 use crate::disk::SimDisks;
 use crate::outside::SimRandom;
+use crate::runtime;
 
 /// What an agent finds outside of itself.
 pub struct Outside {
@@ -75,10 +76,9 @@ impl Life {
     /// # Panics
     /// When the runtime cannot be built.
     pub fn start(number: u64, mut settings: Settings, outside: Outside, peers: RetryJoin) -> Life {
-        let mut builder = Builder::new_current_thread();
+        let mut builder = runtime::builder(number);
         let gate = BlockingGate::install(&mut builder);
-        let runtime = builder.enable_time().start_paused(true).build();
-        let runtime = runtime.expect("a runtime without I/O asks nothing of the system");
+        let runtime = builder.build().expect("a runtime without I/O asks nothing of the system");
         let seat = Seat::default();
         let taken = seat.clone();
         runtime.spawn(async move {

@@ -13,6 +13,7 @@ use agent_core::level::{GATEWAYS, LEVEL};
 use agent_runtime::env::{ListenAddress, Network};
 use bytes::Bytes;
 use http_body_util::Full;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -51,25 +52,40 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// The time limit for each request.
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 
+/// The time in which a proxy must reject a request that it cannot deliver.
+const REJECTION_LIMIT: Duration = Duration::from_secs(30);
+
+/// The path of the requests that the intentions deny. The service must never receive one.
+const DENIED_PATH: &str = "/denied";
+
+/// A planted bug in the last step, in which an agent restarts without servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// The caller's proxy does not respond.
+    FrozenProxy,
+    /// A denied caller reaches the service.
+    ProxyBypass,
+}
+
 /// Runs one seed. Call outside a runtime.
 ///
 /// # Panics
 /// When a client panics.
-pub fn run(seed: u64) -> Report {
+pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: SERVERS, clients: 2, ..Plan::of(seed) });
     world.hosts.iter_mut().for_each(Host::enable_mesh);
     let old = world.scene.below(SERVERS);
     world.hosts[old].set_level(GATEWAYS - 1);
     if world.gather() {
-        let verdict = world.mesh_scenario(old);
+        let verdict = world.mesh_scenario(old, bug);
         world.scene.judge(verdict.map_err(|why| format!("mesh: {why}")));
     }
     world.report()
 }
 
 impl World {
-    fn mesh_scenario(&mut self, old: usize) -> Result<(), String> {
+    fn mesh_scenario(&mut self, old: usize, bug: Option<Bug>) -> Result<(), String> {
         self.upgrade_for_gateways(old)?;
         self.deploy()?;
         for port in [SHOP, EDGE] {
@@ -91,7 +107,7 @@ impl World {
 
         self.put(FRONT, "/v1/config", &intentions("deny"))?;
         self.until_response(SHOP, "/", "RBAC: access denied\n")?;
-        self.restart_without_servers()
+        self.restart_without_servers(bug)
     }
 
     /// Entries that an old server cannot read are rejected until it is upgraded.
@@ -157,7 +173,7 @@ impl World {
         (0..SERVERS).for_each(|place| self.crash(place, power_failed));
         let outage = Duration::from_millis(self.random.below(20_000));
         self.run_for(outage);
-        for (port, path, status) in [(BATCH, "/", 200), (STRANGER, "/", 403), (EDGE, "/a/../admin", 403)] {
+        for (port, path, status) in [(BATCH, "/", 200), (STRANGER, DENIED_PATH, 403), (EDGE, "/a/../admin", 403)] {
             let address = SocketAddr::new(self.hosts[FRONT].ip, port);
             let response = self.request(address, "GET", path, &Value::Null);
             if response.as_ref().is_none_or(|response| response.status != status) {
@@ -168,20 +184,27 @@ impl World {
         Ok(())
     }
 
-    /// An agent that restarts has no intentions, so it must not deliver any request until a server is back.
-    fn restart_without_servers(&mut self) -> Result<(), String> {
+    /// An agent that restarts has no intentions, so it must not deliver any request until a server is back. Its callers
+    /// get an error instead of waiting forever.
+    fn restart_without_servers(&mut self, bug: Option<Bug>) -> Result<(), String> {
         (0..SERVERS).for_each(|place| self.crash(place, false));
         self.crash(BACK, false);
         self.boot(BACK);
         self.start_services()?;
         self.run_for(Duration::from_secs(2));
-        let response = self.request(SocketAddr::new(self.hosts[FRONT].ip, STRANGER), "GET", "/", &Value::Null);
-        if response.as_ref().is_some_and(|response| response.status == 200) {
-            return Err("a restarted agent without servers admits a denied caller".to_owned());
+        let mut address = SocketAddr::new(self.hosts[FRONT].ip, STRANGER);
+        match bug {
+            Some(Bug::FrozenProxy) => self.hosts[FRONT].stop(&self.ground, LIMIT, true),
+            Some(Bug::ProxyBypass) => address = SocketAddr::new(self.hosts[BACK].ip, VERSIONS[0].1),
+            None => {}
+        }
+        let response = self.request_within(REJECTION_LIMIT, address, "GET", DENIED_PATH, &Value::Null);
+        if response.as_ref().is_none_or(|response| response.status != 503) {
+            return Err(format!("after a restart without servers, a caller gets {response:?} instead of a rejection"));
         }
         self.heal();
         self.until_response(EDGE, "/", "v2")?;
-        self.until_response(STRANGER, "/", "RBAC: access denied\n")
+        self.until_response(STRANGER, DENIED_PATH, "RBAC: access denied\n")
     }
 
     /// Starts and registers the instances of `api`. A simulated agent does not store its registrations.
@@ -189,7 +212,8 @@ impl World {
         let ip = self.hosts[BACK].ip;
         for (version, port) in VERSIONS {
             let network = HostNetwork { net: self.ground.net.clone(), host: ip.into() };
-            self.hosts[BACK].life.as_ref().ok_or("the agent is down")?.spawn(respond_with(version, network, port));
+            let service = respond_with(version, self.scene.clone(), network, port);
+            self.hosts[BACK].life.as_ref().ok_or("the agent is down")?.spawn(service);
             let (connect, meta) = (sidecar(&json!({"LocalServiceAddress": ip})), json!({"version": version}));
             let service = json!({"Name": "api", "ID": version, "Port": port, "Meta": meta, "Connect": connect});
             self.put(BACK, REGISTER, &service)?;
@@ -198,9 +222,20 @@ impl World {
     }
 
     fn request(&mut self, address: SocketAddr, method: &'static str, path: &str, body: &Value) -> Option<Response> {
+        self.request_within(REQUEST_LIMIT, address, method, path, body)
+    }
+
+    fn request_within(
+        &mut self,
+        limit: Duration,
+        address: SocketAddr,
+        method: &'static str,
+        path: &str,
+        body: &Value,
+    ) -> Option<Response> {
         let (mut client, path) = (self.scene.client_of("operator", address), path.to_owned());
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let sent = self.people.spawn(async move { ask(&mut client, method, &path, body, REQUEST_LIMIT).await });
+        let sent = self.people.spawn(async move { ask(&mut client, method, &path, body, limit).await });
         self.run_until(LIMIT, |_| sent.is_finished());
         self.people.block_on(sent).expect("clients do not panic")
     }
@@ -273,11 +308,17 @@ async fn send_load(scene: Scene, address: SocketAddr, is_running: Arc<AtomicBool
 }
 
 /// An instance of `api`.
-async fn respond_with(version: &'static str, network: HostNetwork, port: u16) {
+async fn respond_with(version: &'static str, scene: Scene, network: HostNetwork, port: u16) {
     let address = ListenAddress::Tcp(SocketAddr::new(network.host.ip(), port));
     let listener = network.listen(&address).await.expect("the port is free");
     while let Ok((stream, _)) = listener.accept().await {
-        let respond = move |_| async move { Ok::<_, Infallible>(hyper::Response::new(Full::<Bytes>::from(version))) };
+        let scene = scene.clone();
+        let respond = move |request: hyper::Request<Incoming>| {
+            if request.uri().path() == DENIED_PATH {
+                scene.judge(Err(format!("mesh: {version} received the request of a denied caller")));
+            }
+            async move { Ok::<_, Infallible>(hyper::Response::new(Full::<Bytes>::from(version))) }
+        };
         let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(respond));
         tokio::spawn(async move { drop(connection.await) });
     }

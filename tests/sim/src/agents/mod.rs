@@ -32,7 +32,7 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use self::clock::{Clock, STEP_US};
@@ -138,8 +138,7 @@ impl World {
         }
         let doors = hosts.iter().map(Host::http).collect();
         let scene = Scene::new(seed, plan, &ground.net, &ground.trace, doors);
-        let people = Builder::new_current_thread().enable_time().start_paused(true).build();
-        let people = people.expect("a runtime without I/O asks nothing of the system");
+        let people = crate::runtime::new(seed);
         World { plan, ground, random, hosts, people, scene, lives: 0 }
     }
 

@@ -18,9 +18,9 @@ pub struct Subject {
     pub parameters: &'static str,
 }
 
-/// One key, changed by [`write`].
+/// One key, changed by [`write()`].
 pub const KEY: Subject = Subject { name: "key", query: "/v1/kv/watch/key", parameters: "" };
-/// All keys below a prefix, changed by [`write`].
+/// All keys below a prefix, changed by [`write()`].
 pub const PREFIX: Subject = Subject { name: "key", query: "/v1/kv/watch/", parameters: "&recurse" };
 /// A service, changed by [`super::catalog::run`].
 pub const SERVICE: Subject = Subject { name: "service", query: "/v1/health/service/web", parameters: "" };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use agent_runtime::env::Random;
 use bytes::Bytes;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use super::api::{Api, RECOVERY_TIMEOUT, retry};
@@ -30,8 +30,7 @@ pub(crate) fn environment(seed: u64) -> (Ground, SimRandom, Runtime) {
     net.boot(CLIENTS);
     // Linux retransmits for about 15 minutes before it closes a connection.
     net.set_patience(900_000_000, 1_000_000_000);
-    let users = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
-    (Ground { clock, net, trace }, random, users)
+    (Ground { clock, net, trace }, random, crate::runtime::new(seed))
 }
 
 /// Runs one step. Fails if an agent has stopped or could not start.

@@ -31,12 +31,12 @@ pub(crate) struct Host<N = Node> {
     pub name: String,
     pub wall: WallClock,
     pub life: Option<Life>,
+    pub disks: SimDisks,
     /// The configuration file for the next boot.
     pub config: Value,
     id: String,
     /// Holds certificates and other small files. The Raft log is in `disks`.
     directory: TempDir,
-    disks: SimDisks,
     random: SimRandom,
     /// See [`Bug::StaleCertificate`].
     has_stale_certificate: bool,

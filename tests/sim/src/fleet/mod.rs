@@ -6,6 +6,7 @@
 
 mod checks;
 mod faults;
+pub mod flood;
 mod idle;
 mod model;
 mod operator;

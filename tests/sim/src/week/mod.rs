@@ -3,8 +3,8 @@
 //!
 //! Owns the course of a week: the cluster forms, one event follows the other, and after each the catalog must say what is
 //! true within two minutes. What is acknowledged meanwhile must be there in the end. [`event`] says what can happen,
-//! [`happen`] how it goes, [`truth`] what is true, [`settle`] when that must be known, [`ask`] what agents answer about it,
-//! [`ledger`] who writes.
+//! `happen` how it goes, `truth` what is true, `settle` when that must be known, `ask` what agents answer about it,
+//! `ledger` who writes.
 
 mod ask;
 pub mod event;
@@ -18,7 +18,7 @@ mod truth;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 
 use self::event::{Event, Fate};
 use self::host::{HTTP, Host, SERVERS};
@@ -113,8 +113,7 @@ impl Week {
             host
         };
         let hosts = (0..HOSTS).map(host).collect();
-        let people = Builder::new_current_thread().enable_time().start_paused(true).build();
-        let people = people.expect("a runtime without I/O asks nothing of the system");
+        let people = crate::runtime::new(seed);
         let users = Users::new(&ground.net, &ground.trace, SimRandom::new(seed.rotate_left(32)));
         Week {
             ground,

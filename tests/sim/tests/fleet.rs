@@ -1,22 +1,13 @@
 //! A hub and its sites: seeded histories, fixed scenarios and planted bugs.
 
-mod rollout;
-
 use std::time::Duration;
 
 use sim::fleet::{Bug, Change, Episode, Fault, Outage, Plan, Site, run};
-use sim::seeds;
-
-fn check(seed: u64) {
-    let report = run(seed, Plan::of(seed));
-    println!("fleet {seed}: digest {:016x}\n{}", report.digest.0, report.tail);
-    assert!(report.broken.is_empty(), "{:#?}\nLOG=1 just fleets 1 {seed}", report.broken);
-}
+use sim::seeds::Seeds;
 
 fn passes(plan: Plan) {
     sim::log::listen();
-    let report = run(0, plan);
-    assert!(report.broken.is_empty(), "{:#?}\n{}", report.broken, report.tail);
+    run(0, plan).assert_passed();
 }
 
 /// Requires that the check with this name detects a bug.
@@ -29,20 +20,18 @@ fn finds(bug: Bug, changes: &[Change], check: &str) {
 }
 
 #[test]
-fn even_seeds() {
-    seeds::selected(6, 300).step_by(2).for_each(check);
+fn seeded_faults() {
+    Seeds { ci: 6, all: 300 }.check(|seed| run(seed, Plan::of(seed)));
 }
 
 #[test]
-fn odd_seeds() {
-    seeds::selected(6, 300).skip(1).step_by(2).for_each(check);
+fn the_same_seed_gives_the_same_trace() {
+    Seeds { ci: 1, all: 20 }.check_repeatable(|seed| run(seed, Plan::of(seed)));
 }
 
-/// Runs the seed in `SEED`, or else seed 300.
 #[test]
-fn one_fleet() {
-    sim::log::listen();
-    check(std::env::var("SEED").map_or(300, |seed| seed.parse().expect("SEED must be a number")));
+fn a_flooding_site_is_throttled_and_delays_no_other_site() {
+    Seeds { ci: 1, all: 5 }.check(sim::fleet::flood::run);
 }
 
 #[test]
@@ -54,7 +43,7 @@ fn an_isolated_hub_server_stops_serving_a_removed_site() {
 
 #[test]
 fn a_device_and_its_clone_reach_two_hub_servers_at_once() {
-    check(79);
+    run(79, Plan::of(79)).assert_passed();
 }
 
 #[test]
@@ -73,8 +62,7 @@ fn reports_stay_within_the_monthly_traffic() {
 #[test]
 fn reports_survive_failures_of_the_site_and_the_hub() {
     sim::log::listen();
-    let report = sim::fleet::reports::failures(0);
-    assert!(report.broken.is_empty(), "{:#?}\n{}", report.broken, report.tail);
+    sim::fleet::reports::failures(0).assert_passed();
 }
 
 #[test]

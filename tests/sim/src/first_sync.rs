@@ -1,0 +1,96 @@
+//! The first sync of a new server, which needs a management token that the same server has yet to create.
+//!
+//! A slow disk forces the race: the sync only reads before it authorizes its write, but creating the token takes a
+//! Raft write.
+
+use std::time::Duration;
+
+use agent_core::acl::enforcement::is_bootstrapped;
+use agent_core::state::State;
+use serde_json::{Value, json};
+
+use crate::disk::Speed;
+use crate::federation::api::{AGENT_TOKEN, ROOT_TOKEN};
+use crate::federation::host::{Address, Host};
+use crate::federation::{Datacenter, Node, driver};
+use crate::world::Report;
+
+const SERVER: Node = Node { datacenter: Datacenter::Hub, number: 0, is_server: true };
+
+const SLOW_DISK: Speed = Speed { flush_us_min: 200_000, flush_us_max: 400_000 };
+
+/// Shorter than the retry of a failed sync.
+const LIMIT: Duration = Duration::from_secs(10);
+
+/// The token of the server's service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceToken {
+    /// `acl.tokens.initial_management`.
+    InitialManagement,
+    /// A planted bug: a token that the sync does not wait for.
+    Unknown,
+}
+
+/// Starts the server, and requires that its service reaches the catalog without being rejected first.
+pub fn run(seed: u64, token: ServiceToken) -> Report {
+    let (ground, _, users) = driver::environment(seed);
+    let mut hosts = [Host::with_config(SERVER, configuration(token), seed, &ground)];
+    hosts[0].disks.set_speed(SLOW_DISK);
+    hosts[0].boot(&ground);
+    let (deadline_us, mut raced) = (ground.clock.after(LIMIT), false);
+    let result = loop {
+        if let Err(failure) = driver::advance(&ground, &mut hosts, &users, 1) {
+            break Err(failure);
+        }
+        match progress(&hosts[0]) {
+            Progress::Blocked => break Err("sync: ACLs rejected the registration".to_owned()),
+            Progress::Registered if raced => break Ok(()),
+            Progress::Registered => break Err("race: the server never led without the token".to_owned()),
+            _ if ground.clock.us() > deadline_us => break Err(format!("sync: no registration within {LIMIT:?}")),
+            Progress::LeaderWithoutToken => raced = true,
+            Progress::Waiting => {}
+        }
+    };
+    hosts[0].cut_power(&ground);
+    Report { digest: ground.trace.digest(), broken: result.err().into_iter().collect(), tail: ground.trace.tail() }
+}
+
+enum Progress {
+    Waiting,
+    LeaderWithoutToken,
+    Blocked,
+    Registered,
+}
+
+fn progress(host: &Host) -> Progress {
+    let is_registered = |state: &State| state.instances("web").is_some();
+    let progress = host.life.as_ref().and_then(|life| {
+        life.look(|agent| match agent.server() {
+            _ if !agent.local().view().blocked.is_empty() => Progress::Blocked,
+            Some(server) if server.store.read(is_registered) => Progress::Registered,
+            Some(server) if server.consensus.leadership().is_self && !server.store.read(is_bootstrapped) => {
+                Progress::LeaderWithoutToken
+            }
+            _ => Progress::Waiting,
+        })
+    });
+    progress.unwrap_or(Progress::Waiting)
+}
+
+fn configuration(token: ServiceToken) -> Value {
+    let token = match token {
+        ServiceToken::InitialManagement => ROOT_TOKEN,
+        ServiceToken::Unknown => AGENT_TOKEN,
+    };
+    let tokens = json!({ "initial_management": ROOT_TOKEN, "agent": ROOT_TOKEN });
+    json!({
+        "node_name": SERVER.name(),
+        "server": true,
+        "bootstrap": true,
+        "advertise_addr": SERVER.ip(),
+        "client_addr": "0.0.0.0",
+        "ports": { "dns": -1 },
+        "acl": { "enabled": true, "default_policy": "deny", "tokens": tokens },
+        "service": { "name": "web", "token": token },
+    })
+}

@@ -1,0 +1,101 @@
+//! A site floods its hub with requests. The hub must throttle that site to its quota, and delay no other site.
+
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::checks::RECONNECT_TIME;
+use super::model::{Device, site_name};
+use super::{Fleet, Plan, simulate};
+use crate::federation::api::Api;
+use crate::federation::driver::{Driver, STEP_MS};
+use crate::world::Report;
+
+/// The documented quota of a site.
+const BURST: u32 = 250;
+const REQUESTS_PER_SECOND: u32 = 50;
+const BYTES_PER_REQUEST: usize = 32 << 10;
+
+/// Covers the latency of the last requests, and the site's own background requests.
+const TOLERANCE: Duration = Duration::from_secs(2);
+
+/// The longest time for a request of a site that is not throttled.
+const LATENCY_MAX: Duration = Duration::from_millis(200);
+
+/// Floods the hub with small reads from one site, and then with large reads from another.
+pub fn run(seed: u64) -> Report {
+    simulate(seed, Plan::default(), |fleet| {
+        fleet.install()?;
+        fleet.check(RECONNECT_TIME)?;
+        fleet.step_ms_max = STEP_MS;
+        fleet.flood(0, Load { clients: 25, requests_each: 30, value_bytes: 1 })?;
+        fleet.flood(1, Load { clients: 5, requests_each: 50, value_bytes: 3 * BYTES_PER_REQUEST })
+    })
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Load {
+    clients: u32,
+    requests_each: u32,
+    value_bytes: usize,
+}
+
+impl Load {
+    /// The time that the quota allows. The last response of each client is counted only after it was sent.
+    fn duration(self) -> Duration {
+        let for_bytes = u32::try_from(self.value_bytes / BYTES_PER_REQUEST).expect("a small value");
+        let requests = self.clients * (self.requests_each + (self.requests_each - 1) * for_bytes);
+        Duration::from_secs(1) * (requests - BURST - 1) / REQUESTS_PER_SECOND
+    }
+}
+
+impl Fleet {
+    fn flood(&mut self, site: usize, load: Load) -> Result<(), String> {
+        let [flooding, bystander] = [site, 2].map(|site| self.device_at(site).expect("the sites are admitted"));
+        let key = format!("kv/sites/{}/value", site_name(site));
+        self.manage(&format!("PUT {key}"), "x".repeat(load.value_bytes))?;
+        self.manage(&format!("PUT kv/sites/{}/value", site_name(2)), "x")?;
+        // Refills the site's bucket.
+        self.run_for(Duration::from_secs(u64::from(BURST / REQUESTS_PER_SECOND)))?;
+        let (elapsed, slowest) = self.complete(measure(self.api.clone(), flooding, bystander, load))?;
+        self.ground.trace.note(format_args!("{load:?} took {elapsed:?}; another site waited up to {slowest:?}"));
+        let expected = load.duration();
+        if !(expected..expected + TOLERANCE).contains(&elapsed) {
+            return Err(format!("quota: {load:?} took {elapsed:?} instead of {expected:?}"));
+        }
+        if slowest > LATENCY_MAX {
+            return Err(format!("isolation: a request of another site took {slowest:?}"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the duration of the flood, and the bystander's slowest request during it.
+async fn measure(api: Api, flooding: Device, bystander: Device, load: Load) -> Result<(Duration, Duration), String> {
+    let (started, mut clients, mut slowest) = (Instant::now(), JoinSet::new(), Duration::ZERO);
+    for _ in 0..load.clients {
+        let (api, device) = (api.clone(), flooding.clone());
+        clients.spawn(async move {
+            for _ in 0..load.requests_each {
+                read_at_hub(&api, &device).await?;
+            }
+            Ok::<Instant, String>(Instant::now())
+        });
+    }
+    let mut ended = started;
+    while !clients.is_empty() {
+        let sent = Instant::now();
+        read_at_hub(&api, &bystander).await?;
+        slowest = slowest.max(sent.elapsed());
+        while let Some(client) = clients.try_join_next() {
+            ended = ended.max(client.expect("clients do not panic")?);
+        }
+    }
+    Ok((ended - started, slowest))
+}
+
+async fn read_at_hub(api: &Api, device: &Device) -> Result<(), String> {
+    let request = format!("GET kv/sites/{}/value?raw&dc=hub", site_name(device.site));
+    api.with_token(device.token).ok(device.servers[0], &request, "").await.map(drop)
+}

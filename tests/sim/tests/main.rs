@@ -1,0 +1,11 @@
+//! The simulations. They share one binary, because linking whole agents is slow.
+
+mod agent;
+mod agents;
+mod cluster;
+mod federation;
+mod fleet;
+mod gossip;
+mod raft;
+mod rollout;
+mod week;

@@ -1,0 +1,16 @@
+//! Staged rollouts with power cuts.
+
+use sim::fleet::rollout::{RolloutPlan, run};
+use sim::seeds::Seeds;
+
+#[test]
+fn power_cuts_lose_nothing_and_skip_no_gate() {
+    // Takes every fifth plan, so that a few seeds cover both kinds of victim and several steps.
+    Seeds { ci: 8, all: 300 }.check(|seed| run(seed * 5, &RolloutPlan::of(seed * 5)));
+}
+
+#[test]
+fn a_planted_gate_bug_is_found() {
+    let failure = run(0, &RolloutPlan { waits_too_little: true, ..RolloutPlan::default() }).broken.pop();
+    assert!(failure.as_ref().is_some_and(|failure| failure.starts_with("gate: ")), "{failure:?}");
+}
