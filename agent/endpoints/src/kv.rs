@@ -4,7 +4,7 @@
 //! reject invalid read parameters.
 //!
 //! Keys are stored as written, including empty segments (`//config/app`). Consul redirects such a read to the
-//! normalized key, so a read that finds nothing falls back to that key: see [`Names`].
+//! normalized key, so a read that finds nothing falls back to that key: see `Names`.
 
 mod list;
 

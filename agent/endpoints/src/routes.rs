@@ -285,7 +285,7 @@ pub fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
     find(path)?.1.routes.iter().copied().find(|route| route.method == *method)
 }
 
-/// Finds the endpoint and answers the request. Also returns the place of the route's name among [`names`].
+/// Finds the endpoint and answers the request. Also returns the place of the route's name among [`names()`].
 pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
     if api.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
         return (

@@ -1,7 +1,7 @@
 //! The Raft handle: writes, read barriers, leadership and membership.
 //!
 //! A write is acknowledged only after it is durable on a quorum and published on the leader. [`crate::start`] creates
-//! the handle, [`crate::members`] changes the membership, and [`crate::serve`] handles other servers' messages. No
+//! the handle, [`crate::members`] changes the membership, and `crate::serve` handles other servers' messages. No
 //! openraft type is exposed.
 
 use std::fmt;

@@ -19,7 +19,7 @@ pub type Variables = Vec<(String, String)>;
 /// Runs a line of a shell to its end.
 ///
 /// # Errors
-/// As [`run`].
+/// The command cannot be started, fails or times out.
 pub async fn run_line(line: &str, timeout: Duration, variables: &Variables) -> Result<(), String> {
     run(&Exec { command: vec![line.to_owned()], timeout, ..Exec::default() }, variables).await
 }

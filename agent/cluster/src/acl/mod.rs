@@ -1,7 +1,7 @@
 //! Resolves the token of a request to its permissions.
 //!
 //! A server resolves tokens from its own state. A client agent has a server resolve them, and a secondary datacenter
-//! without token replication the primary: see [`remote`]. Both caches are bounded in bytes.
+//! without token replication the primary: see `remote`. Both caches are bounded in bytes.
 
 mod cache;
 mod delegation;

@@ -120,7 +120,7 @@ pub enum CatalogHead {
 pub struct DnsHead {
     /// Whether it came over TCP: then the answer may be long.
     pub tcp: bool,
-    /// The client's policy, as [`agent_dns::policy`] writes it.
+    /// The client's policy, as `agent_dns::policy` writes it.
     pub policy: Arc<[u8]>,
     /// What the client found out after a [`DnsReply::Resolve`]. It is used for this answer and nothing else.
     pub resolved: Option<RecursorResponses>,

@@ -135,7 +135,7 @@ async fn write_together(
     stream.write_all(more).await
 }
 
-/// Reads what [`write`] has written, from a server that has proven who it is.
+/// Reads what [`write()`] has written, from a server that has proven who it is.
 pub async fn read(stream: &mut (impl AsyncRead + Unpin + ?Sized)) -> io::Result<Bytes> {
     read_up_to(stream, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX).await
 }

@@ -6,7 +6,7 @@
 //! | `alert/NAME/KEY` | An [`OpenAlert`] |
 //! | `message/NAME/SEQUENCE` | A [`QueuedMessage`] |
 //!
-//! Every [`Batch`] is a check-and-set on the first document. A write of a former leader, or the repetition of a write
+//! Every `Batch` is a check-and-set on the first document. A write of a former leader, or the repetition of a write
 //! with an unknown outcome, therefore cannot queue a message twice. Messages are removed only from the front.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! DNS: names, lookups and policy, without sockets or packets.
 //!
-//! [`name`] parses a question, [`answer`] answers it from a state snapshot, and [`trim`] applies the client's size
+//! [`name`] parses a question, [`mod@answer`] answers it from a state snapshot, and [`trim`] applies the client's size
 //! limit. [`share`] holds the cacheable parts of service answers. [`recursor`] tracks upstream server addresses.
 //! `agent-dns` handles packets, sockets and recursion. Behavior matches Consul 1.8. The caller seeds all random
 //! choices.

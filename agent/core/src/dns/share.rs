@@ -1,7 +1,7 @@
 //! The cacheable part of a service answer: the records that each instance contributes (its share).
 //!
 //! Shares stay valid until the service's index changes. Shuffling, deduplicating and trimming them gives the same
-//! result as [`super::answer`]. They exist only for answers that depend solely on the service and the DNS settings,
+//! result as [`super::answer()`]. They exist only for answers that depend solely on the service and the DNS settings,
 //! which excludes services without healthy instances and instances whose address is a host name. Large
 //! answers have none either: sampling a few instances for each question costs less than rebuilding all shares after
 //! each change.

@@ -1,6 +1,6 @@
 //! The `?filter=` language: go-bexpr as used by Consul 1.8.
 //!
-//! [`parser`] parses an expression, [`schema`] lists the selectors and operators of each record family, and [`record`]
+//! `parser` parses an expression, `schema` lists the selectors and operators of each record family, and `record`
 //! reads selector values from [`crate::state::tables`]. This module validates and evaluates expressions. Error messages
 //! match Consul's.
 //!

@@ -24,7 +24,7 @@ const DERIVED_FOR: &[u8] = b"lictor gossip AES-256-GCM";
 /// A key as the operator wrote it: of 16 bytes (AES-128-GCM), 32 bytes (AES-256-GCM) or 24 bytes.
 ///
 /// Consul seals with AES-192 under the last, which `ring` has not. The protocol is our own, so that such a key is made one
-/// of AES-256-GCM by HKDF with SHA-256, without salt and with [`DERIVED_FOR`]. It is shown, kept and compared as written.
+/// of AES-256-GCM by HKDF with SHA-256, without salt and with `DERIVED_FOR`. It is shown, kept and compared as written.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
 pub struct Key(Vec<u8>);

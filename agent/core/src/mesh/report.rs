@@ -1,6 +1,6 @@
 //! Reports every part of a stored config entry that does not behave as written.
 //!
-//! [`EFFECTIVE`] lists the fields that take effect. Every other field is reported, so a new or misspelled field inside a
+//! `EFFECTIVE` lists the fields that take effect. Every other field is reported, so a new or misspelled field inside a
 //! free-form block cannot go unnoticed.
 
 use std::collections::BTreeSet;

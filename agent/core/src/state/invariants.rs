@@ -1,6 +1,6 @@
 //! State invariants, checked by tests and the simulator.
 //!
-//! The rules of each family are in its own file; [`INVARIANTS`] lists them.
+//! The rules of each family are in its own file; `INVARIANTS` lists them.
 
 use super::tables::{INVARIANTS, Index, State};
 

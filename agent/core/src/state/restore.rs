@@ -2,7 +2,7 @@
 //!
 //! The snapshot goes through the log in chunks, which are staged. The last chunk replaces all tables at once, at the
 //! same log index on every server. Every record counts as written at that index, so no index goes back and every
-//! blocking query returns. [`merge`] decides which parts of the running state survive.
+//! blocking query returns. `merge` decides which parts of the running state survive.
 
 mod merge;
 

@@ -1,6 +1,6 @@
 //! Sessions, the leases behind locks: their rules and queries.
 //!
-//! Owns `sessions` and `node_sessions`. [`Write::session_end`] handles every invalidation: destruction, expiration,
+//! Owns `sessions` and `node_sessions`. `Write::session_end` handles every invalidation: destruction, expiration,
 //! removal of the node or a check, and a critical check. It releases or deletes the session's keys, which cannot be
 //! acquired again during the lock delay.
 

@@ -1,7 +1,7 @@
 //! The whole state as a stream of records.
 //!
 //! `[SNAPSHOT_VERSION]`, then frames `[u32 little-endian length][postcard Record]`,
-//! the last of which is [`Record::End`] with the number of frames before it. Only
+//! the last of which is `Record::End` with the number of frames before it. Only
 //! what cannot be derived is stored; reading rebuilds the secondary tables.
 //! Records are only ever appended, and `tests/golden.rs` pins the bytes.
 
@@ -28,7 +28,7 @@ pub fn encode(state: &State) -> Vec<u8> {
     bytes
 }
 
-/// How many bytes [`write`] writes.
+/// How many bytes [`write()`] writes.
 pub fn size(state: &State) -> u64 {
     let frame = |record: &Record| 4 + size_of_postcard(record) as u64;
     let mut count = 0;

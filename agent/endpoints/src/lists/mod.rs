@@ -1,8 +1,8 @@
 //! Encodes lists of records at a cost that follows the change, without stalling the runtime.
 //!
 //! - A list is encoded once per query, set of permissions and index. Concurrent requests wait for that result.
-//! - After a change, only the batches with changed records are filtered and encoded ([`batch`]). The rest is copied
-//!   from the previous body ([`encoder`]).
+//! - After a change, only the batches with changed records are filtered and encoded (`batch`). The rest is copied
+//!   from the previous body (`encoder`).
 //! - A large list is encoded in slices, between which other tasks run. Only a few such lists are in progress at once.
 //!
 //! A list's index changes whenever the list may have changed, so a cached body is never stale.

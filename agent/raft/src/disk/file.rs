@@ -1,4 +1,4 @@
-//! The disk of a real server: a queue in front of the thread that owns the [`Storage`].
+//! The disk of a real server: a queue in front of the thread that owns the `Storage`.
 //!
 //! The thread drains the queue, writes everything with one sync and responds in order (group commit), so a single write
 //! waits for nothing. Once an operation has failed, every later one fails.

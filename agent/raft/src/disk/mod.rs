@@ -1,6 +1,6 @@
 //! Where the log, the vote and the snapshots are kept: the one trait between Raft and a disk.
 //!
-//! A [`Disk`] takes writes in order and says when each is durable. [`file`] stores them in files, [`memory`] nowhere
+//! A [`Disk`] takes writes in order and says when each is durable. [`mod@file`] stores them in files, [`memory`] nowhere
 //! (`-dev`), and the simulator has a disk that crashes. `docs/storage.md` describes the fault model.
 //!
 //! ```text

@@ -60,7 +60,7 @@ impl CommandLog {
     /// Opens what is configured.
     ///
     /// # Errors
-    /// As [`Outputs::open`].
+    /// An output cannot be opened.
     pub fn open(options: &LogOptions) -> io::Result<CommandLog> {
         let outputs = Outputs::open(options, &SystemClock)?;
         let complaint = outputs.complaint();

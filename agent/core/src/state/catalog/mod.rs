@@ -2,7 +2,7 @@
 //!
 //! Node and service names are case-insensitive. A query's index is never zero and advances exactly when its result may
 //! have changed. The indexes of [`State::node_services`] and [`State::service_instances`] can also advance when a check
-//! changes. [`queries`] reads; [`register`] and [`deregister`] write through [`indexes`]. This file has their shared
+//! changes. `queries` reads; `register` and `deregister` write through `indexes`. This file has their shared
 //! iteration and change tracking.
 
 mod coordinates;

@@ -117,7 +117,7 @@ impl State {
 
     /// A node with its instances, by id. Topic: `NodeServices`.
     ///
-    /// What it answers moves the node's index and that of [`State::instances_index`]. The former also moves with checks, the
+    /// What it answers moves the node's index and that of `State::instances_index`. The former also moves with checks, the
     /// latter with other nodes: the older of them comes closest to the change that was asked about, and is never before it.
     pub fn node_services(&self, name_or_id: &str) -> QueryResult<Option<(Arc<Node>, Vec<Arc<Service>>)>> {
         let QueryResult { index, value } = self.node(name_or_id);
