@@ -107,12 +107,14 @@ pub fn requested() -> Option<Range<u64>> {
     Some(first..first + count.unwrap_or(1))
 }
 
-/// The first failure that the seeds find in a simulation with a planted bug.
+/// The first failure that the seeds find in a simulation with a planted bug. The search starts at `likely_seed`, which
+/// saves time for as long as that seed detects the bug.
 ///
 /// # Panics
 /// No seed detects the bug.
-pub fn first_failure(simulate: impl Fn(u64) -> Report) -> String {
-    let found = (0..DETECTION_SEEDS).find_map(|seed| Some((seed, simulate(seed).broken.into_iter().next()?)));
+pub fn first_failure(likely_seed: u64, simulate: impl Fn(u64) -> Report) -> String {
+    let mut seeds = (likely_seed..DETECTION_SEEDS).chain(0..likely_seed);
+    let found = seeds.find_map(|seed| Some((seed, simulate(seed).broken.into_iter().next()?)));
     let (seed, failure) = found.expect("a seed detects the planted bug");
     println!("seed {seed}: {failure}");
     failure

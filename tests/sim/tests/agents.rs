@@ -83,17 +83,17 @@ fn a_denied_request_that_reaches_its_service_is_found() {
 
 #[test]
 fn disks_that_lie_are_found_out() {
-    first_failure(|seed| world(seed, Bugs { lying_disks: true, ..Bugs::default() }));
+    first_failure(30, |seed| world(seed, Bugs { lying_disks: true, ..Bugs::default() }));
 }
 
 #[test]
 fn stale_leader_reads_are_found_out() {
-    let found = first_failure(|seed| world(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
+    let found = first_failure(4, |seed| world(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
     assert!(found.starts_with("linear: ") || found.starts_with("index: "), "{found}");
 }
 
 #[test]
 fn lost_wake_ups_are_found_out() {
-    let found = first_failure(|seed| world(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
+    let found = first_failure(0, |seed| world(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
     assert!(found.starts_with("wake: "), "{found}");
 }

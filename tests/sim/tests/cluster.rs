@@ -21,17 +21,17 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn disks_that_lie_are_found_out() {
-    first_failure(|seed| cluster(seed, Bugs { lying_disks: true, ..Bugs::default() }));
+    first_failure(0, |seed| cluster(seed, Bugs { lying_disks: true, ..Bugs::default() }));
 }
 
 #[test]
 fn stale_leader_reads_are_found_out() {
-    let found = first_failure(|seed| cluster(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
+    let found = first_failure(13, |seed| cluster(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
     assert!(found.starts_with("linear: ") || found.starts_with("index: "), "{found}");
 }
 
 #[test]
 fn lost_wake_ups_are_found_out() {
-    let found = first_failure(|seed| cluster(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
+    let found = first_failure(0, |seed| cluster(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
     assert!(found.starts_with("wake: "), "{found}");
 }

@@ -43,7 +43,7 @@ struct Federation {
     writer: Option<JoinHandle<()>>,
 }
 
-/// Runs a plan. `seed` determines all randomness except that inside TLS and QUIC. Call outside a runtime.
+/// Runs a plan. `seed` determines everything except keys and encrypted bytes. Call outside a runtime.
 pub fn run(seed: u64, plan: Plan) -> Report {
     let mut world = Federation::new(seed, plan);
     let broken = world.run().err().into_iter().collect();

@@ -52,7 +52,7 @@ struct Fleet {
     step_ms_max: u64,
 }
 
-/// Runs a plan. `seed` determines all randomness except that inside TLS and QUIC. Call outside a runtime.
+/// Runs a plan. `seed` determines everything except keys and encrypted bytes. Call outside a runtime.
 pub fn run(seed: u64, plan: Plan) -> Report {
     simulate(seed, plan, Fleet::run)
 }
