@@ -2,6 +2,9 @@
 
 set shell := ["bash", "-euo", "pipefail", "-c"]
 
+# The programs that tests/setup provides.
+export PATH := env("LICTOR_TOOLS", env("HOME") / ".cache/lictor/tools") / "bin:" + env("PATH")
+
 # Target directories of the WebAssembly workspaces.
 export plugins := env("CARGO_TARGET_DIR", "target") / "plugins"
 export guests := env("CARGO_TARGET_DIR", "target") / "guests"
@@ -17,11 +20,21 @@ default:
 dev *ARGS:
     cargo run --profile trial -- agent -dev {{ARGS}}
 
-# Run every CI stage and print its duration.
-ci:
-    @for stage in fmt lint deny test edge ui; do \
-        started=$SECONDS; just "$stage"; echo "ci: $stage took $((SECONDS - started)) s"; \
-    done; tests/runnable >/dev/null
+# Run everything that CI runs.
+ci: check tests
+
+# Run the formatters, linters, type checkers and license checks.
+check: (_stages "fmt" "lint" "deny")
+
+# Run all tests, as `tests/run` does after installing their tools.
+tests: (_stages "plugins" "build" "test" "edge" "ui")
+    @tests/runnable >/dev/null
+
+_stages +STAGES:
+    @for stage in {{STAGES}}; do \
+        started=$SECONDS; echo "==> just $stage"; just --no-deps "$stage"; \
+        echo "==> just $stage took $((SECONDS - started)) s"; \
+    done
 
 # Check formatting, lints and the agent's unit tests. Needs no root, and takes under 3 minutes once built.
 quick:
@@ -35,46 +48,55 @@ fmt:
     cargo fmt --all --check
     cargo fmt --all --check --manifest-path plugins/Cargo.toml
     cargo fmt --all --check --manifest-path tests/guests/Cargo.toml
-    cargo fmt --all --check --manifest-path tests/fuzz/Cargo.toml
     rustfmt --check --edition 2024 sdk/templates/rust/*.rs
 
-# Run the linters and type checkers, including clippy without the plugin compiler.
+# Run the linters and type checkers. Covers the fuzz targets, the edge feature set and the API documentation.
 lint:
     tests/lint/run
-    cargo clippy --workspace --all-targets --quiet -- -D warnings
-    cargo clippy --workspace --exclude features --no-default-features --bin lictor --test suite --quiet -- -D warnings
-    cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" --workspace --all-targets --quiet -- -D warnings
-    cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" -p lictor-plugin --all-targets --quiet -- -D warnings
-    cargo clippy --manifest-path tests/guests/Cargo.toml --target-dir "$guests" --target wasm32-wasip2 --quiet -- -D warnings
+    cargo clippy --workspace --all-targets --features fuzz/daemon -- -D warnings
+    cargo clippy --workspace --exclude features --no-default-features --bin lictor --test suite -- -D warnings
+    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --lib --no-deps
+    cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" --workspace --all-targets -- -D warnings
+    cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" -p lictor-plugin --all-targets -- -D warnings
+    cargo clippy --manifest-path tests/guests/Cargo.toml --target-dir "$guests" --release --target wasm32-wasip2 -- -D warnings
 
 # Check the agent and plugins for disallowed licenses and crates. Contacts only the crate registry.
 deny:
     cargo deny --all-features check --hide-inclusion-graph bans licenses sources
     cargo deny --manifest-path plugins/Cargo.toml --target wasm32-wasip2 --all-features check \
-        --hide-inclusion-graph --allow license-not-encountered bans licenses sources
+        --hide-inclusion-graph --allow license-not-encountered --allow license-exception-not-encountered \
+        bans licenses sources
 
-# Build the binaries and run every test: rules, storage, simulator, real processes and clients.
-test *ARGS: plugins
-    cargo build --workspace --all-targets --quiet
-    cargo nextest run --workspace -E "$(tests/runnable)" {{ARGS}}
+# Build the agent and the tests.
+build:
+    cargo build --workspace --bin lictor --tests --examples
+
+# Run every Rust test: rules, storage, simulator, real processes and clients.
+test *ARGS: plugins build
+    NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(nproc) + 1))}" \
+        cargo nextest run --workspace -E "$(tests/runnable)" {{ARGS}}
+
+# Run the slow checks that CI omits: the remaining SDK examples, every simulator seed, disk faults and the fuzzers.
+release-check: (real "--ignore-default-filter" "sdk::") sim-all disk-faults fuzz
 
 # Test an agent with the edge feature set.
-edge:
+edge: plugins build
     tests/edge
 
 # Run the unit tests of one package, such as agent-dns.
 unit PACKAGE *ARGS:
     cargo nextest run -p features -p {{PACKAGE}} --lib {{ARGS}}
 
-# Build the plugins into <target>/plugins, and run the native unit tests of the plugins and the SDK.
+# Build the plugins into <target>/plugins and the guests, and run the native unit tests of the plugins and the SDK.
 plugins:
-    cargo build --release --quiet --manifest-path plugins/Cargo.toml --target wasm32-wasip2 --target-dir "$plugins"
+    cargo build --release --manifest-path plugins/Cargo.toml --target wasm32-wasip2 --target-dir "$plugins"
+    cargo build --release --manifest-path tests/guests/Cargo.toml --target wasm32-wasip2 --target-dir "$guests"
     cargo test --quiet --manifest-path plugins/Cargo.toml --target-dir "$plugins" --workspace
     cargo test --quiet --manifest-path plugins/Cargo.toml --target-dir "$plugins" -p lictor-plugin
 
-# Test only agent-core, which takes seconds.
+# Test only agent-core.
 core *ARGS:
-    cargo nextest run -p agent-core {{ARGS}}
+    cargo nextest run -p features -p agent-core {{ARGS}}
 
 # Run the crates' tests with CASES random cases per property. Pass the same CASES and SEED to repeat a failure.
 properties CASES="40000" SEED=`od -An -N4 -tu4 /dev/urandom | tr -d ' '`:
@@ -82,70 +104,52 @@ properties CASES="40000" SEED=`od -An -N4 -tu4 /dev/urandom | tr -d ' '`:
     PROPTEST_CASES={{CASES}} PROPTEST_RNG_SEED={{SEED}} cargo nextest run --workspace -E 'not (package(sim) or package(real))'
 
 # Check CASES generated ACL cases against a model and against Consul 1.8.7, starting at SEED.
-acl-cases CASES="10000" SEED="0":
-    cargo build --workspace --all-targets --quiet
+acl-cases CASES="10000" SEED="0": build
     CASES={{CASES}} SEED={{SEED}} cargo test --workspace --test suite -- --nocapture authorization::property authorization::differential
 
 # Run only the simulator tests. SEED=n runs one seed.
 sim *ARGS:
-    cargo nextest run --workspace -E 'package(sim)' {{ARGS}}
+    cargo nextest run --workspace --test simulations {{ARGS}}
 
 # Run the simulator with every seed. Required before a release.
 sim-all:
-    SIM_SEEDS=all cargo test --workspace --config profile.dev.opt-level=1 --no-fail-fast \
-        --test agent --test agents --test cluster --test federation --test gossip --test raft --test week
+    SIM_SEEDS=all cargo test --workspace --test simulations
 
-# Simulate federations of three datacenters and a peer: COUNT seeds starting at FIRST, on all cores.
-federations COUNT="300" FIRST="0":
-    cargo test --workspace --test federation --no-run --quiet --config profile.dev.opt-level=1
-    program="$(cargo test --workspace --test federation --no-run --config profile.dev.opt-level=1 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
-        seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_federation --nocapture
+# Runs one simulator test on all cores, without nextest's time limit.
+_seeds TEST COUNT FIRST:
+    SEED={{FIRST}} SEEDS={{COUNT}} cargo test --workspace --test simulations -- --nocapture --exact {{TEST}}
 
-# Simulate a hub and its sites: COUNT seeds starting at FIRST, on all cores.
-fleets COUNT="300" FIRST="0":
-    cargo test --workspace --test federation --no-run --quiet --config profile.dev.opt-level=1
-    program="$(cargo test --workspace --test federation --no-run --config profile.dev.opt-level=1 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
-        seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_fleet --nocapture
+# Simulate federations of three datacenters and a peer: COUNT seeds starting at FIRST.
+federations COUNT="300" FIRST="0": (_seeds "federation::seeded_faults" COUNT FIRST)
 
-# Simulate staged rollouts with power cuts: COUNT seeds starting at FIRST, on all cores.
-rollouts COUNT="300" FIRST="0":
-    program="$(cargo test --workspace --test federation --no-run 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
-        seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_rollout --quiet
+# Simulate a hub and its sites: COUNT seeds starting at FIRST.
+fleets COUNT="300" FIRST="0": (_seeds "fleet::seeded_faults" COUNT FIRST)
+
+# Simulate staged rollouts with power cuts: COUNT seeds starting at FIRST.
+rollouts COUNT="300" FIRST="0": (_seeds "rollout::power_cuts_lose_nothing_and_skip_no_gate" COUNT FIRST)
 
 # Roll out good and bad revisions to SITES real sites, of which 10% are offline.
-real-rollout SITES="100":
-    cargo build --workspace --all-targets --quiet
+real-rollout SITES="100": build
     SITES={{SITES}} cargo test --workspace --test suite rollout::a_bad_revision
 
 # Simulate gossip among MEMBERS agents and print the timings. 5,000 members need several minutes and 8 GB of memory.
 gossip MEMBERS="1000":
-    GOSSIP_MEMBERS={{MEMBERS}} cargo test --release -p sim --test gossip -- --nocapture --test-threads 1
+    GOSSIP_MEMBERS={{MEMBERS}} cargo test --release -p sim --test simulations -- --nocapture --test-threads 1 gossip::
 
-# Simulate Raft clusters: COUNT seeds starting at FIRST, on all cores.
-clusters COUNT="1000" FIRST="0":
-    cargo build -p sim --tests --quiet
-    seq {{FIRST}} 25 $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} \
-        env SEED={} SEEDS=25 cargo test -p sim --quiet --test cluster one_cluster -- --nocapture
+# Simulate Raft clusters: COUNT seeds starting at FIRST.
+clusters COUNT="1000" FIRST="0": (_seeds "cluster::seeded_faults" COUNT FIRST)
 
-# Simulate a datacenter of complete agents: COUNT seeds starting at FIRST, on all cores.
-worlds COUNT="1000" FIRST="0":
-    cargo build -p sim --tests --quiet
-    seq {{FIRST}} 25 $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} \
-        env SEED={} SEEDS=25 cargo test -p sim --quiet --test agents one_world -- --nocapture
+# Simulate a datacenter of complete agents: COUNT seeds starting at FIRST.
+worlds COUNT="1000" FIRST="0": (_seeds "agents::seeded_faults" COUNT FIRST)
 
 # Compare a client agent's views with direct reads, under faults: COUNT seeds starting at FIRST.
-views COUNT="500" FIRST="0":
-    SEED={{FIRST}} SEEDS={{COUNT}} cargo test -p features -p sim --quiet --test agents views_equal_direct_reads
+views COUNT="500" FIRST="0": (_seeds "agents::views_equal_direct_reads" COUNT FIRST)
 
 # Simulate sidecars and a gateway through an upgrade, a canary and server outages: COUNT seeds starting at FIRST.
-meshes COUNT="50" FIRST="0":
-    SEED={{FIRST}} SEEDS={{COUNT}} cargo test -p features -p sim --quiet --test agents mesh_traffic
+meshes COUNT="50" FIRST="0": (_seeds "agents::mesh_traffic_survives_server_outages_and_obeys_intentions" COUNT FIRST)
 
-# Simulate a week at a small site in an optimized build: COUNT seeds starting at FIRST, on all cores.
-week COUNT="100" FIRST="0":
-    cargo test --workspace --test week --no-run --quiet --config profile.dev.opt-level=1
-    program="$(cargo test --workspace --test week --no-run --config profile.dev.opt-level=1 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p')"; \
-        seq {{FIRST}} $(({{FIRST}} + {{COUNT}} - 1)) | xargs -P "$(nproc)" -I{} env SEED={} "$program" one_week --nocapture
+# Simulate a week at a small site: COUNT seeds starting at FIRST.
+week COUNT="100" FIRST="0": (_seeds "week::seeded_faults" COUNT FIRST)
 
 # Test storage under power cuts and disk damage, with 1 and 3 servers: COUNT seeds starting at FIRST.
 disk-faults COUNT="2000" FIRST="0":
@@ -153,11 +157,11 @@ disk-faults COUNT="2000" FIRST="0":
 
 # Run the Raft cluster simulations twice: with and without openraft's assertions.
 sim-asserts:
-    cargo nextest run -p sim --test cluster --config 'profile.dev.package.validit.debug-assertions=true'
-    cargo nextest run -p sim --test cluster --config 'profile.dev.package.openraft.debug-assertions=false'
+    just sim --config profile.dev.package.validit.debug-assertions=true cluster::
+    just sim --config profile.dev.package.openraft.debug-assertions=false cluster::
 
 # Test the web UI in a browser. Runs all workflows unless you name some.
-ui *FLOWS: plugins
+ui *FLOWS: plugins build
     #!/usr/bin/env bash
     set -euo pipefail
     if [ "$EUID" -ne 0 ] && ! hash node chromium chromedriver; then
@@ -165,7 +169,6 @@ ui *FLOWS: plugins
         exit 0
     fi
     node --test tests/ui/
-    cargo build --workspace --all-targets --quiet
     timeout 600 tests/ui/flows.py "${CARGO_TARGET_DIR:-target}/debug/lictor" {{FLOWS}}
 
 # Start a demo: a `cluster` with changing services, or a `fleet` of 20 sites with a bad rollout.
@@ -181,15 +184,15 @@ ui-speed SITES="5000":
 
 # Run only the tests that use real processes and third-party clients.
 real *ARGS:
-    cargo build --workspace --all-targets --quiet
-    cargo nextest run --workspace -E 'package(real)' {{ARGS}}
+    cargo build --workspace --bin lictor --test suite
+    cargo nextest run --workspace --test suite {{ARGS}}
 
 # Run Nomad, Vault, Traefik and other programs against lictor. LICTOR=path skips the build. Needs root; not in CI.
 ecosystem *SCENARIOS:
     #!/usr/bin/env bash
     set -euo pipefail
     if [ -n "${LICTOR:-}" ]; then exec tests/ecosystem/run "$LICTOR" {{SCENARIOS}}; fi
-    cargo build --workspace --all-targets --quiet
+    just build
     tests/ecosystem/run "${CARGO_TARGET_DIR:-target}/debug/lictor" {{SCENARIOS}}
     if [ -z "{{SCENARIOS}}" ]; then
         VAULT="$(tests/ecosystem/install vault)/vault" tests/ecosystem/isolate \
@@ -201,6 +204,11 @@ faults MINUTES="30" SEED="1" CLIENTS="2":
     cargo build --release --quiet
     cargo build --release --quiet -p real --bin faults
     "${CARGO_TARGET_DIR:-target}/release/faults" {{MINUTES}} {{SEED}} {{CLIENTS}}
+
+# Check that agent-core's unit tests detect small changes to FILES, such as 'acl/rights.rs'. Needs cargo-mutants.
+mutants FILES *ARGS:
+    env -u CARGO_TARGET_DIR cargo mutants -p agent-core -f 'agent/core/src/{{FILES}}' {{ARGS}} \
+        -C --lib -C --config=profile.dev.opt-level=0
 
 # Fuzz every parser for SECONDS each.
 fuzz SECONDS="60":

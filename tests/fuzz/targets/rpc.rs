@@ -91,11 +91,12 @@ fn site(bytes: &[u8]) {
 fuzz_target!(|bytes: &[u8]| {
     let [kind, bytes @ ..] = bytes else { return };
     match usize::from(*kind) {
-        0 => match check(bytes) {
-            // Where it goes on as a request, that may be refused, too.
-            Some(Head::Http(head)) => drop(head.request(Bytes::new())),
-            Some(_) | None => {}
-        },
+        0 => {
+            // The conversion into a request may be rejected too.
+            if let Some(Head::Http(head)) = check(bytes) {
+                drop(head.request(Bytes::new()));
+            }
+        }
         1 => drop(check::<ReplyHead<'_>>(bytes)),
         2 => connection(bytes),
         255 => site(bytes),
