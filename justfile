@@ -21,13 +21,13 @@ dev *ARGS:
     cargo run --profile trial -- agent -dev {{ARGS}}
 
 # Run everything that CI runs.
-ci: check tests
+ci: check test-all
 
 # Run the formatters, linters, type checkers and license checks.
 check: (_stages "fmt" "lint" "deny")
 
 # Run all tests, as `tests/run` does after installing their tools.
-tests: (_stages "plugins" "build" "test" "edge" "ui")
+test-all: (_stages "plugins" "build" "test" "edge" "ui")
     @tests/runnable >/dev/null
 
 _stages +STAGES:
