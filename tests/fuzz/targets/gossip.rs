@@ -2,12 +2,15 @@
 #![no_main]
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::gossip::{Config, DATAGRAM_BYTES_MAX, Gossip, Input, NodeId, Output, RequestId, Status, Ticket};
 use libfuzzer_sys::fuzz_target;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+
+const ANSWER_DELAY_MAX: Duration = Duration::from_secs(5);
 
 fn address(number: u8) -> SocketAddr {
     ([10, 0, 0, number], 8301).into()
@@ -29,9 +32,15 @@ fuzz_target!(|bytes: &[u8]| {
         0 => gossip.step(Instant::START, Input::Datagram { from, bytes }),
         1 => {
             let request = RequestId(1);
-            let outputs = gossip.step(Instant::START, Input::StreamRequest { request, from, bytes });
-            let is_answer = |output: &&Output| matches!(output, Output::Reply { .. } | Output::Close { .. });
-            assert_eq!(outputs.iter().filter(is_answer).count(), 1);
+            let mut outputs = gossip.step(Instant::START, Input::StreamRequest { request, from, bytes });
+            let is_answer = |output: &Output| matches!(output, Output::Reply { .. } | Output::Close { .. });
+            // A request that claims a known name is answered only after the name's holder has been probed.
+            while !outputs.iter().any(is_answer) {
+                let (at, _) = gossip.deadline().expect("an unanswered request has a timer");
+                assert!(at.since_start() <= ANSWER_DELAY_MAX, "the request was not answered");
+                outputs.extend(gossip.step(at, Input::Tick));
+            }
+            assert_eq!(outputs.iter().filter(|output| is_answer(output)).count(), 1);
             outputs
         }
         _ => {
