@@ -18,15 +18,18 @@ use super::files::OwnCertificate;
 use super::first_bytes::FirstBytes;
 use super::protocols::Protocols;
 use super::roots::TrustedRoots;
+use super::system_roots::SystemRoots;
 use super::trusted_server::TrustedServer;
 
 /// A connection that speaks TLS.
 pub type Session = TlsStream<FirstBytes<TcpStream>>;
 
-/// Whom to trust and who we are. Reads the system's roots once, when they are first needed.
+/// Whom to trust and who we are. Reads the system's roots when they are first needed.
 #[derive(Debug, Default)]
 pub struct TlsConnector {
-    roots: OnceCell<Arc<TrustedRoots>>,
+    /// `None` trusts `system_roots`.
+    roots: Option<Arc<TrustedRoots>>,
+    system_roots: OnceCell<Arc<SystemRoots>>,
     identity: Option<OwnCertificate>,
     protocols: Protocols,
     /// The name that servers must have unless the options give one; empty for the host that is dialed.
@@ -36,7 +39,7 @@ pub struct TlsConnector {
 impl TlsConnector {
     /// Trusts these instead of the system's.
     pub fn trusting(roots: TrustedRoots) -> Self {
-        TlsConnector { roots: OnceCell::new_with(Some(Arc::new(roots))), ..TlsConnector::default() }
+        TlsConnector { roots: Some(Arc::new(roots)), ..TlsConnector::default() }
     }
 
     /// Connects with an agent's own TLS settings. Without `roots` it trusts the system's.
@@ -46,7 +49,7 @@ impl TlsConnector {
         protocols: Protocols,
         server_name: String,
     ) -> Self {
-        TlsConnector { roots: OnceCell::new_with(roots), identity, protocols, server_name }
+        TlsConnector { roots, system_roots: OnceCell::new(), identity, protocols, server_name }
     }
 
     /// Shows a certificate to servers that ask for one.
@@ -91,9 +94,11 @@ impl TlsConnector {
         let builder = self.protocols.client().map_err(|error| error.to_string())?.dangerous();
         let builder = if options.skip_verify {
             builder.with_custom_certificate_verifier(Arc::new(AnyServer))
-        } else {
-            let roots = Arc::clone(self.roots.get_or_init(system_roots).await);
+        } else if let Some(roots) = self.roots.clone() {
             builder.with_custom_certificate_verifier(Arc::new(TrustedServer { roots, verifies_name: true, algorithms }))
+        } else {
+            let system_roots = self.system_roots.get_or_init(|| SystemRoots::read(algorithms)).await;
+            builder.with_custom_certificate_verifier(Arc::clone(system_roots) as _)
         };
         match &self.identity {
             None => Ok(builder.with_no_client_auth()),
@@ -103,11 +108,6 @@ impl TlsConnector {
                 .map_err(|error| format!("could not use the client certificate: {error}")),
         }
     }
-}
-
-async fn system_roots() -> Arc<TrustedRoots> {
-    let loaded = tokio::task::spawn_blocking(TrustedRoots::of_system).await;
-    Arc::new(loaded.unwrap_or_else(|_| TrustedRoots::none()))
 }
 
 /// Finishes a handshake over `stream` with the server that was dialled as `host`. It has to prove that name, or the one in

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use agent_core::mesh::proxy_policy::TlsParameters;
 use rustls::client::verify_server_name;
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -58,7 +57,7 @@ pub fn server_config(
     }
     let builder = ServerConfig::builder_with_provider(provider(allowed)).with_protocol_versions(&versions(allowed));
     let builder = builder.map_err(|error| error.to_string())?.with_no_client_auth();
-    let mut config = builder.with_cert_resolver(Arc::new(ByServerName(choices)));
+    let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(Arc::new(ByServerName(choices))));
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
     Ok(Arc::new(config))
 }
@@ -72,7 +71,7 @@ pub fn client_config(
     own: Option<&OwnCertificate>,
     alpn: Option<&str>,
 ) -> Result<Arc<ClientConfig>, String> {
-    let (mut roots, provider) = (TrustedRoots::none(), Arc::new(ring::default_provider()));
+    let (mut roots, provider) = (TrustedRoots::none(), Arc::new(super::ciphers::provider()));
     roots.add_pem(ca_pem).map_err(|error| format!("could not read CAFile: {error}"))?;
     let algorithms = provider.signature_verification_algorithms;
     let verifier = Arc::new(TrustedServer { roots: Arc::new(roots), verifies_name: true, algorithms });

@@ -27,6 +27,7 @@ mod agents;
 mod any_server;
 mod begun;
 mod certificate;
+mod ciphers;
 mod clock;
 mod connector;
 mod defect;
@@ -45,6 +46,7 @@ mod roots;
 mod signatures;
 mod signer;
 pub mod sites;
+mod system_roots;
 #[doc(hidden)]
 pub mod test_files;
 mod trusted_client;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_core::mesh::proxy_policy::{TlsParameters, TlsPolicy};
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Clock;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::version::{TLS12, TLS13};
@@ -95,7 +95,8 @@ fn incoming(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ServerConfi
     let provider = provider(allowed);
     let verifier = Arc::new(AnyAgent(provider.signature_verification_algorithms));
     let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions(allowed))?;
-    builder.with_client_cert_verifier(verifier).with_single_cert(own.chain.clone(), own.key.clone_key())
+    let config = builder.with_client_cert_verifier(verifier).with_single_cert(own.chain.clone(), own.key.clone_key());
+    config.map(super::ciphers::apply_preference)
 }
 
 fn outgoing(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ClientConfig, rustls::Error> {
@@ -110,7 +111,7 @@ pub(super) fn versions(allowed: &TlsParameters) -> Vec<&'static SupportedProtoco
 }
 
 pub(super) fn provider(allowed: &TlsParameters) -> Arc<CryptoProvider> {
-    let (mut provider, names) = (ring::default_provider(), &allowed.cipher_suites);
+    let (mut provider, names) = (super::ciphers::provider(), &allowed.cipher_suites);
     provider.cipher_suites.retain(|suite| {
         suite.tls13().is_some() || names.is_empty() || names.iter().any(|name| suite.suite().as_str() == Some(name))
     });

@@ -128,7 +128,7 @@ impl PortTls {
     pub fn beside(self: &Arc<Self>, protocol: &[u8], protocols: &Protocols) -> Result<Arc<ServerConfig>, Error> {
         let builder = protocols.server()?.with_no_client_auth();
         let certificate: Arc<dyn ResolvesServerCert> = Arc::<PortTls>::clone(self);
-        let mut config = builder.with_cert_resolver(certificate);
+        let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(certificate));
         config.alpn_protocols = vec![protocol.to_vec()];
         Ok(Arc::new(config))
     }
@@ -189,7 +189,7 @@ impl Sources {
             builder.with_no_client_auth()
         };
         let resolver = own.resolver().map_err(|error| unusable(&error, cert_file, key_file))?;
-        let mut config = builder.with_cert_resolver(resolver);
+        let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(resolver));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let defect = Defect::of_dates(&own, cert_file).filter(|_| !cert_file.is_empty());
         Ok(Some(InUse { config: Arc::new(config), expiry, defect }))

@@ -48,7 +48,7 @@ impl Protocols {
 
     /// A provider with only the allowed suites.
     pub fn provider(&self) -> Arc<CryptoProvider> {
-        let mut provider = ring::default_provider();
+        let mut provider = super::ciphers::provider();
         if !self.cipher_suites.is_empty() {
             provider
                 .cipher_suites

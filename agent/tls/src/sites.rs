@@ -8,7 +8,7 @@ use std::sync::Arc;
 use agent_runtime::env::Clock;
 use rustls::client::Resumption;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -92,7 +92,7 @@ impl WanTls {
     /// # Errors
     /// The certificate can't be used.
     pub fn incoming_tunnel(&self) -> Result<ServerConfig, Error> {
-        let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = ServerConfig::builder_with_provider(Arc::new(super::ciphers::provider()));
         let builder = builder.with_protocol_versions(&[&TLS13])?.with_no_client_auth();
         let leaf = self.own.chain.iter().take(1).cloned().collect();
         let mut config = builder.with_single_cert(leaf, self.own.key.clone_key())?;
@@ -106,7 +106,7 @@ impl WanTls {
     /// # Errors
     /// TLS 1.3 is unavailable.
     pub fn outgoing_tunnel() -> Result<ClientConfig, Error> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(super::ciphers::provider());
         let anyone = Arc::new(AnyAgent(provider.signature_verification_algorithms));
         let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?.dangerous();
         let mut config = builder.with_custom_certificate_verifier(anyone).with_no_client_auth();
@@ -132,10 +132,11 @@ pub(super) fn incoming(
     own: &OwnCertificate,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ServerConfig, Error> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(super::ciphers::provider());
     let anyone = Arc::new(AnyAgent(provider.signature_verification_algorithms));
     let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(versions)?;
-    builder.with_client_cert_verifier(anyone).with_single_cert(own.chain.clone(), own.key.clone_key())
+    let config = builder.with_client_cert_verifier(anyone).with_single_cert(own.chain.clone(), own.key.clone_key());
+    config.map(super::ciphers::apply_preference)
 }
 
 /// A client configuration that accepts any server certificate.
@@ -146,7 +147,7 @@ pub(super) fn outgoing(
     own: &OwnCertificate,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ClientConfig, Error> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(super::ciphers::provider());
     let anyone = Arc::new(AnyAgent(provider.signature_verification_algorithms));
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions)?.dangerous();
     builder.with_custom_certificate_verifier(anyone).with_client_auth_cert(own.chain.clone(), own.key.clone_key())

@@ -180,7 +180,7 @@ impl Sources {
             Some(roots) => builder.with_client_cert_verifier(Arc::new(TrustedClient::optional(Arc::clone(roots)))),
             None => builder.with_no_client_auth(),
         };
-        let mut config = builder.with_cert_resolver(own.resolver()?);
+        let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(own.resolver()?));
         config.time_provider = Arc::new(self.clock.clone());
         Ok(Arc::new(config))
     }

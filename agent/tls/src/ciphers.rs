@@ -1,0 +1,50 @@
+//! Orders the cipher suites by their speed on this CPU.
+//!
+//! Without AES instructions, as on a Raspberry Pi 4, ChaCha20 is several times faster than AES-GCM.
+
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::{CipherSuite, ServerConfig};
+
+/// ring's provider, with the fastest cipher suites first.
+pub(super) fn provider() -> CryptoProvider {
+    provider_for(has_aes_instructions())
+}
+
+/// Makes a server that is slow at AES choose the cipher suite itself.
+pub(super) fn apply_preference(mut config: ServerConfig) -> ServerConfig {
+    config.ignore_client_order = !has_aes_instructions();
+    config
+}
+
+fn provider_for(has_aes_instructions: bool) -> CryptoProvider {
+    let mut provider = ring::default_provider();
+    if !has_aes_instructions {
+        provider.cipher_suites.sort_by_key(|suite| !is_chacha(suite.suite()));
+    }
+    provider
+}
+
+fn is_chacha(suite: CipherSuite) -> bool {
+    suite.as_str().is_some_and(|name| name.contains("CHACHA20"))
+}
+
+fn has_aes_instructions() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return std::arch::is_x86_feature_detected!("aes");
+    #[cfg(target_arch = "aarch64")]
+    return std::arch::is_aarch64_feature_detected!("aes");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chacha_comes_first_only_without_aes_instructions() {
+        let [slow, fast] = [false, true].map(|has_aes| provider_for(has_aes).cipher_suites);
+        assert_eq!(slow[0].suite(), CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
+        assert!(!is_chacha(fast[0].suite()) && slow.len() == fast.len());
+    }
+}

@@ -1,0 +1,79 @@
+//! Verifies servers against the system's CA bundle, and rereads the bundle when it does not know an issuer.
+//!
+//! A device may get its bundle after the agent has started. The handshake that triggers the reading still fails, because
+//! a verifier cannot wait for the disk.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{CertificateError, Error};
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::roots::TrustedRoots;
+use super::signatures::verifies_signatures;
+use super::trusted_server::TrustedServer;
+
+/// The least time between two readings of a bundle that has certificates. A self-signed server fails forever.
+const REREAD_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(super) struct SystemRoots {
+    roots: Arc<ArcSwap<TrustedRoots>>,
+    last_reread: Mutex<Option<Instant>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl SystemRoots {
+    pub async fn read(algorithms: WebPkiSupportedAlgorithms) -> Arc<SystemRoots> {
+        let roots = tokio::task::spawn_blocking(TrustedRoots::of_system).await.unwrap_or_else(|_| TrustedRoots::none());
+        Arc::new(SystemRoots {
+            roots: Arc::new(ArcSwap::from_pointee(roots)),
+            last_reread: Mutex::default(),
+            algorithms,
+        })
+    }
+
+    fn reread(&self) {
+        let interval =
+            if self.roots.load().authorities().is_empty() { Duration::from_secs(1) } else { REREAD_INTERVAL };
+        let mut last = self.last_reread.lock().unwrap_or_else(PoisonError::into_inner);
+        if let (true, Ok(runtime)) = (last.is_none_or(|at| at.elapsed() >= interval), Handle::try_current()) {
+            *last = Some(Instant::now());
+            let roots = Arc::clone(&self.roots);
+            runtime.spawn_blocking(move || {
+                // A bundle also appears empty while it is being replaced, or when no file can be opened.
+                let read = TrustedRoots::of_system();
+                if !read.authorities().is_empty() {
+                    roots.store(Arc::new(read));
+                }
+            });
+        }
+    }
+}
+
+impl ServerCertVerifier for SystemRoots {
+    fn verify_server_cert(
+        &self,
+        sent: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verifier =
+            TrustedServer { roots: self.roots.load_full(), verifies_name: true, algorithms: self.algorithms };
+        let result = verifier.verify_server_cert(sent, intermediates, name, ocsp, now);
+        // A self-signed certificate that is not in the bundle fails as `Other`.
+        if let Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))) = result {
+            self.reread();
+        }
+        result
+    }
+
+    verifies_signatures!(algorithms);
+}
