@@ -23,8 +23,8 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Checks a running agent, its host and its connection to the servers, and prints each\n\
         problem with its remedy. It changes nothing, and works without a leader.\n\n\
         The checks are quorum, failure-tolerance, rpc, gossip, wan, replication, clock,\n\
-        certificates, acl, encryption, settings, disk, backups, discovery, templates, plugins\n\
-        and notifiers.\n\n\
+        certificates, acl, encryption, settings, disk, shortages, backups, discovery,\n\
+        templates, plugins and notifiers.\n\n\
         With ACLs enabled, this requires agent:read. The wan and replication checks also require\n\
         operator:read, and member names require node:read.\n\n\
         Exits with 0 if there are no problems, 1 if there are only warnings, 2 if a problem is\n\

@@ -19,6 +19,13 @@ pub enum Level {
 }
 
 impl Level {
+    /// Whether a leader rejects writes that add data. The state alone therefore never reaches the levels that fail
+    /// reads, and a restarted server has memory to load it.
+    #[must_use]
+    pub fn rejects_growth(self) -> bool {
+        self >= Level::Caches
+    }
+
     /// Whether ingress and API gateways reject new connections and requests.
     #[must_use]
     pub fn rejects_gateway_clients(self) -> bool {
@@ -37,6 +44,38 @@ impl Level {
 #[must_use]
 pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
     (open_files_max.unwrap_or(u64::MAX) / 8).clamp(1, 8192) as usize
+}
+
+/// The least memory limit. Below it, an idle agent would shed all load.
+pub const LIMIT_BYTES_MIN: u64 = 16 << 20;
+
+/// With more memory than this, an agent has no default limit, because enforcing one costs throughput.
+const SMALL_HOST_BYTES_MAX: u64 = 2 << 30;
+
+/// The memory that the kernel lets the agent use, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HostMemory {
+    /// The RAM that the kernel does not keep for itself.
+    pub total: Option<u64>,
+    /// The lowest limit of the agent's cgroup and its ancestors.
+    pub cgroup: Option<u64>,
+}
+
+impl HostMemory {
+    /// The limit to enforce. A `configured` limit that the kernel would not let the agent reach is lowered.
+    #[must_use]
+    pub fn limit(&self, configured: Option<u64>) -> Option<u64> {
+        // The host's memory is shared with other processes and the page cache.
+        let of_host = self.total.map(|total| total - (total / 8).max((total / 2).min(128 << 20)));
+        let of_cgroup = self.cgroup.map(|max| max - max / 8);
+        let default = of_host.into_iter().chain(of_cgroup).min().map(|bytes| bytes.max(LIMIT_BYTES_MIN));
+        let reachable = self.total.map(|total| total - total / 8).into_iter().chain(self.cgroup).min();
+        match configured {
+            Some(bytes) if reachable.is_none_or(|reachable| bytes <= reachable) => Some(bytes),
+            Some(bytes) => default.map(|default| default.min(bytes)),
+            None => default.filter(|bytes| *bytes <= SMALL_HOST_BYTES_MAX),
+        }
+    }
 }
 
 /// The levels, and at what share of the limit each begins, in percent.
@@ -101,6 +140,28 @@ mod tests {
         ];
         assert_eq!(told, expected);
         assert_eq!(pressure.level(), Nothing);
+    }
+
+    #[test]
+    fn the_limit_fits_the_host_and_the_cgroup() {
+        let bytes = |mib: Option<u64>| mib.map(|mib| mib << 20);
+        for (total, cgroup, configured, expected) in [
+            (Some(88), None, None, Some(44)),
+            (Some(88), None, Some(224), Some(44)),
+            (Some(88), None, Some(64), Some(64)),
+            (Some(230), Some(256), Some(224), Some(115)),
+            (Some(1024), Some(256), None, Some(224)),
+            (Some(1024), Some(256), Some(512), Some(224)),
+            (Some(1024), None, None, Some(896)),
+            (Some(8192), None, None, None),
+            (Some(8192), None, Some(4096), Some(4096)),
+            (Some(20), None, None, Some(16)),
+            (None, None, Some(32), Some(32)),
+            (None, None, None, None),
+        ] {
+            let host = HostMemory { total: bytes(total), cgroup: bytes(cgroup) };
+            assert_eq!(host.limit(bytes(configured)), bytes(expected), "{host:?} with {configured:?}");
+        }
     }
 
     #[test]

@@ -52,6 +52,13 @@ impl<T: Clone> SharedStaleCache<T> {
     }
 }
 
+impl CachedResponse {
+    /// Whether the response says that the requested data does not exist.
+    pub fn is_negative(&self) -> bool {
+        self.status == StatusCode::NOT_FOUND || self.body.trim_ascii() == b"[]"
+    }
+}
+
 impl StaleResponses {
     /// Caches a response, if it is cacheable.
     pub fn remember(&self, question: &str, response: &Response) {
@@ -60,7 +67,8 @@ impl StaleResponses {
         }
         let Some(cached) = CachedResponse::of(response) else { return };
         let size = cached.bytes();
-        self.entries().keep(self.env.now(), question.as_bytes(), cached, size);
+        let keep = if cached.is_negative() { StaleCache::keep_negative } else { StaleCache::keep };
+        keep(&mut self.entries(), self.env.now(), question.as_bytes(), cached, size);
     }
 
     /// Evicts the responses whose question ends with `suffix`.
@@ -95,7 +103,10 @@ impl StaleDnsAnswers {
                 let names = if let DnsReply::Resolve { names, .. } = &answer.head { &names[..] } else { &[] };
                 let names_size: usize = names.iter().map(|name| name.len() + size_of::<String>()).sum();
                 let size = answer.packet.len() + names_size + size_of::<DnsAnswer>();
-                self.entries().keep(self.env.now(), &key, answer.clone(), size);
+                // Bytes 6 and 7 of a DNS message count its answer records.
+                let has_records = !names.is_empty() || answer.packet.get(6..8).is_some_and(|count| count != [0, 0]);
+                let keep = if has_records { StaleCache::keep } else { StaleCache::keep_negative };
+                keep(&mut self.entries(), self.env.now(), &key, answer.clone(), size);
                 Some(answer)
             }
             Err(error) => {

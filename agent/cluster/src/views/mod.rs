@@ -91,6 +91,13 @@ impl Contents {
         self.instances()?.cursor.permissions
     }
 
+    fn is_negative(&self) -> bool {
+        match &self.data {
+            Data::Instances(view) => view.is_empty(),
+            Data::Response(response) => response.is_negative(),
+        }
+    }
+
     fn bytes(&self) -> usize {
         match &self.data {
             Data::Instances(view) => view.bytes(),
@@ -119,6 +126,10 @@ struct Slot {
 impl Slot {
     fn has_users(&self) -> bool {
         Arc::strong_count(&self.changed) > 1
+    }
+
+    fn has_data(&self) -> bool {
+        self.contents.as_ref().is_some_and(|contents| !contents.is_negative())
     }
 
     fn is_polling(&self) -> bool {
@@ -155,9 +166,10 @@ impl Table {
     }
 
     /// Evicts the least recently used of the selected views that no request is waiting on. Returns whether there was one.
+    /// Empty views go first, so that lookups of nonexistent names do not evict the views that an outage needs.
     fn evict_one(&mut self, selects: impl Fn(&ViewKey, &Slot) -> bool) -> bool {
         let unused = self.slots.iter().filter(|(key, slot)| !slot.has_users() && selects(key, slot));
-        let oldest = unused.min_by_key(|(_, slot)| slot.used).map(|(key, _)| Arc::clone(key));
+        let oldest = unused.min_by_key(|(_, slot)| (slot.has_data(), slot.used)).map(|(key, _)| Arc::clone(key));
         oldest.map(|key| self.remove(&key)).is_some()
     }
 

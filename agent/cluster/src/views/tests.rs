@@ -58,3 +58,22 @@ async fn an_unused_view_stops_polling_and_then_expires() {
     sleep(past_linger + CACHE_TTL).await;
     assert!(views.table().slots.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn nonexistent_names_do_not_evict_views_that_have_data() {
+    let (_views, subscribe) = views(4);
+    let fill = |name: &str, body: &'static str| {
+        let response = agent_http::message::Response::text(hyper::StatusCode::OK, body);
+        let data = Data::Response(CachedResponse::of_whole(&response).unwrap());
+        let contents = Arc::new(Contents { data, index: 1, expires_ms: None });
+        let subscription = subscribe(name).unwrap();
+        subscription.views.table().bytes += contents.bytes();
+        subscription.slot(|slot| slot.contents = Some(contents));
+    };
+    fill("web", "[{}]");
+    for number in 0..400 {
+        sleep(Duration::from_millis(1)).await;
+        fill(&format!("typo-{number}"), "[]");
+    }
+    assert!(subscribe("web").unwrap().has_contents());
+}

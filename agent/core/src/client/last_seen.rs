@@ -1,8 +1,9 @@
 //! A cache of the latest responses, which a client agent serves while no server is reachable.
 //!
-//! The cache is bounded in bytes and evicts the least recently used entry. Values are opaque.
+//! The cache is bounded in bytes and evicts the least recently used entry. Negative answers go first, so that lookups
+//! of nonexistent names cannot evict the answers that an outage needs. Values are opaque.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Instant;
 
@@ -15,6 +16,8 @@ pub struct StaleCache<V> {
     clock: u64,
     answers: BTreeMap<Box<[u8]>, Kept<V>>,
     by_use: BTreeMap<u64, Box<[u8]>>,
+    /// The keys of `by_use` that are negative answers.
+    negative: BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -31,7 +34,14 @@ const OVERHEAD_BYTES: usize = 192;
 impl<V: Clone> StaleCache<V> {
     /// Keeps at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        StaleCache { bytes_max, bytes: 0, clock: 0, answers: BTreeMap::new(), by_use: BTreeMap::new() }
+        StaleCache {
+            bytes_max,
+            bytes: 0,
+            clock: 0,
+            answers: BTreeMap::new(),
+            by_use: BTreeMap::new(),
+            negative: BTreeSet::new(),
+        }
     }
 
     /// Remembers an answer of `size` bytes, in place of an older one to the same question. One that alone would take
@@ -43,8 +53,8 @@ impl<V: Clone> StaleCache<V> {
             return;
         }
         while self.bytes + bytes > self.bytes_max {
-            let Some((_, oldest)) = self.by_use.first_key_value() else { break };
-            let oldest = oldest.clone();
+            let used = self.negative.first().or(self.by_use.keys().next());
+            let Some(oldest) = used.and_then(|used| self.by_use.get(used)).cloned() else { break };
             self.forget(&oldest);
         }
         self.clock += 1;
@@ -53,12 +63,21 @@ impl<V: Clone> StaleCache<V> {
         self.answers.insert(question.into(), Kept { value, bytes, used: self.clock, since: now });
     }
 
+    /// As [`StaleCache::keep`], for an answer which says that the requested data does not exist.
+    pub fn keep_negative(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
+        self.keep(now, question, value, size);
+        self.negative.extend(self.answers.get(question).map(|kept| kept.used));
+    }
+
     /// The answer to a question, and since when it is known.
     pub fn find(&mut self, question: &[u8]) -> Option<(V, Instant)> {
         let kept = self.answers.get_mut(question)?;
         self.clock += 1;
         let question = self.by_use.remove(&kept.used).unwrap_or_else(|| question.into());
         self.by_use.insert(self.clock, question);
+        if self.negative.remove(&kept.used) {
+            self.negative.insert(self.clock);
+        }
         kept.used = self.clock;
         Some((kept.value.clone(), kept.since))
     }
@@ -93,6 +112,7 @@ impl<V: Clone> StaleCache<V> {
     pub fn forget(&mut self, question: &[u8]) {
         if let Some(kept) = self.answers.remove(question) {
             self.by_use.remove(&kept.used);
+            self.negative.remove(&kept.used);
             self.bytes -= kept.bytes;
         }
     }
@@ -103,6 +123,17 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn negative_answers_are_evicted_first() {
+        let mut cache = StaleCache::new(10_000);
+        cache.keep(Instant::START, b"web", 1, 100);
+        for name in 0..400u32 {
+            cache.keep_negative(Instant::START, &name.to_be_bytes(), 0, 100);
+            assert!(cache.find(&name.to_be_bytes()).is_some());
+        }
+        assert!(cache.contains(b"web") && cache.bytes() <= 10_000);
+    }
 
     #[test]
     fn the_newest_answer_is_found_with_its_age() {

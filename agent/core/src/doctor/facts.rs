@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::alert::status::NotifierStatus;
+use crate::shortage::Shortage;
 use crate::state::tables::UnixMs;
 
 /// The state of one agent at one moment.
@@ -33,6 +34,8 @@ pub struct Facts {
     pub verifies_rpc: bool,
     /// The file systems that the agent writes to.
     pub disks: Vec<Result<Disk, Failure>>,
+    /// The resources that are short.
+    pub shortages: Vec<Shortage>,
     /// The state of scheduled backups, if they are configured.
     pub backup: Option<Backup>,
     /// The templates whose last rendering failed.

@@ -6,6 +6,7 @@ use super::Severity::{Critical, Warning};
 use super::{
     Backup, DataFault, Discoverer, Disk, Facts, Failure, Findings, Plugin, WaitingTemplate, approximately, list,
 };
+use crate::shortage::{Resource, Shortage};
 
 /// Time for a backup to complete, so that a short interval causes no false alarm.
 const BACKUP_GRACE: Duration = Duration::from_secs(60);
@@ -40,11 +41,18 @@ pub(super) fn disk(facts: &Facts, findings: &mut Findings<'_>) {
                 findings.add(
                     if *free_bytes < (total_bytes / 50).min(64 << 20) { Critical } else { Warning },
                     format!("Low disk space for {path}: {} of {} MiB free.", free_bytes >> 20, total_bytes >> 20),
-                    "Free up disk space. A server stops when it cannot write its Raft log.",
+                    "Free up disk space. A server rejects writes that do not fit.",
                 );
             }
             Ok(_) => {}
         }
+    }
+}
+
+pub(super) fn shortages(facts: &Facts, findings: &mut Findings<'_>) {
+    for Shortage { resource, detail } in &facts.shortages {
+        let severity = if *resource == Resource::PluginMemory { Warning } else { Critical };
+        findings.add(severity, format!("Resource shortage ({}): {detail}.", resource.name()), resource.remedy());
     }
 }
 

@@ -24,7 +24,7 @@ const NAMES_MAX: usize = 10;
 type Rule = fn(&Facts, &mut Findings<'_>);
 
 /// Every check, by the name that reports and `-skip` use.
-const CHECKS: [(&str, Rule); 17] = [
+const CHECKS: [(&str, Rule); 18] = [
     ("quorum", cluster::quorum),
     ("failure-tolerance", cluster::failure_tolerance),
     ("rpc", cluster::rpc),
@@ -37,6 +37,7 @@ const CHECKS: [(&str, Rule); 17] = [
     ("encryption", security::encryption),
     ("settings", host::settings),
     ("disk", host::disk),
+    ("shortages", host::shortages),
     ("backups", host::backups),
     ("discovery", host::discovery),
     ("templates", host::templates),

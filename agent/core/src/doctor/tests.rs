@@ -169,3 +169,10 @@ fn a_template_that_waits_for_vault_gets_a_vault_remedy() {
     let report = expect(&[("templates", Warning)], |facts| facts.waiting_templates.push(waiting));
     assert!(report.problems[0].remedy.contains("Vault token"), "{report:#?}");
 }
+
+#[test]
+fn a_shortage_is_reported_with_its_cause() {
+    let shortage = crate::shortage::Shortage { resource: crate::shortage::Resource::Disk, detail: "no space".into() };
+    let report = expect(&[("shortages", Critical)], |facts| facts.shortages.push(shortage));
+    assert_eq!(report.problems[0].message, "Resource shortage (disk): no space.");
+}

@@ -26,6 +26,7 @@ pub mod bundle;
 pub mod catalog;
 pub mod command;
 pub mod document;
+pub mod growth;
 pub mod inspect;
 pub mod invariants;
 pub mod kv;

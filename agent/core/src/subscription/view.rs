@@ -115,6 +115,11 @@ impl View {
         self.bytes
     }
 
+    /// Whether the view has no instances.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Whether every instance has an IP address. A DNS answer for a host name may need other records of the catalog.
     pub fn has_only_ip_addresses(&self) -> bool {
         self.host_names == 0

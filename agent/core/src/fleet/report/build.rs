@@ -57,7 +57,8 @@ impl SiteFacts<'_> {
 
     /// The part of a problem that the hub may see. The hub wrote the definitions, so it sees their errors.
     fn disclosed(&self, mut problem: Problem) -> Option<Problem> {
-        let is_local = matches!(problem.kind, ProblemKind::Template | ProblemKind::Plugin);
+        let is_shortage = problem.kind == ProblemKind::Check && problem.name.starts_with(crate::shortage::CHECK_PREFIX);
+        let is_local = is_shortage || matches!(problem.kind, ProblemKind::Template | ProblemKind::Plugin);
         if is_local && !self.may_read(Resource::Agent(&problem.node)) {
             "the error is hidden because the site's wan.hub_policy lacks agent:read".clone_into(&mut problem.detail);
         }

@@ -1,0 +1,99 @@
+//! How a server divides the free space of its disk between new data, deletions and the next Raft snapshot.
+//!
+//! The log shrinks only after a snapshot has been written next to the previous one. A server that lets its data fill
+//! that space can never free any, so it rejects growth while the space is still there.
+
+use crate::state::growth::Growth;
+
+/// The journal holds up to this much of the log, which takes new space only when it moves to the database.
+const JOURNAL_BYTES: u64 = 1 << 20;
+
+/// The database rounds an entry up to a power of two.
+const LOG_FACTOR: u64 = 2;
+
+/// Space that only deletions and updates of existing records may use.
+const RESERVE_BYTES: u64 = 256 << 10;
+
+/// The least log growth that justifies an early snapshot.
+const LOG_BYTES_MIN: u64 = 32 << 10;
+
+/// The sizes that decide what fits, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The free space of the file system.
+    pub free: u64,
+    /// The current snapshot.
+    pub snapshot: u64,
+    /// The log entries after that snapshot.
+    pub log: u64,
+}
+
+impl Usage {
+    /// The log growth between two snapshots when space is short. It limits write amplification to 16.
+    fn log_min(&self) -> u64 {
+        LOG_BYTES_MIN.max(self.snapshot / 16)
+    }
+
+    /// The free space that writes of `bytes` require; zero for writes that are always attempted.
+    pub fn required(&self, growth: Growth, bytes: u64) -> u64 {
+        let reserve = RESERVE_BYTES + (LOG_FACTOR + 1) * self.log_min();
+        let reserve = match growth {
+            Growth::Shrinks | Growth::Steady => return 0,
+            Growth::Control => reserve,
+            Growth::Data => 2 * reserve,
+        };
+        let next_snapshot = self.snapshot + self.log;
+        next_snapshot + LOG_FACTOR * self.log.min(JOURNAL_BYTES) + (LOG_FACTOR + 1) * bytes + reserve
+    }
+
+    /// Whether writes of `bytes` may be added to the log.
+    pub fn admits(&self, growth: Growth, bytes: u64) -> bool {
+        self.free >= self.required(growth, bytes)
+    }
+
+    /// Whether the log must be compacted before its usual size, so that it does not take the space for new data.
+    pub fn needs_early_snapshot(&self) -> bool {
+        let headroom = self.free.saturating_sub(self.required(Growth::Data, 0));
+        self.log > self.log_min().max(headroom / 4)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn data_is_rejected_first_and_deletions_never() {
+        let admitted = |free| {
+            let usage = Usage { free, snapshot: 10 * MIB, log: 0 };
+            [Growth::Data, Growth::Control, Growth::Steady, Growth::Shrinks].map(|growth| usage.admits(growth, 100))
+        };
+        assert_eq!(admitted(15 * MIB), [true; 4]);
+        assert_eq!(admitted(13 * MIB), [false, true, true, true]);
+        assert_eq!(admitted(10 * MIB), [false, false, true, true]);
+        assert_eq!(admitted(0), [false, false, true, true]);
+    }
+
+    #[test]
+    fn the_next_snapshot_fits_after_every_admitted_write() {
+        for (total, size) in [(3 * MIB, 100), (3 * MIB, 60_000), (31 * MIB, 20_000), (31 * MIB, 500_000)] {
+            let mut usage = Usage { free: total, snapshot: 0, log: 0 };
+            while usage.admits(Growth::Data, size) {
+                (usage.free, usage.log) = (usage.free - LOG_FACTOR * size, usage.log + size);
+                let state = usage.snapshot + usage.log;
+                assert!(usage.free >= state + RESERVE_BYTES, "{usage:?}");
+                if usage.needs_early_snapshot() {
+                    usage = Usage { free: total - state, snapshot: state, log: 0 };
+                }
+            }
+            assert!(usage.snapshot + usage.log > total / 4, "{usage:?} wastes most of {total} bytes");
+        }
+    }
+
+    #[test]
+    fn a_large_disk_needs_no_early_snapshot() {
+        assert!(!Usage { free: 1000 * MIB, snapshot: 50 * MIB, log: 50 * MIB }.needs_early_snapshot());
+    }
+}

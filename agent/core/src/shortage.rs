@@ -1,0 +1,53 @@
+//! Shortages of the host's resources, which the agent survives by failing or delaying only the work that needs them.
+
+use serde::Serialize;
+
+/// A resource that can run short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Resource {
+    /// The file system of a server's Raft data is full or does not accept writes.
+    Disk,
+    /// The agent is near its memory limit.
+    Memory,
+    /// Plugin runs wait for a share of `plugin_memory_max`.
+    PluginMemory,
+}
+
+/// The prefix of the check name under which a site reports a shortage. A hub of 0.7 knows no other kind for it.
+pub const CHECK_PREFIX: &str = "shortage:";
+
+impl Resource {
+    /// All resources.
+    pub const ALL: [Resource; 3] = [Resource::Disk, Resource::Memory, Resource::PluginMemory];
+
+    /// The name in the API, metrics and reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Resource::Disk => "disk",
+            Resource::Memory => "memory",
+            Resource::PluginMemory => "plugin-memory",
+        }
+    }
+
+    /// What the operator can do.
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Resource::Disk => {
+                "Delete KV keys or other files on that file system, or make it writable. Writes resume without a restart."
+            }
+            Resource::Memory => "Delete KV keys, reduce the number of clients, or give the agent more memory.",
+            Resource::PluginMemory => "Shorten the timeouts of plugin checks, or raise plugin_memory_max.",
+        }
+    }
+}
+
+/// A current shortage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Shortage {
+    /// The resource.
+    pub resource: Resource,
+    /// The cause and its effect.
+    pub detail: String,
+}

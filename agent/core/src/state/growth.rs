@@ -1,0 +1,166 @@
+//! Whether a command enlarges the state. A server that is short of disk space or memory rejects growth first.
+
+use super::bundle::BundleOp;
+use super::command::{CatalogVerb, DocumentOp, KvOp, Register, TxnOp};
+use super::stored::size_of_postcard;
+use super::tables::{Check, Service, fold};
+use super::{Command, State};
+
+/// The effect of a command on the size of the state, from harmless to expensive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Growth {
+    /// The command only removes data.
+    Shrinks,
+    /// The command replaces existing records, as a check result does.
+    Steady,
+    /// The command adds data that is needed to operate the cluster, such as tokens, sessions and desired state.
+    Control,
+    /// The command adds application data.
+    Data,
+}
+
+impl Command {
+    /// The effect that the command would have on `state`.
+    pub fn growth(&self, state: &State) -> Growth {
+        let worst = |growths: &mut dyn Iterator<Item = Growth>| growths.max().unwrap_or(Growth::Steady);
+        match self {
+            Command::Deregister { .. }
+            | Command::SessionDestroy { .. }
+            | Command::TombstoneReap { .. }
+            | Command::PluginRemove { .. } => Growth::Shrinks,
+            Command::Autopilot { .. } => Growth::Steady,
+            Command::SessionCreate(_) | Command::PluginSet { .. } => Growth::Control,
+            Command::PluginChunk { .. } | Command::Restore(_) | Command::Recover(_) => Growth::Data,
+            Command::Register(register) => of_register(register, state),
+            Command::Kv(op) => of_kv(op, state),
+            Command::Txn(ops) => worst(&mut ops.iter().map(|op| of_txn(op, state))),
+            Command::Documents(ops) => worst(&mut ops.iter().map(|op| of_document(op, state))),
+            Command::ApplyBundle(ops) => worst(&mut ops.iter().map(|op| of_bundle(op, state))),
+        }
+    }
+
+    /// The size of the command in the log, in bytes.
+    pub fn encoded_bytes(&self) -> u64 {
+        size_of_postcard(self) as u64
+    }
+}
+
+fn data_unless(exists: bool) -> Growth {
+    if exists { Growth::Steady } else { Growth::Data }
+}
+
+fn has_service(state: &State, node: &str, service: &Service) -> bool {
+    state.services.find(&fold(node), &service.id).is_some()
+}
+
+fn has_check(state: &State, node: &str, check: &Check) -> bool {
+    state.checks.find(&fold(node), &check.id).is_some()
+}
+
+fn of_register(Register { node, service, checks, .. }: &Register, state: &State) -> Growth {
+    if !service.iter().all(|service| has_service(state, &node.name, service)) {
+        return Growth::Data;
+    }
+    // An agent must be able to join, and the leader to record that a node has failed.
+    let is_known = |check: &Check| has_check(state, &node.name, check);
+    if state.nodes.contains_key(&fold(&node.name)) && checks.iter().all(is_known) {
+        Growth::Steady
+    } else {
+        Growth::Control
+    }
+}
+
+fn of_kv(op: &KvOp, state: &State) -> Growth {
+    match op {
+        KvOp::Delete { .. } | KvOp::DeleteCas { .. } | KvOp::DeleteTree { .. } => Growth::Shrinks,
+        KvOp::Set(write) | KvOp::Cas { write, .. } | KvOp::Lock { write, .. } | KvOp::Unlock { write, .. } => {
+            data_unless(state.kv.get(&write.key).is_some_and(|entry| write.value.len() <= entry.value.len()))
+        }
+    }
+}
+
+fn of_txn(op: &TxnOp, state: &State) -> Growth {
+    let of_verb = |verb: &CatalogVerb, exists: bool| match verb {
+        CatalogVerb::Get | CatalogVerb::Delete | CatalogVerb::DeleteCas => Growth::Shrinks,
+        CatalogVerb::Set | CatalogVerb::Cas => data_unless(exists),
+    };
+    match op {
+        TxnOp::Kv(op) => of_kv(op, state),
+        TxnOp::Node { verb, node } => of_verb(verb, state.nodes.contains_key(&fold(&node.name))),
+        TxnOp::Service { verb, service } => of_verb(verb, has_service(state, &service.node, service)),
+        TxnOp::Check { verb, check } => of_verb(verb, has_check(state, &check.node, check)),
+        TxnOp::KvGet { .. }
+        | TxnOp::KvGetOrEmpty { .. }
+        | TxnOp::KvGetTree { .. }
+        | TxnOp::KvCheckIndex { .. }
+        | TxnOp::KvCheckSession { .. }
+        | TxnOp::KvCheckNotExists { .. }
+        | TxnOp::SessionDelete { .. } => Growth::Shrinks,
+    }
+}
+
+fn of_document(op: &DocumentOp, state: &State) -> Growth {
+    match op {
+        DocumentOp::Delete { .. } | DocumentOp::Expect { .. } => Growth::Shrinks,
+        DocumentOp::Put { document, .. } => match state.document(document.collection, &document.id).value {
+            Some(stored) if document.text.len() <= stored.text.len() => Growth::Steady,
+            Some(_) | None => Growth::Control,
+        },
+    }
+}
+
+fn of_bundle(op: &BundleOp, state: &State) -> Growth {
+    match op {
+        BundleOp::Document(op) => of_document(op, state),
+        BundleOp::PutKey(..) | BundleOp::PutPlugin(..) => Growth::Control,
+        BundleOp::DeleteKey(_) | BundleOp::PrunePrefix(_) | BundleOp::RemovePlugin(_) => Growth::Shrinks,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::command::KvWrite;
+    use crate::state::tables::Node;
+    use crate::state::{Proposal, apply};
+
+    fn after(command: Command) -> State {
+        let mut state = State::default();
+        apply(&mut state, 1, &Proposal { id: 1, now_ms: 0, command });
+        state
+    }
+
+    fn set(key: &str, size: usize) -> KvOp {
+        KvOp::Set(KvWrite { key: key.to_owned(), value: vec![1; size].into(), flags: 0 })
+    }
+
+    fn register(service: &str, check: &str) -> Command {
+        let node = Node { name: "Till".into(), address: "10.0.0.1".into(), ..Node::default() };
+        let service = Service { id: service.into(), name: "web".into(), ..Service::default() };
+        let checks = vec![Check { node: "Till".into(), id: check.into(), ..Check::default() }];
+        Command::Register(Box::new(Register { node, skip_node_update: false, service: Some(service), checks }))
+    }
+
+    #[test]
+    fn a_key_grows_the_state_if_it_is_new_or_longer() {
+        let state = after(Command::Kv(set("a", 10)));
+        let delete = KvOp::DeleteTree { prefix: String::new() };
+        for (op, growth) in [
+            (set("a", 10), Growth::Steady),
+            (set("a", 11), Growth::Data),
+            (set("b", 0), Growth::Data),
+            (delete.clone(), Growth::Shrinks),
+        ] {
+            assert_eq!(Command::Txn(vec![TxnOp::Kv(delete.clone()), TxnOp::Kv(op.clone())]).growth(&state), growth);
+            assert_eq!(Command::Kv(op).growth(&state), growth);
+        }
+    }
+
+    #[test]
+    fn a_check_result_does_not_grow_the_state() {
+        let state = after(register("web-1", "alive"));
+        assert_eq!(register("web-1", "alive").growth(&state), Growth::Steady);
+        assert_eq!(register("web-1", "other").growth(&state), Growth::Control);
+        assert_eq!(register("web-2", "alive").growth(&state), Growth::Data);
+    }
+}
