@@ -248,7 +248,7 @@ impl Network for SystemNetwork {
     }
 
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
-        Box::pin(async move { Ok(tokio::net::lookup_host((name, port)).await?.collect()) })
+        Box::pin(crate::resolver::resolve(name, port))
     }
 }
 

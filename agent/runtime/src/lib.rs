@@ -7,6 +7,7 @@
 //! - [`telemetry`] has the log, request IDs and metrics. It does not use the `metrics` crate, whose recorder is global,
 //!   because the simulator runs many agents in one process. Gauges are computed on request, so nothing ticks.
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.
+//! - [`shortages`] lists the resources that are short. [`fair_queue`] shares one, as [`resolver`] does with its threads.
 //! - [`interfaces`] and [`sockaddr`] list the host's addresses and evaluate go-sockaddr expressions.
 
 pub mod accept;
@@ -17,11 +18,16 @@ pub mod dns_exchange;
 pub mod draft_file;
 pub mod durable_file;
 pub mod env;
+pub mod fair_queue;
 pub mod file_watch;
+pub mod host_memory;
 pub mod interfaces;
 pub mod mirrored;
 pub mod notify;
+pub mod open_files;
 pub mod process_group;
 pub mod reexec;
+pub mod resolver;
+pub mod shortages;
 pub mod sockaddr;
 pub mod telemetry;

@@ -27,6 +27,7 @@ pub fn with_eager_memory_release() -> io::Result<()> {
 
 /// Begins anew, with the same arguments. Returns only when it could not be done.
 pub fn restart_process() -> io::Error {
+    crate::open_files::restore_limit(Some(std::process::id()));
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
     match this_program(name, arguments) {

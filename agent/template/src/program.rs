@@ -50,7 +50,9 @@ pub fn spawn(
         let mut command = Command::new(words.first().copied().unwrap_or_default());
         command.args(words.get(1..).unwrap_or_default()).env_clear().envs(environment(&exec.env, variables));
         configure(command.kill_on_drop(true), is_shell);
-        command.spawn().map(|child| (child, is_shell)).map_err(|error| explain(exec, &error))
+        let child = command.spawn().map_err(|error| explain(exec, &error))?;
+        agent_runtime::open_files::restore_limit(child.id());
+        Ok((child, is_shell))
     };
     let [line] = &exec.command[..] else {
         return start(&exec.command.iter().map(String::as_str).collect::<Vec<_>>(), false);

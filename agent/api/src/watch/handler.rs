@@ -188,7 +188,9 @@ impl Script {
         if let Some(index) = index {
             command.env("CONSUL_INDEX", index.to_string());
         }
-        command.stdin(Stdio::piped()).spawn().map_err(|error| self.explain(&error))
+        let child = command.stdin(Stdio::piped()).spawn().map_err(|error| self.explain(&error))?;
+        agent_runtime::open_files::restore_limit(child.id());
+        Ok(child)
     }
 
     /// The process, not started.

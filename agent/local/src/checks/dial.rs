@@ -57,11 +57,13 @@ pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -
             found.ok_or_else(|| format!("dial {network}: address {network}/{port}: unknown port"))?
         }
     };
-    let lookup = tokio::net::lookup_host((host, port));
+    let lookup = agent_runtime::resolver::resolve(host, port);
     match timeout_at(deadline, lookup).await {
-        Ok(Ok(found)) => Ok(found.collect()),
-        Ok(Err(_)) => Err(format!("dial {network}: lookup {host}: no such host")),
-        Err(_) => Err(format!("dial {network}: lookup {host}: i/o timeout")),
+        Ok(Ok(found)) => Ok(found),
+        Ok(Err(error)) if error.kind() != std::io::ErrorKind::TimedOut => {
+            Err(format!("dial {network}: lookup {host}: no such host"))
+        }
+        Ok(Err(_)) | Err(_) => Err(format!("dial {network}: lookup {host}: i/o timeout")),
     }
 }
 

@@ -59,6 +59,7 @@ fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
         .process_group(0)
         .kill_on_drop(true);
     let child = command.spawn()?;
+    agent_runtime::open_files::restore_limit(child.id());
     // `command` holds the writing ends: the pipe ends only when they are closed.
     drop(command);
     Ok((child, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpStream, UdpSocket, lookup_host};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::exposition::{Gauge, Labels};
@@ -144,10 +144,11 @@ impl Link {
 }
 
 async fn connect(collector: &Collector) -> io::Result<Socket> {
+    let addresses = crate::resolver::resolve_address(&collector.address).await?;
     if collector.kind == Kind::Statsite {
-        return Ok(Socket::Connection(TcpStream::connect(&collector.address).await?));
+        return Ok(Socket::Connection(TcpStream::connect(&addresses[..]).await?));
     }
-    let to = lookup_host(&collector.address).await?.next().ok_or(io::ErrorKind::NotFound)?;
+    let to = *addresses.first().ok_or(io::ErrorKind::NotFound)?;
     let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
     socket.connect(to).await?;
     Ok(Socket::Datagrams(socket))

@@ -177,11 +177,10 @@ impl HttpTransport {
         }
         let address = self.config.address.dial_target();
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-        let stream = TcpStream::connect(&address).await.map_err(|error| match error.raw_os_error() {
-            Some(_) => failed(format!("tcp {address}: connect: {}", go::io_error(&error))),
-            // Only name resolution fails without an errno.
-            None => failed(format!("tcp: lookup {host}: no such host")),
-        })?;
+        let addresses = agent_runtime::resolver::resolve_address(&address).await;
+        let addresses = addresses.map_err(|_| failed(format!("tcp: lookup {host}: no such host")))?;
+        let stream = TcpStream::connect(&addresses[..]).await;
+        let stream = stream.map_err(|error| failed(format!("tcp {address}: connect: {}", go::io_error(&error))))?;
         let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
         match handshake(Arc::clone(tls), stream, host.trim_matches(['[', ']']), &self.config.tls.options()).await {
             Ok(session) => Ok(Box::new(session)),

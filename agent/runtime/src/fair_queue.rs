@@ -1,0 +1,191 @@
+//! Shares a bounded resource between recurring jobs, so that jobs which hang cannot starve the others.
+//!
+//! Jobs wait in the order of their arrival. The queue remembers how each job behaved last time: jobs that were slow
+//! together get at most three quarters of the capacity, and a job reserves as much as it needed.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, timeout};
+
+/// A job that runs this long is slow, and one that waits this long is delayed.
+const SLOW: Duration = Duration::from_secs(1);
+
+/// The most jobs whose last run is remembered.
+const HISTORY_MAX: usize = 4096;
+
+/// A resource that is measured in units.
+#[derive(Debug)]
+pub struct FairQueue {
+    capacity: u32,
+    all: Arc<Semaphore>,
+    slow: Arc<Semaphore>,
+    history: Mutex<BTreeMap<String, LastRun>>,
+    delayed: watch::Sender<usize>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct LastRun {
+    was_slow: bool,
+    units: u32,
+}
+
+/// Why a job gets no more units.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GrowError {
+    /// Other jobs have them. The job's next permit is large enough.
+    Busy,
+    /// The job needs more than the capacity.
+    TooLarge,
+}
+
+/// The units of a running job.
+#[derive(Debug)]
+pub struct Permit {
+    queue: Arc<FairQueue>,
+    job: String,
+    held: OwnedSemaphorePermit,
+    _slow: Option<OwnedSemaphorePermit>,
+    requested: u32,
+    needed: u32,
+    started: Instant,
+}
+
+impl FairQueue {
+    /// A queue for `capacity` units.
+    pub fn new(capacity: u32) -> Arc<FairQueue> {
+        let [all, slow] = [capacity, slow_share(capacity)].map(|units| Arc::new(Semaphore::new(units as usize)));
+        Arc::new(FairQueue { capacity, all, slow, history: Mutex::default(), delayed: watch::Sender::default() })
+    }
+
+    fn history(&self) -> MutexGuard<'_, BTreeMap<String, LastRun>> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Watches the number of jobs that have waited for more than a second.
+    pub fn delayed(&self) -> watch::Receiver<usize> {
+        self.delayed.subscribe()
+    }
+
+    /// Waits for at least `requested` units, or for all if the capacity is smaller.
+    pub async fn acquire(self: &Arc<Self>, job: String, requested: u32) -> Permit {
+        let last = self.history().get(&job).copied().unwrap_or_default();
+        let units = requested.max(last.units).min(self.capacity);
+        let take = |semaphore: &Arc<Semaphore>, units| Arc::clone(semaphore).acquire_many_owned(units);
+        let mut acquired = pin!(async {
+            let slow = match last.was_slow {
+                true => take(&self.slow, units.min(slow_share(self.capacity))).await.ok(),
+                false => None,
+            };
+            (slow, take(&self.all, units).await.expect("the semaphore is never closed"))
+        });
+        let (_slow, held) = match timeout(SLOW, &mut acquired).await {
+            Ok(permits) => permits,
+            Err(_) => {
+                let _counted = Delayed::count(&self.delayed);
+                acquired.await
+            }
+        };
+        Permit { queue: Arc::clone(self), job, held, _slow, requested, needed: 0, started: Instant::now() }
+    }
+}
+
+fn slow_share(capacity: u32) -> u32 {
+    capacity - capacity / 4
+}
+
+struct Delayed<'a>(&'a watch::Sender<usize>);
+
+impl<'a> Delayed<'a> {
+    fn count(delayed: &'a watch::Sender<usize>) -> Self {
+        delayed.send_modify(|count| *count += 1);
+        Delayed(delayed)
+    }
+}
+
+impl Drop for Delayed<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+impl Permit {
+    /// Raises the job's use to `units`, without waiting: jobs that wait while they hold units could deadlock.
+    ///
+    /// # Errors
+    /// [`GrowError`].
+    pub fn grow_to(&mut self, units: u32) -> Result<(), GrowError> {
+        if units > self.queue.capacity {
+            return Err(GrowError::TooLarge);
+        }
+        self.needed = self.needed.max(units);
+        let missing = units.saturating_sub(self.held.num_permits() as u32);
+        let Ok(more) = Arc::clone(&self.queue.all).try_acquire_many_owned(missing) else {
+            // Doubling bounds the number of restarts of a job that grows in small steps.
+            self.needed = self.needed.max(units.saturating_mul(2));
+            return Err(GrowError::Busy);
+        };
+        self.held.merge(more);
+        Ok(())
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let (run, mut history) =
+            (LastRun { was_slow: self.started.elapsed() >= SLOW, units: self.needed }, self.queue.history());
+        history.remove(&self.job);
+        if run.was_slow || run.units > self.requested {
+            if history.len() >= HISTORY_MAX {
+                history.pop_first();
+            }
+            history.insert(std::mem::take(&mut self.job), run);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn jobs_that_hang_leave_capacity_for_the_others() {
+        let queue = FairQueue::new(8);
+        for number in 0..40 {
+            let queue = queue.clone();
+            tokio::spawn(async move {
+                loop {
+                    let _running = queue.acquire(format!("hangs-{number}"), 1).await;
+                    sleep(Duration::from_secs(5)).await;
+                }
+            });
+        }
+        sleep(Duration::from_secs(61)).await;
+
+        let asked = Instant::now();
+        drop(queue.acquire("quick".to_owned(), 2).await);
+
+        assert_eq!((asked.elapsed(), *queue.delayed().borrow() > 0), (Duration::ZERO, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_that_could_not_grow_waits_for_enough_next_time() {
+        let queue = FairQueue::new(8);
+        let (other, mut first) = (queue.acquire("other".into(), 5).await, queue.acquire("job".into(), 1).await);
+        assert_eq!(
+            [3, 4, 9].map(|units| first.grow_to(units)),
+            [Ok(()), Err(GrowError::Busy), Err(GrowError::TooLarge)]
+        );
+        drop(first);
+
+        assert!(timeout(10 * SLOW, queue.acquire("job".into(), 1)).await.is_err());
+        drop(other);
+        assert_eq!(queue.acquire("job".into(), 1).await.grow_to(8), Ok(()));
+        assert_eq!(*queue.delayed().borrow(), 0);
+    }
+}

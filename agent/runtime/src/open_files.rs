@@ -1,0 +1,33 @@
+//! Raises the soft limit on open files for the agent, and restores it for the programs that the agent starts.
+//!
+//! The usual soft limit of 1,024 protects programs that use `select`, and is far too low for a gateway.
+
+use std::sync::OnceLock;
+
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
+
+/// More descriptors than this would not fit in the memory of most hosts.
+const SOFT_LIMIT_MAX: u64 = 1 << 20;
+
+static INHERITED: OnceLock<Rlimit> = OnceLock::new();
+
+/// Raises the soft limit to the hard limit. If that is not permitted, the limit stays as it is.
+pub fn raise_limit() {
+    let inherited = getrlimit(Resource::Nofile);
+    let wanted = inherited.maximum.unwrap_or(u64::MAX).min(SOFT_LIMIT_MAX);
+    if inherited.current.is_some_and(|current| current < wanted)
+        && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..inherited }).is_ok()
+    {
+        INHERITED.get_or_init(|| inherited);
+    }
+}
+
+/// Gives a process the limit that the agent inherited. Setting it between `fork` and `exec` would need `unsafe`, so a
+/// child has the higher limit during its first moments.
+pub fn restore_limit(process_id: Option<u32>) {
+    let process = process_id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+    if let (Some(process), Some(inherited)) = (process, INHERITED.get()) {
+        // This fails if the process has exited or changed its user.
+        let _ = prlimit(Some(process), Resource::Nofile, *inherited);
+    }
+}

@@ -1,0 +1,156 @@
+//! Resolves host names without using the threads that the runtime needs for file access.
+//!
+//! The C library does the lookup, so `/etc/hosts`, search domains, name service modules and a changed `resolv.conf`
+//! apply exactly as for other programs; a DNS library would imitate only some of them. Because that call cannot be
+//! canceled, each lookup has its own thread. Concurrent lookups of one name share it, and a [`FairQueue`] bounds the
+//! threads and keeps some free of names that timed out before.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::fair_queue::FairQueue;
+
+const THREADS_MAX: u32 = 32;
+const STACK_BYTES: usize = 256 << 10;
+
+/// The limit for a caller that has no shorter one, including the time in the queue.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+type Answer = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
+type Pending = watch::Receiver<Option<Answer>>;
+
+static SYSTEM: LazyLock<Arc<Resolver>> = LazyLock::new(|| Resolver::new(ask_system));
+
+/// The addresses of a host name or IP address, with `port`.
+///
+/// # Errors
+/// The name does not exist, or the lookup failed or timed out.
+pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return Ok(vec![(address, port).into()]);
+    }
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the name server did not respond");
+    let mut addresses = timeout(TIMEOUT, SYSTEM.resolve(host)).await.map_err(timed_out)??;
+    addresses.iter_mut().for_each(|address| address.set_port(port));
+    Ok(addresses)
+}
+
+/// As [`resolve`], for `HOST:PORT`.
+///
+/// # Errors
+/// As [`resolve`], or the port is missing.
+pub async fn resolve_address(address: &str) -> io::Result<Vec<SocketAddr>> {
+    let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = parts.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the address has no port"))?;
+    resolve(host.trim_matches(['[', ']']), port).await
+}
+
+struct Resolver {
+    ask: fn(&str) -> io::Result<Vec<SocketAddr>>,
+    threads: Arc<FairQueue>,
+    pending: Mutex<BTreeMap<String, Pending>>,
+}
+
+impl Resolver {
+    fn new(ask: fn(&str) -> io::Result<Vec<SocketAddr>>) -> Arc<Resolver> {
+        Arc::new(Resolver { ask, threads: FairQueue::new(THREADS_MAX), pending: Mutex::default() })
+    }
+
+    fn pending(&self) -> MutexGuard<'_, BTreeMap<String, Pending>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn resolve(self: &Arc<Self>, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let running = self.pending().get(name).cloned();
+        let mut pending = match running {
+            Some(pending) => pending,
+            None => self.start(name).await?,
+        };
+        let answer = pending.wait_for(Option::is_some).await.map_err(io::Error::other)?.clone();
+        answer.unwrap_or(Ok(Vec::new())).map_err(|(kind, message)| io::Error::new(kind, message))
+    }
+
+    async fn start(self: &Arc<Self>, name: &str) -> io::Result<Pending> {
+        // `localhost` needs no name server, so it does not wait behind names that do.
+        let permit = if is_localhost(name) { None } else { Some(self.threads.acquire(name.to_owned(), 1).await) };
+        let mut pending = self.pending();
+        if let Some(running) = pending.get(name) {
+            return Ok(running.clone());
+        }
+        let ((tx, rx), resolver, owned) = (watch::channel(None), Arc::clone(self), name.to_owned());
+        thread::Builder::new().name("resolver".to_owned()).stack_size(STACK_BYTES).spawn(move || {
+            let answer = (resolver.ask)(&owned).map_err(|error| (error.kind(), error.to_string()));
+            resolver.pending().remove(&owned);
+            drop(permit);
+            tx.send_replace(Some(answer));
+        })?;
+        pending.insert(name.to_owned(), rx.clone());
+        Ok(rx)
+    }
+}
+
+fn is_localhost(name: &str) -> bool {
+    name.strip_suffix('.').unwrap_or(name).eq_ignore_ascii_case("localhost")
+}
+
+fn ask_system(name: &str) -> io::Result<Vec<SocketAddr>> {
+    if is_localhost(name) {
+        return Ok(localhost(&String::from_utf8_lossy(&fs::read("/etc/hosts").unwrap_or_default())));
+    }
+    Ok((name, 0).to_socket_addrs()?.collect())
+}
+
+/// The addresses that a hosts file gives `localhost`, or else the loopback addresses (RFC 6761).
+fn localhost(hosts: &str) -> Vec<SocketAddr> {
+    let of_line = |line: &str| {
+        let mut words = line.split('#').next()?.split_whitespace();
+        words.next()?.parse::<IpAddr>().ok().filter(|_| words.any(is_localhost))
+    };
+    let mut addresses: Vec<IpAddr> = hosts.lines().filter_map(of_line).collect();
+    if addresses.is_empty() {
+        addresses = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    }
+    addresses.into_iter().map(|address| (address, 0).into()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::RwLock;
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn localhost_needs_no_hosts_file() {
+        let addresses = |hosts| localhost(hosts).iter().map(|address| address.ip().to_string()).collect::<Vec<_>>();
+        assert_eq!(addresses("10.0.0.1 till # localhost\n"), ["127.0.0.1", "::1"]);
+        assert_eq!(addresses("127.0.0.1\ttill LOCALHOST\r\n"), ["127.0.0.1"]);
+    }
+
+    #[test]
+    fn a_silent_name_server_blocks_neither_other_names_nor_file_access() {
+        static SILENCE: RwLock<()> = RwLock::new(());
+        static LOOKUPS: AtomicU32 = AtomicU32::new(0);
+        let resolver = Resolver::new(|name| {
+            LOOKUPS.fetch_add(1, Ordering::Relaxed);
+            let _silence = name.ends_with(".example").then(|| SILENCE.read());
+            Ok(localhost(""))
+        });
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_time().build();
+        let _silence = SILENCE.write();
+        runtime.unwrap().block_on(async {
+            for number in 0..100 {
+                let name = format!("far{}.example", number % 12);
+                assert!(timeout(Duration::ZERO, resolver.resolve(&name)).await.is_err());
+            }
+            assert!(resolver.resolve("near.lan").await.is_ok() && tokio::fs::metadata("/").await.is_ok());
+        });
+        assert!(LOOKUPS.load(Ordering::Relaxed) <= 13);
+    }
+}

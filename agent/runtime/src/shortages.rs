@@ -1,0 +1,47 @@
+//! The agent's current shortages: the one source for the log, metrics, `doctor`, the web UI and the site's report.
+
+use std::collections::BTreeMap;
+
+use agent_core::shortage::{Resource, Shortage};
+use tokio::sync::watch;
+
+/// The description of each resource that is short.
+#[derive(Debug, Default)]
+pub struct Shortages(watch::Sender<BTreeMap<Resource, String>>);
+
+impl Shortages {
+    /// Starts, updates or ends a shortage. Only its start and its end are logged and signaled.
+    pub fn set(&self, resource: Resource, detail: Option<String>) {
+        self.0.send_if_modified(|current| match detail {
+            Some(detail) => {
+                let begins = !current.contains_key(&resource);
+                if begins {
+                    tracing::warn!(resource = resource.name(), "resource shortage: {detail}");
+                }
+                current.insert(resource, detail);
+                begins
+            }
+            None => {
+                let ends = current.remove(&resource).is_some();
+                if ends {
+                    tracing::info!(resource = resource.name(), "the resource shortage has ended");
+                }
+                ends
+            }
+        });
+    }
+
+    /// The current shortages.
+    pub fn all(&self) -> Vec<Shortage> {
+        self.0
+            .borrow()
+            .iter()
+            .map(|(resource, detail)| Shortage { resource: *resource, detail: detail.clone() })
+            .collect()
+    }
+
+    /// Signals each later start or end of a shortage.
+    pub fn changes(&self) -> watch::Receiver<BTreeMap<Resource, String>> {
+        self.0.subscribe()
+    }
+}
