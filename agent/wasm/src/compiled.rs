@@ -6,7 +6,8 @@
 //! - [`own`] takes the compiler's output directly from memory.
 //! - [`Cache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
 //!   content. The key is in the same directory, readable only by this user. The MAC is verified and the code is mapped
-//!   through the same open file, so a substituted file is never mapped. Files are replaced by renaming, never written
+//!   through the same open file, so a substituted file is never mapped. Where it cannot be mapped, the same
+//!   file is read. Files are replaced by renaming, never written
 //!   in place. An attacker who can modify this user's open files can already trace the process.
 //! - [`trusted`] takes code that the operator trusts; see [`crate::Host::load_trusted`].
 
@@ -115,7 +116,13 @@ impl Cache {
         check_mac(&key, name, &mut file)?;
         let same = format!("/proc/self/fd/{}", file.as_raw_fd());
         // SAFETY: the MAC says that this program wrote this open file, and it is mapped through its descriptor; see the top.
-        let code = unsafe { Component::deserialize_file(engine, same) };
+        let code = unsafe { Component::deserialize_file(engine, same) }.or_else(|_| {
+            // The file system is mounted `noexec`, or `/proc` is missing.
+            let mut bytes = Vec::new();
+            file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
+            // SAFETY: these bytes come from the same open file.
+            unsafe { Component::deserialize(engine, bytes) }
+        });
         code.map_err(|error| io::Error::other(format!("{error:#}")))
     }
 

@@ -54,6 +54,9 @@ pub enum LoadError {
         "the precompiled plugin is incompatible with this agent ({0}): recompile it for this CPU with this version of `lictor plugin compile`"
     )]
     IncompatiblePrecompiled(String),
+    /// It was compiled ahead, and has changed since.
+    #[error("the precompiled plugin is damaged (checksum mismatch): install it again")]
+    DamagedPrecompiled,
     /// Its own description breaks a rule.
     #[error("the plugin's description is invalid: {field} {why}")]
     BadDescription {

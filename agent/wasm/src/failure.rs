@@ -32,9 +32,12 @@ pub enum FailureKind {
     /// It asked for more memory than its limit, which is this in bytes, and did not get over it.
     #[error("the plugin requested more than its {} of memory; raise limits.memory", bytes(*.0))]
     OutOfMemory(u64),
-    /// The memory of all running plugins together is used up; this is the budget in bytes.
-    #[error("the running plugins exceed their shared memory limit of {}; raise plugin_memory_max", bytes(*.0))]
+    /// This run alone needs more than the memory of all plugins, which is this in bytes.
+    #[error("the plugin needs more than the shared memory limit of {}; raise plugin_memory_max", bytes(*.0))]
     HostOutOfMemory(u64),
+    /// Other runs had the memory that this one needed. The host repeats such a run, so callers never see this.
+    #[error("the run was stopped because other plugins were using the shared memory")]
+    Starved,
     /// What came back breaks the interface: a path with `..`, too many or too large files.
     #[error("the plugin returned an invalid result: {0}")]
     InvalidResult(String),
@@ -86,6 +89,7 @@ struct Denied {
     memory_limit: bool,
     memory_budget: bool,
     budget: u64,
+    is_starved: bool,
 }
 
 impl Denials {
@@ -109,6 +113,15 @@ impl Denials {
         let mut denied = self.lock();
         denied.memory_budget = true;
         denied.budget = max;
+    }
+
+    /// Other runs have the memory that this one asked for.
+    pub(crate) fn starve(&self) {
+        self.lock().is_starved = true;
+    }
+
+    pub(crate) fn is_starved(&self) -> bool {
+        self.lock().is_starved
     }
 
     pub(crate) fn budget(&self) -> u64 {

@@ -1,5 +1,6 @@
 //! The plugin host: the engine, linker, memory budget and code cache that a process shares.
 
+use crate::checksum;
 use crate::compiled::{self, Cache};
 use crate::engine::{self, Ticker};
 use crate::error::{HostError, LoadError};
@@ -13,7 +14,7 @@ use agent_core::plugin::digest::Digest;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use wasmtime::Engine;
 use wasmtime::component::{Component, Linker};
@@ -149,12 +150,13 @@ impl Host {
         let shared = self.shared.clone();
         let loaded = off_the_runtime(move || {
             let digest = Digest::of(&compiled);
-            let native = compiled::trusted(&shared.native.engine, &compiled);
+            let compiled = checksum::verify(&compiled)?;
+            let native = compiled::trusted(&shared.native.engine, compiled);
             let (code, machine) = match native {
                 Ok(code) => (code, &shared.native),
                 Err(error) => {
                     let machine = shared.portable()?;
-                    let code = compiled::trusted(&machine.engine, &compiled);
+                    let code = compiled::trusted(&machine.engine, compiled);
                     (code.map_err(|_| LoadError::IncompatiblePrecompiled(error.root_cause().to_string()))?, machine)
                 }
             };
@@ -174,7 +176,7 @@ impl Host {
     /// says where there is one.
     pub fn compile(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
         load::is_component(component)?;
-        ahead(component, target)
+        ahead(component, target).map(checksum::append)
     }
 
     async fn plugin(
@@ -186,6 +188,11 @@ impl Host {
     ) -> Result<Plugin, LoadError> {
         let description = load::describe(&self.shared, &engine, &template).await?;
         Ok(Plugin::new(self.shared.clone(), digest, engine, template, description, begun.elapsed()))
+    }
+
+    /// Watches the number of runs that have waited for memory for more than a second.
+    pub fn delayed_runs(&self) -> watch::Receiver<usize> {
+        self.shared.budget.queue.delayed()
     }
 
     /// Memory that running plugins hold at this moment, in bytes: 0 when none runs.

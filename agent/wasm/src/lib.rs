@@ -21,6 +21,7 @@
 mod bindings;
 mod capability;
 pub mod catalog;
+mod checksum;
 mod compiled;
 mod description;
 mod directories;

@@ -1,9 +1,11 @@
 //! Per-run resource limits and the shared memory budget.
 //!
-//! [`Limits`] comes from a plugin's `limits` block. A run draws on the host's [`Budget`] as its memory grows, and
-//! returns the memory when its store is dropped, even on cancellation. `run.rs` enforces the time limits.
+//! [`Limits`] comes from a plugin's `limits` block. A run waits until the host's [`Budget`] has the memory that it
+//! is expected to need, and returns it when its store is dropped, even on cancellation.
+//! `run.rs` enforces the time limits.
 
 use crate::failure::Denials;
+use agent_runtime::fair_queue::{FairQueue, GrowError, Permit};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -64,24 +66,22 @@ impl Limits {
 pub(crate) struct Budget {
     max: u64,
     used: AtomicU64,
+    /// Measured in KiB.
+    pub(crate) queue: Arc<FairQueue>,
 }
 
 impl Budget {
     pub(crate) fn new(max: u64) -> Arc<Budget> {
-        Arc::new(Budget { max, used: AtomicU64::new(0) })
+        Arc::new(Budget { max, used: AtomicU64::new(0), queue: FairQueue::new(kib(max)) })
     }
 
     pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
+}
 
-    fn take(&self, bytes: u64) -> bool {
-        self.used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
-                used.checked_add(bytes).filter(|sum| *sum <= self.max)
-            })
-            .is_ok()
-    }
+fn kib(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
 }
 
 /// Elements of all tables of a run. CPython and SpiderMonkey need some ten thousand.
@@ -92,6 +92,7 @@ const PARTS_MAX: usize = 64;
 /// The memory of one run. What it took goes back when it is dropped, which happens with the run's store.
 pub(crate) struct Meter {
     budget: Arc<Budget>,
+    permit: Permit,
     denials: Arc<Denials>,
     max: u64,
     used: u64,
@@ -99,8 +100,16 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    pub(crate) fn new(budget: Arc<Budget>, denials: Arc<Denials>, max: u64) -> Meter {
-        Meter { budget, denials, max, used: 0, table_elements: 0 }
+    /// Waits for a share of the budget. `job` identifies the runs that behave alike.
+    pub(crate) async fn acquire(
+        budget: Arc<Budget>,
+        denials: Arc<Denials>,
+        job: String,
+        expected: u64,
+        max: u64,
+    ) -> Meter {
+        let permit = budget.queue.acquire(job, kib(expected.min(max))).await;
+        Meter { budget, permit, denials, max, used: 0, table_elements: 0 }
     }
 
     /// Memory never shrinks within a run, so what is used is the peak.
@@ -113,12 +122,16 @@ impl Meter {
             self.denials.memory_limit();
             return false;
         };
-        if !self.budget.take(by) {
-            self.denials.memory_budget(self.budget.max);
-            return false;
+        let grown = self.permit.grow_to(kib(wanted));
+        match grown {
+            Ok(()) => {
+                self.budget.used.fetch_add(by, Ordering::Relaxed);
+                self.used = wanted;
+            }
+            Err(GrowError::Busy) => self.denials.starve(),
+            Err(GrowError::TooLarge) => self.denials.memory_budget(self.budget.max),
         }
-        self.used = wanted;
-        true
+        grown.is_ok()
     }
 }
 

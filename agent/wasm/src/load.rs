@@ -5,9 +5,9 @@ use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifie
 use crate::description::{self, Description};
 use crate::error::LoadError;
 use crate::host::{Host, Shared};
-use crate::run::{Run, Start};
+use crate::run::{Run, Start, not_started, until_not_starved};
 use crate::state::RunState;
-use crate::{Grants, Limits};
+use crate::{Failure, Grants, Limits, RunReport};
 use std::sync::Arc;
 use std::time::Duration;
 use wasmtime::Engine;
@@ -129,12 +129,21 @@ fn missing_or(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Error) -> Lo
     }
 }
 
-/// Asks a plugin to describe itself, with nothing granted.
+/// Asks a plugin to describe itself, with nothing granted. Also returns the memory that its instance took.
 pub(crate) async fn describe(
     shared: &Arc<Shared>,
     engine: &Engine,
     template: &Template,
-) -> Result<Description, LoadError> {
+) -> Result<(Description, u64), LoadError> {
+    let report = until_not_starved(|| run_describe(shared, engine, template)).await;
+    Ok((description::checked(report.result.map_err(LoadError::Describe)?)?, report.usage.memory_bytes_peak))
+}
+
+async fn run_describe(
+    shared: &Arc<Shared>,
+    engine: &Engine,
+    template: &Template,
+) -> RunReport<Result<about::Description, Failure>> {
     let limits = Limits {
         memory_bytes: 128 << 20,
         cpu: Duration::from_secs(5),
@@ -150,8 +159,12 @@ pub(crate) async fn describe(
         grants: &Grants::default(),
         limits: &limits,
         catalog: None,
+        initial_bytes: 0,
     };
-    let mut run = Run::prepare(start).await.map_err(LoadError::Describe)?;
+    let mut run = match Run::prepare(start).await {
+        Ok(run) => run,
+        Err(failure) => return not_started(failure),
+    };
     let clock = run.clock.clone();
     let ended = clock
         .bound(&shared.ticker, limits.wall, async {
@@ -166,6 +179,5 @@ pub(crate) async fn describe(
             about.call_describe(store).await
         })
         .await;
-    let said = run.finish(ended).result.map_err(LoadError::Describe)?;
-    description::checked(said)
+    run.finish(ended)
 }

@@ -2,7 +2,7 @@
 
 use agent_core::plugin::release::{EngineVersion, Platform};
 
-use crate::{LoadError, compiled, engine};
+use crate::{LoadError, checksum, compiled, engine};
 
 /// Change this whenever precompiled code of the previous build stops loading: after an upgrade to another major version
 /// of wasmtime, or after a change to `engine::config`. A test loads a file that was compiled for this version.
@@ -18,6 +18,7 @@ pub const PLATFORM: Platform =
 /// # Errors
 /// The file is damaged, or was compiled for another CPU or engine version.
 pub fn check_precompiled(file: &[u8]) -> Result<(), LoadError> {
+    let file = checksum::verify(file)?;
     let load = |engine: wasmtime::Result<wasmtime::Engine>| compiled::trusted(&engine?, file).map(drop);
     load(engine::native())
         .or_else(|error| load(engine::portable()).map_err(|_| error))

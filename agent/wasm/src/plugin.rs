@@ -6,7 +6,7 @@ use crate::catalog::Catalog;
 use crate::description::Description;
 use crate::host::Shared;
 use crate::load::Template;
-use crate::run::{Interruption, Run, Start, not_started};
+use crate::run::{Interruption, Run, Start, not_started, until_not_starved};
 use crate::{
     CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
 };
@@ -59,6 +59,7 @@ struct Inner {
     name: Arc<str>,
     digest: Digest,
     description: Description,
+    initial_bytes: u64,
     loaded_in: Duration,
     states: SavedStates,
 }
@@ -75,13 +76,25 @@ impl Plugin {
         digest: Digest,
         engine: Engine,
         template: Template,
-        description: Description,
+        (description, initial_bytes): (Description, u64),
         loaded_in: Duration,
     ) -> Plugin {
         shared.in_use(digest, true);
         let name = description.name.as_str().into();
         let states = SavedStates::default();
-        Plugin { inner: Arc::new(Inner { shared, engine, template, name, digest, description, loaded_in, states }) }
+        Plugin {
+            inner: Arc::new(Inner {
+                shared,
+                engine,
+                template,
+                name,
+                digest,
+                description,
+                initial_bytes,
+                loaded_in,
+                states,
+            }),
+        }
     }
 
     /// The SHA-256 of the file it was loaded from.
@@ -124,6 +137,51 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
+        until_not_starved(|| self.check_once(grants, limits, subject, config)).await
+    }
+
+    /// Delivers one notification. `subject` names the `notify` block in log lines.
+    pub async fn notify(
+        &self,
+        grants: &Grants,
+        limits: &Limits,
+        subject: &str,
+        config: &str,
+        notification: &Notification,
+    ) -> RunReport<Result<(), Failure>> {
+        until_not_starved(|| self.notify_once(grants, limits, subject, config, notification)).await
+    }
+
+    /// Runs a discoverer once. `subject` names the `discover` block in log lines.
+    pub async fn discover(
+        &self,
+        grants: &Grants,
+        limits: &Limits,
+        subject: &str,
+        config: &str,
+    ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
+        until_not_starved(|| self.discover_once(grants, limits, subject, config)).await
+    }
+
+    /// Renders once. What was read comes back even when the render failed: it should be tried again when that changes.
+    pub async fn render(
+        &self,
+        grants: &Grants,
+        limits: &Limits,
+        subject: &str,
+        request: RenderRequest,
+        catalog: Arc<dyn Catalog>,
+    ) -> RunReport<Result<Vec<File>, Failure>> {
+        until_not_starved(|| self.render_once(grants, limits, subject, request.clone(), Arc::clone(&catalog))).await
+    }
+
+    async fn check_once(
+        &self,
+        grants: &Grants,
+        limits: &Limits,
+        subject: &str,
+        config: &str,
+    ) -> RunReport<Result<CheckOutcome, Failure>> {
         let Template { pre, check: Some(export), .. } = &self.inner.template else {
             return not_started(self.wrong_world(World::HealthCheck));
         };
@@ -140,8 +198,7 @@ impl Plugin {
         self.finish(run, key, ended).map(|outcome| Ok(results::outcome(outcome, limits)))
     }
 
-    /// Delivers one notification. `subject` names the `notify` block in log lines.
-    pub async fn notify(
+    async fn notify_once(
         &self,
         grants: &Grants,
         limits: &Limits,
@@ -165,8 +222,7 @@ impl Plugin {
         self.finish(run, key, ended).map(|sent| sent.map_err(results::reported))
     }
 
-    /// Runs a discoverer once. `subject` names the `discover` block in log lines.
-    pub async fn discover(
+    async fn discover_once(
         &self,
         grants: &Grants,
         limits: &Limits,
@@ -189,8 +245,7 @@ impl Plugin {
         self.finish(run, key, ended).map(discover::from_guest)
     }
 
-    /// Renders once. What was read comes back even when the render failed: it should be tried again when that changes.
-    pub async fn render(
+    async fn render_once(
         &self,
         grants: &Grants,
         limits: &Limits,
@@ -240,7 +295,7 @@ impl Plugin {
         key: Option<StateKey>,
         ended: Result<wasmtime::Result<T>, Interruption>,
     ) -> RunReport<Result<T, Failure>> {
-        if let (Some(key), Ok(Ok(_))) = (key, &ended) {
+        if let (Some(key), Ok(Ok(_)), false) = (key, &ended, run.is_starved()) {
             self.inner.states.set(key, std::mem::take(&mut run.store.data_mut().capabilities.state));
         }
         run.finish(ended)
@@ -254,7 +309,16 @@ impl Plugin {
         catalog: Option<Arc<dyn Catalog>>,
     ) -> Start<'a> {
         let Inner { shared, engine, name, .. } = &*self.inner;
-        Start { shared, engine, plugin: name.clone(), subject, grants, limits, catalog }
+        Start {
+            shared,
+            engine,
+            plugin: name.clone(),
+            subject,
+            grants,
+            limits,
+            catalog,
+            initial_bytes: self.inner.initial_bytes,
+        }
     }
 
     fn wrong_world(&self, needed: World) -> Failure {

@@ -42,6 +42,8 @@ pub(crate) struct Start<'a> {
     pub(crate) grants: &'a Grants,
     pub(crate) limits: &'a Limits,
     pub(crate) catalog: Option<Arc<dyn Catalog>>,
+    /// The memory that any instance of the plugin takes.
+    pub(crate) initial_bytes: u64,
 }
 
 /// A run that was prepared: call the guest with its store inside [`CpuClock::bound`], then [`Run::finish`].
@@ -62,9 +64,11 @@ pub(crate) enum Interruption {
 
 impl Run {
     pub(crate) async fn prepare(start: Start<'_>) -> Result<Run, Failure> {
-        let Start { shared, engine, plugin, subject, grants, limits, catalog } = start;
+        let Start { shared, engine, plugin, subject, grants, limits, catalog, initial_bytes } = start;
+        let (denials, job) = (Arc::new(Denials::default()), format!("{plugin}/{subject}"));
+        let meter =
+            Meter::acquire(shared.budget.clone(), denials.clone(), job, initial_bytes, limits.memory_bytes).await;
         let started = Instant::now();
-        let denials = Arc::new(Denials::default());
         let opened = SocketCount::new(limits.sockets);
         let grants = Arc::new(grants.clone());
         let lines = Lines::new(shared.settings.log.clone(), plugin, subject);
@@ -80,7 +84,6 @@ impl Run {
             lookup: lookup.clone(),
             tls,
         };
-        let meter = Meter::new(shared.budget.clone(), denials.clone(), limits.memory_bytes);
         let state = RunState {
             wasi,
             table,
@@ -102,6 +105,10 @@ impl Run {
         Ok(Run { store, clock, limits: limits.clone(), started, denials, lines })
     }
 
+    pub(crate) fn is_starved(&self) -> bool {
+        self.denials.is_starved()
+    }
+
     /// Gives back what the run held, and says what became of it.
     pub(crate) fn finish<T>(self, ended: Result<wasmtime::Result<T>, Interruption>) -> RunReport<Result<T, Failure>> {
         let Run { store, clock, limits, started, denials, lines } = self;
@@ -112,6 +119,8 @@ impl Run {
         drop(state);
         let denied = denials.clauses();
         let kind = match ended {
+            // Even a result may only describe the failed allocation.
+            _ if denials.is_starved() => Err(FailureKind::Starved),
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => Err(why(&error, &limits, &denials, &lines)),
             Err(Interruption::Cpu) => Err(FailureKind::OutOfCpu(limits.cpu)),
@@ -121,6 +130,19 @@ impl Run {
             Usage { cpu: clock.used(), wall: started.elapsed(), memory_bytes_peak, log_lines_dropped: lines.end() };
         let result = kind.map_err(|kind| Failure { kind, denied: denied.clone() });
         RunReport { result, usage, reads, denied }
+    }
+}
+
+/// Repeats a run until it has had the memory that it needed. Each repetition waits for twice as much.
+pub(crate) async fn until_not_starved<T, F>(run: impl Fn() -> F) -> RunReport<Result<T, Failure>>
+where
+    F: Future<Output = RunReport<Result<T, Failure>>>,
+{
+    loop {
+        let report = run().await;
+        if !matches!(report.result, Err(Failure { kind: FailureKind::Starved, .. })) {
+            return report;
+        }
     }
 }
 

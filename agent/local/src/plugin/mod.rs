@@ -195,6 +195,17 @@ impl Plugins {
         self.host.get().map_or(0, Host::memory_in_use)
     }
 
+    /// Watches the number of runs that wait for memory. Returns once the first plugin has been loaded.
+    pub async fn delayed_runs(&self) -> watch::Receiver<usize> {
+        let mut changes = self.changes();
+        loop {
+            if let Some(host) = self.host.get() {
+                return host.delayed_runs();
+            }
+            changes.changed().await.expect("the sender is in `self`");
+        }
+    }
+
     /// Makes a version ready to run.
     ///
     /// # Errors

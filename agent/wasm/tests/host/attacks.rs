@@ -61,6 +61,30 @@ async fn the_memory_of_all_runs_together_is_bounded() {
 }
 
 #[tokio::test]
+async fn runs_wait_for_memory_instead_of_failing() {
+    let fixture = Fixture::with(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
+    let (plugin, wall) = (fixture.load("hostile").await, Duration::from_millis(100));
+    let mut runs = tokio::task::JoinSet::new();
+    for number in 0..24 {
+        let (plugin, grows) = (plugin.clone(), number % 4 == 3);
+        runs.spawn(async move {
+            let (config, limits) = match grows {
+                true => (
+                    r#"{"do": "output", "with": "3000000"}"#,
+                    Limits { cpu: Duration::from_secs(5), ..Limits::default() },
+                ),
+                false => (r#"{"do": "sleep", "with": ""}"#, Limits { wall, ..Limits::default() }),
+            };
+            (grows, plugin.check(&nothing(), &limits, &number.to_string(), config).await)
+        });
+    }
+    for (grows, ran) in runs.join_all().await {
+        says(&ran, &[if grows { "xxx" } else { "did not finish within 100 ms" }]);
+    }
+    fixture.unharmed().await;
+}
+
+#[tokio::test]
 async fn an_overflowing_stack_a_panic_and_an_exit_say_what_they_are() {
     let fixture = Fixture::new();
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };

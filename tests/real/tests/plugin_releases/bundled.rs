@@ -69,8 +69,10 @@ fn a_block_can_require_the_bundled_plugin() {
 
     assert_eq!(wait_until_running(&site.start_server(&[block, CHECK]), &bundled)["Origin"], "bundled");
 
-    // A component is the fallback for code from another engine, unless the agent has no compiler.
-    std::fs::write(&bundled, &std::fs::read(&bundled).unwrap()[..1000]).unwrap();
+    // A component is the fallback for damaged code, unless the agent has no compiler. wasmtime would run this file.
+    let mut code = std::fs::read(&bundled).unwrap();
+    code[20_000..24_000].fill(0);
+    std::fs::write(&bundled, code).unwrap();
     wait_until_running(&site.start_server(&[block, CHECK]), &site.good(1));
     let warnings = site.run(&["validate", &site.config("edge", &[block, r#"plugin "absent" { bundled = true }"#])]);
     assert!(warnings.contains("could not use the bundled plugin"), "{warnings}");
