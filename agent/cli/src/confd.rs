@@ -112,7 +112,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     let confd = Confd {
         settings,
         data: client.template_source(),
-        host: SystemHost { addresses: host_addresses },
+        host: SystemHost { addresses: host_addresses, memory_limit: agent_runtime::host_memory::read().limit(None) },
         report: Arc::new(move |level, message: &str| log.write(level, "confd", message)),
     };
     client.wait_for(async {

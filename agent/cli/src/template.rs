@@ -146,7 +146,7 @@ fn execute(run: &Invocation, settings: Settings, sources: &Arc<Sources>) -> Resu
         settings: Arc::new(settings),
         is_dry: run.flags.bool("dry"),
         data: client.template_source(),
-        host: SystemHost { addresses: host_addresses },
+        host: SystemHost { addresses: host_addresses, memory_limit: agent_runtime::host_memory::read().limit(None) },
         variables,
         report: Arc::new(move |level, message: &str| log.write(level, "template", message)),
         renderers: None,

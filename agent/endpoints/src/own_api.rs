@@ -85,6 +85,11 @@ impl OwnApi {
         (&self.api.identity.datacenter, &self.api.identity.node_name)
     }
 
+    /// The agent's memory limit in bytes, if it has one.
+    pub fn memory_limit(&self) -> Option<u64> {
+        Some(self.api.limits.memory_bytes_max).filter(|bytes| *bytes > 0)
+    }
+
     /// The agent's plugins; `None` in the simulator.
     pub fn plugins(&self) -> Option<&Arc<Plugins>> {
         self.api.plugins.as_ref()

@@ -16,7 +16,7 @@
 //! - [`language`] does not use the `gotmpl` crate, which detects an unknown function only when it is called and reports
 //!   runtime errors without a line number. Our messages are Go's, as recorded in `tests/cases/template`.
 //! - [`notation`] writes JSON, YAML and TOML itself, because rendered files must not change after a migration.
-//! - Evaluation steps, nesting depth and output size are bounded.
+//! - Evaluation steps, nesting depth, memory and output size are bounded.
 
 pub mod answer;
 pub mod dependency;

@@ -222,3 +222,35 @@ fn a_value_that_nests_without_end_is_refused() {
         assert!(refused.contains("the value is nested more than 500 levels deep"), "{refused}");
     }
 }
+
+#[test]
+fn the_memory_of_a_render_is_bounded() {
+    let run = |source: &str| {
+        let template = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate).unwrap();
+        let render = || render(&template, None, &DependencyValues::new(), &NullHost, &Options::default());
+        language::memory::limited(Some(1 << 20), render)
+            .map(|done| done.printed)
+            .map_err(|(error, _)| error.to_string())
+    };
+    let text = r#"{{ $t := sprig_repeat 100000 "x" }}"#;
+    for source in [
+        r#"{{ range loop 6 }}{{ $t = print $t $t }}{{ end }}"#,
+        r#"{{ range $i := loop 50 }}{{ scratch.Set (print $i) (print $t $i) }}{{ end }}"#,
+        r#"{{ $m := sprig_dict }}{{ range $i := loop 50 }}{{ $_ := sprig_set $m (print $i) (print $t) }}{{ end }}"#,
+        r#"{{ range $i := loop 50000 }}{{ scratch.MapSet "m" (print $i) 1 }}{{ end }}"#,
+        r#"{{ $l := sprig_list 1 }}{{ range loop 20 }}{{ $l = sprig_list $l $l }}{{ end }}{{ $l | toJSON | len }}"#,
+        r#"{{ split "" $t | len }}"#,
+        r#"{{ sprig_splitList "" $t | len }}"#,
+        r#"{{ sprig_until 100 | sprig_join $t | len }}"#,
+        r#"{{ sprig_until 1000000 | len }}"#,
+        r#"{{ regexReplaceAll ".+" (sprig_repeat 20 "$0") $t | len }}"#,
+        r#"{{ print "[" (sprig_repeat 90000 "0,") "0]" | parseJSON | len }}"#,
+        r#"{{ define "r" }}{{ . }}{{ executeTemplate "r" . }}{{ end }}{{ template "r" $t }}"#,
+    ] {
+        let error = run(&format!("{text}{source}")).map(|printed| printed.len()).expect_err(source);
+        assert!(error.ends_with("bytes, which is the limit") || error.contains("bytes of memory"), "{source}: {error}");
+    }
+    // Freed values do not count.
+    let appends = r#"{{ range $i := loop 1000 }}{{ $t = print $t $i }}{{ end }}{{ len $t }}"#;
+    assert_eq!(run(&format!("{text}{appends}")), Ok(b"102890".to_vec()));
+}

@@ -34,9 +34,16 @@ const PRINTED_MAX: u64 = 16 << 20;
 pub struct SystemHost {
     /// Chooses addresses by an expression of go-sockaddr.
     pub addresses: fn(&str) -> Result<String, String>,
+    /// The memory limit of the process, in bytes.
+    pub memory_limit: Option<u64>,
 }
 
 impl Host for SystemHost {
+    fn memory_bytes_max(&self) -> Option<usize> {
+        // A function call briefly takes several times the size of its arguments.
+        self.memory_limit.and_then(|bytes| usize::try_from(bytes / 8).ok())
+    }
+
     fn variable(&self, name: &str) -> Option<String> {
         std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
     }
@@ -85,6 +92,7 @@ impl Host for SystemHost {
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         let failed = |reason: &str| format!("exec {program:?}: {reason}");
         let mut child = command.spawn().map_err(|error| failed(&io_error(&error)))?;
+        agent_runtime::open_files::restore_limit(Some(child.id()));
         let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         let (done, ended) = mpsc::channel();
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
@@ -178,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_plugin_gives_what_it_prints_or_says_why_not() {
-        let host = SystemHost { addresses: |_| Err("none".to_owned()) };
+        let host = SystemHost { addresses: |_| Err("none".to_owned()), memory_limit: None };
         let run = |line: &str| host.plugin("sh", &["-c".to_owned(), line.to_owned()]);
         assert_eq!(run("echo a; yes | head -c 300000 >&2"), Ok(b"a\n".to_vec()));
         assert_eq!(run("echo no >&2; exit 3"), Err("exec \"sh\": exit status 3: no".to_owned()));

@@ -101,7 +101,7 @@ async fn render(
             settings: Arc::clone(&settings),
             is_dry: false,
             data: Arc::new(AgentSource(api.clone())),
-            host: SystemHost { addresses: host_addresses },
+            host: SystemHost { addresses: host_addresses, memory_limit: api.memory_limit() },
             variables: Vec::new(),
             report: Arc::new(|level, message: &str| match level {
                 Level::Error => tracing::error!("{message}"),

@@ -6,6 +6,7 @@ use agent_compat::go::quote;
 
 use super::arguments::wrong_type;
 use super::{Dialect, Scope};
+use crate::language::memory::Charge;
 use crate::language::{Delimiters, Functions, Key, MissingKey, Refusal, Shape, Template, TemplateError, Value};
 
 /// The function that takes the elements. Only the expression of `for_each` has it.
@@ -48,6 +49,7 @@ impl ForEach {
         let elements = taken.elements;
         let wrong = |reason: String| Err(TemplateError(format!("template: destination: {reason}")));
         let (mut files, mut paths) = (Vec::new(), BTreeSet::new());
+        let mut output = Charge::default();
         for element in elements {
             // No file depends on those before it.
             scope.scratch.clear();
@@ -62,7 +64,9 @@ impl ForEach {
                     quote(&path)
                 ));
             }
-            files.push((path, template.run(&element, missing_key, scope)?));
+            let text = template.run(&element, missing_key, scope)?;
+            output.add(path.len() + text.len());
+            files.push((path, text));
         }
         Ok(files)
     }

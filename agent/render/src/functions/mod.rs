@@ -23,7 +23,7 @@ use std::sync::Arc;
 use agent_compat::go;
 
 use super::dependency::Dependency;
-use super::language::{Functions, MissingKey, Refusal, Template, TemplateError, Value};
+use super::language::{Functions, MissingKey, Refusal, Template, TemplateError, Value, memory};
 use arguments::Arguments;
 pub use confd::Keys;
 pub use each::ForEach;
@@ -36,6 +36,11 @@ const NO_CRYPTOGRAPHY: &str = "keys and certificates are not available on this h
 
 /// The host facilities that template functions use.
 pub trait Host {
+    /// The memory that one render may use, in bytes. `None` selects a limit that suits a large host.
+    fn memory_bytes_max(&self) -> Option<usize> {
+        None
+    }
+
     /// A variable of the environment.
     fn variable(&self, name: &str) -> Option<String>;
 
@@ -200,10 +205,10 @@ pub fn render(
     let mut scope = Scope::new(Dialect::ConsulTemplate, facts, &NO_KEYS, host, options);
     let missing_key = if options.error_on_missing_key { MissingKey::Refused } else { MissingKey::Zero };
     let (mut printed, mut each) = (Vec::new(), None);
-    let ran = match for_each {
+    let ran = memory::limited(host.memory_bytes_max(), || match for_each {
         None => template.run(&Value::Absent, missing_key, &mut scope).map(|text| printed = text),
         Some(for_each) => for_each.run(template, missing_key, &mut scope).map(|files| each = Some(files)),
-    };
+    });
     let mut rendering = scope.rendering;
     match ran {
         Ok(()) => (rendering.printed, rendering.each) = (printed, each),
@@ -220,7 +225,7 @@ pub fn render(
 pub fn render_keys(template: &Template, keys: &Keys, host: &dyn Host) -> Result<Vec<u8>, TemplateError> {
     let options = Options::default();
     let mut scope = Scope::new(Dialect::Confd, &NO_FACTS, keys, host, &options);
-    template.run(&Value::Absent, MissingKey::Absent, &mut scope)
+    memory::limited(host.memory_bytes_max(), || template.run(&Value::Absent, MissingKey::Absent, &mut scope))
 }
 
 static NO_FACTS: DependencyValues = DependencyValues::new();

@@ -5,19 +5,23 @@ use regex::{Captures, Regex};
 
 use super::pattern::translate;
 use super::{Function, function};
-use crate::language::{Refusal, TEXT_BYTES_MAX, Value};
+use crate::language::memory::{self, text_bytes_max};
+use crate::language::{Refusal, Value};
+
+/// The memory of one part of a text that has been split.
+pub const PART_BYTES: usize = 64;
 
 pub const FUNCTIONS: &[Function] = &[
     function("indent", 2, |_, given| {
         let (spaces, text) = (given.integer(0)?, given.text(1)?);
         let spaces = usize::try_from(spaces).map_err(|_| "indent value must be a positive integer")?;
         let lines = text.split('\n').filter(|line| !line.is_empty()).count();
-        if spaces.saturating_mul(lines.max(1)) > TEXT_BYTES_MAX {
+        if spaces.saturating_mul(lines.max(1)) > text_bytes_max() {
             return Err("the indented text is too long".into());
         }
         let indent = " ".repeat(spaces);
-        let indented = |line: &str| if line.is_empty() { String::new() } else { format!("{indent}{line}") };
-        Ok(Value::from(text.split('\n').map(indented).collect::<Vec<_>>().join("\n")))
+        let indented = |line| [if line == "\n" { "" } else { indent.as_str() }, line];
+        Ok(Value::from(text.split_inclusive('\n').flat_map(indented).collect::<String>()))
     }),
     function("join", 2, |_, given| Ok(Value::from(joined(given.list(1)?, given.bytes(0)?.bytes())?))),
     function("regexMatch", 2, |_, given| Ok(Value::Bool(expression(&given.text(0)?)?.is_match(&given.text(1)?)))),
@@ -51,8 +55,8 @@ pub const FUNCTIONS: &[Function] = &[
 
 /// Refuses a text that is longer than any template may hold, before it takes the memory.
 fn within_limit(length: usize) -> Result<(), Refusal> {
-    match length > TEXT_BYTES_MAX {
-        true => Err(format!("the result has more than {TEXT_BYTES_MAX} bytes, which is the limit").into()),
+    match length > text_bytes_max() {
+        true => Err(format!("the result has more than {} bytes, which is the limit", text_bytes_max()).into()),
         false => Ok(()),
     }
 }
@@ -86,10 +90,10 @@ pub fn replaced(text: &str, from: &str, to: &str, count: usize) -> Result<String
 /// A text with all replaced that an expression finds. `$1` stands for what its first group has found.
 pub fn replaced_by_pattern(pattern: &str, text: &str, to: &str) -> Result<String, Refusal> {
     let (pattern, mut length) = (expression(pattern)?, text.len());
-    let mut refused = Ok(());
+    let (mut refused, references) = (Ok(()), to.matches('$').count());
     let new = pattern.replace_all(text, |found: &Captures<'_>| {
         let mut new = String::new();
-        if refused.is_ok() {
+        if refused.is_ok() && memory::admits(references.saturating_mul(found[0].len())) {
             found.expand(to, &mut new);
             length = length.saturating_add(new.len());
             refused = within_limit(length);
@@ -103,7 +107,7 @@ pub fn replaced_by_pattern(pattern: &str, text: &str, to: &str) -> Result<String
 /// The parts of a text; none of an empty one. An empty separator parts its characters.
 pub fn split(text: &str, separator: &str) -> Vec<String> {
     match (text, separator) {
-        ("", _) => Vec::new(),
+        _ if text.is_empty() || !memory::admits(text.matches(separator).count() * PART_BYTES) => Vec::new(),
         (text, "") => text.chars().map(String::from).collect(),
         (text, separator) => text.split(separator).map(str::to_owned).collect(),
     }

@@ -1,13 +1,14 @@
 //! The language of Go's package `text/template`.
 //!
 //! Implements its syntax, values, printing and built-in functions. The caller supplies other functions through
-//! [`Functions`]. Behavior matches Go, including whitespace and error messages. Unlike in Go, execution steps and
-//! output size are bounded.
+//! [`Functions`]. Behavior matches Go, including whitespace and error messages. Unlike in Go, execution steps,
+//! memory and output size are bounded.
 
 mod builtin;
 mod compare;
 mod edits;
 mod lexer;
+pub(crate) mod memory;
 mod parser;
 mod print;
 mod printf;
@@ -21,9 +22,6 @@ pub use printf::printf;
 pub use value::{Key, Map, Record, Shape, Text, Value, record_matches};
 
 use parser::Templates;
-
-/// The largest text that a template prints or holds, in bytes.
-pub const TEXT_BYTES_MAX: usize = 64 << 20;
 
 /// The strings that open and close an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,7 +141,7 @@ impl Template {
         missing_key: MissingKey,
         functions: &mut dyn Functions,
     ) -> Result<Vec<u8>, TemplateError> {
-        run::run(self, data, missing_key, functions)
+        memory::limited(None, || run::run(self, data, missing_key, functions))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use agent_compat::go::{self, Notation, format_float};
 
-use super::TEXT_BYTES_MAX;
+use super::memory::text_bytes_max;
 use super::print::{print_key, print_within, separated};
 use super::value::Value;
 
@@ -265,7 +265,7 @@ fn text_of(bytes: &[u8], verb: char, layout: &Layout) -> Option<Vec<u8>> {
 /// Fills a field up to its width, counted in characters.
 fn pad(written: &[u8], layout: Layout, out: &mut Vec<u8>) {
     // It is refused once it is done: a long list of wide fields must not take all memory before that.
-    if out.len() > TEXT_BYTES_MAX {
+    if out.len() > text_bytes_max() {
         return;
     }
     let length = String::from_utf8_lossy(written).chars().count();

@@ -3,10 +3,11 @@
 use agent_compat::go;
 
 use super::edits::Edits;
+use super::memory::{self, Charge, text_bytes_max};
 use super::redact::redact;
 use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
 use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, too_deep};
-use super::{Functions, MissingKey, Refusal, TEXT_BYTES_MAX, Template, TemplateError, builtin, print};
+use super::{Functions, MissingKey, Refusal, Template, TemplateError, builtin, print};
 
 /// How deep templates and actions may run within each other.
 const DEPTH_MAX: usize = 250;
@@ -35,6 +36,7 @@ pub fn run(
         edits: Edits::default(),
     };
     run.template(&template.name, data, Span::default())?;
+    run.check_memory(Span::default())?;
     Ok(run.printed)
 }
 
@@ -72,7 +74,11 @@ impl<'t> Run<'t, '_> {
             None => written.to_owned(),
         };
         let (file, running) = (&self.template.name, go::quote(self.name));
-        let reason = reason.as_ref();
+        // Values are empty once the limit is exceeded, which causes misleading errors.
+        let exceeded = memory::is_exceeded().then(|| {
+            format!("the template needs more than {} bytes of memory, which is the limit", memory::bytes_max())
+        });
+        let reason = exceeded.as_deref().unwrap_or(reason.as_ref());
         if self.functions.holds_secrets() {
             // The action is omitted too, because it may contain the data of a write.
             return Err(TemplateError(format!("template: {file}:{line}:{column}: {}", redact(reason))));
@@ -121,6 +127,7 @@ impl<'t> Run<'t, '_> {
                 let value = self.pipeline(pipeline, dot)?;
                 if pipeline.variables.is_empty() {
                     let value = self.edits.deep(&value).or_else(|reason| self.fail(pipeline.at, reason))?;
+                    self.check_printed_size(pipeline.at, std::slice::from_ref(&value))?;
                     print::print(&value, &mut self.printed);
                 }
             }
@@ -146,10 +153,26 @@ impl<'t> Run<'t, '_> {
         if self.steps > STEPS_MAX {
             return self.fail(at, format!("rendering stopped after {STEPS_MAX} steps: shorten the template's loops"));
         }
-        if self.printed.len() > TEXT_BYTES_MAX {
-            return self.fail(at, format!("the template printed more than {TEXT_BYTES_MAX} bytes, which is the limit"));
+        if self.printed.len() > text_bytes_max() {
+            let max = text_bytes_max();
+            return self.fail(at, format!("the template printed more than {max} bytes, which is the limit"));
         }
-        Ok(())
+        self.check_memory(at)
+    }
+
+    fn check_memory(&self, at: Span) -> Result<(), TemplateError> {
+        if memory::is_exceeded() { self.fail(at, "") } else { Ok(()) }
+    }
+
+    /// Fails before values are printed or encoded that would expand beyond the limit.
+    fn check_printed_size(&self, at: Span, values: &[Value]) -> Result<(), TemplateError> {
+        // Indentation grows with the depth.
+        let indented = |value: &Value| value.printed_bytes().saturating_mul(1 + value.depth() / 8);
+        let (bytes, max) = (values.iter().map(indented).fold(0, usize::saturating_add), memory::bytes_max() / 2);
+        if bytes > max {
+            return self.fail(at, format!("the values expand to more than {max} bytes, which is the limit"));
+        }
+        self.check_memory(at)
     }
 
     fn branch(&mut self, node: &'t Node, branch: &'t Branch, dot: &Value) -> Result<Flow, TemplateError> {
@@ -413,6 +436,7 @@ impl<'t> Run<'t, '_> {
             _ => return self.fail(at, "executeTemplate takes a template name and an optional data argument"),
         };
         let printed = std::mem::take(&mut self.printed);
+        let _outer_output = Charge::new(printed.len());
         self.template(&name.chars(), &data, at)?;
         let text = std::mem::replace(&mut self.printed, printed);
         Ok(Value::from(text))
@@ -426,15 +450,19 @@ impl<'t> Run<'t, '_> {
         arguments: &[Value],
     ) -> Result<Value, TemplateError> {
         let current: Result<Vec<Value>, String> = arguments.iter().map(|value| self.edits.deep(value)).collect();
+        if let (Ok(arguments), false) = (&current, matches!(full_name, "len" | "index")) {
+            self.check_printed_size(at, arguments)?;
+        }
         let given = current.map_err(Refusal::Failed).and_then(|arguments| match builtin::knows(full_name) {
             true => builtin::call(full_name, &arguments),
             false => self.functions.call(full_name, &arguments),
         });
+        self.check_memory(at)?;
+        let max = text_bytes_max();
         match given {
-            Ok(Value::Text(text)) if text.bytes().len() > TEXT_BYTES_MAX => self.fail(
-                at,
-                format!("error calling {name}: the result has more than {TEXT_BYTES_MAX} bytes, which is the limit"),
-            ),
+            Ok(Value::Text(text)) if text.bytes().len() > max => {
+                self.fail(at, format!("error calling {name}: the result has more than {max} bytes, which is the limit"))
+            }
             Ok(value) if value.depth() > NESTED_MAX => self.fail(at, format!("error calling {name}: {}", too_deep())),
             Ok(value) => Ok(match arguments.first() {
                 Some(original) if self.functions.modifies_map(full_name) => self.edits.record(original, value),

@@ -7,8 +7,17 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::memory::{self, Charge};
+
+/// The memory of a text beside its bytes, and of an entry of a map beside its key and value.
+const TEXT_OVERHEAD_BYTES: usize = 32;
+const ENTRY_BYTES: usize = 96;
+
+/// The printed size of a number, or of the punctuation around a value.
+const SCALAR_BYTES: usize = 8;
+
 /// Text, which may hold any bytes: what is in the key/value store comes out as it went in.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Text {
     bytes: Arc<[u8]>,
     is_number: bool,
@@ -18,7 +27,9 @@ impl Text {
     /// Go's `json.Number`: a string for functions and comparisons, but a number in JSON, YAML and TOML.
     #[must_use]
     pub fn number(number: &serde_json::Number) -> Text {
-        Text { is_number: true, ..Text::from(number.to_string()) }
+        let mut text = Text::from(number.to_string());
+        text.is_number = true;
+        text
     }
 
     /// Whether this is a [`Text::number`].
@@ -68,7 +79,23 @@ impl fmt::Debug for Text {
 
 impl<T: AsRef<[u8]>> From<T> for Text {
     fn from(bytes: T) -> Text {
-        Text { bytes: Arc::from(bytes.as_ref()), is_number: false }
+        let bytes = if memory::admits(bytes.as_ref().len()) { bytes.as_ref() } else { &[] };
+        memory::allocate(bytes.len() + TEXT_OVERHEAD_BYTES);
+        Text { bytes: Arc::from(bytes), is_number: false }
+    }
+}
+
+impl Default for Text {
+    fn default() -> Text {
+        Text::from("")
+    }
+}
+
+impl Drop for Text {
+    fn drop(&mut self) {
+        if Arc::strong_count(&self.bytes) == 1 {
+            memory::free(self.bytes.len() + TEXT_OVERHEAD_BYTES);
+        }
     }
 }
 
@@ -115,6 +142,8 @@ pub const DEPTH_MAX: usize = 500;
 pub struct List {
     items: Vec<Value>,
     depth: usize,
+    printed_bytes: usize,
+    _charge: Charge,
 }
 
 impl Deref for List {
@@ -133,6 +162,8 @@ pub struct Map {
     /// What a key that is not in it gives: the zero value of Go's type.
     pub absent: Value,
     depth: usize,
+    printed_bytes: usize,
+    charge: Charge,
     pub(super) identity: Identity,
 }
 
@@ -164,7 +195,15 @@ impl Map {
             return Err(too_deep());
         }
         self.depth = depth;
-        self.entries.insert(key, value);
+        let key_bytes = key.value().printed_bytes();
+        self.printed_bytes = self.printed_bytes.saturating_add(value.printed_bytes());
+        self.printed_bytes = match self.entries.insert(key, value) {
+            Some(old) => self.printed_bytes.saturating_sub(old.printed_bytes()),
+            None => {
+                self.charge.add(ENTRY_BYTES);
+                self.printed_bytes.saturating_add(key_bytes)
+            }
+        };
         Ok(())
     }
 }
@@ -191,6 +230,8 @@ pub struct Record {
     /// The values of its fields, in the same order.
     pub values: Vec<Value>,
     depth: usize,
+    printed_bytes: usize,
+    _charge: Charge,
 }
 
 impl Record {
@@ -209,6 +250,10 @@ impl PartialEq for Record {
 
 fn depth_around<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
     1 + values.into_iter().map(Value::depth).max().unwrap_or(0)
+}
+
+fn printed_bytes_around<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
+    values.into_iter().map(Value::printed_bytes).fold(SCALAR_BYTES, usize::saturating_add)
 }
 
 /// Anything that a template can hold. Cheap to clone.
@@ -246,9 +291,10 @@ impl Value {
     /// A list.
     #[must_use]
     pub fn list(items: impl IntoIterator<Item = Value>) -> Value {
-        let items: Vec<Value> = items.into_iter().collect();
-        let depth = depth_around(&items);
-        Value::List(Arc::new(List { items, depth }))
+        let mut charge = Charge::new(size_of::<List>());
+        let items: Vec<Value> = items.into_iter().take_while(|_| charge.add(size_of::<Value>())).collect();
+        let (depth, printed_bytes) = (depth_around(&items), printed_bytes_around(&items));
+        Value::List(Arc::new(List { items, depth, printed_bytes, _charge: charge }))
     }
 
     /// A list of texts.
@@ -267,7 +313,10 @@ impl Value {
     #[must_use]
     pub fn map_of(entries: BTreeMap<Key, Value>, absent: Value) -> Value {
         let depth = depth_around(entries.values());
-        Value::Map(Arc::new(Map { entries, absent, depth, identity: Identity::new() }))
+        let key_bytes = entries.keys().map(|key| key.value().printed_bytes());
+        let printed_bytes = key_bytes.fold(printed_bytes_around(entries.values()), usize::saturating_add);
+        let charge = Charge::new(size_of::<Map>() + entries.len().next_multiple_of(8) * ENTRY_BYTES);
+        Value::Map(Arc::new(Map { entries, absent, depth, printed_bytes, charge, identity: Identity::new() }))
     }
 
     /// A struct.
@@ -275,7 +324,21 @@ impl Value {
     pub fn record(shape: &'static Shape, values: Vec<Value>) -> Value {
         debug_assert_eq!(shape.fields.len(), values.len(), "{}", shape.name);
         let depth = depth_around(&values);
-        Value::Record(Arc::new(Record { shape, values, depth }))
+        let (printed_bytes, _charge) = (printed_bytes_around(&values), Charge::new(size_of_val(&*values)));
+        Value::Record(Arc::new(Record { shape, values, depth, printed_bytes, _charge }))
+    }
+
+    /// About how long the value is when printed. Shared parts count each time, so this can far exceed its memory.
+    pub(super) fn printed_bytes(&self) -> usize {
+        match self {
+            Value::Text(text) => text.bytes().len() + SCALAR_BYTES,
+            Value::List(list) => list.printed_bytes,
+            Value::Map(map) => map.printed_bytes,
+            Value::Record(record) => record.printed_bytes,
+            // The encoders write at most this many numbers.
+            Value::Numbers(start, end) => end.saturating_sub(*start).clamp(1, 1 << 20) as usize * SCALAR_BYTES,
+            _ => SCALAR_BYTES,
+        }
     }
 
     /// How many lists, maps and structs are within each other.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use agent_compat::go::{self, Notation, format_float};
 
-use crate::language::{Key, Value};
+use crate::language::{Key, Value, memory};
 
 /// How JSON is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -146,6 +146,11 @@ fn float(number: f64) -> Result<String, String> {
 /// # Errors
 /// In the words of Go's decoder.
 pub fn read(text: &str) -> Result<Value, String> {
+    // An upper bound for the parser's tree, which the limit does not count.
+    let tree_bytes = text.matches([',', '[']).count() * 64 + text.matches('{').count() * 512;
+    if !memory::admits(tree_bytes) {
+        return Ok(Value::Nil);
+    }
     let value: serde_json::Value = serde_json::from_str(text).map_err(|error| go::json_error(text, &error))?;
     Ok(value_of(&value))
 }

@@ -413,7 +413,7 @@ impl Builder {
 
     fn add(&mut self, value: Value, anchor: usize, size: usize) -> Result<(), String> {
         self.values += size;
-        if self.values > VALUES_MAX {
+        if self.values > VALUES_MAX || !crate::language::memory::admits(self.values * size_of::<Value>()) {
             return Err(format!("the document has more than {VALUES_MAX} values"));
         }
         if anchor > 0 {

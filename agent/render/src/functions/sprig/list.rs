@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use super::super::text::{PART_BYTES, joined};
 use super::super::{ANY, Function, function, variadic};
-use crate::language::{Key, Refusal, Value, shown};
+use crate::language::{Key, Refusal, Value, memory, shown};
 
 /// The longest list that a function makes.
 const ITEMS_MAX: i64 = 1 << 20;
@@ -28,8 +29,8 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::list(given.list(0)?.split_last().map_or(&[][..], |(_, rest)| rest).iter().cloned()))
     }),
     function("join", 2, |_, given| {
-        let items = given.list(1)?.iter().map(shown);
-        Ok(Value::from(items.collect::<Vec<_>>().join(&given.text(0)?)))
+        let items: Vec<Value> = given.list(1)?.iter().map(|item| Value::from(shown(item))).collect();
+        Ok(Value::from(joined(&items, given.text(0)?.as_bytes())?))
     }),
     function("last", 1, |_, given| Ok(given.list(0)?.last().cloned().unwrap_or(Value::Nil))),
     variadic("list", 0, ANY, |_, given| Ok(Value::list(given.0.iter().cloned()))),
@@ -104,7 +105,7 @@ fn parts<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Iterator<It
 /// Parts by the names `_0`, `_1` and so on.
 fn numbered<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, Refusal> {
     let mut named = BTreeMap::new();
-    for (place, part) in parts.enumerate() {
+    for (place, part) in parts.enumerate().take_while(|(place, _)| memory::admits(place * PART_BYTES)) {
         if place as i64 >= ITEMS_MAX {
             return Err(format!("cannot create a dictionary with more than {ITEMS_MAX} entries").into());
         }
@@ -124,6 +125,9 @@ pub fn steps(start: i64, end: i64, step: i64) -> Result<Vec<Value>, Refusal> {
     let count = (i128::from(end) - i128::from(start)).abs() / i128::from(step).abs();
     if count > i128::from(ITEMS_MAX) {
         return Err(format!("cannot create a list of more than {ITEMS_MAX} numbers").into());
+    }
+    if !memory::admits(count as usize * PART_BYTES) {
+        return Ok(Vec::new());
     }
     let next = |number: &i64| number.checked_add(step).filter(|next| if step > 0 { *next < end } else { *next > end });
     Ok(std::iter::successors(Some(start), next).map(Value::Int).collect())

@@ -4,9 +4,10 @@ use agent_compat::go;
 
 use super::super::arguments::Arguments;
 use super::super::pattern::quote_meta;
-use super::super::text::{expression, replaced, replaced_by_pattern};
+use super::super::text::{PART_BYTES, expression, replaced, replaced_by_pattern};
 use super::super::{ANY, Function, function, variadic};
-use crate::language::{Refusal, TEXT_BYTES_MAX, Value, shown};
+use crate::language::memory::{self, text_bytes_max};
+use crate::language::{Refusal, Value, shown};
 
 pub const FUNCTIONS: &[Function] = &[
     function("hello", 0, |_, _| Ok(Value::from("Hello!"))),
@@ -73,7 +74,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("repeat", 2, |_, given| {
         let (count, text) = (size(given, 0)?, given.text(1)?);
-        if text.len().saturating_mul(count) > TEXT_BYTES_MAX {
+        if text.len().saturating_mul(count) > text_bytes_max() {
             return Err("the repeated text is too long: lower the repeat count".into());
         }
         Ok(Value::from(text.repeat(count)))
@@ -161,7 +162,7 @@ fn quoted(given: &Arguments<'_>, quote: fn(&str) -> String) -> String {
 /// Every line, the empty ones too, behind so many spaces.
 fn indented(given: &Arguments<'_>) -> Result<String, Refusal> {
     let (spaces, text) = (size(given, 0)?, given.text(1)?);
-    if spaces.saturating_mul(text.matches('\n').count() + 1) > TEXT_BYTES_MAX {
+    if spaces.saturating_mul(text.matches('\n').count() + 1) > text_bytes_max() {
         return Err("the indented text is too long".into());
     }
     let indent = " ".repeat(spaces);
@@ -171,6 +172,9 @@ fn indented(given: &Arguments<'_>) -> Result<String, Refusal> {
 /// The words of a name such as `FirstName`, `first_name` or `first name`.
 fn words(name: &str) -> Vec<String> {
     let mut words: Vec<String> = Vec::new();
+    if !memory::admits(name.len() / 2 * PART_BYTES) {
+        return words;
+    }
     let letters: Vec<char> = name.chars().collect();
     let mut begins = true;
     for (place, letter) in letters.iter().enumerate() {
@@ -208,7 +212,7 @@ fn wrapped(text: &str, width: usize, end: &str) -> Result<String, Refusal> {
         }
         out.push_str(word);
         column += length;
-        if out.len() > TEXT_BYTES_MAX {
+        if out.len() > text_bytes_max() {
             return Err("the text exceeds the size limit after line wrapping".into());
         }
     }

@@ -1,0 +1,114 @@
+//! Bounds the memory of one render.
+//!
+//! Values are shared, so their sizes cannot be added up. Instead, each value counts its allocation when it is created
+//! and when it is freed. A render never leaves its thread, so the count is thread-local. Once the limit is exceeded,
+//! new values are empty and the evaluator fails at its next step, which spares every function an error path.
+
+use std::cell::Cell;
+
+/// The limit of a render on a host that sets none, in bytes.
+const DEFAULT_BYTES_MAX: usize = 512 << 20;
+
+/// The largest text on any host, in bytes.
+const TEXT_BYTES_MAX: usize = 64 << 20;
+
+#[derive(Clone, Copy)]
+struct Budget {
+    max: usize,
+    used: usize,
+    is_exceeded: bool,
+}
+
+thread_local! {
+    static BUDGET: Cell<Option<Budget>> = const { Cell::new(None) };
+}
+
+/// Runs `render` under a limit. Within another call, the outer limit applies.
+pub fn limited<T>(bytes_max: Option<usize>, render: impl FnOnce() -> T) -> T {
+    struct Reset;
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            BUDGET.set(None);
+        }
+    }
+    let _reset = BUDGET.get().is_none().then(|| {
+        let max = bytes_max.unwrap_or(usize::MAX).min(DEFAULT_BYTES_MAX);
+        BUDGET.set(Some(Budget { max, used: 0, is_exceeded: false }));
+        Reset
+    });
+    render()
+}
+
+fn update(change: impl FnOnce(&mut Budget)) {
+    if let Some(mut budget) = BUDGET.get() {
+        change(&mut budget);
+        BUDGET.set(Some(budget));
+    }
+}
+
+/// The limit of the current render, in bytes.
+pub fn bytes_max() -> usize {
+    BUDGET.get().map_or(DEFAULT_BYTES_MAX, |budget| budget.max)
+}
+
+/// The largest text that the current render may print or hold, in bytes.
+pub fn text_bytes_max() -> usize {
+    TEXT_BYTES_MAX.min(bytes_max() / 2)
+}
+
+/// Whether the current render has exceeded its limit.
+pub fn is_exceeded() -> bool {
+    BUDGET.get().is_some_and(|budget| budget.is_exceeded)
+}
+
+/// Whether `bytes` more fit. If not, the render fails, and the caller may return any value.
+pub fn admits(bytes: usize) -> bool {
+    update(|budget| budget.is_exceeded |= budget.used.saturating_add(bytes) > budget.max);
+    !is_exceeded()
+}
+
+pub(super) fn allocate(bytes: usize) {
+    admits(bytes);
+    update(|budget| budget.used += bytes);
+}
+
+pub(super) fn free(bytes: usize) {
+    update(|budget| budget.used = budget.used.saturating_sub(bytes));
+}
+
+/// Memory that counts toward the limit until this is dropped. Comparisons ignore it.
+#[derive(Debug, Default)]
+pub struct Charge(usize);
+
+impl Charge {
+    /// Counts `bytes`.
+    pub fn new(bytes: usize) -> Charge {
+        allocate(bytes);
+        Charge(bytes)
+    }
+
+    /// Counts `bytes` more. Returns whether the render is within its limit.
+    pub fn add(&mut self, bytes: usize) -> bool {
+        allocate(bytes);
+        self.0 += bytes;
+        !is_exceeded()
+    }
+}
+
+impl Clone for Charge {
+    fn clone(&self) -> Charge {
+        Charge::new(self.0)
+    }
+}
+
+impl PartialEq for Charge {
+    fn eq(&self, _: &Charge) -> bool {
+        true
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        free(self.0);
+    }
+}
