@@ -93,6 +93,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A template, its data source or its command fails at {{ $labels.instance }}. See /v1/agent/templates."
+      - alert: LictorResourceShortage
+        expr: consul_agent_shortage > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is short of {{ $labels.resource }}. Run lictor doctor."
       - alert: LictorSiteOffline
         expr: max by (job, site) (consul_site_up) == 0
         for: 15m

@@ -37,6 +37,7 @@ pub fn sync_result(outcome: Result<Reply, WriteError>) -> SyncResult {
     match outcome {
         Ok(Reply::Refused(refusal)) => SyncResult::Failed(refusal.to_string()),
         Ok(Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_)) => SyncResult::Done,
+        Err(error @ WriteError::Rejected(_)) => SyncResult::Deferred(error.to_string()),
         Err(error) => SyncResult::Failed(error.to_string()),
     }
 }

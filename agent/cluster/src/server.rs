@@ -51,6 +51,9 @@ impl From<ServerError> for ApiError {
     fn from(error: ServerError) -> ApiError {
         match error {
             ServerError::Conflict => ApiError::new(StatusCode::CONFLICT, error.to_string()),
+            ServerError::Write(WriteError::Rejected(_)) => {
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+            }
             _ => ApiError::internal(error.to_string()),
         }
     }

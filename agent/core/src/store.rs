@@ -86,7 +86,7 @@ impl Store {
         self.readiness.store(readiness as u8, Ordering::Release);
     }
 
-    /// Advances the readiness. It never goes back while the server runs.
+    /// Advances the readiness. It goes back only if the server's disk stops accepting writes.
     pub fn advance_readiness(&self, readiness: Readiness) {
         // Avoids a write to memory that every request reads.
         if !self.is_ready() {

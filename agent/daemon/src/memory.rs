@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use agent_core::pressure::{Level, Pressure};
+use agent_core::shortage::Resource;
 use agent_endpoints::Api;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -41,6 +42,7 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
         };
         if let Some(level) = pressure.step(resident_bytes) {
             api.shedding.set(level);
+            report(api, level, limit_bytes);
             match level {
                 Level::None => tracing::info!(
                     resident_bytes,
@@ -57,6 +59,21 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
             forget_dns();
         }
     }
+}
+
+fn report(api: &Api, level: Level, limit_bytes: u64) {
+    if let Api::Server(server) = api {
+        server.consensus.set_memory_short(level.rejects_growth());
+    }
+    let effect = match level {
+        Level::None => None,
+        Level::Caches => matches!(api, Api::Server(_)).then_some("new data"),
+        Level::BlockingQueries => Some("new data and blocking queries"),
+        Level::Requests => Some("most requests"),
+    };
+    let describe =
+        |effect| format!("the agent is near its memory limit of {} MiB, and rejects {effect}", limit_bytes >> 20);
+    api.shortages.set(Resource::Memory, effect.map(describe));
 }
 
 /// What is in memory of this process. The file is the kernel's tables, not a disk's: reading it waits for nothing.

@@ -43,6 +43,10 @@ impl AgentRequests {
     /// Counts a request against `limits.request_limits`.
     fn admit(&self, budget: Budget) -> Result<(), String> {
         let api = &self.api;
+        // A client agent tries another server after an error.
+        if api.consensus.substitute().is_some() {
+            return Err("this server's disk accepts no writes".to_owned());
+        }
         api.limits.rates.admit(budget, api.env.now(), &api.metrics).map_err(|error| error.to_string())
     }
 }

@@ -117,6 +117,8 @@ pub struct AgentApi {
     pub access: Arc<AccessControl>,
     /// Rejects requests under memory pressure.
     pub shedding: LoadShedding,
+    /// The resources that are short.
+    pub shortages: agent_runtime::shortages::Shortages,
     /// The login sessions of the web UI.
     pub sessions: Sessions,
     /// The pending events that streams share.

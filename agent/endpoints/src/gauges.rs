@@ -187,6 +187,15 @@ pub fn of_templates(api: &Api) -> Vec<Gauge> {
     failing.into_iter().map(gauge).collect()
 }
 
+/// Whether each resource is short.
+pub fn of_shortages(api: &Api) -> impl Iterator<Item = Gauge> {
+    let current = api.shortages.all();
+    agent_core::shortage::Resource::ALL.into_iter().map(move |resource| Gauge {
+        labels: vec![("resource".into(), resource.name().to_owned())],
+        ..plain("agent.shortage", f64::from(current.iter().any(|shortage| shortage.resource == resource)))
+    })
+}
+
 /// Memory and tasks of the process. Call inside a runtime; `status` is the text of `/proc/self/status`.
 pub fn of_process(status: &str) -> Vec<Gauge> {
     let bytes = |field: &str| {

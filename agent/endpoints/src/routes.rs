@@ -406,7 +406,15 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
             }
         }
         (Handler::Server(handler), Api::Server(server)) => {
-            let answered = answer_at_server(server, request, route, handler).await;
+            // A server whose disk accepts no writes acts like a client agent.
+            let forwarded = match server.consensus.substitute() {
+                Some(_) => Box::pin(server.forward_to_leader(request)).await,
+                None => None,
+            };
+            let answered = match forwarded {
+                Some(answered) => answered,
+                None => answer_at_server(server, request, route, handler).await,
+            };
             as_wanted(api, request, answered).await
         }
         (Handler::Server(_), Api::Client(client)) => {

@@ -218,7 +218,8 @@ pub(super) async fn api_with(access: Arc<AccessControl>) -> Arc<Api> {
         let levels = Arc::new(FeatureLevels::new(store.clone()));
         let (consensus, store, metrics) = (consensus.clone(), store.clone(), metrics.clone());
         let (access, node) = (access.clone(), "n1".to_owned());
-        Arc::new(RaftCatalog { consensus, levels, store, metrics, access, node })
+        let pool = agent_cluster::rpc::Pool::new(Env::real(), nobody());
+        Arc::new(RaftCatalog { consensus, levels, store, metrics, access, node, pool })
     };
     let World { api, mut renewals } = world_with(&access, catalog).await;
     tokio::spawn(async move { while renewals.recv().await.is_some() {} });
@@ -270,6 +271,7 @@ async fn server(
     let gossip = pool().await;
     let views = agent_cluster::views::Views::new(env.clone(), Arc::clone(&metrics), "n1", 16 << 20);
     let agent = AgentApi {
+        shortages: Default::default(),
         subscriptions: crate::Subscriptions::new(&env, views),
         agent_tls: Arc::default(),
         https_tls: Arc::default(),

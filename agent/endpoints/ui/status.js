@@ -1,5 +1,5 @@
 // @ts-check
-/** Problems that the catalog does not show: this agent's plugins, discoverers and templates, and a hub's sites. */
+/** Problems that the catalog does not show: this agent's shortages, plugins, discoverers and templates, and a hub's sites. */
 import { fleetIssues, fleetPhrases, useFleet } from './fleet-status.js';
 import { useEvery } from './live.js';
 import { many } from './parts.js';
@@ -16,6 +16,12 @@ const joined = (...clauses) => clauses.filter(Boolean).join('; ');
 
 /** @type {{ title: string, noun: string, path: string, describe: (item: any) => Part }[]} */
 const KINDS = [
+  {
+    title: 'Shortages',
+    noun: 'Resource',
+    path: '/v1/agent/shortages',
+    describe: ({ Resource, Detail }) => ({ name: Resource, condition: 'failing', detail: Detail }),
+  },
   {
     title: 'Plugins',
     noun: 'Plugin',
@@ -53,7 +59,7 @@ const KINDS = [
   },
 ];
 
-/** The plugins, discoverers and templates of the agent that serves the page. */
+/** The shortages, plugins, discoverers and templates of the agent that serves the page. */
 export function useAgentParts() {
   const answers = KINDS.map(({ path }) => useEvery(path, POLL_MS));
   const groups = KINDS.map(({ title, noun, describe }, place) => ({ title, noun, parts: /** @type {Part[]} */ (answers[place].data?.map(describe) ?? []) }));

@@ -28,11 +28,12 @@ pub(crate) fn is_probe(request: &VoteRequest<TypeConfig>) -> bool {
 
 /// Runs until Raft stops.
 pub(crate) async fn run(weak: Weak<Inner>) {
-    let Some(mut metrics) = weak.upgrade().map(|inner| inner.raft.server_metrics()) else { return };
+    let watches = weak.upgrade().map(|inner| (inner.raft.server_metrics(), inner.leader_hint.subscribe()));
+    let Some((mut metrics, mut hint)) = watches else { return };
     let mut report_at = Instant::now() + REPORT_INTERVAL;
     while let Some(inner) = weak.upgrade() {
         drop(metrics.borrow_and_update());
-        // A failed disk stops Raft, which reports it.
+        // A damaged disk stops Raft, which reports it.
         if inner.runs().is_err() || inner.advance().await.is_err() {
             return;
         }
@@ -53,6 +54,7 @@ pub(crate) async fn run(weak: Weak<Inner>) {
         tokio::select! {
             biased;
             changed = metrics.changed() => if changed.is_err() { return },
+            Ok(()) = hint.changed() => {}
             () = sleep(retry), if is_pending => {}
         }
     }
@@ -100,10 +102,10 @@ impl Inner {
 
     pub(crate) fn may_campaign(&self) -> bool {
         let own = self.log.last();
-        Abstention { awaits_leader: false, ..*self.abstention() }.may_vote(own, own)
+        self.disk_fault().is_none() && Abstention { awaits_leader: false, ..*self.abstention() }.may_vote(own, own)
     }
 
-    fn update_candidacy(&self) {
+    pub(crate) fn update_candidacy(&self) {
         self.raft.runtime_config().elect(self.may_campaign());
     }
 

@@ -2,17 +2,31 @@
 //!
 //! A snapshot is due when the log exceeds both 4 MB and the size of the last snapshot. This bounds disk usage and write
 //! amplification to a small multiple of the state. A start that replays a long log also requests one, which speeds up
-//! the next start and frees space.
+//! the next start and frees space. On a small or nearly full disk, snapshots come earlier; see
+//! [`agent_core::disk_space`].
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use agent_core::disk_space::Usage;
+use agent_core::state::growth::Growth;
 use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::disk::Health;
 
 /// Growth below which a snapshot is never worth its writes, in bytes.
 const GROWTH_BYTES_MIN: u64 = 4 << 20;
 
 /// The length of a log that a start replays without asking for a snapshot, in bytes.
 const REPLAY_BYTES_MIN: u64 = 256 << 10;
+
+/// How long after a snapshot the log is normally purged.
+const PURGE_DELAY: Duration = Duration::from_secs(1);
+
+/// Deletions are tracked only if a write of this size would not fit, in bytes.
+const TIGHT_BYTES: u64 = 16 << 20;
 
 /// How much the log has grown since the last snapshot began.
 #[derive(Debug, Default)]
@@ -22,15 +36,85 @@ pub struct Meter {
     /// A start has replayed a long log, or the snapshot is unreadable.
     is_overdue: AtomicBool,
     is_paused: AtomicBool,
+    /// Data was deleted, so the next snapshot may be much smaller than the last one.
+    has_shrunk: AtomicBool,
+    /// The last snapshot could not be written.
+    has_failed: AtomicBool,
+    /// Until when the purge that follows the last snapshot is expected. A slow follower can delay it for longer.
+    purge_deadline: Mutex<Option<Instant>>,
     due: Notify,
+    /// Signals that the disk may be short of space.
+    pub low_space: Notify,
+    pub health: Arc<Health>,
 }
 
 impl Meter {
+    /// The meter of a log on the disk with this `health`.
+    pub fn new(health: Arc<Health>) -> Meter {
+        Meter { health, ..Meter::default() }
+    }
+
+    pub fn usage(&self) -> Usage {
+        let (snapshot, log) = (self.snapshot_bytes.load(Ordering::Relaxed), self.grown_bytes.load(Ordering::Relaxed));
+        Usage { free: self.health.free_bytes(), snapshot, log }
+    }
+
+    /// Whether deletions must be reported with [`Meter::shrunk`].
+    pub fn is_tight(&self) -> bool {
+        !self.usage().admits(Growth::Data, TIGHT_BYTES)
+    }
+
+    /// A deletion was applied and published.
+    pub fn shrunk(&self) {
+        self.has_shrunk.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether there was a deletion since the last call and the last snapshot.
+    pub fn take_shrunk(&self) -> bool {
+        self.has_shrunk.swap(false, Ordering::Relaxed)
+    }
+
+    /// Asks for a snapshot that begins after the last deletion. One that is already running does not count.
+    pub fn request_smaller(&self) {
+        self.shrunk();
+        self.request();
+    }
+
+    /// Whether a snapshot is about to free space. Starts one that has become due because free space has dropped.
+    pub fn is_compacting(&self) -> bool {
+        if self.is_due() {
+            self.due.notify_one();
+        }
+        self.is_due() && !self.has_failed() || self.purge_deadline().is_some_and(|at| Instant::now() < at)
+    }
+
+    fn purge_deadline(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.purge_deadline.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A snapshot could not be written. Returns whether the one before it could.
+    pub fn failed(&self) -> bool {
+        self.is_overdue.store(true, Ordering::Relaxed);
+        !self.has_failed.swap(true, Ordering::Relaxed)
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// The log was purged.
+    pub fn purged(&self) {
+        *self.purge_deadline() = None;
+    }
+
     /// The log has grown.
     pub fn grown(&self, bytes: u64) {
         self.grown_bytes.fetch_add(bytes, Ordering::Relaxed);
         if self.is_due() {
             self.due.notify_one();
+        }
+        if !self.usage().admits(Growth::Data, 0) {
+            self.low_space.notify_one();
         }
     }
 
@@ -49,8 +133,8 @@ impl Meter {
 
     /// Whether a snapshot is due.
     pub fn is_due(&self) -> bool {
-        let limit = GROWTH_BYTES_MIN.max(self.snapshot_bytes.load(Ordering::Relaxed));
-        let has_grown = self.grown_bytes.load(Ordering::Relaxed) > limit;
+        let usage = self.usage();
+        let has_grown = usage.log > GROWTH_BYTES_MIN.max(usage.snapshot) || usage.needs_early_snapshot();
         has_grown && !self.is_paused.load(Ordering::Relaxed) || self.is_overdue.load(Ordering::Relaxed)
     }
 
@@ -61,11 +145,14 @@ impl Meter {
 
     /// A snapshot begins: what to hand to [`Meter::finished`].
     pub fn begun(&self) -> u64 {
+        self.has_shrunk.store(false, Ordering::Relaxed);
         self.grown_bytes.load(Ordering::Relaxed)
     }
 
     /// The snapshot that began at `begun` is stored.
     pub fn finished(&self, begun: u64, snapshot_bytes: u64) {
+        *self.purge_deadline() = Some(Instant::now() + PURGE_DELAY);
+        self.has_failed.store(false, Ordering::Relaxed);
         self.snapshot_bytes.store(snapshot_bytes, Ordering::Relaxed);
         self.grown_bytes.fetch_sub(begun, Ordering::Relaxed);
         self.is_overdue.store(false, Ordering::Relaxed);
@@ -86,8 +173,6 @@ impl Meter {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]

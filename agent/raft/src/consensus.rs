@@ -15,10 +15,13 @@ use agent_core::store::{Readiness, Store};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
+use openraft::metrics::RaftServerMetrics;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::abstention::Abstention;
+use crate::admission::Admission;
 use crate::disk::Disk;
 use crate::log::LogStore;
 use crate::machine::Machine;
@@ -28,7 +31,7 @@ use crate::rounds::Rounds;
 use crate::serve::PartialSnapshot;
 use crate::start::{Stamp, Timing};
 use crate::trace::{self, TraceId};
-use crate::types::{ApplyResponse, Membership, SharedProposal, TypeConfig, cluster_of, is_quorum, is_voter};
+use crate::types::{ApplyResponse, Membership, SharedProposal, TypeConfig, Vote, cluster_of, is_quorum, is_voter};
 use crate::wire::{Envelope, ForwardResponse, Rpc};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
@@ -100,9 +103,15 @@ pub enum WriteError {
     /// The outcome is unknown: the entry may or may not be applied later.
     #[error("leadership lost while committing log")]
     Unknown,
-    /// Raft has stopped: the disk failed or the agent is shutting down.
+    /// Raft has stopped: the disk is damaged or the agent is shutting down.
     #[error("raft has stopped: {0}")]
     Stopped(String),
+    /// The leader is short of disk space or memory. Nothing was written.
+    #[error("the write was rejected: {0}")]
+    Rejected(String),
+    /// The disk failed during the write, which takes effect if the disk recovers before the server stops.
+    #[error("the write is not stored, but may take effect later: {0}")]
+    Suspended(String),
 }
 
 /// Why a read could not be served in the mode asked for. Nothing was changed.
@@ -145,6 +154,9 @@ pub(crate) struct Inner {
     /// Held while the standing is written.
     pub(crate) storing: tokio::sync::Mutex<()>,
     pub(crate) log: LogStore,
+    pub(crate) admission: Admission,
+    /// The newest leader whose messages this server has rejected because its disk accepts no writes.
+    pub(crate) leader_hint: watch::Sender<Option<Vote>>,
     pub(crate) store: Arc<Store>,
     /// This server is the only voter, leads, and has applied everything its log held when it began to lead.
     pub(crate) alone: AtomicBool,
@@ -170,7 +182,7 @@ impl Consensus {
     /// only where it is certain that it was not proposed, so nothing is ever applied twice.
     ///
     /// # Errors
-    /// [`WriteError`]; only `NoLeader` promises that nothing was written.
+    /// [`WriteError`]; only `NoLeader` and `Rejected` promise that nothing was written.
     pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
         let (id, now_ms) = (self.inner.stamp)();
         let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
@@ -180,7 +192,8 @@ impl Consensus {
             if let Outcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
                 return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
             }
-            hold.pause().await.map_err(|HoldTimeout| WriteError::NoLeader)?;
+            let timed_out = |HoldTimeout| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
+            hold.pause().await.map_err(timed_out)?;
         }
     }
 
@@ -208,8 +221,9 @@ impl Consensus {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let leader = metrics.current_leader.and_then(|leader| self.server(membership, leader));
-        let is_self = metrics.current_leader == Some(self.inner.raft_id);
+        let current = self.inner.current_leader(&metrics);
+        let leader = current.and_then(|leader| self.server(membership, leader));
+        let is_self = current == Some(self.inner.raft_id);
         Leadership { leader, is_self, term: metrics.vote.leader_id.term }
     }
 
@@ -240,7 +254,7 @@ impl Consensus {
         if self.inner.alone.load(Ordering::Acquire) {
             return true;
         }
-        let is_known = self.inner.raft.server_metrics().borrow_watched().current_leader.is_some();
+        let is_known = self.inner.current_leader(&self.inner.raft.server_metrics().borrow_watched()).is_some();
         is_known && self.inner.is_led()
     }
 
@@ -256,15 +270,19 @@ impl Consensus {
 
     /// Returns when [`Consensus::leadership`] differs from `seen`. Never returns once Raft has stopped.
     pub async fn leadership_changed(&self, seen: &Leadership) -> Leadership {
-        let mut metrics = self.inner.raft.server_metrics();
+        let (mut metrics, mut hint) = (self.inner.raft.server_metrics(), self.inner.leader_hint.subscribe());
         loop {
             drop(metrics.borrow_and_update());
             let now = self.leadership();
             if now != *seen {
                 return now;
             }
-            if metrics.changed().await.is_err() {
-                std::future::pending::<()>().await;
+            tokio::select! {
+                biased;
+                changed = metrics.changed() => if changed.is_err() {
+                    std::future::pending::<()>().await;
+                },
+                _ = hint.changed() => {}
             }
         }
     }
@@ -311,7 +329,7 @@ impl Consensus {
         self.inner.raft.trigger().snapshot().await.ok();
     }
 
-    /// Returns when Raft has stopped by itself, with the reason: the disk failed or an invariant broke.
+    /// Returns when Raft has stopped by itself, with the reason: the disk is damaged or an invariant broke.
     ///
     /// Nothing is acknowledged any more, so the agent should exit. Does not return after [`Consensus::shutdown`].
     pub async fn stopped(&self) -> String {
@@ -331,7 +349,18 @@ impl Consensus {
     pub async fn shutdown(&self) {
         self.inner.shut_down.store(true, Ordering::Release);
         self.inner.alone.store(false, Ordering::Release);
-        if let Err(error) = self.inner.raft.shutdown().await {
+        // Raft may be waiting for a write that is held back.
+        let unblock = async {
+            self.inner.admission.meter.health.until_suspended().await;
+            self.inner.disk.close().await;
+            std::future::pending().await
+        };
+        let stopped = tokio::select! {
+            biased;
+            stopped = self.inner.raft.shutdown() => stopped,
+            never = unblock => never,
+        };
+        if let Err(error) = stopped {
             tracing::warn!(%error, "raft did not stop cleanly");
         }
         self.inner.disk.close().await;
@@ -368,10 +397,19 @@ impl Inner {
         if in_log == 0 { self.abstention().standing.cluster } else { in_log }
     }
 
+    /// Raft learns of no new leader, not even of this server, until it has stored a vote.
+    fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>) -> Option<u64> {
+        if self.alone.load(Ordering::Acquire) {
+            return Some(self.raft_id);
+        }
+        let hint = self.leader_hint.borrow().filter(|hint| *hint >= metrics.vote && self.disk_fault().is_some());
+        hint.map(|hint| hint.leader_id.voted_for).or(metrics.current_leader)
+    }
+
     pub(crate) fn leader(&self) -> Leader {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        match metrics.current_leader {
+        match self.current_leader(&metrics) {
             Some(id) if id == self.raft_id => Leader::Local,
             Some(id) => match self.server(metrics.membership_config.membership(), id) {
                 Some(server) => Leader::Remote(id, server),
@@ -397,13 +435,20 @@ impl Inner {
     /// Tries once to get a proposal into the log, here or at the leader.
     async fn propose(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
         if self.alone.load(Ordering::Acquire) {
-            return self.propose_here(proposed).await;
+            let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(Outcome::NotProposed) };
+            return tokio::select! {
+                biased;
+                outcome = self.propose_here(proposed) => outcome,
+                fault = self.admission.meter.health.until_suspended() => Err(WriteError::Suspended(fault)),
+            };
         }
         match self.leader() {
             Leader::Local => {
                 let answer = tokio::time::timeout(WRITE_TIMEOUT, self.propose_to_quorum(proposed)).await;
                 answer.unwrap_or(Err(WriteError::Unknown))
             }
+            // This server may have authorized the write with an outdated state.
+            Leader::Remote(..) if let Some(fault) = self.disk_fault() => Err(WriteError::Rejected(fault)),
             Leader::Remote(id, server) => {
                 tracing::debug!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
                 let answer = tokio::select! {
@@ -420,6 +465,7 @@ impl Inner {
                     Ok(ForwardResponse::NotLeader) | Err(CallError::NotSent(_) | CallError::Refused(_)) => {
                         Ok(Outcome::NotProposed)
                     }
+                    Ok(ForwardResponse::Rejected(why)) => Err(WriteError::Rejected(why)),
                     Ok(ForwardResponse::Unknown) | Err(CallError::Lost(_) | CallError::Timeout) => {
                         Err(WriteError::Unknown)
                     }
@@ -438,7 +484,7 @@ impl Inner {
     /// over the lead still answers what it was asked before, so it is given that time.
     async fn superseded(&self, leader: u64) {
         let mut metrics = self.raft.server_metrics();
-        while metrics.borrow_and_update().current_leader.is_none_or(|now| now == leader) {
+        while self.current_leader(&metrics.borrow_and_update()).is_none_or(|now| now == leader) {
             if metrics.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -455,7 +501,8 @@ impl Inner {
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|at| at.elapsed());
         // Nobody has heard a leader that was just elected.
         let heard = || self.heard.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed());
-        acked.or_else(heard)
+        // The metrics of a former leader stand still while it cannot store its vote.
+        if self.disk_fault().is_some() { acked.into_iter().chain(heard()).min() } else { acked.or_else(heard) }
     }
 
     /// The [`Inner::silence`] after which there is no leader to speak of: an election takes less, and so does another one
@@ -487,6 +534,10 @@ impl Inner {
 
     /// Tries once to get a proposal into the log of this server, and gives up once it has lost its quorum.
     pub(crate) async fn propose_to_quorum(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
+        if !matches!(self.leader(), Leader::Local) {
+            return Ok(Outcome::NotProposed);
+        }
+        let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(Outcome::NotProposed) };
         tokio::select! {
             biased;
             answer = self.propose_here(proposed) => answer,

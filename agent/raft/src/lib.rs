@@ -22,6 +22,7 @@
 //!   [`agent_core::store::Readiness`].
 //! - No write touches the only copy of acknowledged data, and everything read from disk is verified.
 //! - A [recovered](recover) server belongs to a new cluster and rejects the old members.
+//! - A full, read-only or failing disk suspends writes and never stops Raft. Only damage does.
 //! - An idle server writes nothing, and a single server's Raft does not tick.
 //!
 //! # Storage
@@ -33,6 +34,7 @@
 //! The `histogram` directory replaces a dependency of openraft that allocates 25 MB at startup.
 
 mod abstention;
+mod admission;
 mod catch_up;
 mod compaction;
 pub mod consensus;

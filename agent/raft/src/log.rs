@@ -105,6 +105,13 @@ impl LogStore {
         self.log().last
     }
 
+    /// Treats every entry as committed. That is true for the only member of a cluster, which commits them all as soon
+    /// as it can store its vote.
+    pub(crate) fn assume_committed(&self) {
+        let mut log = self.log();
+        log.committed = log.last;
+    }
+
     /// Describes the entries after `applied`.
     ///
     /// # Errors
@@ -371,6 +378,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.log().purge(log_id);
         let op = Op::Purge { up_to: log_id.index, record: encode_log_id(log_id) };
         self.disk.submit(op, Completion::detached()).await;
+        self.meter.purged();
         Ok(())
     }
 }

@@ -8,6 +8,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use agent_core::state::growth::Growth;
 use agent_core::state::{ApplyResult, Command, Proposal, State, apply};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
@@ -34,6 +35,8 @@ pub struct Machine {
     snapshots: SnapshotStore,
     /// Whether the record of checks has begun.
     has_noted: bool,
+    /// Whether the current batch has a deletion that the meter must learn of.
+    has_shrunk: bool,
     restore_thread: RestoreThread,
     /// The index of the last entry that belonged to a restore.
     restore_index: u64,
@@ -47,6 +50,7 @@ impl Machine {
             reached: Arc::default(),
             snapshots,
             has_noted: false,
+            has_shrunk: false,
             restore_thread: RestoreThread::default(),
             restore_index: 0,
         }
@@ -80,6 +84,8 @@ impl Machine {
                 if is_restore {
                     self.restore_index = index;
                 }
+                self.has_shrunk |=
+                    self.snapshots.meter.is_tight() && proposal.command.growth(&self.state) == Growth::Shrinks;
                 let applied = match is_restore || self.state.restoring.is_some() {
                     true => self.apply_beside(index, proposal).await?,
                     false => apply(&mut self.state, index, &proposal),
@@ -135,6 +141,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.has_noted &= !touched.contains(&Topic::Everything);
         self.defer_snapshots();
         self.store.publish(self.state.clone(), &Vec::from_iter(touched));
+        if std::mem::take(&mut self.has_shrunk) {
+            self.snapshots.meter.shrunk();
+        }
         let is_lone = answers.len() == 1;
         answers.into_iter().for_each(|(responder, answer)| responder.send(answer));
         if is_lone {
@@ -157,7 +166,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         });
         let state = decoded.await??;
         // Only what can be read back is kept.
-        self.snapshots.keep(meta, &data).await?;
+        self.snapshots.keep_received(meta, &data).await?;
         self.state = state;
         *self.lock() = meta.clone();
         self.defer_snapshots();

@@ -44,6 +44,10 @@ impl Inner {
         if self.resigned.load(Ordering::Relaxed) {
             return Some(Err(ReadError::NoLeader));
         }
+        // This server cannot apply what the leader has acknowledged.
+        if let Some(fault) = self.disk_fault() {
+            return Some(Err(ReadError::Stopped(fault)));
+        }
         let patience = 2 * self.timing.election_max;
         let entry = match self.leader() {
             Leader::Local => self.read_from(mode).await,

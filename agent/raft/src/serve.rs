@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use agent_core::state::Proposal;
+use agent_core::store::Readiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 use crate::catch_up::is_probe;
 use crate::consensus::{Consensus, Inner, Outcome, ReadError, ReadMode, WriteError, explain};
 use crate::disk::{SnapshotData, Spool};
-use crate::snapshot::off_runtime;
+use crate::snapshot::{SPARE_BYTES, off_runtime};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
@@ -57,6 +58,7 @@ impl Consensus {
         let (envelope, body) = open(message)?;
         self.inner.check(envelope)?;
         self.inner.runs()?;
+        self.inner.check_disk(rpc, body)?;
         self.inner.answer(rpc, envelope, body).await
     }
 }
@@ -82,6 +84,29 @@ impl Inner {
             Ok(()) => Ok(()),
             Err(fatal) => Err(RpcRejection::Stopped(explain(fatal))),
         }
+    }
+
+    /// Rejects messages while the disk accepts no writes; they would pile up in Raft. The server still learns who the
+    /// leader is, and stops using its own state once the cluster has committed more: it may have deleted tokens.
+    fn check_disk(&self, rpc: Rpc, body: &[u8]) -> Result<(), RpcRejection> {
+        let Some(fault) = self.disk_fault() else { return Ok(()) };
+        if matches!(rpc, Rpc::Append | Rpc::Heartbeat) {
+            let AppendEntriesRequest::<TypeConfig> { vote, leader_commit, .. } = read(body)?;
+            let falls_behind =
+                !self.store.is_behind() && leader_commit > self.raft.metrics().borrow_watched().last_applied;
+            if falls_behind {
+                self.store.reset_readiness(Readiness::Behind);
+            }
+            self.hear_leader(&vote);
+            self.leader_hint.send_if_modified(|hint| {
+                let is_newer = Some(vote) > *hint;
+                if is_newer {
+                    *hint = Some(vote);
+                }
+                is_newer || falls_behind
+            });
+        }
+        Err(RpcRejection::Stopped(fault))
     }
 
     async fn answer(self: &Arc<Self>, rpc: Rpc, envelope: Envelope, body: &[u8]) -> Result<Vec<u8>, RpcRejection> {
@@ -166,13 +191,17 @@ impl Inner {
         match self.propose_to_quorum(&SharedProposal(Arc::new(proposal))).await {
             Ok(Outcome::Applied(index, reply)) => ForwardResponse::Applied { index, reply },
             Ok(Outcome::NotProposed) | Err(WriteError::NoLeader) => ForwardResponse::NotLeader,
-            Err(WriteError::Unknown | WriteError::Stopped(_)) => ForwardResponse::Unknown,
+            Err(WriteError::Rejected(why)) => ForwardResponse::Rejected(why),
+            Err(WriteError::Unknown | WriteError::Stopped(_) | WriteError::Suspended(_)) => ForwardResponse::Unknown,
         }
     }
 
     /// Takes a piece of a snapshot; with the last one, installs it.
     async fn receive(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<ChunkResponse, RpcRejection> {
         let (vote, meta) = (chunk.vote, chunk.meta.clone());
+        if chunk.offset == 0 {
+            self.disk.refresh().await;
+        }
         let inner = Arc::clone(self);
         let snapshot = match off_runtime(move || inner.collect(from, chunk)).await.map_err(disk_failed)?? {
             Progress::Partial(offset) => return Ok(ChunkResponse::From(offset)),
@@ -188,6 +217,12 @@ impl Inner {
                 Err(RpcRejection::Damaged("the received snapshot conflicts with this server's Raft log".to_owned()))
             }
         }
+    }
+
+    /// A large snapshot is on the disk twice for a moment: in the spool, and in its file.
+    fn has_space_for_snapshot(&self, size_bytes: u64) -> bool {
+        let copies = if size_bytes <= IN_MEMORY_BYTES_MAX { 1 } else { 2 };
+        copies * size_bytes + SPARE_BYTES <= self.admission.meter.health.free_bytes()
     }
 
     /// Adds a piece to those that are there. May block.
@@ -208,6 +243,9 @@ impl Inner {
         });
         let mut spool = match resumed {
             Some(known) => known.spool,
+            None if !self.has_space_for_snapshot(size_bytes) => {
+                return Err(disk_failed(std::io::ErrorKind::StorageFull.into()));
+            }
             None if size_bytes <= IN_MEMORY_BYTES_MAX => Box::new(Vec::new()),
             None => self.disk.spool().map_err(disk_failed)?,
         };

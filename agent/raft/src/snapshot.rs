@@ -1,11 +1,13 @@
 //! Builds, stores and tracks Raft snapshots.
 //!
 //! Cloning the state copies no data, so entries are applied while it is encoded. Chunks share the log's write queue,
-//! and only the last operation activates the snapshot, so a crash before it leaves the previous one.
+//! and only the last operation activates the snapshot, so a crash before it leaves the previous one. A snapshot that
+//! cannot be written is tried again later; an error would stop Raft.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use agent_core::state::{State, snapshot as encoding};
 use openraft::RaftSnapshotBuilder;
@@ -14,9 +16,15 @@ use tokio::sync::mpsc;
 
 use crate::compaction::Meter;
 use crate::disk::snapshot_data::CHUNK_BYTES;
-use crate::disk::{Bytes, Disk, Op, SnapshotData, StoredSnapshot, closed, write_durably};
+use crate::disk::{Bytes, Disk, Op, SnapshotData, StoredSnapshot, closed, is_transient, write_durably};
 use crate::record::{SnapshotHead, decode_snapshot_head, encode_snapshot_head};
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
+
+/// The delay before a snapshot that could not be written is tried again.
+pub(crate) const FAILURE_DELAY: Duration = Duration::from_secs(5);
+
+/// The space that a snapshot leaves free, for the database transaction that activates it.
+pub(crate) const SPARE_BYTES: u64 = 64 << 10;
 
 /// The current snapshot on the disk. Clones share it.
 #[derive(Clone)]
@@ -46,6 +54,38 @@ impl SnapshotStore {
 
     fn head(&self) -> MutexGuard<'_, Option<SnapshotHead>> {
         self.head.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The position of the stored snapshot.
+    pub(crate) fn meta(&self) -> SnapshotMeta {
+        self.head().as_ref().map(|head| head.meta.clone()).unwrap_or_default()
+    }
+
+    /// Stores the leader's snapshot, however long the disk takes to accept it.
+    pub(crate) async fn keep_received(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
+        // At startup, Raft installs the stored snapshot.
+        while !self.reaches(meta) {
+            self.disk.refresh().await;
+            let kept = match self.check_space(data.size_bytes()) {
+                Ok(()) => self.keep(meta, data).await,
+                Err(error) => Err(error),
+            };
+            match kept {
+                Err(error) if is_transient(&error) => tracing::debug!(%error, "could not store the leader's snapshot"),
+                result => return result,
+            }
+            tokio::time::sleep(FAILURE_DELAY).await;
+        }
+        Ok(())
+    }
+
+    /// Prevents an attempt that would only fill the disk.
+    fn check_space(&self, size_bytes: u64) -> io::Result<()> {
+        let (needed, free) = (size_bytes.saturating_add(SPARE_BYTES), self.meter.health.free_bytes());
+        if needed <= free {
+            return Ok(());
+        }
+        Err(io::Error::new(io::ErrorKind::StorageFull, format!("it needs {needed} bytes, but {free} are free")))
     }
 
     /// Whether the disk already holds a snapshot that reaches as far as `meta`.
@@ -182,22 +222,44 @@ pub struct SnapshotBuilder {
     begun: u64,
 }
 
+impl SnapshotBuilder {
+    async fn write(&mut self) -> io::Result<()> {
+        let (state, store) = (std::mem::take(&mut self.state), &self.store);
+        store.disk.refresh().await;
+        let usage = store.meter.usage();
+        if store.check_space(2 * (usage.snapshot + usage.log)).is_err() {
+            let state = state.clone();
+            store.check_space(off_runtime(move || encoding::size(&state)).await?)?;
+        }
+        if has_threads() {
+            store.keep_state(&self.meta, state).await
+        } else {
+            store.keep(&self.meta, &(Arc::new(encoding::encode(&state)) as SnapshotData)).await
+        }
+    }
+}
+
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let state = std::mem::take(&mut self.state);
-        // Raft looks at what the snapshot is of and drops its bytes. Who sends one asks for the current one.
-        let mut snapshot: SnapshotData = Arc::new(Vec::new());
-        if has_threads() {
-            self.store.keep_state(&self.meta, state).await?;
-        } else {
-            snapshot = Arc::new(encoding::encode(&state));
-            self.store.keep(&self.meta, &snapshot).await?;
-        }
-        let size = self.store.head().as_ref().map_or(0, |head| head.size_bytes);
-        self.store.meter.finished(self.begun, size);
-        Ok(Snapshot { meta: self.meta.clone(), snapshot })
+        let meta = match self.write().await {
+            Ok(()) => {
+                let size = self.store.head().as_ref().map_or(0, |head| head.size_bytes);
+                self.store.meter.finished(self.begun, size);
+                self.meta.clone()
+            }
+            Err(error) if is_transient(&error) => {
+                if self.store.meter.failed() {
+                    tracing::warn!(%error, "could not write a Raft snapshot; the log grows until a retry succeeds");
+                }
+                // Raft ignores a snapshot that reaches no entry.
+                SnapshotMeta::default()
+            }
+            Err(error) => return Err(error),
+        };
+        // Raft uses only the position. To send a snapshot, it reads the current one.
+        Ok(Snapshot { meta, snapshot: Arc::new(Vec::new()) })
     }
 }
 

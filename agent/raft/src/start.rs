@@ -16,15 +16,16 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::{RaftLogReader, ReadPolicy, SnapshotPolicy};
 
 use crate::abstention::Abstention;
+use crate::admission::{self, Admission};
 use crate::compaction::Meter;
 use crate::consensus::{Consensus, Hold, HoldTimeout, Inner, Raft, Server, explain};
-use crate::disk::{Disk, Integrity, Op, write_durably};
+use crate::disk::{Completion, Disk, Integrity, Op};
 use crate::log::LogStore;
 use crate::machine::Machine;
 use crate::members::{ChangeError, initialize};
 use crate::network::{Network, Transport};
 use crate::proposals::Proposals;
-use crate::snapshot::SnapshotStore;
+use crate::snapshot::{FAILURE_DELAY, SnapshotStore};
 use crate::types::{Membership, TypeConfig, is_quorum, raft_id};
 
 /// The time all pieces of a snapshot may take. What has arrived by then is not sent again.
@@ -32,6 +33,9 @@ const SNAPSHOT_TIMEOUT_MS: u64 = 600_000;
 
 /// The time an only voter may take to elect itself and apply its log. Only a disk that hangs exceeds it.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a start waits for Raft once the disk has stopped accepting writes.
+const BLOCKED_GRACE: Duration = Duration::from_millis(100);
 
 /// The time between two requests for a snapshot that is still due.
 const SNAPSHOT_RETRY: Duration = Duration::from_millis(100);
@@ -130,9 +134,13 @@ impl Consensus {
 async fn start(config: Config) -> Result<Consensus, StartError> {
     let Config { server, bootstrap, timing, hold_time, disk, transport, store, stamp } = config;
     let id = raft_id(&server.id);
-    let meter = Arc::new(Meter::default());
+    let meter = Arc::new(Meter::new(disk.health()));
     let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
     let log = LogStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
+    if meter.health.fault().is_some() && is_only_member(&snapshots, &log, id).await.map_err(StartError::Disk)? {
+        // The election has to wait for the disk, but reads must already see every acknowledged write.
+        log.assume_committed();
+    }
     let machine = Machine::new(store.clone(), snapshots.clone());
     let reached = machine.reached();
     let settings = Arc::new(settings(timing)?);
@@ -143,7 +151,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let tail = log.tail(reached.last_log_id).await.map_err(StartError::Disk)?;
     // The newest membership in the log is in force, committed or not.
     let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());
-    let abstention = abstention(&*disk, &log, &membership, id, bootstrap).await.map_err(StartError::Disk)?;
+    let abstention = abstention(&*disk, &log, &membership, id, bootstrap).await;
     // An incomplete log may end at a time when the cluster had only its first server.
     let is_complete = !abstention.is_incomplete(log.last());
     let bootstrap = bootstrap && is_complete;
@@ -162,14 +170,18 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         }
     }
     raft.run();
-    if is_new && bootstrap {
-        initialize(&raft, std::slice::from_ref(&server), stamp().0).await.map_err(not_initialized)?;
+    let mut is_waiting_to_lead = false;
+    tokio::select! {
+        biased;
+        joined = take_part(&raft, is_new, alone, (&server, &stamp)) => joined?,
+        fault = until_blocked(&meter) => match is_new {
+            true => return Err(StartError::Stopped(fault)),
+            false => is_waiting_to_lead = alone,
+        },
     }
-    if !is_new {
-        show_membership(&raft).await?;
-    }
-    if alone {
-        lead(&raft).await?;
+    let alone = alone && !(is_waiting_to_lead && tail.has_writes);
+    if is_waiting_to_lead && !alone {
+        store.reset_readiness(Readiness::Behind);
     }
     let inner = Arc::new(Inner {
         raft,
@@ -189,6 +201,8 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         abstention: Mutex::new(abstention),
         storing: tokio::sync::Mutex::default(),
         log,
+        admission: Admission::new(meter.clone()),
+        leader_hint: tokio::sync::watch::Sender::default(),
         store,
         alone: AtomicBool::new(alone),
         resigned: AtomicBool::new(false),
@@ -197,7 +211,55 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     tokio::spawn(crate::catch_up::run(Arc::downgrade(&inner)));
     tokio::spawn(note_lead(Arc::downgrade(&inner), inner.raft.server_metrics()));
     tokio::spawn(attend(Arc::downgrade(&inner), inner.raft.server_metrics(), meter));
+    if is_waiting_to_lead {
+        tokio::spawn(lead_later(Arc::clone(&inner)));
+    }
     Ok(Consensus { inner })
+}
+
+/// Forms the cluster or finds its membership, and elects a server that is `alone`.
+async fn take_part(
+    raft: &Raft,
+    is_new: bool,
+    alone: bool,
+    (server, stamp): (&Server, &Stamp),
+) -> Result<(), StartError> {
+    if !is_new {
+        show_membership(raft).await?;
+    } else if alone {
+        initialize(raft, std::slice::from_ref(server), stamp().0).await.map_err(not_initialized)?;
+    }
+    if alone { lead(raft).await } else { Ok(()) }
+}
+
+/// Returns the cause once the disk accepts no writes, after Raft has had time for what needs none.
+async fn until_blocked(meter: &Meter) -> String {
+    let fault = meter.health.until_suspended().await;
+    tokio::time::sleep(BLOCKED_GRACE).await;
+    fault
+}
+
+/// Completes the election of an only voter when its disk accepts writes again.
+async fn lead_later(inner: Arc<Inner>) {
+    let _no_membership_change = inner.changing.lock().await;
+    while inner.runs().is_ok() {
+        match lead(&inner.raft).await {
+            Ok(()) => {
+                inner.store.advance_readiness(Readiness::Ready);
+                return inner.alone.store(inner.runs().is_ok(), Ordering::Release);
+            }
+            Err(_) => tokio::time::sleep(BLOCKED_GRACE).await,
+        }
+    }
+}
+
+/// Whether the log is complete and names this server as the only member.
+async fn is_only_member(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> io::Result<bool> {
+    let (stored, standing) = (snapshots.meta(), log.initial_standing);
+    let in_log = log.tail(stored.last_log_id).await?.membership;
+    let is_complete = !Abstention::new(standing, false).is_incomplete(log.last())
+        && (standing.integrity == Integrity::Intact || standing.has_other_voters != Some(true));
+    Ok(is_complete && is_alone(in_log.as_ref().unwrap_or(stored.last_membership.membership()), id))
 }
 
 /// The readiness of a cluster member. `is_applied` is whether its log is intact and has no unapplied writes.
@@ -236,23 +298,18 @@ fn settings(timing: Timing) -> Result<openraft::Config, StartError> {
 }
 
 /// The restrictions with which a server starts.
-async fn abstention(
-    disk: &dyn Disk,
-    log: &LogStore,
-    membership: &Membership,
-    id: u64,
-    bootstrap: bool,
-) -> io::Result<Abstention> {
+async fn abstention(disk: &dyn Disk, log: &LogStore, membership: &Membership, id: u64, bootstrap: bool) -> Abstention {
     let mut standing = log.initial_standing;
     let is_torn = standing.integrity == Integrity::TornTail;
     if is_torn && membership.voter_ids().all(|voter| voter == id) {
         // No other server can have the last record. Only if the stored membership was lost with it, one does.
         let lost_membership = standing.has_other_voters == Some(true);
         standing.integrity = if lost_membership { Integrity::Damaged } else { Integrity::Intact };
-        write_durably(disk, Op::Standing(standing)).await?;
+        // The disk stores this before any later vote or entry.
+        disk.submit(Op::Standing(standing), Completion::detached()).await;
     }
     let is_empty = membership.nodes().next().is_none() && !log.has_vote();
-    Ok(Abstention::new(standing, is_empty && !bootstrap))
+    Abstention::new(standing, is_empty && !bootstrap)
 }
 
 /// Whether the last vote was another server's. Then this one may be the last of several, and one that was removed may not know.
@@ -313,36 +370,41 @@ async fn lead(raft: &Raft) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Asks for snapshots when they are due, finishes what a dead leader began, and ends the read shortcut when Raft stops.
+/// Runs the tasks that end with Raft, and then ends the read shortcut.
 async fn attend(
     inner: Weak<Inner>,
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     meter: Arc<Meter>,
 ) {
-    loop {
-        tokio::select! {
-            biased;
-            changed = metrics.changed() => match changed {
-                Ok(()) => {
-                    finish_change(&inner, &metrics);
-                    continue;
-                }
-                Err(_) => break,
-            },
-            () = meter.due() => {}
+    let finish_changes = async {
+        while metrics.changed().await.is_ok() {
+            finish_change(&inner, &metrics);
         }
-        // Raft ignores the request while it has not noticed yet that the last snapshot is done.
-        while meter.is_due() {
-            let Some(inner) = inner.upgrade() else { return };
-            if inner.raft.trigger().snapshot().await.is_err() {
-                break;
-            }
-            drop(inner);
-            tokio::time::sleep(SNAPSHOT_RETRY).await;
-        }
+    };
+    tokio::select! {
+        biased;
+        () = finish_changes => {}
+        () = request_snapshots(&inner, &meter) => {}
+        () = admission::monitor(inner.clone(), meter.clone()) => {}
     }
     if let Some(inner) = inner.upgrade() {
         inner.alone.store(false, Ordering::Release);
+    }
+}
+
+async fn request_snapshots(inner: &Weak<Inner>, meter: &Meter) {
+    loop {
+        meter.due().await;
+        // Raft ignores the request while it has not noticed yet that the last snapshot is done.
+        while meter.is_due() {
+            let Some(inner) = inner.upgrade() else { return };
+            if inner.disk_fault().is_none() && inner.raft.trigger().snapshot().await.is_err() {
+                return;
+            }
+            drop(inner);
+            let is_failing = meter.has_failed() || meter.health.fault().is_some();
+            tokio::time::sleep(if is_failing { FAILURE_DELAY } else { SNAPSHOT_RETRY }).await;
+        }
     }
 }
 

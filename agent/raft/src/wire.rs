@@ -144,6 +144,8 @@ pub(crate) enum ForwardResponse {
     /// Nothing was proposed.
     NotLeader,
     Unknown,
+    /// Nothing was proposed, because of a shortage. A server of 0.7 cannot decode this, and reports an unknown outcome.
+    Rejected(String),
 }
 
 /// The answer to [`Rpc::ReadIndex`].

@@ -115,9 +115,9 @@ impl Denials {
         denied.budget = max;
     }
 
-    /// Other runs have the memory that this one asked for.
-    pub(crate) fn starve(&self) {
-        self.lock().is_starved = true;
+    /// Sets whether the run must be repeated because other runs had the memory that it asked for.
+    pub(crate) fn set_starved(&self, is_starved: bool) {
+        self.lock().is_starved = is_starved;
     }
 
     pub(crate) fn is_starved(&self) -> bool {

@@ -128,7 +128,7 @@ impl Meter {
                 self.budget.used.fetch_add(by, Ordering::Relaxed);
                 self.used = wanted;
             }
-            Err(GrowError::Busy) => self.denials.starve(),
+            Err(GrowError::Busy) => self.denials.set_starved(true),
             Err(GrowError::TooLarge) => self.denials.memory_budget(self.budget.max),
         }
         grown.is_ok()

@@ -219,6 +219,9 @@ impl Plugin {
             export.call_notify(&mut run.store, config, &notify::to_guest(notification)).await
         });
         let ended = ended.await;
+        if let Ok(Ok(Ok(()))) = ended {
+            run.keep_result();
+        }
         self.finish(run, key, ended).map(|sent| sent.map_err(results::reported))
     }
 

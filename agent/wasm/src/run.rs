@@ -105,6 +105,11 @@ impl Run {
         Ok(Run { store, clock, limits: limits.clone(), started, denials, lines })
     }
 
+    /// Keeps the result of a run whose effect must not be repeated.
+    pub(crate) fn keep_result(&self) {
+        self.denials.set_starved(false);
+    }
+
     pub(crate) fn is_starved(&self) -> bool {
         self.denials.is_starved()
     }

@@ -315,6 +315,11 @@ impl SmallDisk {
         fs::remove_file(self.filler()).expect("the disk was filled");
     }
 
+    /// Mounts it again with these options, such as `ro`.
+    pub fn remount(&self, options: &str) {
+        run(Command::new("mount").args(["-o", &format!("remount,{options}")]).arg(&self.path));
+    }
+
     fn filler(&self) -> PathBuf {
         self.path.join("filler")
     }

@@ -276,7 +276,7 @@ fn use_until(is_over: &AtomicBool, connection: &mut Connection) -> (usize, Vec<S
 }
 
 #[test]
-fn a_full_disk_costs_a_cluster_one_server_and_no_write() {
+fn a_server_with_a_full_disk_catches_up_without_a_restart() {
     let disk = SmallDisk::of(32);
     let full = 0;
     let mut pool = Pool::start(&Plan { servers: 3, disk: Some((full, &disk)), ..Plan::default() });
@@ -294,12 +294,13 @@ fn a_full_disk_costs_a_cluster_one_server_and_no_write() {
         .partition(|(_, answer)| answer.trim() == "true");
     println!("{} of 100 writes were acknowledged while a disk filled up, not {refused:#?}", acknowledged.len());
     assert!(acknowledged.len() > 90, "the other two go on");
-    let (code, said) = pool.wait(full);
-    assert_eq!(code, 1, "an agent that can't write stops");
-    assert!(said.contains("No space left on device"), "and says why:\n{said}");
+    pool.agent(full).wait_for_line("resource shortage");
+    until(PATIENCE, "a write that the full server forwards", || pool.put(full, "forwarded", "1").then_some(()));
+    assert_eq!(pool.value(full, "forwarded", "").as_deref(), Some("1"));
+    pool.request(full, "PUT", "/v1/agent/service/register", br#"{"Name": "late"}"#).expect("a response");
+    until(PATIENCE, "a service of the full server", || pool.get(other, "/v1/catalog/service/late")?.get(0).cloned());
 
     disk.make_room();
-    pool.begin(full);
     for (key, _) in acknowledged {
         until(PATIENCE, "acknowledged write on the server whose disk was full", || pool.value(full, &key, "&stale"));
         let answer = pool.request(other, "GET", &format!("/v1/kv/{key}?raw"), b"").expect("an answer");

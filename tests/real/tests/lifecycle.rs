@@ -206,8 +206,9 @@ fn a_full_disk_acknowledges_nothing_that_it_loses() {
         })
         .count();
     assert!((1..1000).contains(&acknowledged), "the disk should fill up: {acknowledged} writes went through");
-    let (code, said) = agent.wait();
-    assert_eq!(code, 1, "an agent that can't write stops; it said:\n{said}");
+    assert_eq!(get(&agent, "/v1/kv/full/0?raw").len(), value.len(), "reads continue");
+    agent.signal(Signal::INT);
+    agent.wait();
 
     let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
     agent.wait_for_leadership();

@@ -60,6 +60,7 @@ mod rollout;
 mod rust_client;
 mod sdk;
 mod secure_example;
+mod shortages;
 mod site_reports;
 mod sites;
 mod size;

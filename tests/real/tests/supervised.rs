@@ -88,6 +88,9 @@ fn a_server_that_ran_out_of_memory_serves_again_when_what_took_it_is_deleted() {
     let taken = (0..400).take_while(|number| ask("PUT", &format!("/v1/kv/full/{number}"), &value) == 200).count();
     assert!((20..400).contains(&taken), "{taken} values of half a megabyte");
 
+    assert_eq!(ask("GET", "/v1/kv/full/0", b""), 200, "data alone does not fail reads");
+    assert_eq!(real::http::get(agent.address, "/v1/agent/shortages")[0]["Resource"], "memory");
+
     assert_eq!(ask("DELETE", "/v1/kv/full/?recurse", b""), 200);
     let is_back = || (ask("PUT", "/v1/kv/next", &value) == 200).then_some(());
     until(PATIENCE, "room for a value", is_back);

@@ -1,5 +1,6 @@
 //! Catalog reads and writes for a client agent's local services, sent to any available server.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 use super::{ForwardError, RetryPolicy, Servers};
 use crate::acl::{DENIED, TokenUse, UnknownToken};
 use crate::catalog::{Catalog, sync_result};
-use crate::rpc::{CatalogHead, Head, Lane};
+use crate::rpc::{CatalogHead, Head, Lane, Pool};
 
 /// How long a server may take for a write or a read that does not wait: it holds both while there is no leader.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -100,6 +101,37 @@ impl Catalog for ServersCatalog {
 
     fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
         Box::pin(async move { *seen = self.0.happened.appeared.after(*seen).await })
+    }
+}
+
+/// The catalog at one server, for another server that cannot use its own copy.
+pub struct RemoteCatalog<'a> {
+    /// The connections to other servers.
+    pub pool: &'a Pool,
+    /// The server's RPC address.
+    pub address: SocketAddr,
+}
+
+impl RemoteCatalog<'_> {
+    async fn ask<T: DeserializeOwned>(&self, token: &str, head: CatalogHead, payload: Bytes) -> Option<T> {
+        let response = self.pool.ask(self.address, Lane::Requests, &by(token, head), payload).await;
+        postcard::from_bytes(&response.ok()?).ok()
+    }
+
+    /// As [`Catalog::write`].
+    pub async fn write(&self, command: &Command, token: &str) -> SyncResult {
+        let payload = postcard::to_allocvec(command).expect("commands are serializable");
+        let reply = tokio::time::timeout(LIMIT, self.ask(token, CatalogHead::Write, payload.into())).await;
+        classify(reply.ok().flatten().unwrap_or(Err(WriteError::Unknown)))
+    }
+
+    /// As [`Catalog::read`].
+    ///
+    /// # Errors
+    /// The server did not respond, or has no leader.
+    pub async fn read(&self, node: &str, past: Index, token: &str) -> Result<(Index, Remote), ReadError> {
+        let head = CatalogHead::Read { node: node.to_owned(), past };
+        self.ask(token, head, Bytes::new()).await.unwrap_or(Err(ReadError::NoLeader))
     }
 }
 

@@ -40,7 +40,7 @@ use crate::rpc::{CallError, Pool};
 use count::Count;
 
 pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, mark_outdated};
-pub use catalog::ServersCatalog;
+pub use catalog::{RemoteCatalog, ServersCatalog};
 pub use dns::DNS_STALE_AFTER;
 
 /// The first pause after no server answered; doubles up to [`PAUSE_MAX`].

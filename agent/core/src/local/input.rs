@@ -190,6 +190,8 @@ pub enum SyncResult {
     Done,
     /// The token may not write it, and why. That is no reason to try again soon.
     Blocked(String),
+    /// The servers have no space for it, and why. It waits for the next full sync, without delaying other records.
+    Deferred(String),
     /// It was refused or its outcome is unknown; the reason is for the log.
     Failed(String),
 }

@@ -150,6 +150,10 @@ impl Local {
                     covered.into_iter().for_each(|c| self.settled(c));
                 }
                 SyncResult::Blocked(why) => self.give_up(covered, &why),
+                SyncResult::Deferred(why) => {
+                    self.log(LogLine::new(Weight::Warn, "failed to sync changes").error(why));
+                    covered.into_iter().for_each(|covered| self.skip_until_full_sync(covered));
+                }
                 SyncResult::Failed(why) => failure = Some(why),
             }
         }
@@ -190,10 +194,14 @@ impl Local {
                 SyncedRecords::Check(sent) => line("Check registration blocked by ACLs").check(&sent.check.id),
                 SyncedRecords::GoneCheck(id) => line("Check deregistration blocked by ACLs").check(id),
             });
-            let was_there = self.was_there;
-            self.settled(covered);
-            self.was_there = was_there;
+            self.skip_until_full_sync(covered);
         }
+    }
+
+    fn skip_until_full_sync(&mut self, covered: SyncedRecords) {
+        let was_there = self.was_there;
+        self.settled(covered);
+        self.was_there = was_there;
     }
 
     /// Says what the catalog has now. Checks that came or went with their service have no line of their own.

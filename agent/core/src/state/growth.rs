@@ -28,6 +28,8 @@ impl Command {
             | Command::SessionDestroy { .. }
             | Command::TombstoneReap { .. }
             | Command::PluginRemove { .. } => Growth::Shrinks,
+            // An empty chunk cancels a restore.
+            Command::Restore(chunk) | Command::Recover(chunk) if chunk.bytes.is_empty() => Growth::Shrinks,
             Command::Autopilot { .. } => Growth::Steady,
             Command::SessionCreate(_) | Command::PluginSet { .. } => Growth::Control,
             Command::PluginChunk { .. } | Command::Restore(_) | Command::Recover(_) => Growth::Data,

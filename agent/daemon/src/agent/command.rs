@@ -18,8 +18,8 @@ use agent_raft::disk::open::OnDamage;
 use agent_runtime::control::Control;
 use agent_runtime::env::{Env, ListenAddress, SystemClock};
 use agent_runtime::notify::{ServiceManager, State};
-use agent_runtime::reexec;
 use agent_runtime::telemetry::LogStream;
+use agent_runtime::{host_memory, open_files, reexec};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Interval;
@@ -35,8 +35,8 @@ use crate::config::{self, Config, LoadedConfig, Reloadable};
 pub fn run(given: &ParsedFlags, program: &str) -> u8 {
     let name = banner::name(program);
     match prepare(given, name) {
-        Ok((loaded, runtime, log)) => {
-            let end = runtime.block_on(live(given.clone(), loaded, name, &log));
+        Ok((prepared, runtime, log)) => {
+            let end = runtime.block_on(live(given.clone(), prepared, name, &log));
             let code = u8::from(!matches!(end, End::Left));
             if !matches!(end, End::Again) {
                 tracing::info!(code, "Exit code");
@@ -55,13 +55,25 @@ pub fn run(given: &ParsedFlags, program: &str) -> u8 {
     }
 }
 
+/// The configuration, and what follows from it on this host.
+struct Prepared {
+    loaded: LoadedConfig,
+    memory_limit: Option<u64>,
+}
+
 /// Everything that can fail before there is a log to say it in.
-fn prepare(given: &ParsedFlags, name: &str) -> Result<(LoadedConfig, Runtime, LogStream), String> {
+fn prepare(given: &ParsedFlags, name: &str) -> Result<(Prepared, Runtime, LogStream), String> {
     if !given.positional.is_empty() {
         return Err(format!("Unexpected extra arguments: [{}]", given.positional.join(" ")));
     }
     let mut loaded = config::load(given).map_err(|error| error.with_hints())?;
-    if loaded.config.limits.memory_bytes_max.is_some()
+    let configured = loaded.config.limits.memory_bytes_max;
+    let memory_limit = host_memory::read().limit(configured);
+    if configured.is_some() && memory_limit != configured {
+        let mib = memory_limit.unwrap_or_default() >> 20;
+        loaded.warnings.push(format!("limits.memory is more than this host or its cgroup allows; using {mib} MiB"));
+    }
+    if memory_limit.is_some()
         && let Err(error) = reexec::with_eager_memory_release()
     {
         let warning = format!(
@@ -70,6 +82,7 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(LoadedConfig, Runtime, Lo
         );
         loaded.warnings.push(warning);
     }
+    open_files::raise_limit();
     let resources = loaded.config.resources;
     let workers = std::thread::available_parallelism().map_or(1, usize::from).min(resources.worker_threads_max);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -80,7 +93,7 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(LoadedConfig, Runtime, Lo
         .map_err(|error| format!("could not start the agent's worker threads: {error}"))?;
     let log = LogStream::install(&settings::log_options(&loaded.config.log, name), Arc::new(SystemClock))
         .map_err(|error| format!("could not open the log: {error}"))?;
-    Ok((loaded, runtime, log))
+    Ok((Prepared { loaded, memory_limit }, runtime, log))
 }
 
 /// How long a server that leaves waits for the others to do without it.
@@ -112,15 +125,15 @@ enum End {
     Again,
 }
 
-async fn live(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &LogStream) -> End {
-    run_agent(given, loaded, name, log).await.unwrap_or_else(|error| {
+async fn live(given: ParsedFlags, prepared: Prepared, name: &str, log: &LogStream) -> End {
+    run_agent(given, prepared, name, log).await.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
         End::Stopped
     })
 }
 
-async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &LogStream) -> Result<End, String> {
-    let LoadedConfig { config, warnings, ignored, definitions, watches, templates, .. } = loaded;
+async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &LogStream) -> Result<End, String> {
+    let LoadedConfig { config, warnings, ignored, definitions, watches, templates, .. } = prepared.loaded;
     let manager = ServiceManager::from_environment()?;
     let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
     let on_damage = OnDamage::Repair { expects_other_voters };
@@ -134,6 +147,8 @@ async fn run_agent(given: ParsedFlags, loaded: LoadedConfig, name: &str, log: &L
     }
     let mut signals = Signals::listen().map_err(|error| format!("could not install signal handlers: {error}"))?;
     let mut settings = Settings::of(&config, node_id, definitions, env.random.u64());
+    settings.memory_bytes_max = prepared.memory_limit;
+    settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
     // Enrollment may wait for the clock to be set.
     tokio::select! {
         biased;

@@ -19,6 +19,7 @@ mod reload;
 mod running;
 mod server;
 pub mod settings;
+mod shortages;
 pub mod sidecars;
 pub mod template_source;
 mod templates;
@@ -237,6 +238,7 @@ impl Agent {
             agent_tls,
             https_tls,
             access,
+            shortages: Default::default(),
             shedding: settings.memory_bytes_max.map(LoadShedding::below).unwrap_or_default(),
         };
         let api = Arc::new(match role {

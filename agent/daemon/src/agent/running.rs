@@ -13,7 +13,7 @@ use agent_runtime::telemetry::collector::Collector;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::{Settings, gateways, sidecars};
+use super::{Settings, gateways, shortages, sidecars};
 use crate::config::checked::Containers;
 use crate::memory;
 
@@ -43,6 +43,7 @@ impl Running {
     /// Starts the loops that the settings ask for.
     pub fn run_configured(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
         self.enforce_limit(settings.memory_bytes_max, api, dns);
+        self.spawn_until_stopped(shortages::follow(Arc::clone(api)));
         self.send_metrics(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
         self.follow_containers(&settings.containers, &api.local);

@@ -129,7 +129,8 @@ impl Prepared {
         }
         let (store, levels, metrics) = (Arc::clone(&self.store), Arc::clone(&self.levels), Arc::clone(metrics));
         let (access, node) = (Arc::clone(&self.access), identity.node_name.clone());
-        let catalog = RaftCatalog { consensus: consensus.clone(), levels, store, metrics, access, node };
+        let catalog =
+            RaftCatalog { consensus: consensus.clone(), levels, store, metrics, access, node, pool: self.pool.clone() };
         let catalog = Arc::new(catalog);
         let acl = AclStartup::prepare(&self.access, consensus.cluster().is_some()).await;
         Ok(ServerParts { prepared: self, consensus, catalog, logged_ca, acl })

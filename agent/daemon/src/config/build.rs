@@ -227,13 +227,10 @@ fn resources(reader: &mut Reader<'_>) -> Resources {
     })
 }
 
-/// The least that `limits.memory` may be: below, an agent that does nothing would give up everything.
-const MEMORY_BYTES_MIN: u64 = 16 << 20;
-
 fn memory_limit(reader: &mut Reader<'_>) -> Option<u64> {
     let size = reader.document.size("limits.memory")?;
     let limit = settings::bytes(size, "limits.memory").and_then(|bytes| match bytes {
-        MEMORY_BYTES_MIN.. => Ok(bytes),
+        agent_core::pressure::LIMIT_BYTES_MIN.. => Ok(bytes),
         _ => Err(format!("limits.memory: {size} is too low; an agent needs at least 16MiB")),
     });
     limit.map_err(|mistake| reader.mistakes.push(mistake)).ok()

@@ -1,4 +1,4 @@
-//! `/v1/agent`: reload, leave, maintenance, metrics and log streaming.
+//! `/v1/agent`: reload, leave, maintenance, metrics, shortages and log streaming.
 
 use agent_core::local::Input;
 use agent_http::message::authorize::{Access, Resource};
@@ -23,6 +23,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/leave" => leave).needs_agent(Access::Write),
     route!(here GET "/v1/agent/metrics" => metrics).needs_agent(Access::Read),
     route!(here GET "/v1/agent/monitor" => monitor).needs_agent(Access::Read),
+    route!(here GET "/v1/agent/shortages" => shortages).needs_agent(Access::Read),
 ];
 
 async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
@@ -52,6 +53,10 @@ async fn metrics(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(response)
 }
 
+async fn shortages(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    Ok(Response::json(request, api.limits.pretty, &api.shortages.all()))
+}
+
 /// Values of the moment.
 pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
     let mut found = vec![gauges::plain("rpc.queries_blocking", api.metrics.queries_blocking() as f64)];
@@ -71,6 +76,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
     found.extend(api.proxies.gauges());
     found.extend(gauges::of_certificates(api));
     found.extend(gauges::of_templates(api));
+    found.extend(gauges::of_shortages(api));
     found.extend(api.backup.load().iter().flat_map(|status| status.gauges()));
     found.extend(super::discovery::gauges(api));
     if let Some(plugins) = &api.plugins {

@@ -13,6 +13,7 @@ use agent_cluster::wan::handles_statuses;
 use agent_core::ca::identity::{Principal, RpcOperation, may};
 use agent_core::fleet::report::{NodeMessage, NodeStatus, Problem, ProblemKind};
 use agent_core::gossip::{Member, Status};
+use agent_core::shortage::{CHECK_PREFIX, Shortage};
 use agent_http::message::authorize::{Access, Resource};
 use agent_local::plugin::Slot;
 use bytes::Bytes;
@@ -47,6 +48,7 @@ pub(crate) enum StatusError {
 pub async fn run(api: Arc<Api>) {
     let (mut templates, mut progress) = (api.templates.changes(), api.hub_progress.subscribe());
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
+    let mut shortages = api.shortages.changes();
     let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
     // A server is the only node of most sites, and its report should not wait for a status that never comes.
     let mut is_needed = api.identity.server;
@@ -59,6 +61,7 @@ pub async fn run(api: Arc<Api>) {
                     biased;
                     _ = progress.changed() => {}
                     _ = templates.changed() => {}
+                    _ = shortages.changed() => {}
                     Some(_) = async { Some(plugins.as_mut()?.changed().await) } => {}
                 }
                 sleep(BATCH_DELAY).await;
@@ -76,6 +79,10 @@ fn problem(kind: ProblemKind, name: &str, detail: String) -> Problem {
     Problem { kind, node: String::new(), service: String::new(), name: name.to_owned(), detail }
 }
 
+fn shortage_problem(Shortage { resource, detail }: Shortage) -> Problem {
+    problem(ProblemKind::Check, &format!("{CHECK_PREFIX}{}", resource.name()), detail)
+}
+
 fn template_problems(states: &TemplateStates) -> Vec<Problem> {
     let states = states.all();
     let failing = states.iter().filter_map(|state| Some((&state.destination, state.site_problem()?)));
@@ -91,7 +98,8 @@ fn plugin_problem(slot: &Slot) -> Option<Problem> {
 /// The progress is read first, so that a settled status includes the results of the templates and plugins.
 fn status(api: &Api) -> NodeStatus {
     let progress = api.hub_progress.borrow().clone();
-    let mut problems = template_problems(&api.templates);
+    let mut problems: Vec<Problem> = api.shortages.all().into_iter().map(shortage_problem).collect();
+    problems.extend(template_problems(&api.templates));
     let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
     problems.extend(slots.values().filter_map(|slot| plugin_problem(slot)));
     NodeStatus::new(&api.identity.node_name, progress, problems)

@@ -9,7 +9,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Map, Value};
 
 /// Path prefixes that a session may read.
-const READ: [&str; 20] = [
+const READ: [&str; 21] = [
     "/v1/agent/checks",
     "/v1/agent/discovery",
     "/v1/agent/measurements",
@@ -19,6 +19,7 @@ const READ: [&str; 20] = [
     "/v1/agent/plugins",
     "/v1/agent/self",
     "/v1/agent/services",
+    "/v1/agent/shortages",
     "/v1/agent/templates",
     "/v1/catalog/",
     "/v1/coordinate/",

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::acl::{AccessControl, DENIED, UnknownToken};
+use agent_cluster::acl::{AccessControl, DENIED, TokenUse, UnknownToken};
 use agent_cluster::catalog::{Catalog, sync_result};
+use agent_cluster::client::RemoteCatalog;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::propose::propose;
+use agent_cluster::rpc::Pool;
 use agent_core::acl::effect::Writer;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::{Access, Resource};
@@ -45,9 +47,15 @@ pub struct RaftCatalog {
     pub access: Arc<AccessControl>,
     /// This server's own node.
     pub node: String,
+    /// Reaches the leader while this server's disk accepts no writes.
+    pub pool: Pool,
 }
 
 impl RaftCatalog {
+    fn substitute(&self) -> Option<RemoteCatalog<'_>> {
+        Some(RemoteCatalog { pool: &self.pool, address: self.consensus.substitute()?.address })
+    }
+
     /// Writes for an agent, which has proved that it is that of `own_node` if there is one.
     ///
     /// # Errors
@@ -131,6 +139,9 @@ impl RaftCatalog {
 impl Catalog for RaftCatalog {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(async move {
+            if let Some(leader) = self.substitute() {
+                return Box::pin(leader.write(&command, token)).await;
+            }
             match self.refusal(&command, token, Some(&self.node)).await {
                 Ok(Some(denial)) => SyncResult::Blocked(denial),
                 Ok(None) => sync_result(self.propose(command).await),
@@ -146,6 +157,15 @@ impl Catalog for RaftCatalog {
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
         Box::pin(async move {
             self.metrics.count(Counter::Rpc);
+            let leadership = self.consensus.leadership();
+            if let Some(leader) = self.substitute() {
+                let token = self.access.token(TokenUse::Agent);
+                return tokio::select! {
+                    biased;
+                    records = Box::pin(leader.read(name, past, &token)) => records,
+                    _ = self.consensus.leadership_changed(&leadership) => Err(ReadError::NoLeader),
+                };
+            }
             loop {
                 let changed = self.store.watch(&[Topic::Node(fold(name))]);
                 self.consensus.barrier(ReadMode::Lease).await?;

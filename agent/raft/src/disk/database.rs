@@ -85,6 +85,11 @@ impl Database {
         self.meta(SNAPSHOT_ID)?.as_deref().map(number).transpose()
     }
 
+    /// The log ID of the last purged entry.
+    pub fn purged(&self) -> io::Result<Option<Bytes>> {
+        self.meta(PURGED)
+    }
+
     pub fn last_index(&self) -> io::Result<Option<u64>> {
         attempt(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
     }

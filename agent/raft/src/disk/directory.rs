@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redb::StorageBackend;
-use rustix::fs::OFlags;
+use rustix::fs::{Advice, OFlags, fadvise, fstatvfs};
 use rustix::io::Errno;
 
 use super::legacy;
@@ -41,6 +41,14 @@ pub(crate) trait Directory: Send + Sync {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     fn sync(&self) -> io::Result<()>;
+
+    /// The space that the files can still take.
+    fn free_bytes(&self) -> u64 {
+        u64::MAX
+    }
+
+    /// Makes later reads come from the device. After a failed sync, the page cache has data that the device lacks.
+    fn drop_cache(&self) {}
 
     fn has(&self, name: &str) -> io::Result<bool> {
         Ok(self.list()?.iter().any(|found| found == name))
@@ -99,7 +107,9 @@ impl Directory for Prefixed {
 /// Locks an existing directory against other processes until the result is dropped.
 pub(super) fn lock(path: &Path) -> Result<Dir, OpenError> {
     let locked = |file: &Path| {
-        let handle = fs::File::open(file).map_err(|source| OpenError::Io { file: file.into(), source })?;
+        // NFS grants an exclusive lock on a file only if it is open for writing.
+        let handle = fs::File::options().write(true).open(file).or_else(|_| fs::File::open(file));
+        let handle = handle.map_err(|source| OpenError::Io { file: file.into(), source })?;
         match handle.try_lock() {
             Ok(()) => Ok(handle),
             Err(TryLockError::WouldBlock) => Err(OpenError::InUse { file: file.into() }),
@@ -152,6 +162,19 @@ impl Directory for SystemDirectory {
 
     fn sync(&self) -> io::Result<()> {
         self.handle.sync_all()
+    }
+
+    fn free_bytes(&self) -> u64 {
+        // Some FUSE file systems report no size.
+        let stats = fstatvfs(&self.handle).ok().filter(|stats| stats.f_blocks > 0);
+        stats.map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+
+    fn drop_cache(&self) {
+        for file in self.list().unwrap_or_default().iter().filter_map(|name| fs::File::open(self.path(name)).ok()) {
+            // This fails only for files that have no page cache.
+            let _ = fadvise(&file, 0, None, Advice::DontNeed);
+        }
     }
 }
 

@@ -1,7 +1,7 @@
-//! The disk of a real server: a queue in front of the thread that owns the `Storage`.
+//! The disk of a real server: a queue in front of the thread that owns the `Writer`.
 //!
 //! The thread drains the queue, writes everything with one sync and responds in order (group commit), so a single write
-//! waits for nothing. Once an operation has failed, every later one fails.
+//! waits for nothing.
 
 use std::io;
 use std::path::Path;
@@ -15,7 +15,8 @@ use super::directory::{Dir, Directory};
 use super::open::{self, OnDamage, OpenError};
 use super::snapshot_file::SnapshotFile;
 use super::storage::Storage;
-use super::{BoxFuture, Bytes, Completion, Disk, DiskState, Op, Spool, StoredSnapshot, closed};
+use super::writer::Writer;
+use super::{BoxFuture, Bytes, Completion, Disk, DiskState, Health, Op, Spool, StoredSnapshot, closed, is_transient};
 
 /// Ops that may wait in the queue before submitters wait.
 const QUEUE_MAX: usize = 256;
@@ -25,6 +26,8 @@ const QUEUE_BYTES_MAX: u32 = 8 << 20;
 const BATCH_OPS_MAX: usize = 256;
 /// Bytes that share a transaction; a single larger op still gets one.
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The delay before a read is repeated, for example while the process has no free file descriptor.
+const READ_RETRY: Duration = Duration::from_secs(1);
 
 enum Request {
     Write { committed: Option<Op>, op: Op, done: Completion, _queued: Option<OwnedSemaphorePermit> },
@@ -38,6 +41,7 @@ pub struct FileDisk {
     requests: mpsc::Sender<Request>,
     queue_bytes: Arc<Semaphore>,
     committed: PendingCommit,
+    health: Arc<Health>,
     /// Weak, so that closing releases the lock.
     dir: Weak<dyn Directory>,
 }
@@ -113,31 +117,44 @@ impl FileDisk {
     ) -> Result<Arc<Self>, OpenError> {
         let (requests, queue) = mpsc::channel(QUEUE_MAX);
         let (opened, is_open) = oneshot::channel();
-        let open = move |dir: Dir| Ok((open::open(&dir, tuning.cache_bytes, on_damage)?, Arc::downgrade(&dir)));
+        let open = move |dir: Dir| Ok((Arc::downgrade(&dir), Writer::open(dir, tuning.cache_bytes, on_damage)?));
         let spawned = thread::Builder::new().name("raft-log".into()).spawn(move || match directory().and_then(open) {
-            Ok((storage, dir)) => {
-                if opened.send(Ok(dir)).is_ok() {
-                    Writer::new(storage).run(queue, tuning.commit_pause);
+            Ok((dir, writer)) => {
+                if opened.send(Ok((dir, writer.health()))).is_ok() {
+                    run(writer, queue, tuning.commit_pause);
                 }
             }
             // The caller may have stopped waiting.
             Err(error) => drop(opened.send(Err(error))),
         });
         spawned.map_err(OpenError::Thread)?;
-        let dir = is_open.await.map_err(|_| OpenError::Thread(closed()))??;
+        let (dir, health) = is_open.await.map_err(|_| OpenError::Thread(closed()))??;
         let queue_bytes = Arc::new(Semaphore::new(QUEUE_BYTES_MAX as usize));
-        Ok(Arc::new(FileDisk { requests, queue_bytes, committed: PendingCommit::default(), dir }))
+        Ok(Arc::new(FileDisk { requests, queue_bytes, committed: PendingCommit::default(), health, dir }))
     }
 
-    async fn query<T: Send + 'static>(
+    async fn on_thread<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&mut Storage) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&mut Writer) -> T + Send + 'static,
     ) -> io::Result<T> {
         let (tx, rx) = oneshot::channel();
         // The caller may have stopped waiting.
-        let request = Request::Read(Box::new(|writer| drop(tx.send(writer.access(read)))));
+        let request = Request::Read(Box::new(|writer| drop(tx.send(work(writer)))));
         self.requests.send(request).await.map_err(|_| closed())?;
-        rx.await.map_err(|_| closed())?
+        rx.await.map_err(|_| closed())
+    }
+
+    /// Any error stops Raft, so a read waits for a transient one to end.
+    async fn query<T: Send + 'static>(
+        &self,
+        read: impl Fn(&mut Storage) -> io::Result<T> + Copy + Send + 'static,
+    ) -> io::Result<T> {
+        loop {
+            match self.on_thread(move |writer| writer.access(read)).await? {
+                Err(error) if is_transient(&error) => tokio::time::sleep(READ_RETRY).await,
+                result => return result,
+            }
+        }
     }
 }
 
@@ -168,6 +185,15 @@ impl Disk for FileDisk {
         Ok(Box::new(SnapshotFile::spool(&self.dir.upgrade().ok_or_else(closed)?)?))
     }
 
+    fn health(&self) -> Arc<Health> {
+        Arc::clone(&self.health)
+    }
+
+    fn refresh(&self) -> BoxFuture<'_, ()> {
+        // A closed disk has nothing to refresh.
+        Box::pin(async { self.on_thread(Writer::refresh).await.unwrap_or_default() })
+    }
+
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.submit(Op::Sync, Completion::detached()).await;
@@ -180,96 +206,28 @@ impl Disk for FileDisk {
     }
 }
 
-/// Collects writes into batches.
-pub(super) struct Writer {
-    storage: Storage,
-    batch: Vec<Op>,
-    batch_bytes: usize,
-    waiting: Vec<Completion>,
-    /// For how many more batches concurrent writers are expected.
-    busy_batches: u8,
-    failed: Option<(io::ErrorKind, String)>,
-}
-
-impl Writer {
-    pub(super) fn new(storage: Storage) -> Writer {
-        Writer { storage, batch: Vec::new(), batch_bytes: 0, waiting: Vec::new(), busy_batches: 0, failed: None }
-    }
-
-    fn run(mut self, mut queue: mpsc::Receiver<Request>, commit_pause: Duration) {
-        while let Some(first) = queue.blocking_recv() {
-            let mut next = Some(first);
-            while let Some(request) = next {
-                match request {
-                    Request::Write { committed, op, done, .. } => self.push(committed, op, done),
-                    Request::Read(read) => read(&mut self),
-                    Request::Close(tx) => {
-                        self.close();
-                        // The caller may have stopped waiting.
-                        return tx.send(()).unwrap_or_default();
-                    }
+fn run(mut writer: Writer, mut queue: mpsc::Receiver<Request>, commit_pause: Duration) {
+    while let Some(first) = queue.blocking_recv() {
+        let mut next = Some(first);
+        while let Some(request) = next {
+            match request {
+                Request::Write { committed, op, done, .. } => writer.push(committed, op, done),
+                Request::Read(read) => read(&mut writer),
+                Request::Close(tx) => {
+                    writer.close();
+                    // The caller may have stopped waiting.
+                    return tx.send(()).unwrap_or_default();
                 }
-                if self.waiting.len() == 1 && self.busy_batches > 0 {
-                    #[expect(clippy::disallowed_methods, reason = "no runtime here; new requests wait in the queue")]
-                    thread::sleep(commit_pause);
-                }
-                let is_full = self.waiting.len() >= BATCH_OPS_MAX || self.batch_bytes >= BATCH_BYTES_MAX;
-                next = if is_full { None } else { queue.try_recv().ok() };
             }
-            self.flush();
+            let (writes, bytes) = writer.batch_size();
+            if writes == 1 && writer.is_busy() {
+                #[expect(clippy::disallowed_methods, reason = "no runtime here; new requests wait in the queue")]
+                thread::sleep(commit_pause);
+            }
+            let is_full = writes >= BATCH_OPS_MAX || bytes >= BATCH_BYTES_MAX;
+            next = if is_full { None } else { queue.try_recv().ok() };
         }
-    }
-
-    pub(super) fn push(&mut self, committed: Option<Op>, op: Op, done: Completion) {
-        self.batch_bytes += op.size_bytes();
-        self.batch.extend(committed.into_iter().chain([op]));
-        self.waiting.push(done);
-    }
-
-    /// Writes the batch, then responds in order.
-    pub(super) fn flush(&mut self) {
-        if self.waiting.is_empty() {
-            return;
-        }
-        let purges = self.batch.iter().any(|op| matches!(op, Op::Purge { .. }));
-        if self.failed.is_none()
-            && let Err(error) = self.storage.write(self.batch.drain(..))
-        {
-            self.fail("write to", &error);
-        }
-        self.batch.clear();
-        self.batch_bytes = 0;
-        self.busy_batches = if self.waiting.len() > 1 { 2 } else { self.busy_batches.saturating_sub(1) };
-        for done in std::mem::take(&mut self.waiting) {
-            done.complete(self.check());
-        }
-        if purges && self.failed.is_none() {
-            self.storage.shrink();
-        }
-    }
-
-    /// Reads after all earlier writes.
-    pub(super) fn access<T>(&mut self, read: impl FnOnce(&mut Storage) -> io::Result<T>) -> io::Result<T> {
-        self.flush();
-        self.check()?;
-        read(&mut self.storage).inspect_err(|error| self.fail("read", error))
-    }
-
-    fn check(&self) -> io::Result<()> {
-        self.failed.as_ref().map_or(Ok(()), |(kind, why)| Err(io::Error::new(*kind, why.clone())))
-    }
-
-    fn fail(&mut self, action: &str, error: &io::Error) {
-        tracing::error!(%error, "could not {action} the raft log");
-        self.failed = Some((error.kind(), format!("could not {action} the raft log: {error}")));
-    }
-
-    pub(super) fn close(mut self) {
-        self.flush();
-        if self.failed.is_none() {
-            // After a failure the journal still has everything.
-            drop(self.storage.close());
-        }
+        writer.flush();
     }
 }
 

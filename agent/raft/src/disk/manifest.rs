@@ -4,6 +4,7 @@
 //! intact copy always exists, and either copy alone has every completed update.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
@@ -98,12 +99,14 @@ pub(super) fn lost(dir: &Dir) -> OpenError {
 pub(super) struct Manifest {
     contents: Arc<Mutex<Contents>>,
     files: Arc<[File]>,
+    /// After a failed update, one copy may be the only intact one, and only [`Manifest::store`] finds out which.
+    is_closed: Arc<AtomicBool>,
 }
 
 impl Manifest {
     /// A manifest that is not written anywhere.
     pub fn in_memory(contents: Contents) -> Manifest {
-        Manifest { contents: Arc::new(Mutex::new(contents)), files: Arc::new([]) }
+        Manifest { contents: Arc::new(Mutex::new(contents)), files: Arc::new([]), is_closed: Arc::default() }
     }
 
     /// Makes both copies hold `contents`, starting with the damaged or older one.
@@ -127,7 +130,7 @@ impl Manifest {
         };
         let order = if sequences[0] <= sequences[1] { [0, 1] } else { [1, 0] };
         let files = order.iter().map(|copy| open(*copy).at(dir.path(NAMES[*copy]))).collect::<Result<_, _>>()?;
-        Ok(Manifest { contents: Arc::new(Mutex::new(contents)), files })
+        Ok(Manifest { contents: Arc::new(Mutex::new(contents)), files, is_closed: Arc::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
@@ -138,14 +141,22 @@ impl Manifest {
         read(&self.lock())
     }
 
+    /// Makes every later update fail.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
     /// Changes the contents durably. Writes nothing if they stay the same.
     pub fn update(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
         let mut current = self.lock();
+        if self.is_closed.load(Ordering::Relaxed) {
+            return Err(io::Error::other("an earlier write to the Raft directory failed"));
+        }
         let mut next = current.clone();
         change(&mut next);
         if next != *current {
             next.sequence += 1;
-            self.files.iter().try_for_each(|file| write(file, &next))?;
+            self.files.iter().try_for_each(|file| write(file, &next)).inspect_err(|_| self.close())?;
             *current = next;
         }
         Ok(())

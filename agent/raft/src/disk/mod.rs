@@ -4,10 +4,10 @@
 //! (`-dev`), and the simulator has a disk that crashes. `docs/storage.md` describes the fault model.
 //!
 //! ```text
-//! file (queue, thread) -> storage -+-> journal        the newest batches
-//!                                  +-> database       the log, in redb
-//!                                  +-> snapshot_file  the state
-//!                                  +-> manifest       vote, standing and database header, in two copies
+//! file (queue, thread) -> writer -> storage -+-> journal        the newest batches
+//!                                            +-> database       the log, in redb
+//!                                            +-> snapshot_file  the state
+//!                                            +-> manifest       vote, standing and database header, in two copies
 //!
 //! open, verify -> legacy, repair -> rebuild           replaces all of these files at once
 //! ```
@@ -19,11 +19,13 @@ mod directory;
 #[cfg(test)]
 pub(crate) mod faults;
 pub mod file;
+mod health;
 mod journal;
 mod legacy;
 mod manifest;
 pub mod memory;
 pub mod open;
+mod overlay;
 mod rebuild;
 mod remains;
 mod repair;
@@ -31,14 +33,17 @@ pub(crate) mod snapshot_data;
 mod snapshot_file;
 mod storage;
 pub mod verify;
+mod writer;
 
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
+pub use self::health::Health;
 pub use self::snapshot_data::{SnapshotData, SnapshotSource, Spool};
 pub use crate::record::Bytes;
 
@@ -169,6 +174,11 @@ pub fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the Raft storage was closed before the write reached the disk")
 }
 
+/// Whether an operation that failed with `error` may succeed later.
+pub(crate) fn is_transient(error: &io::Error) -> bool {
+    error.kind() != io::ErrorKind::BrokenPipe && !directory::is_damage(error)
+}
+
 /// What a disk holds beside the entries themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskState {
@@ -200,8 +210,8 @@ pub struct StoredSnapshot {
 /// Keeps what Raft must not forget.
 ///
 /// Ops take effect in the order of their submission; a read sees every op
-/// submitted before it, durable or not. After the first failure all that
-/// follows fails too, so nothing is acknowledged on top of a hole.
+/// submitted before it, durable or not. While the disk accepts no writes, log
+/// operations wait and snapshot operations fail. After damage, everything fails.
 pub trait Disk: Send + Sync + 'static {
     /// What is kept.
     ///
@@ -230,6 +240,16 @@ pub trait Disk: Send + Sync + 'static {
     /// The disk failed.
     fn spool(&self) -> io::Result<Box<dyn Spool>> {
         Ok(Box::new(Vec::new()))
+    }
+
+    /// The condition of the disk.
+    fn health(&self) -> Arc<Health> {
+        Arc::default()
+    }
+
+    /// Updates [`Disk::health`] after all submitted operations, and tries to resume suspended writes.
+    fn refresh(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 
     /// Makes durable what was submitted, then releases the storage. Later ops fail.

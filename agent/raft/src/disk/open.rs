@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
+
 use super::directory::{self, Dir, is_damage};
 use super::legacy::{self, Legacy};
 use super::manifest::{self, Contents, Manifest};
@@ -84,6 +86,14 @@ pub enum OpenError {
 }
 
 impl OpenError {
+    /// Whether the disk is full, read-only or failing, as opposed to damaged or misconfigured.
+    pub(super) fn is_transient(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+        let OpenError::Io { source, .. } = self else { return false };
+        matches!(source.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
+            || Errno::from_io_error(source) == Some(Errno::IO)
+    }
+
     pub(super) fn of(file: PathBuf, source: io::Error) -> OpenError {
         let why = match source.kind() {
             _ if !is_damage(&source) => return OpenError::Io { file, source },

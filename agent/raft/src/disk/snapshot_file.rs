@@ -158,3 +158,9 @@ pub(super) fn sweep(dir: &Dir, current: Option<u64>) {
         tracing::warn!(%error, "could not remove an old snapshot");
     }
 }
+
+/// Frees the space of an unfinished snapshot.
+pub(super) fn remove_draft(dir: &Dir) {
+    // If this fails, the next draft replaces the file.
+    let _ = dir.remove_where(&|name| name == DRAFT);
+}

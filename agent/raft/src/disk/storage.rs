@@ -2,7 +2,7 @@
 //!
 //! Small batches go to the journal. A checkpoint moves them to the database: when the journal is full, before the log
 //! is read, with snapshots and purges, and at start and shutdown. Everything here blocks; [`super::file`] runs it on a
-//! thread. After an error the storage must not be used again.
+//! thread. After an error the storage must be abandoned, unless only a snapshot chunk failed.
 
 use std::io;
 
@@ -15,6 +15,7 @@ use super::open::{InFile, OpenError};
 use super::snapshot_data::Spool;
 use super::snapshot_file::{self, SnapshotFile};
 use super::{Bytes, DiskState, Integrity, Op, StoredSnapshot};
+use crate::record::decode_log_id;
 
 /// A database above this size is compacted after a purge. A smaller one is about to be filled again by the same load.
 const SHRINK_BYTES_MIN: u64 = 64 << 20;
@@ -120,7 +121,8 @@ impl Storage {
                 Op::SnapshotChunk { id, number, bytes } => self.write_chunk(id, number, &bytes)?,
                 Op::Snapshot { id, ref record } => {
                     let draft = self.draft.take().filter(|(of, _)| *of == id);
-                    let draft = draft.map_or_else(|| SnapshotFile::draft(&self.dir), |(_, draft)| Ok(draft))?;
+                    // The draft is gone if the files were reopened after its last chunk.
+                    let (_, draft) = draft.ok_or_else(|| io::Error::other(format!("snapshot {id} has no chunks")))?;
                     // The file is durable before the database names it.
                     draft.publish(&self.dir, id, record)?;
                     pending.push(op);
@@ -184,15 +186,32 @@ impl Storage {
         Ok(Some(SnapshotFile::open(&self.dir, id).at(self.dir.path(&snapshot_file::name(id)))?.into_stored()))
     }
 
-    /// Frees disk space after a purge, if it is the first one or the file is large. The log is short then.
-    pub fn shrink(&mut self) {
+    /// The index after the last entry of a storage that was just opened.
+    pub fn end(&self) -> io::Result<u64> {
+        let purged = self.database.purged()?.map(|record| decode_log_id("purged log id", &record)).transpose()?;
+        Ok(self.database.last_index()?.or(purged.map(|id| id.index)).map_or(0, |last| last + 1))
+    }
+
+    /// Frees disk space after a purge, if it is the first one, the file is large or space is short. The log is short
+    /// then.
+    pub fn shrink(&mut self) -> io::Result<()> {
         let size = self.dir.open(database::NAME, Mode::Read).and_then(|file| file.len());
-        if (std::mem::take(&mut self.is_fresh) || size.is_ok_and(|size| size > SHRINK_BYTES_MIN))
-            && let Err(error) = self.database.compact()
-        {
-            // A disk that fails here also fails the next write.
-            tracing::warn!(%error, "could not compact the raft log");
+        let size_max = SHRINK_BYTES_MIN.min(self.dir.free_bytes() / 16);
+        if std::mem::take(&mut self.is_fresh) || size.is_ok_and(|size| size > size_max) {
+            self.database.compact()?;
         }
+        Ok(())
+    }
+
+    pub fn discard_draft(&mut self) {
+        self.draft = None;
+        snapshot_file::remove_draft(&self.dir);
+    }
+
+    /// Closes the files without committing anything more.
+    pub fn abandon(mut self) {
+        self.manifest.close();
+        self.discard_draft();
     }
 
     /// Empties the journal, closes the files and returns the final manifest.

@@ -109,8 +109,8 @@ async fn put(scene: &Scene, life: &Life, op: KvOp, call: &Call, number: u64) {
             Reply::Bool(done) => checks.histories.answered(call, Answered::Done(done)),
             other => checks.broken.push(format!("a write answered {other:?}")),
         },
-        Ok(Some(Err(WriteError::NoLeader))) => checks.histories.refused(call),
-        Ok(Some(Err(WriteError::Unknown | WriteError::Stopped(_))) | None) | Err(_) => {}
+        Ok(Some(Err(WriteError::NoLeader | WriteError::Rejected(_)))) => checks.histories.refused(call),
+        Ok(Some(Err(WriteError::Unknown | WriteError::Stopped(_) | WriteError::Suspended(_))) | None) | Err(_) => {}
     }
 }
 

@@ -37,6 +37,7 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
             .backup
             .load_full()
             .map(|last| Backup { age: last.age + last.measured_at.elapsed(), failures: last.failures }),
+        shortages: api.shortages.all(),
         discoverers: crate::agent::discovery::facts(api),
         plugins: slots.values().map(|slot| plugin(slot)).collect(),
         notifiers: match api {

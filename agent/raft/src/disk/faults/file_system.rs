@@ -24,6 +24,17 @@ struct Inode {
     dirty: BTreeMap<usize, Vec<u8>>,
 }
 
+/// A condition that lasts until [`FileSystem::heal`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// Files cannot grow.
+    Full,
+    /// Nothing can change.
+    ReadOnly,
+    /// A sync fails, and the data that it should have stored is lost.
+    LostWrites,
+}
+
 #[derive(Debug, Default)]
 struct Volume {
     inodes: Vec<Inode>,
@@ -31,7 +42,9 @@ struct Volume {
     /// The states of `names` since the last sync of the directory.
     unsynced_names: Vec<BTreeMap<String, usize>>,
     operations_left: Option<u64>,
-    file_bytes_max: Option<usize>,
+    capacity_bytes: Option<usize>,
+    /// The fault, and the number of operations before it begins.
+    fault: Option<(Fault, u64)>,
     syncs: u64,
     written_bytes: usize,
 }
@@ -43,7 +56,22 @@ impl Volume {
             Some(left) => *left -= 1,
             None => {}
         }
-        Ok(self)
+        if let Some((_, left)) = &mut self.fault {
+            *left = left.saturating_sub(1);
+        }
+        if self.has(Fault::ReadOnly) { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(self) }
+    }
+
+    fn has(&self, fault: Fault) -> bool {
+        self.fault == Some((fault, 0))
+    }
+
+    fn free_bytes(&self) -> usize {
+        let used = || self.names.values().map(|inode| self.inodes[*inode].bytes.len()).sum();
+        match self.has(Fault::Full) {
+            true => 0,
+            false => self.capacity_bytes.map_or(usize::MAX, |capacity| capacity.saturating_sub(used())),
+        }
     }
 
     fn change_names(&mut self) -> io::Result<&mut BTreeMap<String, usize>> {
@@ -53,7 +81,7 @@ impl Volume {
     }
 
     fn resize(&mut self, inode: usize, length: usize) -> io::Result<&mut Inode> {
-        if self.file_bytes_max.is_some_and(|max| length > max) {
+        if length.saturating_sub(self.inodes[inode].bytes.len()) > self.free_bytes() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let inode = &mut self.operate()?.inodes[inode];
@@ -121,8 +149,17 @@ impl FileSystem {
         self.volume().written_bytes
     }
 
-    pub fn limit_size(&self, file_bytes_max: usize) {
-        self.volume().file_bytes_max = Some(file_bytes_max);
+    pub fn limit_size(&self, capacity_bytes: usize) {
+        self.volume().capacity_bytes = Some(capacity_bytes);
+    }
+
+    /// Starts a fault after this many more changes and syncs.
+    pub fn fail_after(&self, fault: Fault, operations: u64) {
+        self.volume().fault = Some((fault, operations));
+    }
+
+    pub fn heal(&self) {
+        self.volume().fault = None;
     }
 
     /// What a power cut leaves. Each unsynced block is written, unwritten, torn, zeroed or garbled.
@@ -149,7 +186,9 @@ impl FileSystem {
             }
             (name.clone(), bytes)
         });
-        FileSystem::from_files(files.collect())
+        let after = FileSystem::from_files(files.collect());
+        after.volume().fault = volume.fault;
+        after
     }
 
     /// Changes a file behind the back of its user.
@@ -232,6 +271,10 @@ impl Directory for FileSystem {
     fn sync(&self) -> io::Result<()> {
         self.volume().operate().map(|volume| volume.unsynced_names.clear())
     }
+
+    fn free_bytes(&self) -> u64 {
+        self.volume().free_bytes() as u64
+    }
 }
 
 #[derive(Debug)]
@@ -258,6 +301,13 @@ impl StorageBackend for Handle {
     fn sync_data(&self) -> io::Result<()> {
         let mut volume = self.files.volume();
         volume.operate()?.syncs += 1;
+        if volume.has(Fault::LostWrites) {
+            let Inode { bytes, dirty, .. } = &mut volume.inodes[self.inode];
+            for (start, old) in std::mem::take(dirty) {
+                bytes.iter_mut().skip(start).zip(old).for_each(|(byte, old)| *byte = old);
+            }
+            return Err(rustix::io::Errno::IO.into());
+        }
         volume.inodes[self.inode].dirty.clear();
         volume.inodes[self.inode].lengths.clear();
         Ok(())

@@ -8,7 +8,9 @@ use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::sleep;
 
+use super::file_system::Fault;
 use super::world::World;
+use crate::ReadMode;
 use crate::disk::verify::Finding;
 use crate::disk::{Integrity, journal, rebuild};
 
@@ -20,6 +22,68 @@ fn a_single_server_returns_correct_data_or_an_error() {
 #[test]
 fn three_servers_with_one_damaged_disk_lose_nothing() {
     run_seeds(three_servers);
+}
+
+#[test]
+fn a_single_server_outlasts_a_full_or_failing_disk() {
+    run_seeds(async |seed| outage(seed, 1).await);
+}
+
+#[test]
+fn three_servers_outlast_full_or_failing_disks() {
+    run_seeds(async |seed| outage(seed, 3).await);
+}
+
+/// Disks stop accepting writes at a random step, perhaps across a restart, and recover while the servers run.
+async fn outage(seed: u64, servers: usize) -> &'static str {
+    let mut world = World::new(seed, servers).await;
+    workload(&mut world).await;
+    let mut victims = world.running();
+    victims.shuffle(&mut world.random);
+    victims.truncate(*[1, 1, 2, 3].choose(&mut world.random).unwrap());
+    let fault = *[Fault::Full, Fault::ReadOnly, Fault::LostWrites].choose(&mut world.random).unwrap();
+    victims.iter().for_each(|id| world.files[*id].fail_after(fault, world.random.random_range(0..30)));
+    for _ in 0..3 {
+        workload(&mut world).await;
+    }
+    let restarts = world.random.random_bool(0.4);
+    if restarts {
+        victims.iter().for_each(|id| world.files[*id].fail_after(fault, 0));
+        if world.random.random_bool(0.5) {
+            world.stop(victims[0]).await;
+        }
+        world.cut_power(&victims[..1]).await;
+        world.start_all().await;
+    }
+    sleep(Duration::from_secs(*[0, 10, 100].choose(&mut world.random).unwrap())).await;
+    if servers == 1 {
+        assert_eq!(world.server(0).barrier(ReadMode::Quorum).await, Ok(()), "{fault:?}");
+        assert!(world.server(0).leadership().is_self && world.missing(0).is_empty(), "{fault:?}");
+    } else if victims.len() == 1 && !restarts {
+        // The others continue, even if the victim was the leader. A victim that misses a write stops using its state.
+        let (victim, other) = (world.server(victims[0]), (victims[0] + 1) % servers);
+        world.files[victims[0]].fail_after(fault, 0);
+        world.write(other, &[100_000]).await;
+        sleep(Duration::from_secs(10)).await;
+        assert!(world.write(other, &[10]).await, "{fault:?}");
+        sleep(Duration::from_secs(1)).await;
+        if victim.inner.disk_fault().is_some() {
+            assert!(victim.inner.store.is_behind() && victim.substitute().is_some(), "{fault:?}");
+        }
+    }
+
+    victims.iter().for_each(|id| world.files[*id].heal());
+    sleep(Duration::from_secs(15)).await;
+    world.converge().await;
+    for id in world.running() {
+        assert!(world.write(id, &[10, 40_000]).await, "{fault:?}");
+        assert_eq!(*world.server(id).disk_shortage().borrow(), None);
+    }
+    let all = world.running();
+    world.cut_power(&all).await;
+    world.start_all().await;
+    world.converge().await;
+    if world.writes.iter().all(|(_, index)| index.is_some()) { "no write failed" } else { "writes resumed" }
 }
 
 async fn single_server(seed: u64) -> &'static str {

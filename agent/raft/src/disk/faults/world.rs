@@ -13,23 +13,27 @@ use rand::rngs::SmallRng;
 use tokio::time::sleep;
 
 use super::file_system::FileSystem;
-use crate::disk::file::{PendingCommit, Writer};
-use crate::disk::open::{self, OnDamage};
+use crate::disk::file::PendingCommit;
+use crate::disk::open::OnDamage;
 use crate::disk::snapshot_file::SnapshotFile;
 use crate::disk::storage::Storage;
 use crate::disk::verify::Inspection;
-use crate::disk::{BoxFuture, Bytes, Completion, Disk, DiskState, Integrity, Op, Spool, StoredSnapshot, closed};
+use crate::disk::writer::Writer;
+use crate::disk::{
+    BoxFuture, Bytes, Completion, Disk, DiskState, Health, Integrity, Op, Spool, StoredSnapshot, closed,
+};
 use crate::{Config, Consensus, ReadMode, ResponseFuture, Rpc, Server, Timing, Transport, TransportError, runtime};
 
 /// The production writer, driven by timers instead of a thread.
 struct TimedDisk {
     writer: Arc<Mutex<Option<Writer>>>,
     committed: PendingCommit,
+    health: Arc<Health>,
     files: FileSystem,
 }
 
 impl TimedDisk {
-    fn query<T>(&self, read: impl FnOnce(&mut Storage) -> io::Result<T>) -> io::Result<T> {
+    fn query<T>(&self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
         self.writer.lock().unwrap().as_mut().ok_or_else(closed)?.access(read)
     }
 }
@@ -61,6 +65,15 @@ impl Disk for TimedDisk {
 
     fn spool(&self) -> io::Result<Box<dyn Spool>> {
         Ok(Box::new(SnapshotFile::spool(&self.files.dir())?))
+    }
+
+    fn health(&self) -> Arc<Health> {
+        self.health.clone()
+    }
+
+    fn refresh(&self) -> BoxFuture<'_, ()> {
+        self.writer.lock().unwrap().as_mut().map(Writer::refresh);
+        Box::pin(async {})
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
@@ -135,9 +148,9 @@ impl World {
 
     pub fn open(&self, id: usize) -> Result<Arc<dyn Disk>, String> {
         let (files, on_damage) = (self.files[id].clone(), OnDamage::Repair { expects_other_voters: !self.bootstrap });
-        let storage = open::open(&files.dir(), 256 << 10, on_damage).map_err(|error| error.to_string())?;
-        let writer = Arc::new(Mutex::new(Some(Writer::new(storage))));
-        Ok(Arc::new(TimedDisk { writer, committed: PendingCommit::default(), files }))
+        let writer = Writer::open(files.dir(), 256 << 10, on_damage).map_err(|error| error.to_string())?;
+        let (health, writer) = (writer.health(), Arc::new(Mutex::new(Some(writer))));
+        Ok(Arc::new(TimedDisk { writer, committed: PendingCommit::default(), health, files }))
     }
 
     pub async fn start(&self, id: usize) -> Result<(), String> {

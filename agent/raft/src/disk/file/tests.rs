@@ -10,7 +10,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::*;
-use crate::disk::faults::file_system::FileSystem;
+use crate::disk::faults::file_system::{Fault, FileSystem};
 use crate::network::NoPeers;
 use crate::record::encode_log_id;
 use crate::types::log_id;
@@ -111,44 +111,69 @@ async fn a_power_cut_at_any_write_loses_nothing_that_was_acknowledged() {
 }
 
 #[tokio::test]
-async fn a_full_disk_stops_raft_and_acknowledges_nothing_more() {
+async fn new_data_is_rejected_while_there_is_space_to_delete_it() {
     let files = empty().await;
-    files.limit_size(3 << 20);
+    files.limit_size(12 << 20);
     let (consensus, _) = start(&files).await.unwrap();
 
     let mut acknowledged = 0;
-    let refused = loop {
+    let rejection = loop {
         match consensus.write(put(acknowledged, 50_000)).await {
             Ok(_) => acknowledged += 1,
             Err(error) => break error,
         }
     };
-    let reason = consensus.stopped().await;
 
-    assert!(matches!(&refused, WriteError::Stopped(why) if why.contains("space")), "{refused}");
-    assert!(reason.contains("space"), "{reason}");
-    assert!(acknowledged > 3);
-    assert!(matches!(consensus.write(put(acknowledged, 1)).await, Err(WriteError::Stopped(_))));
+    assert!(matches!(&rejection, WriteError::Rejected(why) if why.contains("nearly full")), "{rejection}");
+    assert!(acknowledged > 40, "{acknowledged}");
+    consensus.disk_shortage().wait_for(Option::is_some).await.unwrap();
+    consensus.write(put(0, 10)).await.unwrap();
+    check_survivor(&FileSystem::from_files(files.files()), acknowledged, "while the disk is full").await;
+    let written = files.written_bytes();
+    consensus.write(Command::Kv(KvOp::Delete { key: "absent".to_owned() })).await.unwrap();
+    assert!(consensus.write(put(acknowledged + 1, 500_000)).await.is_err());
+    assert!(files.written_bytes() - written < 1 << 20, "a deletion that frees nothing causes no snapshot");
+    consensus.write(Command::Kv(KvOp::DeleteTree { prefix: String::new() })).await.unwrap();
+    consensus.write(put(0, 50_000)).await.unwrap();
+    consensus.disk_shortage().wait_for(Option::is_none).await.unwrap();
     consensus.shutdown().await;
-    check_survivor(&FileSystem::from_files(files.files()), acknowledged, "after the disk was full").await;
 }
 
 #[tokio::test]
-async fn a_failed_write_fails_all_that_follow() {
+async fn a_failed_write_waits_and_is_readable_until_the_disk_recovers() {
     let files = empty().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
-    files.cut_after(0);
-    let append = |index| Op::Append(vec![(index, Bytes::from([1]))]);
+    files.fail_after(Fault::LostWrites, 0);
+    let (sender, mut answer) = oneshot::channel();
+    let done = Completion::new(move |result| sender.send(result).unwrap());
+    disk.submit(Op::Append(vec![(1, Bytes::from([1]))]), done).await;
 
-    let mut answers = Vec::new();
-    for index in 0..2 {
-        let (sender, answer) = oneshot::channel();
-        disk.submit(append(index), Completion::new(move |result| sender.send(result).unwrap())).await;
-        answers.push(answer.await.unwrap());
-    }
+    assert_eq!(disk.read(1, 2, 1).await.unwrap(), [Bytes::from([1])]);
+    assert!(disk.health().fault().is_some() && answer.try_recv().is_err());
+    files.heal();
+    disk.refresh().await;
 
-    assert!(answers.iter().all(Result::is_err));
-    assert!(disk.load().await.is_err());
+    answer.await.unwrap().unwrap();
+    let survivor = files.after_power_cut(&mut SmallRng::seed_from_u64(0)).open_disk(Duration::ZERO).await.unwrap();
+    assert_eq!(survivor.read(1, 2, 1).await.unwrap(), [Bytes::from([1])]);
+}
+
+#[tokio::test]
+async fn writes_do_not_resume_on_files_that_lost_an_acknowledged_entry() {
+    let files = empty().await;
+    let disk = files.open_disk(Duration::ZERO).await.unwrap();
+    submit(&disk, Op::Append(vec![(1, Bytes::from(*b"acknowledged"))])).await;
+    files.fail_after(Fault::ReadOnly, 0);
+    let (sender, answer) = oneshot::channel();
+    let done = Completion::new(move |result| sender.send(result).unwrap());
+    disk.submit(Op::Append(vec![(2, Bytes::from([2]))]), done).await;
+    disk.health().until_suspended().await;
+
+    files.flip("journal", "acknowledged");
+    files.heal();
+    disk.refresh().await;
+
+    assert!(answer.await.unwrap().unwrap_err().to_string().contains("are missing"));
 }
 
 #[tokio::test]

@@ -211,6 +211,7 @@ impl Fleet {
                 let content = |chunk: ChunkId| offer.inline.get(&chunk.digest).cloned().unwrap_or_default();
                 batch.chunks().into_iter().flat_map(content).collect()
             } else {
+                self.deps.consensus.check_space(batch.size() as u64).map_err(ServerError::from)?;
                 tokio::select! {
                     biased;
                     _ = offers.wait_for(|now| now.as_ref().is_none_or(|now| !Arc::ptr_eq(now, offer))) => {

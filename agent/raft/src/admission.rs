@@ -1,0 +1,222 @@
+//! Decides whether the leader accepts a write while disk space or memory is short, and reports disk shortages.
+//!
+//! The space rules are in [`agent_core::disk_space`]. A rejected write has not reached the log. The monitor task sleeps
+//! until a write finds the disk short. It then refreshes the disk every second, which resumes suspended writes.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use agent_core::state::growth::Growth;
+use agent_core::state::{Command, snapshot};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::compaction::Meter;
+use crate::consensus::{Consensus, Hold, Inner, Server, WriteError};
+use crate::snapshot::off_runtime;
+
+/// The time between two refreshes of a disk that is short.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A shortage lasts until the last rejected write would fit, or one of this size if that was larger.
+const PROBE_BYTES_MAX: u64 = 64 << 10;
+
+/// The least time between two leadership transfers for lack of space. The other servers may have no more.
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(300);
+
+pub(crate) struct Admission {
+    pub meter: Arc<Meter>,
+    /// The size of the admitted writes that have no result yet.
+    in_flight_bytes: AtomicU64,
+    /// The size of the write that must fit for a shortage to end.
+    probe_bytes: AtomicU64,
+    is_memory_short: AtomicBool,
+    last_transfer: Mutex<Option<Instant>>,
+    shortage: watch::Sender<Option<String>>,
+    /// Held while the state is measured.
+    measuring: tokio::sync::Mutex<()>,
+}
+
+/// The space of an admitted write.
+pub(crate) struct Reservation<'a>(&'a AtomicU64, u64);
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+impl Admission {
+    pub fn new(meter: Arc<Meter>) -> Admission {
+        let (in_flight_bytes, probe_bytes, is_memory_short, last_transfer, shortage, measuring) = Default::default();
+        Admission { meter, in_flight_bytes, probe_bytes, is_memory_short, last_transfer, shortage, measuring }
+    }
+
+    fn reserve(&self, growth: Growth, bytes: u64) -> Option<Reservation<'_>> {
+        let usage = self.meter.usage();
+        let add = |in_flight: u64| usage.admits(growth, in_flight + bytes).then_some(in_flight + bytes);
+        let added = self.in_flight_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        added.ok().map(|_| Reservation(&self.in_flight_bytes, bytes))
+    }
+
+    /// Whether another program has taken the space, so that another server probably has more.
+    fn should_transfer(&self) -> bool {
+        let (usage, last) = (self.meter.usage(), *self.last_transfer.lock().unwrap_or_else(PoisonError::into_inner));
+        usage.free < usage.required(Growth::Control, 0) / 2 && last.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL)
+    }
+
+    fn lack_of_space(&self, growth: Growth, bytes: u64) -> String {
+        let usage = self.meter.usage();
+        let (free, required) = (usage.free >> 10, usage.required(growth, bytes).div_ceil(1 << 10));
+        format!(
+            "the server's disk is nearly full: {free} KiB are free, and new data needs {required} KiB, including a \
+             reserve for compaction"
+        )
+    }
+
+    fn current_shortage(&self) -> Option<String> {
+        if let Some(fault) = self.meter.health.fault() {
+            return Some(format!("{fault}; this server stores no writes until its disk accepts them"));
+        }
+        let bytes = self.probe_bytes.load(Ordering::Relaxed);
+        if self.meter.usage().admits(Growth::Data, bytes) {
+            self.probe_bytes.store(0, Ordering::Relaxed);
+            return None;
+        }
+        // A snapshot takes space for a moment, which starts no shortage.
+        let is_short = !self.meter.is_compacting() || self.shortage.borrow().is_some();
+        is_short.then(|| self.lack_of_space(Growth::Data, bytes))
+    }
+}
+
+impl Consensus {
+    /// Watches the description of this server's disk shortage, which is `None` while there is none.
+    pub fn disk_shortage(&self) -> watch::Receiver<Option<String>> {
+        self.inner.admission.shortage.subscribe()
+    }
+
+    /// The leader, if it is another server and this server's disk accepts no writes. Requests must then go to the
+    /// leader whole, to be authorized there.
+    pub fn substitute(&self) -> Option<Server> {
+        self.inner.disk_fault()?;
+        let leadership = self.leadership();
+        leadership.leader.filter(|_| !leadership.is_self && self.has_leader())
+    }
+
+    /// Checks that `bytes` of desired state would fit, before they are downloaded over a metered uplink.
+    ///
+    /// # Errors
+    /// [`WriteError::Rejected`].
+    pub fn check_space(&self, bytes: u64) -> Result<(), WriteError> {
+        let admission = &self.inner.admission;
+        let fits = self.inner.disk_fault().is_none() && admission.meter.usage().admits(Growth::Control, bytes);
+        admission.shortage.borrow().clone().filter(|_| !fits).map_or(Ok(()), |why| Err(WriteError::Rejected(why)))
+    }
+
+    /// Sets whether this server, as the leader, rejects new data for lack of memory.
+    pub fn set_memory_short(&self, is_short: bool) {
+        self.inner.admission.is_memory_short.store(is_short, Ordering::Relaxed);
+    }
+}
+
+impl Inner {
+    /// Why the disk accepts no writes, if it does not.
+    pub(crate) fn disk_fault(&self) -> Option<String> {
+        self.admission.meter.health.fault()
+    }
+
+    /// Admits a write to this server's log. `None` means that another server is about to become the leader.
+    pub(crate) async fn admit(&self, command: &Command) -> Result<Option<Reservation<'_>>, WriteError> {
+        let (admission, bytes) = (&self.admission, command.encoded_bytes());
+        if self.disk_fault().is_none()
+            && !admission.is_memory_short.load(Ordering::Relaxed)
+            && let Some(reservation) = admission.reserve(Growth::Data, bytes)
+        {
+            return Ok(Some(reservation));
+        }
+        // Boxed, so that ordinary writes reserve no space for it.
+        Box::pin(self.admit_under_shortage(command, bytes)).await
+    }
+
+    async fn admit_under_shortage(&self, command: &Command, bytes: u64) -> Result<Option<Reservation<'_>>, WriteError> {
+        let (admission, growth) = (&self.admission, self.store.read(|state| command.growth(state)));
+        let is_alone = self.alone.load(Ordering::Acquire);
+        // A restore checks its memory needs before it begins.
+        let is_restore = matches!(command, Command::Restore(_) | Command::Recover(_));
+        if growth == Growth::Data && !is_restore && admission.is_memory_short.load(Ordering::Relaxed) {
+            return Err(WriteError::Rejected(
+                "the server is near its memory limit (limits.memory) and accepts no new data; delete data first".into(),
+            ));
+        }
+        let mut hold = Hold::new(self.hold_time);
+        loop {
+            if let Some(fault) = self.disk_fault() {
+                return if is_alone { Err(WriteError::Rejected(fault)) } else { Ok(None) };
+            }
+            // This is read first, so that the refresh sees the result of a compaction that has just ended.
+            let is_reclaiming = !admission.meter.usage().admits(growth, bytes) && self.reclaim().await;
+            self.disk.refresh().await;
+            if let Some(reservation) = admission.reserve(growth, bytes) {
+                return Ok(Some(reservation));
+            }
+            let fits_later = is_reclaiming || admission.meter.usage().admits(growth, bytes);
+            if !fits_later || hold.pause().await.is_err() {
+                break;
+            }
+        }
+        admission.probe_bytes.store(bytes.min(PROBE_BYTES_MAX), Ordering::Relaxed);
+        admission.meter.low_space.notify_one();
+        if !is_alone && admission.should_transfer() {
+            return Ok(None);
+        }
+        Err(WriteError::Rejected(format!("{}; delete data first", admission.lack_of_space(growth, bytes))))
+    }
+
+    /// Asks for a snapshot if deletions have made that worth its flash wear. Returns whether space is about to be freed.
+    async fn reclaim(&self) -> bool {
+        let (meter, _one_at_a_time) = (&self.admission.meter, self.admission.measuring.lock().await);
+        if !meter.is_due() && meter.take_shrunk() {
+            let (state, usage) = (self.store.snapshot(), meter.usage());
+            let stored = usage.snapshot + usage.log;
+            if off_runtime(move || snapshot::size(&state)).await.is_ok_and(|size| size < stored - stored / 16) {
+                meter.request_smaller();
+            }
+        }
+        meter.is_compacting()
+    }
+
+    /// Returns whether the disk needs another refresh.
+    async fn monitor_once(self: Arc<Self>) -> bool {
+        let admission = &self.admission;
+        self.disk.refresh().await;
+        if !admission.meter.usage().admits(Growth::Data, admission.probe_bytes.load(Ordering::Relaxed)) {
+            self.reclaim().await;
+        }
+        let shortage = admission.current_shortage();
+        let is_short = shortage.is_some() || !admission.meter.usage().admits(Growth::Data, 0);
+        admission.shortage.send_if_modified(|known| std::mem::replace(known, shortage) != *known);
+        self.update_candidacy();
+        let consensus = Consensus { inner: Arc::clone(&self) };
+        if consensus.leadership().is_self && (self.disk_fault().is_some() || admission.should_transfer()) {
+            // If this fails, the server remains the leader and rejects what it cannot store.
+            let _ = timeout(4 * self.timing.election_max, consensus.step_down()).await;
+            *admission.last_transfer.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        }
+        is_short
+    }
+}
+
+/// Runs until the future is dropped or the server is gone.
+pub(crate) async fn monitor(inner: Weak<Inner>, meter: Arc<Meter>) {
+    while let Some(inner) = inner.upgrade() {
+        let is_short = inner.monitor_once().await;
+        let is_suspended = meter.health.fault().is_some();
+        tokio::select! {
+            biased;
+            () = sleep(REFRESH_INTERVAL), if is_short || is_suspended => {}
+            _ = meter.health.until_suspended(), if !is_suspended => {}
+            () = meter.low_space.notified(), if !is_suspended => {}
+        }
+    }
+}

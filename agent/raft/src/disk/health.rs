@@ -1,0 +1,45 @@
+//! The condition of a disk, which its writer publishes and Raft reads without waiting for I/O.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::watch;
+
+/// Whether a disk accepts writes, and how much space it has.
+#[derive(Debug)]
+pub struct Health {
+    fault: watch::Sender<Option<String>>,
+    free_bytes: AtomicU64,
+}
+
+impl Default for Health {
+    /// A working disk of unlimited size.
+    fn default() -> Self {
+        Health { fault: watch::Sender::new(None), free_bytes: AtomicU64::new(u64::MAX) }
+    }
+}
+
+impl Health {
+    /// Why writes are suspended, if they are.
+    pub(crate) fn fault(&self) -> Option<String> {
+        self.fault.borrow().clone()
+    }
+
+    /// Returns the cause once writes are suspended.
+    pub(crate) async fn until_suspended(&self) -> String {
+        let fault = self.fault.subscribe().wait_for(Option::is_some).await.map(|fault| fault.clone());
+        fault.ok().flatten().expect("the sender is alive")
+    }
+
+    pub(super) fn set_fault(&self, fault: Option<String>) {
+        self.fault.send_replace(fault);
+    }
+
+    /// The free space after the last write or refresh.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_free_bytes(&self, bytes: u64) {
+        self.free_bytes.store(bytes, Ordering::Relaxed);
+    }
+}

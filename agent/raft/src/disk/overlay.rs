@@ -1,0 +1,91 @@
+//! A directory whose changes stay in memory. Opening the storage on it reads a disk that accepts no writes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use redb::StorageBackend;
+use redb::backends::InMemoryBackend;
+
+use super::backend::Overlay;
+use super::directory::{Dir, Directory, File, Mode};
+
+/// The files of `dir` as they are now.
+pub(super) fn over(dir: &Dir) -> io::Result<Dir> {
+    let open = |name: String| {
+        let file = Overlay::new(dir.open(&name, Mode::Read)?)?;
+        Ok((name, Arc::new(file)))
+    };
+    let files = dir.list()?.into_iter().map(open).collect::<io::Result<_>>()?;
+    Ok(Arc::new(OverlayDirectory { dir: Arc::clone(dir), files: Mutex::new(files) }))
+}
+
+struct OverlayDirectory {
+    dir: Dir,
+    files: Mutex<BTreeMap<String, Arc<Overlay>>>,
+}
+
+impl OverlayDirectory {
+    fn files(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Overlay>>> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Directory for OverlayDirectory {
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path(name)
+    }
+
+    fn open(&self, name: &str, mode: Mode) -> io::Result<File> {
+        let mut files = self.files();
+        if mode == Mode::Create {
+            files.insert(name.to_owned(), Arc::new(Overlay::new(Box::new(InMemoryBackend::new()))?));
+        }
+        Ok(Box::new(Handle(Arc::clone(files.get(name).ok_or(io::ErrorKind::NotFound)?))))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        Ok(self.files().keys().cloned().collect())
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let mut files = self.files();
+        let file = files.remove(from).ok_or(io::ErrorKind::NotFound)?;
+        files.insert(to.to_owned(), file);
+        Ok(())
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.files().remove(name).map(drop).ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+struct Handle(Arc<Overlay>);
+
+impl StorageBackend for Handle {
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.0.write(offset, data)
+    }
+}

@@ -1,0 +1,270 @@
+//! Collects writes into batches, and holds them back while the disk is full, read-only or failing.
+//!
+//! After a failed write or sync, the content of the files and of the page cache is unknown, so the write is never
+//! simply repeated. The writer closes the files and *suspends* writes. To resume, it opens and verifies the files as
+//! after a power cut, checks that every acknowledged entry is there, and only then writes the waiting operations.
+//! Meanwhile, reads use an in-memory [`overlay`] of the files. Damage is not waited out: it fails every operation.
+
+use std::io;
+use std::sync::Arc;
+
+use super::directory::{Dir, damage, is_damage};
+use super::open::{self, Layout, OnDamage, OpenError};
+use super::storage::Storage;
+use super::{Completion, Health, Op, overlay, snapshot_file};
+
+/// The free space for a database transaction, beside its entries.
+const TRANSACTION_BYTES: u64 = 128 << 10;
+
+/// The most refreshes between two attempts to resume if there is free space, and if there is none.
+const REFRESHES_MAX: (u32, u32) = (8, 64);
+
+enum Files {
+    Writable(Storage),
+    /// With the overlay, once a read has needed it.
+    Suspended(Option<Storage>),
+    Failed(io::ErrorKind, String),
+}
+
+pub(super) struct Writer {
+    files: Files,
+    batch: Vec<Op>,
+    batch_bytes: usize,
+    waiting: Vec<Completion>,
+    /// For how many more batches concurrent writers are expected.
+    busy_batches: u8,
+    /// The index after the last entry that is known to be durable.
+    durable_end: u64,
+    /// The refreshes since the last attempt to resume, and how many the next attempt waits for.
+    backoff: (u32, u32),
+    cache_bytes: usize,
+    health: Arc<Health>,
+    /// Dropped last, because it holds the lock.
+    dir: Dir,
+}
+
+impl Writer {
+    /// Opens the files. If only writing to them fails, the writer starts suspended.
+    pub fn open(dir: Dir, cache_bytes: usize, on_damage: OnDamage) -> Result<Writer, OpenError> {
+        snapshot_file::remove_draft(&dir);
+        let health = Arc::new(Health::default());
+        let (durable_end, files) = match open::open(&dir, cache_bytes, on_damage) {
+            Ok(storage) => (storage.end(), Files::Writable(storage)),
+            Err(error) if error.is_transient() && matches!(open::layout(&dir), Ok(Layout::Current(Some(_)))) => {
+                let Ok(view) = open_view(&dir, cache_bytes) else { return Err(error) };
+                health.set_fault(Some(error.to_string()));
+                (view.end(), Files::Suspended(Some(view)))
+            }
+            Err(error) => return Err(error),
+        };
+        let durable_end = durable_end.map_err(|error| OpenError::of(dir.path(""), error))?;
+        health.set_free_bytes(dir.free_bytes());
+        let (batch, waiting) = Default::default();
+        Ok(Writer {
+            files,
+            batch,
+            batch_bytes: 0,
+            waiting,
+            busy_batches: 0,
+            durable_end,
+            backoff: (0, 1),
+            cache_bytes,
+            health,
+            dir,
+        })
+    }
+
+    pub fn health(&self) -> Arc<Health> {
+        Arc::clone(&self.health)
+    }
+
+    /// The number of writes in the batch, and their size.
+    pub fn batch_size(&self) -> (usize, usize) {
+        (self.waiting.len(), self.batch_bytes)
+    }
+
+    /// Whether recent batches had several writes.
+    pub fn is_busy(&self) -> bool {
+        self.busy_batches > 0
+    }
+
+    pub fn push(&mut self, committed: Option<Op>, op: Op, done: Completion) {
+        if let Op::SnapshotChunk { .. } | Op::Snapshot { .. } = op {
+            if let Some(committed) = committed {
+                self.push(None, committed, Completion::detached());
+            }
+            return done.complete(self.write_snapshot(op));
+        }
+        let start = self.batch.len();
+        self.batch_bytes += op.size_bytes();
+        self.batch.extend(committed.into_iter().chain([op]));
+        self.waiting.push(done);
+        if let Files::Suspended(view) = &mut self.files {
+            view.take_if(|view| view.write(self.batch[start..].iter().cloned()).is_err());
+        }
+    }
+
+    /// A snapshot is not held back, because the log has all of its data. Its failure frees the space that it took.
+    fn write_snapshot(&mut self, op: Op) -> io::Result<()> {
+        self.flush();
+        let is_chunk = matches!(op, Op::SnapshotChunk { .. });
+        let Files::Writable(storage) = &mut self.files else { return Err(self.unavailable()) };
+        let written = storage.write([op]);
+        if let Err(error) = &written {
+            storage.discard_draft();
+            if !is_chunk {
+                self.suspend("write to", error);
+            }
+        }
+        self.health.set_free_bytes(self.dir.free_bytes());
+        written
+    }
+
+    /// Writes the batch, then responds in order. While writes are suspended, the batch waits.
+    pub fn flush(&mut self) {
+        if self.waiting.is_empty() {
+            return;
+        }
+        let purges = self.batch.iter().any(|op| matches!(op, Op::Purge { .. }));
+        if let Err(error) = self.write_batch() {
+            self.suspend("write to", &error);
+        }
+        if let Files::Suspended(_) = self.files {
+            return;
+        }
+        self.batch.clear();
+        self.batch_bytes = 0;
+        self.busy_batches = if self.waiting.len() > 1 { 2 } else { self.busy_batches.saturating_sub(1) };
+        self.health.set_free_bytes(self.dir.free_bytes());
+        for done in std::mem::take(&mut self.waiting) {
+            done.complete(if let Files::Writable(_) = self.files { Ok(()) } else { Err(self.unavailable()) });
+        }
+        if purges && let Files::Writable(storage) = &mut self.files {
+            if let Err(error) = storage.shrink() {
+                self.suspend("compact", &error);
+            }
+            self.health.set_free_bytes(self.dir.free_bytes());
+        }
+    }
+
+    /// Removes each durable part from the batch, so that only the part which failed is ever written again.
+    fn write_batch(&mut self) -> io::Result<()> {
+        let Files::Writable(storage) = &mut self.files else { return Ok(()) };
+        while !self.batch.is_empty() {
+            let in_manifest = self.batch.iter().position(|op| matches!(op, Op::Vote(_) | Op::Standing(_)));
+            let count = in_manifest.map_or(self.batch.len(), |position| position + 1);
+            storage.write(self.batch[..count].iter().cloned())?;
+            self.durable_end = self.batch.drain(..count).fold(self.durable_end, |end, op| end_after(end, &op));
+        }
+        Ok(())
+    }
+
+    /// Reads after all earlier writes.
+    pub fn access<T>(&mut self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
+        self.flush();
+        if let Files::Writable(storage) = &mut self.files {
+            match read(storage) {
+                Ok(value) => return Ok(value),
+                Err(error) => self.suspend("read", &error),
+            }
+        }
+        if let Files::Suspended(view @ None) = &mut self.files {
+            let mut opened = open_view(&self.dir, self.cache_bytes)?;
+            opened.write(self.batch.iter().cloned())?;
+            *view = Some(opened);
+        }
+        match &mut self.files {
+            Files::Suspended(Some(view)) => read(view),
+            _ => Err(self.unavailable()),
+        }
+    }
+
+    /// Measures the free space, and tries to resume suspended writes.
+    pub fn refresh(&mut self) {
+        self.flush();
+        let free_bytes = self.dir.free_bytes();
+        self.health.set_free_bytes(free_bytes);
+        let Files::Suspended(view) = &mut self.files else { return };
+        // An attempt reads all files and writes to them, so hopeless ones are rare.
+        let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_BYTES;
+        let (refreshes, wanted) = (self.backoff.0 + 1, self.backoff.1);
+        if refreshes < if has_space { wanted } else { REFRESHES_MAX.1 } {
+            self.backoff.0 = refreshes;
+            return;
+        }
+        (self.backoff, *view) = ((0, (2 * wanted).min(REFRESHES_MAX.0)), None);
+        match self.reopen() {
+            Ok(storage) => self.files = Files::Writable(storage),
+            Err(error) => self.suspend("reopen", &error),
+        }
+        self.flush();
+        if let Files::Writable(_) = self.files {
+            self.backoff = (0, 1);
+            self.health.set_fault(None);
+        }
+    }
+
+    fn reopen(&self) -> io::Result<Storage> {
+        self.dir.drop_cache();
+        // Without this check, missing files would become an empty log.
+        if !matches!(open::layout(&self.dir)?, Layout::Current(_)) {
+            return Err(damage("the files have been removed"));
+        }
+        let storage = open::open(&self.dir, self.cache_bytes, OnDamage::Fail)?;
+        // Any prefix of the batch may have been written.
+        let ends = self.batch.iter().scan(self.durable_end, |end, op| {
+            *end = end_after(*end, op);
+            Some(*end)
+        });
+        let (required, found) = (ends.fold(self.durable_end, u64::min), storage.end()?);
+        if found < required {
+            return Err(damage(format!("acknowledged log entries starting at index {found} are missing")));
+        }
+        Ok(storage)
+    }
+
+    /// Closes the files after an error.
+    fn suspend(&mut self, action: &str, error: &io::Error) {
+        let why = format!("could not {action} the raft log: {error}");
+        let next = if is_damage(error) {
+            tracing::error!(%error, "could not {action} the raft log");
+            self.health.set_fault(None);
+            Files::Failed(error.kind(), why)
+        } else {
+            self.health.set_fault(Some(why));
+            Files::Suspended(None)
+        };
+        if let Files::Writable(storage) = std::mem::replace(&mut self.files, next) {
+            storage.abandon();
+        }
+    }
+
+    fn unavailable(&self) -> io::Error {
+        match &self.files {
+            Files::Failed(kind, why) => io::Error::new(*kind, why.clone()),
+            Files::Writable(_) | Files::Suspended(_) => io::Error::other(self.health.fault().unwrap_or_default()),
+        }
+    }
+
+    /// Writes that are still held back fail.
+    pub fn close(mut self) {
+        self.flush();
+        if let Files::Writable(storage) = self.files {
+            // After a failure the journal still has everything.
+            drop(storage.close());
+        }
+    }
+}
+
+fn open_view(dir: &Dir, cache_bytes: usize) -> io::Result<Storage> {
+    Ok(open::open(&overlay::over(dir)?, cache_bytes, OnDamage::Fail)?)
+}
+
+/// The index after the last entry once `op` is applied to a log that ends at `end`.
+fn end_after(end: u64, op: &Op) -> u64 {
+    match op {
+        Op::Append(entries) => entries.last().map_or(end, |(index, _)| index + 1),
+        Op::Truncate { from } => end.min(*from),
+        _ => end,
+    }
+}

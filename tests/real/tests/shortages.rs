@@ -1,0 +1,250 @@
+//! A shortage on the host fails only the work that needs the resource, is visible, and ends without a restart.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use real::address::own_address;
+use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::http::{Connection, Response, get, request};
+use real::namespaces::SmallDisk;
+use real::pool::until;
+use serde_json::{Value, json};
+
+const SHORTAGES: &str = "/v1/agent/shortages";
+
+fn put(agent: &Agent, key: &str, size: usize) -> Response {
+    request(agent.address, "PUT", &format!("/v1/kv/{key}"), &vec![b'x'; size])
+}
+
+fn poll(address: Ipv4Addr, path: &str, is_wanted: impl Fn(&Value) -> bool) {
+    until(PATIENCE, path, || is_wanted(&get(address, path)).then_some(()));
+}
+
+/// Whether DNS has an address for `till.service.consul`.
+fn resolves_till(agent: &Agent) -> bool {
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+    socket.set_read_timeout(Some(PATIENCE)).expect("the timeout is not zero");
+    let query = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x04till\x07service\x06consul\0\0\x01\0\x01";
+    socket.send_to(query, (agent.address, 8600)).expect("loopback is reachable");
+    let mut answer = [0; 512];
+    socket.recv(&mut answer).is_ok() && answer[7] == 1
+}
+
+mod disk {
+    use super::*;
+
+    fn start(disk: &SmallDisk, address: Ipv4Addr, more: &[&str]) -> Agent {
+        let data = format!("-data-dir={}/data", disk.path().display());
+        let till = r#"-hcl=service { name = "till" port = 80 }"#;
+        let arguments = [&["-server", "-bootstrap", "-node=shop", "-profile=edge", &data, till], more].concat();
+        let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
+        agent.wait_for_leadership();
+        until(PATIENCE, "the service in DNS", || resolves_till(&agent).then_some(()));
+        agent
+    }
+
+    fn assert_reads_but_rejects_writes(agent: &mut Agent, cause: &str) {
+        assert_eq!(request(agent.address, "GET", "/v1/kv/price?raw", b"").text(), "xxxxx");
+        assert!(resolves_till(agent));
+        let rejected = put(agent, "new", 10);
+        assert_eq!(rejected.status, 503, "{}", rejected.text());
+        assert!(rejected.text().contains(cause), "{}", rejected.text());
+
+        agent.wait_for_line("resource shortage");
+        assert_eq!(get(agent.address, SHORTAGES)[0]["Resource"], "disk");
+        let metrics = request(agent.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
+        assert!(metrics.contains("agent_shortage{resource=\"disk\"} 1"), "{metrics}");
+        assert!(agent.command(&["doctor"]).1.contains("Resource shortage (disk)"));
+    }
+
+    fn assert_resumes(agent: &Agent) {
+        poll(agent.address, SHORTAGES, |all| *all == json!([]));
+        assert_eq!(put(agent, "new", 10).status, 200);
+    }
+
+    #[test]
+    fn a_server_serves_reads_while_another_program_fills_its_disk() {
+        let (disk, address) = (SmallDisk::of(32), own_address());
+        let mut agent = start(&disk, address, &[]);
+        assert_eq!(put(&agent, "price", 5).status, 200);
+        assert_eq!(put(&agent, "large", 400_000).status, 200);
+
+        disk.fill();
+        // An update is not growth, so it reaches the disk and fails there.
+        let failed = (0..20).map(|_| put(&agent, "large", 400_000)).find(|response| response.status != 200);
+        assert!(failed.expect("the disk is full").text().contains("No space left on device"));
+        assert_reads_but_rejects_writes(&mut agent, "No space left on device");
+        disk.make_room();
+        assert_resumes(&agent);
+
+        assert_eq!(put(&agent, "price", 5).status, 200);
+        disk.fill();
+        agent.kill();
+        let mut agent = start(&disk, address, &[]);
+        assert_reads_but_rejects_writes(&mut agent, "the write was rejected");
+        disk.make_room();
+        assert_resumes(&agent);
+    }
+
+    #[test]
+    fn a_server_starts_on_a_read_only_disk_with_every_acknowledged_write() {
+        let (disk, address) = (SmallDisk::of(32), own_address());
+        let agent = start(&disk, address, &[]);
+        assert_eq!(put(&agent, "price", 5).status, 200);
+        agent.kill();
+
+        disk.remount("ro");
+        let mut agent = start(&disk, address, &[]);
+        assert_reads_but_rejects_writes(&mut agent, "Read-only file system");
+        disk.remount("rw");
+        assert_resumes(&agent);
+    }
+
+    #[test]
+    fn a_server_on_4_mib_compacts_its_log_and_lets_its_own_data_be_deleted() {
+        let disk = SmallDisk::of(4);
+        let agent = start(&disk, own_address(), &[]);
+        let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
+        let mut write = |key: String, size| connection.request("PUT", &key, &vec![b'x'; size]).expect("a response");
+        for number in 0..3000 {
+            let response = write(format!("/v1/kv/small/{}", number % 20), 2000);
+            assert_eq!(response.status, 200, "write {number}: {}", response.text());
+        }
+        assert_eq!(get(agent.address, SHORTAGES), json!([]));
+
+        let accepted = (0..1000).take_while(|number| write(format!("/v1/kv/junk/{number}"), 20_000).status == 200);
+        assert!((20..200).contains(&accepted.count()));
+        assert!(put(&agent, "more", 20_000).text().contains("disk is nearly full"));
+        assert_eq!(put(&agent, "small/1", 2000).status, 200);
+        assert_eq!(request(agent.address, "DELETE", "/v1/kv/junk?recurse", b"").status, 200);
+        assert_eq!(put(&agent, "more", 20_000).status, 200);
+        assert_resumes(&agent);
+    }
+
+    #[test]
+    fn a_rejected_service_does_not_delay_check_results() {
+        let disk = SmallDisk::of(32);
+        let mut agent = start(&disk, own_address(), &[r#"-hcl=check { name = "door" ttl = "1h" }"#]);
+        disk.fill();
+        until(PATIENCE, "a rejected write", || (put(&agent, "new", 60_000).status == 503).then_some(()));
+        assert_eq!(request(agent.address, "PUT", "/v1/agent/service/register", br#"{"Name": "new"}"#).status, 200);
+        agent.wait_for_line("failed to sync changes");
+
+        request(agent.address, "PUT", "/v1/agent/check/warn/door", b"");
+
+        // A failed sync delays the next one by at least 15 seconds.
+        let has_result = || (get(agent.address, "/v1/health/state/warning") != json!([])).then_some(());
+        until(Duration::from_secs(12), "the check's result", has_result);
+    }
+
+    #[test]
+    fn a_follower_that_cannot_write_forwards_requests_and_rejects_deleted_tokens() {
+        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
+        let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" } }"#;
+        let call = |agent: &Agent, method: &str, path: &str, body: &[u8]| request(agent.address, method, path, body);
+        let mut leader =
+            Agent::start_member(directory.path(), "a", own_address(), &[], &["-server", "-bootstrap", acl]);
+        leader.wait_for_leadership();
+        let join = |path: &Path, name: &str| {
+            Agent::start_member(path, name, own_address(), &[leader.address], &["-server", acl])
+        };
+        let (_other, mut full) = (join(directory.path(), "b"), join(disk.path(), "c"));
+        until(3 * PATIENCE, "three voters", || {
+            let servers = call(&leader, "GET", "/v1/operator/raft/configuration?token=root", b"").text();
+            (servers.matches(r#""Voter":true"#).count() == 3).then_some(())
+        });
+        let policies = br#"{"Policies": [{"Name": "global-management"}]}"#;
+        let token: Value =
+            serde_json::from_slice(&call(&leader, "PUT", "/v1/acl/token?token=root", policies).body).expect("JSON");
+        let [id, secret] = ["AccessorID", "SecretID"].map(|field| token[field].as_str().expect("a string"));
+        let write = |agent: &Agent| call(agent, "PUT", &format!("/v1/kv/a?token={secret}"), b"1").status;
+        assert_eq!(write(&full), 200);
+
+        disk.fill();
+        for number in 0..10 {
+            call(&leader, "PUT", &format!("/v1/kv/large/{number}?token=root"), &[b'x'; 400_000]);
+        }
+        full.wait_for_line("stores no writes");
+        until(PATIENCE, "a forwarded write", || (write(&full) == 200).then_some(()));
+        assert_eq!(call(&leader, "DELETE", &format!("/v1/acl/token/{id}?token=root"), b"").status, 200);
+
+        assert_eq!(write(&full), 403);
+        assert_eq!(call(&full, "GET", &format!("/v1/kv/a?stale&token={secret}"), b"").status, 403);
+        assert_ne!(call(&full, "GET", &format!("/v1/agent/self?token={secret}"), b"").status, 200);
+        assert_eq!(call(&full, "PUT", "/v1/session/create?token=root", br#"{"Node": "a"}"#).status, 200);
+        disk.make_room();
+        until(PATIENCE, "recovery", || {
+            (call(&full, "GET", "/v1/agent/self?token=root", b"").status == 200).then_some(())
+        });
+    }
+
+    #[test]
+    fn the_hub_learns_that_the_disk_of_a_site_is_full() {
+        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
+        let mut hub = Agent::start_member(directory.path(), "hub", own_address(), &[], &["-server", "-bootstrap"]);
+        hub.wait_for_leadership();
+        let (_, invitation) = hub.command(&["invite", "-site"]);
+        let join = ["-datacenter=shop", "-retry-join-wan", invitation.lines().next().expect("an invitation")];
+        let site = start(&disk, own_address(), &join);
+        let report = |has: &dyn Fn(&Value) -> bool| {
+            until(3 * PATIENCE, "the site's report", || {
+                let body = request(hub.address, "GET", "/v1/site/shop", b"").body;
+                has(&serde_json::from_slice::<Value>(&body).ok()?["Report"]["Problems"]).then_some(())
+            });
+        };
+        report(&|problems| *problems == json!([]));
+
+        disk.fill();
+        until(PATIENCE, "a rejected write", || (put(&site, "new", 500_000).status == 503).then_some(()));
+        report(&|problems| problems[0]["Name"] == "shortage:disk");
+        disk.make_room();
+        report(&|problems| *problems == json!([]));
+    }
+}
+
+#[test]
+fn the_agent_raises_its_limit_of_open_files_but_not_that_of_scripts() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let check = r#"enable_local_script_checks = true
+        check { name = "limit" args = ["sh", "-c", "until [ $(ulimit -Sn) = 100 ]; do :; done"] interval = "1s" }"#;
+    let config = format!("-config-file={}", config_file(directory.path(), "check.hcl", check));
+    let mut command = Command::new("bash");
+    command.args(["-c", "ulimit -Sn 100; exec \"$0\" \"$@\""]).arg(Binary::Lictor.path());
+    let mut agent = Agent::spawn(command, own_address(), &["-dev", &config]);
+    agent.wait_for_leadership();
+
+    let mut connections: Vec<_> = (0..150).map(|_| Connection::open(agent.address).expect("a connection")).collect();
+    for connection in &mut connections {
+        assert_eq!(connection.request("GET", "/v1/status/leader", b"").expect("a response").status, 200);
+    }
+    poll(agent.address, "/v1/agent/checks", |checks| checks["limit"]["Status"] == "passing");
+}
+
+#[test]
+fn a_ca_bundle_that_is_installed_later_needs_no_restart() {
+    let (directory, address) = (tempfile::tempdir().expect("a temporary directory"), own_address());
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    let certificate = ["tls", "cert", "create", "-server", &format!("-additional-ipaddress={address}")];
+    for words in [&["tls", "ca", "create"][..], &certificate] {
+        let created = Command::new(Binary::Lictor.path()).args(words).current_dir(&directory).output();
+        assert!(created.expect("the binary can be started").status.success());
+    }
+    let (cert, key) = (path("dc1-server-consul-0.pem"), path("dc1-server-consul-0-key.pem"));
+    let config = format!(
+        r#"ports {{ https = 8501 }}
+        tls {{ https {{ cert_file = "{cert}" key_file = "{key}" }} }}
+        check {{ name = "api" http = "https://{address}:8501/v1/status/leader" interval = "1s" }}"#
+    );
+    let mut command = Command::new(Binary::Lictor.path());
+    command.env("SSL_CERT_FILE", path("bundle.pem")).env("SSL_CERT_DIR", path("none"));
+    let config = format!("-config-file={}", config_file(directory.path(), "https.hcl", &config));
+    let mut agent = Agent::spawn(command, address, &["-dev", &config]);
+    agent.wait_for_leadership();
+    poll(address, "/v1/agent/checks", |checks| checks["api"]["Output"].to_string().contains("x509"));
+
+    std::fs::copy(path("consul-agent-ca.pem"), path("bundle.pem")).expect("the directory is writable");
+
+    poll(address, "/v1/agent/checks", |checks| checks["api"]["Status"] == "passing");
+}
