@@ -126,7 +126,7 @@ mod disk {
     #[test]
     fn a_rejected_service_does_not_delay_check_results() {
         let disk = SmallDisk::of(32);
-        let mut agent = start(&disk, own_address(), &[r#"-hcl=check { name = "door" ttl = "1h" }"#]);
+        let mut agent = start(&disk, own_address(), &[r#"-hcl=check { name = "door" ttl = "1h" status = "passing" }"#]);
         disk.fill();
         until(PATIENCE, "a rejected write", || (put(&agent, "new", 60_000).status == 503).then_some(()));
         assert_eq!(request(agent.address, "PUT", "/v1/agent/service/register", br#"{"Name": "new"}"#).status, 200);

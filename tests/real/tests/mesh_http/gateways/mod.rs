@@ -24,8 +24,14 @@ const TLS: u16 = 8443;
 impl Mesh {
     /// An agent that runs sidecars and gateways, and whose services speak HTTP.
     fn with_gateways(hcl: &str) -> Mesh {
+        Mesh::with_gateways_through(std::process::Command::new(Binary::Lictor.path()), hcl)
+    }
+
+    /// As [`Mesh::with_gateways`], for an agent that `command` starts.
+    fn with_gateways_through(command: std::process::Command, hcl: &str) -> Mesh {
         let (usual, hcl) = ("-hcl=connect { sidecars = true gateways = true }", format!("-hcl={hcl}"));
-        let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-log-level=info", usual, &hcl]);
+        let mut agent =
+            Agent::spawn(command, real::address::own_address(), &["-dev", "-node=n1", "-log-level=info", usual, &hcl]);
         agent.wait_for_leadership();
         let mesh = Mesh { agent };
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}).to_string();

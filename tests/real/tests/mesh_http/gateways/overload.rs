@@ -8,14 +8,15 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::ingress::ingress;
 use super::*;
 
-/// Starts a gateway for the service `api`, in an agent that may open `open_files` files. This process gets its hard
-/// limit afterward.
+/// Starts a gateway for the service `api`, in an agent whose hard limit is `open_files` files. This process gets its own
+/// hard limit.
 fn start(open_files: Option<u64>, hcl: &str) -> (Mesh, Backend) {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    let set_limit = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).expect("within the hard limit");
-    set_limit(open_files.or(maximum));
-    let mesh = Mesh::with_gateways(hcl);
-    set_limit(maximum);
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("within the hard limit");
+    let limit = open_files.map(|files| format!("ulimit -n {files}; ")).unwrap_or_default();
+    let mut command = std::process::Command::new("bash");
+    command.args(["-c", &format!("{limit}exec \"$0\" \"$@\"")]).arg(Binary::Lictor.path());
+    let mesh = Mesh::with_gateways_through(command, hcl);
     let backend = mesh.add("api", "api");
     mesh.gateway("ingress-gateway", 0);
     mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
