@@ -125,11 +125,13 @@ mod disk {
 
     #[test]
     fn a_rejected_service_does_not_delay_check_results() {
-        let disk = SmallDisk::of(32);
-        let mut agent = start(&disk, own_address(), &[r#"-hcl=check { name = "door" ttl = "1h" status = "passing" }"#]);
+        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
+        config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
+        let mut agent = start(&disk, own_address(), &[&format!("-config-dir={}", directory.path().display())]);
         disk.fill();
         until(PATIENCE, "a rejected write", || (put(&agent, "new", 60_000).status == 503).then_some(()));
-        assert_eq!(request(agent.address, "PUT", "/v1/agent/service/register", br#"{"Name": "new"}"#).status, 200);
+        config_file(directory.path(), "new.hcl", r#"service { name = "new" }"#);
+        assert!(agent.command(&["reload"]).0);
         agent.wait_for_line("failed to sync changes");
 
         request(agent.address, "PUT", "/v1/agent/check/warn/door", b"");
