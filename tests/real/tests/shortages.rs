@@ -128,8 +128,10 @@ mod disk {
         let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
         config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
         let mut agent = start(&disk, own_address(), &[&format!("-config-dir={}", directory.path().display())]);
+        poll(agent.address, "/v1/health/state/passing", |checks| checks.to_string().contains("door"));
         disk.fill();
-        until(PATIENCE, "a rejected write", || (put(&agent, "new", 60_000).status == 503).then_some(()));
+        // The server measures the free space after each write.
+        assert!((0..3).any(|number| put(&agent, &number.to_string(), 10).status == 503));
         config_file(directory.path(), "new.hcl", r#"service { name = "new" }"#);
         assert!(agent.command(&["reload"]).0);
         agent.wait_for_line("failed to sync changes");
