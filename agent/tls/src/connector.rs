@@ -24,7 +24,7 @@ use super::trusted_server::TrustedServer;
 /// A connection that speaks TLS.
 pub type Session = TlsStream<FirstBytes<TcpStream>>;
 
-/// Whom to trust and who we are. Reads the system's roots when they are first needed.
+/// A client's trusted CAs and certificate. Reads the system's CA bundle when it is first needed.
 #[derive(Debug, Default)]
 pub struct TlsConnector {
     /// `None` trusts `system_roots`.
