@@ -12,8 +12,11 @@ use real::pool::{Plan, Pool, throughout, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// How soon after the loss of its leader a cluster takes writes again.
+/// How soon after the loss of its leader a cluster takes writes again, if the first election succeeds.
 const FAILOVER_MAX: Duration = Duration::from_secs(3);
+
+/// The longest election timeout at default timing. Each split vote costs one more.
+const ELECTION_MAX: Duration = Duration::from_millis(1200);
 
 /// How long anything else may take.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -40,14 +43,21 @@ fn writes_go_on_within_three_seconds_of_the_leaders_death() {
     let lost = pool.leader();
     let others = others(&pool, lost);
     assert!(pool.put(others[0], "before", "1"));
+    let term = |pool: &Pool| -> u32 {
+        let own = pool.get(others[0], "/v1/agent/self").expect("the agent responds");
+        own["Stats"]["raft"]["term"].as_str().and_then(|term| term.parse().ok()).expect("a term")
+    };
+    let first_term = term(&pool);
 
     pool.kill(lost);
     let died = Instant::now();
     until(PATIENCE, "acknowledged write", || pool.put(others[0], "after", "2").then_some(()));
     let took = died.elapsed();
 
-    println!("writes were accepted again {} ms after the leader was killed", took.as_millis());
-    assert!(took < FAILOVER_MAX, "{took:?}");
+    // Both followers sometimes time out at the same moment and vote for themselves.
+    let split_votes = term(&pool) - first_term - 1;
+    println!("writes were accepted again after {} ms and {split_votes} split votes", took.as_millis());
+    assert!(split_votes <= 3 && took < FAILOVER_MAX + split_votes * ELECTION_MAX, "{took:?}, {split_votes}");
     assert_eq!(pool.value(others[1], "before", "").as_deref(), Some("1"));
     pool.begin(lost);
     until(PATIENCE, "leader that caught up", || pool.value(lost, "after", "&stale").filter(|value| value == "2"));

@@ -479,7 +479,7 @@ fn collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
 /// Raft's timeouts, stretched for slow hosts. Ours at the default of 5 are about as quick as Consul's at 1.
 fn timing(multiplier: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
-    // Consul's default of 5 stands for twice our own: half the heartbeats, and a new leader within two seconds.
+    // Consul's default of 5 stands for twice our own: half the heartbeats, and a new leader after about two seconds.
     let stretch = |time: Duration| time * (2 * multiplier.max(1)) / 5;
     let heartbeat = stretch(heartbeat).max(heartbeat / 2);
     Timing {
