@@ -16,13 +16,14 @@ use agent_core::leader::document_timer::{self, DocumentTimer};
 use agent_core::leader::reconcile;
 use agent_core::leader::session_timer::{self, Lease, SessionTimer};
 use agent_core::leader::tombstone_timer::{self, TombstoneTimer};
-use agent_core::state::tables::SessionId;
-use agent_core::state::{Command, State};
+use agent_core::state::Command;
+use agent_core::state::tables::{Session, SessionId};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
 use agent_raft::{Consensus, Leadership};
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics, Timer};
+use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use tokio::sync::mpsc;
 
@@ -149,8 +150,8 @@ struct Duties {
     sessions: SessionTimer,
     tombstones: TombstoneTimer,
     documents: DocumentTimer,
-    /// The state whose sessions the timer knows.
-    known: State,
+    /// The sessions that the timer knows. A whole state would keep deleted keys in memory.
+    known: OrdMap<SessionId, Arc<Session>>,
     /// The version of the roster that the catalog was compared with last.
     members: u64,
     /// Since when this server leads.
@@ -162,8 +163,8 @@ impl Duties {
         tracing::info!("cluster leadership acquired");
         deps.metrics.count(Counter::RaftLeader);
         self.leads_since = deps.env.now();
-        self.known = State::clone(&deps.store.snapshot());
-        let leases = self.known.sessions.values().map(|session| Lease::of(session)).collect();
+        self.known = deps.store.read(|state| state.sessions.clone());
+        let leases = self.known.values().map(|session| Lease::of(session)).collect();
         self.tell_sessions(deps, session_timer::Input::BecameLeader(leases)).await;
         timed(deps, Timer::LeaderReconcile, self.look(deps)).await;
     }
@@ -179,11 +180,10 @@ impl Duties {
 
     /// Tells the timer which sessions came and went. The difference of two snapshots costs what changed.
     async fn follow_sessions(&mut self, deps: &Deps) {
-        let now = State::clone(&deps.store.snapshot());
+        let now = deps.store.read(|state| state.sessions.clone());
         let inputs: Vec<session_timer::Input> = self
             .known
-            .sessions
-            .diff(&now.sessions)
+            .diff(&now)
             .filter_map(|change| match change {
                 DiffItem::Add(_, session) => Some(session_timer::Input::SessionSeen(Lease::of(session))),
                 DiffItem::Remove(id, _) => Some(session_timer::Input::Gone(id.clone())),
