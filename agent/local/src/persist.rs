@@ -163,12 +163,20 @@ impl RecordStore {
         remove_durably(&self.services().join(file_name(id)))
     }
 
+    /// Removes the TTL state of a check, if there is one.
+    ///
+    /// # Errors
+    /// As the operating system says, with the file's name.
+    pub fn forget_ttl(&self, id: &str) -> io::Result<()> {
+        remove(&self.states().join(file_name(id)))
+    }
+
     /// Removes a check and its TTL state. Those that are not there are no error.
     ///
     /// # Errors
     /// As the operating system says, with the file's name.
     pub fn forget_check(&self, id: &str) -> io::Result<()> {
-        remove(&self.states().join(file_name(id)))?;
+        self.forget_ttl(id)?;
         remove_durably(&self.checks().join(file_name(id)))
     }
 

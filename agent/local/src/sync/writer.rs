@@ -5,7 +5,7 @@ use agent_core::state::tables::{CheckId, ServiceId};
 use agent_runtime::env::Env;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tracing::error;
+use tracing::{debug, error};
 
 use super::{LocalError, ReplySender};
 use crate::persist::RecordStore;
@@ -102,6 +102,13 @@ async fn work(persist: RecordStore, env: Env, mut incoming: mpsc::Receiver<Job>)
 
 fn apply(persist: &RecordStore, change: &Change, now_ms: u64) -> Result<(), String> {
     let applied = match change {
+        // The result is in effect and only helps after a restart. A full disk must not fail a heartbeat.
+        Change::Store(record @ Record::Ttl { id, .. }) => persist.store(record, now_ms).or_else(|error| {
+            debug!(check = %id, %error, "could not save the result of a TTL check");
+            // An older result must not return after a restart.
+            let _ = persist.forget_ttl(id);
+            Ok(())
+        }),
         Change::Store(record) => persist.store(record, now_ms),
         Change::ForgetService(id) => persist.forget_service(id),
         Change::ForgetCheck(id) => persist.forget_check(id),
