@@ -50,6 +50,9 @@ pub const COMMANDS: &[Command] = &[
 
 /// Runs until the agent leaves or is stopped. The agent prints its own log.
 fn run(invocation: &mut Invocation) -> Result<(), Failure> {
+    if invocation.flags.bool("validate") {
+        return config::check(&invocation.flags).map_err(|error| Failure::new(error.with_hints()));
+    }
     match agent::command::run(&invocation.flags, invocation.program) {
         0 => Ok(()),
         code => Err(Failure { message: String::new(), code }),

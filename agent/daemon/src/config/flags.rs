@@ -137,6 +137,7 @@ static FLAGS: &[AgentFlag] = &[
     AgentFlag("ui", "ui", "Serve the web UI."),
     AgentFlag("ui-content-path", "ui_content_path", "Path of the web UI; /ui/ by default."),
     AgentFlag("ui-dir", "ui_dir", "Directory with a custom web UI to serve."),
+    AgentFlag("validate", "", "Check the configuration files and these flags, and exit without starting."),
 ];
 
 /// The flag table of `agent`, for [`agent_compat::goflag::parse`].
@@ -152,7 +153,7 @@ pub(crate) fn flag_for(path: &str) -> Option<&'static str> {
 
 fn spec(name: &'static str, key: &str, help: &'static str) -> FlagSpec {
     match (name, schema::key(key).map(|key| key.kind)) {
-        ("dev", _) | (_, Some(Kind::Bool)) => FlagSpec::bool(name, help),
+        ("dev" | "validate", _) | (_, Some(Kind::Bool)) => FlagSpec::bool(name, help),
         ("config-format", _) => FlagSpec::value(name, "string", help),
         ("node-meta", _) => FlagSpec::value(name, "key:value", help).repeated(),
         (_, None | Some(Kind::List)) => FlagSpec::value(name, "value", help).repeated(),

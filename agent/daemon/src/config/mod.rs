@@ -122,6 +122,19 @@ impl Format {
 /// # Errors
 /// The first source that cannot be read, or what is wrong with the values taken together.
 pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
+    load_on(given, &interfaces::all())
+}
+
+/// Checks files and flags as [`load`] does, but accepts the address of an interface that is not up yet.
+///
+/// # Errors
+/// As [`load`].
+pub fn check(given: &ParsedFlags) -> Result<(), ConfigError> {
+    let loopback: Vec<Interface> = interfaces::all().into_iter().filter(|found| found.address.is_loopback()).collect();
+    load(given).or_else(|error| load_on(given, &loopback).map_err(|_| error)).map(drop)
+}
+
+fn load_on(given: &ParsedFlags, host: &[Interface]) -> Result<LoadedConfig, ConfigError> {
     let format = Format::parse(given.last("config-format").unwrap_or_default())?;
     let mut paths: Vec<PathBuf> = given.all("config-file").iter().map(PathBuf::from).collect();
     paths.extend(given.all("config-dir").iter().map(PathBuf::from));
@@ -134,7 +147,7 @@ pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
         let source = format!("flags-{position}.hcl");
         document.merge(decode(&source, fragment, Format::Hcl)?);
     }
-    finish(&document, dev, &interfaces::all(), warnings)
+    finish(&document, dev, host, warnings)
 }
 
 /// The address that others would be told by an agent that is started now, unless that or one it needs is still a fallback.
