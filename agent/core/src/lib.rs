@@ -9,7 +9,8 @@
 //! | Area | Modules |
 //! |---|---|
 //! | Queries | [`filter`], [`query`], [`dns`], [`overview`], [`history`] |
-//! | Local agent | [`local`], [`health`], [`container`], [`discovery`], [`plugin`], [`pressure`] |
+//! | Local agent | [`local`], [`health`], [`container`], [`discovery`], [`plugin`] |
+//! | Small hosts | [`pressure`], [`disk_space`], [`shortage`], [`crash_guard`] |
 //! | Cluster | [`gossip`], [`coordinate`], [`leader`], [`client`], [`level`], [`alert`] |
 //! | Security | [`acl`], [`ca`] |
 //! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`] |
@@ -47,6 +48,7 @@ pub mod client;
 pub mod consul_snapshot;
 pub mod container;
 pub mod coordinate;
+pub mod crash_guard;
 pub mod discovery;
 pub mod disk_space;
 pub mod dns;

@@ -59,6 +59,17 @@ pub struct HostMemory {
     pub total: Option<u64>,
     /// The lowest limit of the agent's cgroup and its ancestors.
     pub cgroup: Option<u64>,
+    /// The limit of the address space (`ulimit -v`).
+    pub address_space: Option<u64>,
+    /// The most that the kernel commits, if it does not overcommit (`vm.overcommit_memory=2`).
+    pub commit_limit: Option<u64>,
+}
+
+/// The address space that is not heap: the program, the stacks of its threads and running plugins.
+const MAPPED_BYTES: u64 = 128 << 20;
+
+fn lowest(limits: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
+    limits.into_iter().flatten().min()
 }
 
 impl HostMemory {
@@ -68,8 +79,11 @@ impl HostMemory {
         // The host's memory is shared with other processes and the page cache.
         let of_host = self.total.map(|total| total - (total / 8).max((total / 2).min(128 << 20)));
         let of_cgroup = self.cgroup.map(|max| max - max / 8);
-        let default = of_host.into_iter().chain(of_cgroup).min().map(|bytes| bytes.max(LIMIT_BYTES_MIN));
-        let reachable = self.total.map(|total| total - total / 8).into_iter().chain(self.cgroup).min();
+        // Beyond these, allocations fail, which aborts the process. They also count pages that are not resident.
+        let allocatable = lowest([self.address_space.map(|max| max.saturating_sub(MAPPED_BYTES)), self.commit_limit]);
+        let default = lowest([of_host, of_cgroup, allocatable.map(|max| max - max / 4)]);
+        let default = default.map(|bytes| bytes.max(LIMIT_BYTES_MIN));
+        let reachable = lowest([self.total.map(|total| total - total / 8), self.cgroup, allocatable]);
         match configured {
             Some(bytes) if reachable.is_none_or(|reachable| bytes <= reachable) => Some(bytes),
             Some(bytes) => default.map(|default| default.min(bytes)),
@@ -159,9 +173,17 @@ mod tests {
             (None, None, Some(32), Some(32)),
             (None, None, None, None),
         ] {
-            let host = HostMemory { total: bytes(total), cgroup: bytes(cgroup) };
+            let host = HostMemory { total: bytes(total), cgroup: bytes(cgroup), ..HostMemory::default() };
             assert_eq!(host.limit(bytes(configured)), bytes(expected), "{host:?} with {configured:?}");
         }
+    }
+
+    #[test]
+    fn the_limit_stays_below_what_can_be_allocated() {
+        let large = HostMemory { total: Some(8 << 30), ..HostMemory::default() };
+        let limited = HostMemory { address_space: Some(256 << 20), ..large };
+        assert_eq!([None, Some(200 << 20)].map(|configured| limited.limit(configured)), [Some(96 << 20); 2]);
+        assert_eq!(HostMemory { commit_limit: Some(40 << 20), ..large }.limit(None), Some(30 << 20));
     }
 
     #[test]

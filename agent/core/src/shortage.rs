@@ -10,8 +10,12 @@ pub enum Resource {
     Disk,
     /// The agent is near its memory limit.
     Memory,
-    /// Plugin runs wait for a share of `plugin_memory_max`.
+    /// Plugin runs wait for a share of `plugin_memory_max`, or for the system to grant memory.
     PluginMemory,
+    /// The agent or the host has reached its limit on open files.
+    OpenFiles,
+    /// Host name lookups wait for a thread, because other lookups get no response.
+    Resolver,
 }
 
 /// The prefix of the check name under which a site reports a shortage. A hub of 0.7 knows no other kind for it.
@@ -19,7 +23,8 @@ pub const CHECK_PREFIX: &str = "shortage:";
 
 impl Resource {
     /// All resources.
-    pub const ALL: [Resource; 3] = [Resource::Disk, Resource::Memory, Resource::PluginMemory];
+    pub const ALL: [Resource; 5] =
+        [Resource::Disk, Resource::Memory, Resource::PluginMemory, Resource::OpenFiles, Resource::Resolver];
 
     /// The name in the API, metrics and reports.
     pub fn name(self) -> &'static str {
@@ -27,6 +32,8 @@ impl Resource {
             Resource::Disk => "disk",
             Resource::Memory => "memory",
             Resource::PluginMemory => "plugin-memory",
+            Resource::OpenFiles => "open-files",
+            Resource::Resolver => "resolver",
         }
     }
 
@@ -38,6 +45,8 @@ impl Resource {
             }
             Resource::Memory => "Delete KV keys, reduce the number of clients, or give the agent more memory.",
             Resource::PluginMemory => "Shorten the timeouts of plugin checks, or raise plugin_memory_max.",
+            Resource::OpenFiles => "Raise the hard limit on open files (LimitNOFILE), or reduce the number of clients.",
+            Resource::Resolver => "Check the name servers in /etc/resolv.conf, or use IP addresses.",
         }
     }
 }

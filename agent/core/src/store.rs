@@ -86,7 +86,14 @@ impl Store {
         self.readiness.store(readiness as u8, Ordering::Release);
     }
 
-    /// Advances the readiness. It goes back only if the server's disk stops accepting writes.
+    /// Marks the state as [`Readiness::Behind`], and wakes all readers, who would otherwise miss the changes.
+    pub fn fall_behind(&self) {
+        self.reset_readiness(Readiness::Behind);
+        let due = lock(&self.waiting).fire_all();
+        wake(due);
+    }
+
+    /// Advances the readiness.
     pub fn advance_readiness(&self, readiness: Readiness) {
         // Avoids a write to memory that every request reads.
         if !self.is_ready() {

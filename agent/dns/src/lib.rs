@@ -23,6 +23,7 @@ mod client_tests;
 mod encrypted;
 mod forward;
 mod fragment;
+mod leader;
 mod local;
 pub mod mdns;
 pub mod packet;
@@ -60,6 +61,7 @@ use stream::StreamHandler;
 
 pub use encrypted::{EncryptedAddresses, EncryptedDns};
 pub use forward::{RemoteResolver, ServerResolver};
+pub use leader::LeaderDns;
 pub use local::ServersDns;
 pub use remote::{WanDns, remote_query};
 pub use responder::{DnsResponder, RemoteLookup};
@@ -70,8 +72,15 @@ const PORT_TRIES: usize = 16;
 /// The source of catalog data.
 #[derive(Clone)]
 pub enum Source {
-    /// We do, and others reach other data centres.
-    Here(Arc<Store>, Option<Arc<dyn RemoteResolver>>),
+    /// This server's own state.
+    Here {
+        /// The state.
+        store: Arc<Store>,
+        /// Reaches other datacenters.
+        remote: Option<Arc<dyn RemoteResolver>>,
+        /// Answers while the state is outdated.
+        leader: Option<Arc<LeaderDns>>,
+    },
     /// Others do, and answer by our policy.
     Servers(Arc<dyn ServerResolver>),
 }

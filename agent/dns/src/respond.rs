@@ -19,11 +19,11 @@ use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Metrics, Timer};
 use arc_swap::ArcSwap;
 
-use super::Source;
 use super::cache::Cache;
 use super::forward::{Forwarder, RemoteResolver};
 use super::packet::{self, Encoding, PacketError, Request};
 use super::trace;
+use super::{LeaderDns, Source};
 
 /// The transport that a question arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -272,6 +272,7 @@ enum Catalog {
 pub(super) struct Responder {
     catalog: Catalog,
     remote: Option<Arc<dyn RemoteResolver>>,
+    leader: Option<(Arc<LeaderDns>, Forwarder)>,
     config: Arc<ArcSwap<DnsConfig>>,
     datacenter: String,
     env: Env,
@@ -289,11 +290,13 @@ impl Responder {
         metrics: Arc<Metrics>,
         access: Arc<AccessControl>,
     ) -> Self {
-        let (catalog, remote) = match source {
-            Source::Here(store, remote) => (Catalog::Here(store), remote),
-            Source::Servers(servers) => (Catalog::AtServers(Box::new(Forwarder::new(servers))), None),
+        let (catalog, remote, leader) = match source {
+            Source::Here { store, remote, leader } => (Catalog::Here(store), remote, leader),
+            Source::Servers(servers) => (Catalog::AtServers(Box::new(Forwarder::new(servers))), None, None),
         };
-        Responder { catalog, remote, config, datacenter, env, metrics, access, nothing_resolved: BTreeMap::new() }
+        let leader = leader.map(|leader| (Arc::clone(&leader), Forwarder::new(leader)));
+        let nothing_resolved = BTreeMap::new();
+        Responder { catalog, remote, leader, config, datacenter, env, metrics, access, nothing_resolved }
     }
 
     /// The policy of the moment.
@@ -344,8 +347,10 @@ impl Responder {
         let seed = self.env.random.u64();
         let responded = match &self.catalog {
             Catalog::Here(store) if !store.is_ready() || self.lacks_token(store) => {
+                let has_substitute = self.leader.as_ref().is_some_and(|(leader, _)| (leader.substitute)().is_some());
+                let respond = if has_substitute { relay } else { without_catalog };
                 self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
-                    without_catalog(view, bytes, transport, out)
+                    respond(view, bytes, transport, out)
                 })
             }
             Catalog::Here(store) => {
@@ -413,7 +418,7 @@ impl Responder {
     /// Where the catalog is asked for, if it is not here.
     pub(super) fn asking(&self) -> Option<&Forwarder> {
         match &self.catalog {
-            Catalog::Here(_) => None,
+            Catalog::Here(_) => self.leader.as_ref().map(|(_, forwarder)| forwarder),
             Catalog::AtServers(asking) => Some(asking),
         }
     }

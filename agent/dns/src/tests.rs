@@ -318,7 +318,7 @@ impl World {
             addresses: vec!["127.0.0.1:0".parse().expect("an address")],
             config: self.config.clone(),
             datacenter: "dc1".to_owned(),
-            source: Source::Here(Arc::new(Store::new(self.state.clone())), None),
+            source: Source::Here { store: Arc::new(Store::new(self.state.clone())), remote: None, leader: None },
             env: Env::real(),
             metrics: Arc::new(Metrics::new(Env::real().clock, Naming::default(), &[])),
             access: AccessControl::off(Env::real()),

@@ -20,7 +20,7 @@ use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::encoded::token_suffix;
 use super::read::{Consistency, ReadOptions};
@@ -116,6 +116,32 @@ impl ClientApi {
 /// The time limit for refreshing cached permissions.
 const PERMISSIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
+fn permissions_request<'a>(agent: &'a str, token: &'a str) -> Head<'a> {
+    Head::Http(HttpHead { method: "GET", uri: "/v1/internal/acl/rights?stale".into(), token, agent, peer: None })
+}
+
+impl ServerApi {
+    /// Forwards a request to the leader while this server's disk accepts no writes. Returns `None` otherwise.
+    pub async fn forward_to_substitute(&self, request: &Request) -> Option<Result<Response, ApiError>> {
+        self.consensus.substitute()?;
+        self.forward_to_leader(request).await
+    }
+
+    /// The permissions of a token according to the leader, while this server's disk accepts no writes. `None` otherwise,
+    /// and if the leader gives no response.
+    pub async fn permissions_at_leader(&self, secret: &str) -> Option<Result<TokenPermissions, UnknownToken>> {
+        let leader = self.consensus.substitute().filter(|_| !is_delegated(secret))?;
+        let head = permissions_request(&self.identity.node_name, secret);
+        let request = self.servers.forward_http(leader.address, &head, Bytes::new());
+        let response = Box::pin(timeout(PERMISSIONS_TIMEOUT, request)).await.ok()?.ok()?;
+        if response.status != StatusCode::OK {
+            return is_unknown_token(&response).then_some(Err(UnknownToken));
+        }
+        let token = postcard::from_bytes::<Option<ResolvedToken>>(response.whole()).ok()?;
+        Some(Ok(token.map(Arc::new)))
+    }
+}
+
 impl ClientApi {
     /// The permissions of a token, from a server or from the cache.
     ///
@@ -126,9 +152,7 @@ impl ClientApi {
             Ok(fresh) => return self.access.permissions(fresh),
             Err(last) => last,
         };
-        let uri = "/v1/internal/acl/rights?stale".into();
-        let agent = &self.identity.node_name;
-        let head = Head::Http(HttpHead { method: "GET", uri, token: secret, agent, peer: None });
+        let head = permissions_request(&self.identity.node_name, secret);
         let now = Instant::now();
         let (until, limit) = match &last {
             Some(_) => (now, PERMISSIONS_TIMEOUT),

@@ -23,10 +23,21 @@ pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Rout
     }
     let found = match (api.access.recovery(request.authorizer.token()), api) {
         (Some(recovery), _) => Ok(Some(recovery)),
-        (None, Api::Server(server)) => return identify(server, request, route).await,
+        (None, Api::Server(server)) => return identify_as_member(server, request, route).await,
         (None, Api::Client(client)) => Box::pin(client.permissions(request.authorizer.token())).await,
     };
     limit(request, route, found)
+}
+
+/// As [`identify`], for a handler that does not read the replicated state, and so works while that is outdated.
+pub(super) async fn identify_as_member(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
+    if api.access.settings.enabled
+        && api.consensus.substitute().is_some()
+        && let Some(found) = Box::pin(api.permissions_at_leader(request.authorizer.token())).await
+    {
+        return limit(request, route, found);
+    }
+    identify(api, request, route).await
 }
 
 /// Resolves the token of a request on a server. A request for another datacenter is authorized there.
@@ -72,7 +83,10 @@ pub(super) async fn local_authorizer(api: &Api, token: &str) -> Result<Authorize
     if api.access.settings.enabled {
         local.limit(Ok(match (api.access.recovery(token), api) {
             (Some(recovery), _) => Some(recovery),
-            (None, Api::Server(server)) => return authorizer(server, token).await,
+            (None, Api::Server(server)) => match Box::pin(server.permissions_at_leader(token)).await {
+                Some(found) => found?,
+                None => return authorizer(server, token).await,
+            },
             (None, Api::Client(client)) => client.permissions(token).await?,
         }));
     }

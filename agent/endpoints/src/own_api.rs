@@ -64,6 +64,11 @@ impl OwnApi {
         Some(server.store.watch(&[topics, &permissions].concat()))
     }
 
+    /// Whether this server's state is outdated, so that [`OwnApi::watch`] misses changes.
+    pub fn is_behind(&self) -> bool {
+        matches!(&*self.api, Api::Server(server) if server.store.is_behind())
+    }
+
     /// Resolves when the agent's default token is replaced, if calls use it.
     pub fn default_token_changed(&self) -> BoxFuture<'_, ()> {
         match self.api.access.settings.enabled && self.token.is_empty() {
@@ -106,7 +111,10 @@ impl OwnApi {
 
     async fn as_agent(&self, mut request: Request) -> Result<Response, ApiError> {
         match &*self.api {
-            Api::Server(server) => Ok(respond_to_agent(Arc::clone(server), request).await),
+            Api::Server(server) => match Box::pin(server.forward_to_substitute(&request)).await {
+                Some(answered) => answered,
+                None => Ok(respond_to_agent(Arc::clone(server), request).await),
+            },
             Api::Client(client) => client.by_server(crate::for_server(client, &mut request)).await,
         }
     }

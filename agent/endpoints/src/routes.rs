@@ -406,14 +406,14 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
             }
         }
         (Handler::Server(handler), Api::Server(server)) => {
-            // A server whose disk accepts no writes acts like a client agent.
-            let forwarded = match server.consensus.substitute() {
-                Some(_) => Box::pin(server.forward_to_leader(request)).await,
-                None => None,
+            let answered = match server.consensus.substitute() {
+                Some(_) => None,
+                None => Some(answer_at_server(server, request, route, handler).await),
             };
-            let answered = match forwarded {
-                Some(answered) => answered,
-                None => answer_at_server(server, request, route, handler).await,
+            let answered = match answered {
+                Some(Ok(response)) => Ok(response),
+                Some(Err(error)) if request.method != Method::GET => Err(error),
+                failed => Box::pin(answer_by_substitute(server, request, route, handler, failed)).await,
             };
             as_wanted(api, request, answered).await
         }
@@ -424,6 +424,21 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
             };
             as_wanted(api, request, answered).await
         }
+    }
+}
+
+/// A server whose disk accepts no writes acts like a client agent. That includes a read that has `failed` because the
+/// disk stopped while it was waiting.
+async fn answer_by_substitute(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+    handler: ServerHandler,
+    failed: Option<Result<Response, ApiError>>,
+) -> Result<Response, ApiError> {
+    match api.forward_to_substitute(request).await.or(failed) {
+        Some(answered) => answered,
+        None => answer_at_server(api, request, route, handler).await,
     }
 }
 
@@ -452,7 +467,7 @@ async fn answer_as_member(
     route: &Route,
     handler: MemberHandler,
 ) -> Result<Response, ApiError> {
-    identify(api, request, route).await?;
+    identify::identify_as_member(api, request, route).await?;
     match check(api, request, route)? {
         None => handler(api, request).await,
         Some(datacenter) => Box::pin(api.forward_to_datacenter(datacenter, request)).await,

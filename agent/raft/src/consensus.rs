@@ -1,8 +1,7 @@
-//! The Raft handle: writes, read barriers, leadership and membership.
+//! The Raft handle: read barriers, leadership and shutdown.
 //!
-//! A write is acknowledged only after it is durable on a quorum and published on the leader. [`crate::start`] creates
-//! the handle, [`crate::members`] changes the membership, and `crate::serve` handles other servers' messages. No
-//! openraft type is exposed.
+//! [`crate::start`] creates the handle, `crate::writes` proposes commands, [`crate::members`] changes the membership,
+//! and `crate::serve` handles other servers' messages. No openraft type is exposed.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -10,11 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use agent_core::state::{ApplyResult, Command, Proposal, Reply};
-use agent_core::store::{Readiness, Store};
+use agent_core::store::Store;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, Fatal, RaftError};
+use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -30,9 +28,8 @@ use crate::proposals::Proposals;
 use crate::rounds::Rounds;
 use crate::serve::PartialSnapshot;
 use crate::start::{Stamp, Timing};
-use crate::trace::{self, TraceId};
-use crate::types::{ApplyResponse, Membership, SharedProposal, TypeConfig, Vote, cluster_of, is_quorum, is_voter};
-use crate::wire::{Envelope, ForwardResponse, Rpc};
+use crate::types::{Membership, TypeConfig, Vote, cluster_of, is_quorum, is_voter};
+use crate::wire::{Envelope, Rpc};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
@@ -41,10 +38,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(2);
 
 /// The longest pause between two tries.
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(64);
-
-/// How long a proposal may be under way before its outcome is called unknown, where there is a leader and a quorum that
-/// hears it, but whose disks take no more entries. Without them it is given up earlier: see [`Inner::lost`].
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A server: a Raft voter, or one that is to become one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,28 +168,6 @@ impl fmt::Debug for Consensus {
 }
 
 impl Consensus {
-    /// Proposes `command` and waits until it is durable on a quorum and applied: by this server if it leads, else by
-    /// the leader, to which it is forwarded once.
-    ///
-    /// At the leader the topics it touched have been published; the answer's `changes` are empty. It is tried again
-    /// only where it is certain that it was not proposed, so nothing is ever applied twice.
-    ///
-    /// # Errors
-    /// [`WriteError`]; only `NoLeader` and `Rejected` promise that nothing was written.
-    pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
-        let (id, now_ms) = (self.inner.stamp)();
-        let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
-        trace::begin(&proposed.0);
-        let mut hold = Hold::new(self.inner.hold_time);
-        loop {
-            if let Outcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
-                return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
-            }
-            let timed_out = |HoldTimeout| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
-            hold.pause().await.map_err(timed_out)?;
-        }
-    }
-
     /// Waits until a read of the local state is as fresh as `mode` asks.
     ///
     /// Costs one atomic load while this server is the only voter. That is safe: no entry commits without it, so no
@@ -367,13 +338,6 @@ impl Consensus {
     }
 }
 
-/// What came of one try to propose.
-pub(crate) enum Outcome {
-    Applied(u64, Reply),
-    /// Refused before the log: trying again cannot write it twice.
-    NotProposed,
-}
-
 /// Where the leader is.
 pub(crate) enum Leader {
     Local,
@@ -398,7 +362,7 @@ impl Inner {
     }
 
     /// Raft learns of no new leader, not even of this server, until it has stored a vote.
-    fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>) -> Option<u64> {
+    pub(crate) fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>) -> Option<u64> {
         if self.alone.load(Ordering::Acquire) {
             return Some(self.raft_id);
         }
@@ -432,69 +396,9 @@ impl Inner {
         tokio::time::timeout(limit, answer).await.unwrap_or(Err(CallError::Timeout))
     }
 
-    /// Tries once to get a proposal into the log, here or at the leader.
-    async fn propose(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
-        if self.alone.load(Ordering::Acquire) {
-            let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(Outcome::NotProposed) };
-            return tokio::select! {
-                biased;
-                outcome = self.propose_here(proposed) => outcome,
-                fault = self.admission.meter.health.until_suspended() => Err(WriteError::Suspended(fault)),
-            };
-        }
-        match self.leader() {
-            Leader::Local => {
-                let answer = tokio::time::timeout(WRITE_TIMEOUT, self.propose_to_quorum(proposed)).await;
-                answer.unwrap_or(Err(WriteError::Unknown))
-            }
-            // This server may have authorized the write with an outdated state.
-            Leader::Remote(..) if let Some(fault) = self.disk_fault() => Err(WriteError::Rejected(fault)),
-            Leader::Remote(id, server) => {
-                tracing::debug!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
-                let answer = tokio::select! {
-                    biased;
-                    answer = self.call((id, &server), Rpc::Forward, &*proposed.0, WRITE_TIMEOUT) => answer,
-                    () = self.superseded(id) => Err(CallError::Timeout),
-                    () = self.lost() => Err(CallError::Timeout),
-                };
-                match answer {
-                    Ok(ForwardResponse::Applied { index, reply }) => {
-                        self.hear();
-                        Ok(Outcome::Applied(index, reply))
-                    }
-                    Ok(ForwardResponse::NotLeader) | Err(CallError::NotSent(_) | CallError::Refused(_)) => {
-                        Ok(Outcome::NotProposed)
-                    }
-                    Ok(ForwardResponse::Rejected(why)) => Err(WriteError::Rejected(why)),
-                    Ok(ForwardResponse::Unknown) | Err(CallError::Lost(_) | CallError::Timeout) => {
-                        Err(WriteError::Unknown)
-                    }
-                }
-            }
-            Leader::Unknown => match &self.raft.metrics().borrow_watched().running_state {
-                Err(fatal) => Err(WriteError::Stopped(explain(fatal))),
-                Ok(()) => Ok(Outcome::NotProposed),
-            },
-        }
-    }
-
-    /// Returns when another server has led for as long as an election may take.
-    ///
-    /// A leader that stands still or is cut off never answers, and its connection does not break. One that has handed
-    /// over the lead still answers what it was asked before, so it is given that time.
-    async fn superseded(&self, leader: u64) {
-        let mut metrics = self.raft.server_metrics();
-        while self.current_leader(&metrics.borrow_and_update()).is_none_or(|now| now == leader) {
-            if metrics.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
-        tokio::time::sleep(self.timing.election_max).await;
-    }
-
     /// How long there has been nobody to lead this server: since a quorum last heard it when it leads, else since it last
     /// heard who does. `None` when it has heard nobody since the start.
-    fn silence(&self) -> Option<Duration> {
+    pub(crate) fn silence(&self) -> Option<Duration> {
         if is_quorum(self.raft.server_metrics().borrow_watched().membership_config.membership(), self.raft_id) {
             return Some(Duration::ZERO);
         }
@@ -507,7 +411,7 @@ impl Inner {
 
     /// The [`Inner::silence`] after which there is no leader to speak of: an election takes less, and so does another one
     /// where the votes were split.
-    fn silence_max(&self) -> Duration {
+    pub(crate) fn silence_max(&self) -> Duration {
         4 * self.timing.election_max
     }
 
@@ -519,47 +423,6 @@ impl Inner {
     /// Notes that the leader lives.
     pub(crate) fn hear(&self) {
         *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-    }
-
-    /// Returns when there has been nobody to lead this server, or no quorum for it to lead, for as long as a request waits
-    /// for a leader, and for [`Inner::silence_max`] at least.
-    async fn lost(&self) {
-        let patience = self.hold_time.max(self.silence_max());
-        let mut left = patience;
-        while !left.is_zero() {
-            tokio::time::sleep(left).await;
-            left = patience.saturating_sub(self.silence().unwrap_or_default());
-        }
-    }
-
-    /// Tries once to get a proposal into the log of this server, and gives up once it has lost its quorum.
-    pub(crate) async fn propose_to_quorum(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
-        if !matches!(self.leader(), Leader::Local) {
-            return Ok(Outcome::NotProposed);
-        }
-        let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(Outcome::NotProposed) };
-        tokio::select! {
-            biased;
-            answer = self.propose_here(proposed) => answer,
-            () = self.lost() => Err(WriteError::Unknown),
-        }
-    }
-
-    /// Tries once to get a proposal into the log of this server.
-    async fn propose_here(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
-        let Some(_under_way) = self.proposals.begin() else { return Ok(Outcome::NotProposed) };
-        match self.raft.client_write(proposed.clone()).await {
-            Ok(response) => match response.data {
-                ApplyResponse(Some((index, reply))) => {
-                    self.store.advance_readiness(Readiness::Ready);
-                    Ok(Outcome::Applied(index, reply))
-                }
-                ApplyResponse(None) => Err(WriteError::Unknown),
-            },
-            Err(RaftError::Fatal(fatal)) => Err(WriteError::Stopped(explain(&fatal))),
-            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(WriteError::Unknown),
-            Err(RaftError::APIError(_)) => Ok(Outcome::NotProposed),
-        }
     }
 }
 

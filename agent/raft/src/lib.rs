@@ -57,6 +57,7 @@ mod trace;
 mod types;
 mod watch;
 pub mod wire;
+mod writes;
 
 pub use consensus::{Consensus, Leadership, ReadError, ReadMode, Server, Stats, WriteError};
 pub use members::{Change, ChangeError, Follower};

@@ -8,14 +8,13 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use agent_core::state::Proposal;
-use agent_core::store::Readiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use tokio::time::Instant;
 
 use crate::catch_up::is_probe;
-use crate::consensus::{Consensus, Inner, Outcome, ReadError, ReadMode, WriteError, explain};
+use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, explain};
 use crate::disk::{SnapshotData, Spool};
 use crate::snapshot::{SPARE_BYTES, off_runtime};
 use crate::trace::TraceId;
@@ -23,6 +22,7 @@ use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
     Chunk, ChunkResponse, Envelope, ForwardResponse, ReadFrom, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX, open, read, write,
 };
+use crate::writes::Outcome;
 
 /// How long the pieces of a snapshot are kept after the last one came.
 const RECEIVING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -95,7 +95,7 @@ impl Inner {
             let falls_behind =
                 !self.store.is_behind() && leader_commit > self.raft.metrics().borrow_watched().last_applied;
             if falls_behind {
-                self.store.reset_readiness(Readiness::Behind);
+                self.store.fall_behind();
             }
             self.hear_leader(&vote);
             self.leader_hint.send_if_modified(|hint| {

@@ -56,6 +56,8 @@ struct Entry {
     is_outdated: bool,
     /// Whether it has ever had all that it reads.
     was_rendered: bool,
+    /// Whether it was not allowed to run at the last step.
+    is_put_off: bool,
     /// When the changes that are being collected count, and until when that can be put off.
     due: Option<(Instant, Instant)>,
 }
@@ -72,7 +74,14 @@ impl Renderer {
     /// Templates that have not been run.
     #[must_use]
     pub fn new(sources: Vec<Source>) -> Renderer {
-        let entry = |source| Entry { source, used: BTreeSet::new(), is_outdated: true, was_rendered: false, due: None };
+        let entry = |source| Entry {
+            source,
+            used: BTreeSet::new(),
+            is_outdated: true,
+            was_rendered: false,
+            is_put_off: false,
+            due: None,
+        };
         Renderer {
             entries: sources.into_iter().map(entry).collect(),
             facts: DependencyValues::new(),
@@ -112,15 +121,31 @@ impl Renderer {
 
     /// Runs what has to be run.
     pub fn step(&mut self, now: Instant, host: &dyn Host) -> Step {
+        self.step_guarded(now, host, |_| Some(()))
+    }
+
+    /// As [`Renderer::step`]. Each template runs while the value that `begin` returns for it is alive, and is put off
+    /// until a later step if there is none.
+    pub fn step_guarded<G>(
+        &mut self,
+        now: Instant,
+        host: &dyn Host,
+        mut begin: impl FnMut(usize) -> Option<G>,
+    ) -> Step {
         let mut step = Step::default();
         // What templates began or ceased to read: another one may have done the opposite since.
         let mut touched: BTreeMap<Arc<Dependency>, bool> = BTreeMap::new();
         // The first files are written as soon as they can be.
-        let collects = self.is_complete();
+        let collects = self.entries.iter().all(|entry| entry.was_rendered || entry.is_put_off);
         for place in 0..self.entries.len() {
             let entry = &mut self.entries[place];
             let is_due = entry.due.is_some_and(|(at, _)| at <= now);
             if !entry.is_outdated && !is_due {
+                continue;
+            }
+            let guard = begin(place);
+            entry.is_put_off = guard.is_none();
+            if entry.is_put_off {
                 continue;
             }
             entry.is_outdated = false;
@@ -215,6 +240,17 @@ mod tests {
         let printed = rendered.map(|(place, done)| format!("{place}:{}", String::from_utf8_lossy(&done.printed)));
         let names = |all: &[Arc<Dependency>]| all.iter().map(|found| found.to_string()).collect::<Vec<_>>().join(" ");
         (printed.collect(), names(&step.watch), names(&step.forget))
+    }
+
+    #[test]
+    fn a_template_that_is_put_off_does_not_disable_the_wait_of_others() {
+        let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(8) };
+        let mut renderer = renderer(&["disabled", r#"{{ key "a" }}"#], Some(wait));
+        let mut rendered = |value: &str| {
+            renderer.learn(&key("a"), Value::from(value));
+            renderer.step_guarded(at(0), &Machine, |place| (place == 1).then_some(())).rendered.len()
+        };
+        assert_eq!(["", "first", "second"].map(&mut rendered), [0, 1, 0]);
     }
 
     fn key(path: &str) -> Dependency {

@@ -70,6 +70,12 @@ impl FairQueue {
         self.delayed.subscribe()
     }
 
+    /// Delays a job that had its units, but was denied the resource by the system, for `time`.
+    pub async fn pause(&self, time: Duration) {
+        let _counted = Delayed::count(&self.delayed);
+        tokio::time::sleep(time).await;
+    }
+
     /// Waits for at least `requested` units, or for all if the capacity is smaller.
     pub async fn acquire(self: &Arc<Self>, job: String, requested: u32) -> Permit {
         let last = self.history().get(&job).copied().unwrap_or_default();

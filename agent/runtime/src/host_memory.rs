@@ -1,21 +1,25 @@
-//! Reads how much memory the host and the process's cgroup have.
+//! Reads how much memory the host, the process's cgroup and its resource limits allow.
 
 use std::fs;
 use std::path::Path;
 
 use agent_core::pressure::HostMemory;
+use rustix::process::{Resource, getrlimit};
 
 /// The memory of this process's host. Blocks.
 pub fn read() -> HostMemory {
-    read_below(Path::new("/"))
+    HostMemory { address_space: getrlimit(Resource::As).current, ..read_below(Path::new("/")) }
 }
 
 fn read_below(root: &Path) -> HostMemory {
     let text = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let total = text(Path::new("proc/meminfo")).lines().find_map(|line| {
-        let kib: u64 = line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse().ok()?;
-        Some(kib << 10)
-    });
+    let meminfo = text(Path::new("proc/meminfo"));
+    let bytes = |field: &str| {
+        let kib = meminfo.lines().find_map(|line| line.strip_prefix(field)?.trim().strip_suffix(" kB"))?;
+        Some(kib.parse::<u64>().ok()? << 10)
+    };
+    let is_strict = text(Path::new("proc/sys/vm/overcommit_memory")).trim() == "2";
+    let commit_limit = bytes("CommitLimit:").filter(|_| is_strict);
     let mut limits = Vec::new();
     for line in text(Path::new("proc/self/cgroup")).lines() {
         let (mount, files, group): (_, &[_], _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
@@ -31,7 +35,7 @@ fn read_below(root: &Path) -> HostMemory {
             limits.extend(files.iter().filter_map(limit));
         }
     }
-    HostMemory { total, cgroup: limits.into_iter().min() }
+    HostMemory { total: bytes("MemTotal:"), cgroup: limits.into_iter().min(), address_space: None, commit_limit }
 }
 
 #[cfg(test)]
@@ -57,12 +61,19 @@ mod tests {
             ("sys/fs/cgroup/system.slice/lictor.service/memory.max", "2000\n"),
             ("sys/fs/cgroup/system.slice/lictor.service/memory.high", "max\n"),
         ]);
-        assert_eq!(unified, HostMemory { total: Some(88 << 20), cgroup: Some(1000) });
+        assert_eq!(unified, HostMemory { total: Some(88 << 20), cgroup: Some(1000), ..HostMemory::default() });
         let container = read_from(&[
             ("proc/self/cgroup", "5:cpu,cpuacct:/docker/1\n4:memory:/docker/1\n"),
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n"),
         ]);
-        assert_eq!(container, HostMemory { total: None, cgroup: Some(3000) });
+        assert_eq!(container, HostMemory { cgroup: Some(3000), ..HostMemory::default() });
         assert!(read().total.is_some());
+    }
+
+    #[test]
+    fn the_commit_limit_counts_only_without_overcommit() {
+        let meminfo = ("proc/meminfo", "CommitLimit:  3 kB\n");
+        let commit_limit = |mode| read_from(&[meminfo, ("proc/sys/vm/overcommit_memory", mode)]).commit_limit;
+        assert_eq!(["0\n", "2\n"].map(commit_limit), [None, Some(3 << 10)]);
     }
 }

@@ -8,11 +8,13 @@
 //!   because the simulator runs many agents in one process. Gauges are computed on request, so nothing ticks.
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.
 //! - [`shortages`] lists the resources that are short. [`fair_queue`] shares one, as [`resolver`] does with its threads.
+//! - [`crash_guard`] finds the plugin or template that crashes the process.
 //! - [`interfaces`] and [`sockaddr`] list the host's addresses and evaluate go-sockaddr expressions.
 
 pub mod accept;
 pub mod accounts;
 pub mod control;
+pub mod crash_guard;
 pub mod dial;
 pub mod dns_exchange;
 pub mod draft_file;

@@ -51,6 +51,11 @@ pub async fn resolve_address(address: &str) -> io::Result<Vec<SocketAddr>> {
     resolve(host.trim_matches(['[', ']']), port).await
 }
 
+/// Watches the number of lookups that have waited for a thread for more than a second.
+pub fn delayed_lookups() -> watch::Receiver<usize> {
+    SYSTEM.threads.delayed()
+}
+
 struct Resolver {
     ask: fn(&str) -> io::Result<Vec<SocketAddr>>,
     threads: Arc<FairQueue>,

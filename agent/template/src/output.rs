@@ -87,6 +87,14 @@ impl<'a> Output<'a> {
         self.escalate(place, reason)
     }
 
+    /// Reports a template that is in quarantine. That is never fatal, so that the other templates run.
+    pub fn disabled(&self, place: usize, reason: &str) {
+        if let Some(states) = &self.runner.states {
+            states.note(place, |state| (state.error, state.has_result) = (reason.to_owned(), true));
+        }
+        (self.runner.report)(Level::Error, reason);
+    }
+
     /// Returns the error if it is fatal for this template, and otherwise logs it.
     fn escalate(&self, place: usize, reason: String) -> Result<(), String> {
         if self.runner.settings.templates[place].error_fatal {

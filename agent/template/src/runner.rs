@@ -1,15 +1,11 @@
 //! The main loop: receives updates, renders templates, writes files and runs commands until it is stopped.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::sync::Arc;
 
 use agent_api::template_state::TemplateStates;
-use agent_compat::go::io_error;
-use agent_compat::text;
 use agent_core::Instant;
-use agent_core::plugin::render::RenderRequest;
-use agent_render::{Dependency, Dialect, ForEach, Renderer, Rendering, Source, Template, TemplateError};
+use agent_render::{Dependency, Renderer, Rendering};
 use agent_runtime::notify::{ServiceManager, State};
 use agent_runtime::telemetry::Level;
 use rustix::process::Signal;
@@ -22,9 +18,11 @@ use super::host::SystemHost;
 use super::notices::Notices;
 use super::output::Output;
 use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
+use super::prepare::{Prepared, prepare};
 use super::product::Product;
 use super::program::Variables;
-use super::settings::{Settings, TemplateSettings};
+use super::quarantine::Quarantines;
+use super::settings::Settings;
 use super::supervised::SupervisedProcess;
 use super::vault::Vault;
 use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
@@ -92,21 +90,12 @@ pub struct Runner {
     pub manager: Option<ServiceManager>,
 }
 
-/// The templates as they are run.
-struct Prepared {
-    renderer: Renderer,
-    /// The places in the configuration of those that the renderer runs.
-    places: Vec<usize>,
-    by_plugin: Vec<PluginTemplate>,
-    /// Those that can't be read, with the reason, where the others go on.
-    unusable: Vec<(usize, String)>,
-}
-
 /// What a session follows while it runs.
 struct Followed {
     renderer: Renderer,
     /// As in [`Prepared`].
     places: Vec<usize>,
+    quarantines: Quarantines,
     tasks: BTreeMap<Arc<Dependency>, Task>,
     data_errors: DataErrors,
     options: Arc<QueryOptions>,
@@ -163,6 +152,9 @@ impl Runner {
         for (place, reason) in &prepared.unusable {
             output.failed(*place, reason.clone())?;
         }
+        for (place, reason) in &prepared.disabled {
+            output.disabled(*place, reason);
+        }
         let ended = self.render_all(prepared, &mut output, program, controls).await;
         output.stop().await;
         ended
@@ -170,7 +162,7 @@ impl Runner {
 
     async fn render_all(
         &self,
-        prepared: Prepared,
+        mut prepared: Prepared,
         output: &mut Output<'_>,
         program: &mut Option<SupervisedProcess>,
         controls: &mut mpsc::Receiver<Control>,
@@ -179,8 +171,8 @@ impl Runner {
         let (results_tx, mut made) = mpsc::channel(UPDATES_MAX);
         let settings = &self.settings;
         let options = QueryOptions::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
-        let _plugin_tasks = self.start_plugins(prepared.by_plugin, &options, &results_tx);
-        let mut followed = self.followed(prepared.renderer, prepared.places, options, tx);
+        let _plugin_tasks = self.start_plugins(std::mem::take(&mut prepared.by_plugin), &options, &results_tx);
+        let mut followed = self.followed(prepared, options, tx);
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
         let mut notices = Notices::new(&self.report);
         loop {
@@ -228,6 +220,7 @@ impl Runner {
                     None
                 }
                 () = sleep_until(due) => None,
+                () = sleep_until(followed.quarantines.next_end()) => None,
             };
             while let Some(told) = next {
                 followed.data_errors.observe(&told, TokioInstant::now());
@@ -238,19 +231,14 @@ impl Runner {
     }
 
     /// The state before the first render.
-    fn followed(
-        &self,
-        renderer: Renderer,
-        places: Vec<usize>,
-        options: Arc<QueryOptions>,
-        tx: mpsc::Sender<Update>,
-    ) -> Followed {
+    fn followed(&self, prepared: Prepared, options: Arc<QueryOptions>, tx: mpsc::Sender<Update>) -> Followed {
         let vault = self.settings.vault.clone().map(Vault::new).map(|vault| {
             let task = tokio::spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
             (vault, Task(task.abort_handle()))
         });
         let (tasks, data_errors) = Default::default();
-        Followed { renderer, places, tasks, data_errors, options, vault, tx, begun: TokioInstant::now() }
+        let Prepared { renderer, places, quarantines, .. } = prepared;
+        Followed { renderer, places, quarantines, tasks, data_errors, options, vault, tx, begun: TokioInstant::now() }
     }
 
     /// Runs the templates that have to be, and follows what they read now. Returns what they have made.
@@ -262,13 +250,14 @@ impl Runner {
     ) -> Result<Vec<(usize, Product)>, String> {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
         let (host, now) = (self.host.clone(), Instant::from_start(followed.begun.elapsed()));
+        let mut quarantines = std::mem::take(&mut followed.quarantines);
         // Templates may run programs and take a while.
         let stepped = spawn_blocking(move || {
-            let step = renderer.step(now, &host);
-            (renderer, step)
+            let step = renderer.step_guarded(now, &host, |position| quarantines.enter(position));
+            (renderer, quarantines, step)
         });
         let step;
-        (followed.renderer, step) = stepped.await.map_err(|error| error.to_string())?;
+        (followed.renderer, followed.quarantines, step) = stepped.await.map_err(|error| error.to_string())?;
         if self.settings.exec.is_some() && !self.is_dry && !output.is_complete() {
             notices.track(&step.waiting, step.rendered.iter().map(|(place, _)| *place));
         }
@@ -372,78 +361,6 @@ impl Runner {
         }
         Ok(())
     }
-}
-
-/// Reads and parses the templates of a runner without plugins. Blocks.
-///
-/// # Errors
-/// The mistake that would stop the runner at its start.
-pub fn check_templates(settings: &Settings) -> Result<(), String> {
-    prepare(settings, None).map(drop)
-}
-
-/// Reads all templates. `identity` is the node and data centre that plugins are told.
-fn prepare(settings: &Settings, identity: Option<(String, String)>) -> Result<Prepared, String> {
-    let renderer = Renderer::new(Vec::new());
-    let mut prepared = Prepared { renderer, places: Vec::new(), by_plugin: Vec::new(), unusable: Vec::new() };
-    let mut sources = Vec::new();
-    for (place, template) in settings.templates.iter().enumerate() {
-        let read = match template.renderer.as_str() {
-            "" => source(template).map(|source| {
-                sources.push(source);
-                prepared.places.push(place);
-            }),
-            _ => by_plugin(place, template, identity.clone()).map(|template| prepared.by_plugin.push(template)),
-        };
-        match read {
-            Err(reason) if template.error_fatal => return Err(reason),
-            Err(reason) => prepared.unusable.push((place, reason)),
-            Ok(()) => {}
-        }
-    }
-    prepared.renderer = Renderer::new(sources);
-    Ok(prepared)
-}
-
-/// A template as the renderer runs it.
-pub(crate) fn source(settings: &TemplateSettings) -> Result<Source, String> {
-    let said = |error: TemplateError| error.to_string();
-    let text = contents(settings)?;
-    let template = Template::parse(settings.name(), text, &settings.delimiters, &Dialect::ConsulTemplate);
-    let for_each = match settings.for_each.as_str() {
-        "" => None,
-        elements => Some(ForEach::parse(elements, &settings.destination).map_err(said)?),
-    };
-    Ok(Source { template: template.map_err(said)?, for_each, options: settings.options.clone(), wait: settings.wait })
-}
-
-/// A template that a plugin renders.
-fn by_plugin(
-    place: usize,
-    settings: &TemplateSettings,
-    identity: Option<(String, String)>,
-) -> Result<PluginTemplate, String> {
-    let plugin = settings.renderer.clone();
-    let Some((node, datacenter)) = identity else {
-        return Err(format!(
-            "template.renderer: plugin {plugin:?} can only run inside an agent; move this template \
-             block to an agent's configuration file"
-        ));
-    };
-    let (config, template) = (settings.config.clone(), contents(settings)?);
-    let request = RenderRequest { config, template, node, datacenter };
-    Ok(PluginTemplate { place, plugin, subject: settings.destination.clone(), request })
-}
-
-/// The text of a template, from its file or the configuration.
-pub(crate) fn contents(settings: &TemplateSettings) -> Result<String, String> {
-    if settings.source.is_empty() {
-        return Ok(settings.contents.clone());
-    }
-    let path = &settings.source;
-    let said = |reason: String| format!("failed to read template: {reason}");
-    let bytes = fs::read(path).map_err(|error| said(format!("open {path}: {}", io_error(&error))))?;
-    text::decode(&bytes).map(|text| text.into_owned()).map_err(|error| said(format!("{path}: {error}")))
 }
 
 /// Forwards a signal to the supervised process. Returns whether the runner must stop instead.

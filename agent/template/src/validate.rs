@@ -5,7 +5,7 @@ use std::cell::Cell;
 use agent_render::language::{Functions, Refusal};
 use agent_render::{Delimiters, Dialect, Template, Value};
 
-use super::runner::{contents, source};
+use super::prepare::{contents, source};
 use super::settings::{Settings, TemplateSettings};
 
 /// One warning for each template that cannot be rendered as it is. Reads the source files, so it blocks.

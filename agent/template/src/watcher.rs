@@ -41,6 +41,11 @@ pub trait DataSource: Send + Sync {
         None
     }
 
+    /// Whether the notifications of [`DataSource::changes`] still cover every change.
+    fn signals_changes(&self) -> bool {
+        true
+    }
+
     /// The streams on which blocking queries wait, if the source is reached over the network.
     fn streams(&self) -> Option<Arc<ChangeStreams>> {
         None
@@ -171,6 +176,8 @@ async fn follow_with_token(
     let mut watcher =
         Watcher { data, dependency, options, failures: 0, index: None, changes, query: None, watch: None };
     loop {
+        // A server whose disk accepts no writes signals no changes; a blocking query goes to the leader.
+        watcher.changes.take_if(|_| watcher.index.is_some() && !watcher.data.signals_changes());
         if let (Some(changes), Some(_)) = (&mut watcher.changes, watcher.index) {
             changes.await;
         }

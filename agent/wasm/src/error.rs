@@ -1,5 +1,11 @@
 //! Errors from creating a host or loading a plugin.
 
+use std::io;
+
+use agent_runtime::crash_guard::Quarantine;
+use rustix::io::Errno;
+use tokio::time::Instant;
+
 /// Why there is no host.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("could not start the plugin host: {0}")]
@@ -68,9 +74,30 @@ pub enum LoadError {
     /// It failed when it was asked to describe itself, which it does without any grant.
     #[error("the plugin's describe function failed: {0}")]
     Describe(crate::Failure),
+    /// The system denied the memory for its code. The host waits and tries again, so callers never see this.
+    #[error("the system has no memory for the plugin's code")]
+    NoSystemMemory,
+    /// It has crashed the agent repeatedly.
+    #[error("the plugin is {0}")]
+    Quarantined(#[from] Quarantine),
     /// The compiler refused it.
     #[error("the plugin file is damaged, truncated or not valid WebAssembly: {0}")]
     DoesNotCompile(String),
+}
+
+impl LoadError {
+    /// When to load the same file again, if that may succeed.
+    pub fn retry_at(&self) -> Option<Instant> {
+        if let LoadError::Quarantined(quarantine) = self { Some(quarantine.until) } else { None }
+    }
+}
+
+/// Whether the system denied memory to the engine, as it does under `ulimit -v` or without overcommit.
+pub(crate) fn is_out_of_memory(error: &wasmtime::Error) -> bool {
+    let errno = |cause: &(dyn std::error::Error + 'static)| {
+        cause.downcast_ref::<Errno>().copied().or_else(|| Errno::from_io_error(cause.downcast_ref::<io::Error>()?))
+    };
+    error.is::<wasmtime::OutOfMemory>() || error.chain().any(|cause| errno(cause) == Some(Errno::NOMEM))
 }
 
 #[cfg(test)]

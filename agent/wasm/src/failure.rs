@@ -38,6 +38,9 @@ pub enum FailureKind {
     /// Other runs had the memory that this one needed. The host repeats such a run, so callers never see this.
     #[error("the run was stopped because other plugins were using the shared memory")]
     Starved,
+    /// The system denied memory to the run. The host repeats such a run, too.
+    #[error("the run was stopped because the system had no memory for it")]
+    NoSystemMemory,
     /// What came back breaks the interface: a path with `..`, too many or too large files.
     #[error("the plugin returned an invalid result: {0}")]
     InvalidResult(String),
@@ -90,6 +93,7 @@ struct Denied {
     memory_budget: bool,
     budget: u64,
     is_starved: bool,
+    is_denied_by_system: bool,
 }
 
 impl Denials {
@@ -118,6 +122,16 @@ impl Denials {
     /// Sets whether the run must be repeated because other runs had the memory that it asked for.
     pub(crate) fn set_starved(&self, is_starved: bool) {
         self.lock().is_starved = is_starved;
+    }
+
+    /// Notes that the system denied memory, so that the run must be repeated.
+    pub(crate) fn system_memory(&self) {
+        let mut denied = self.lock();
+        (denied.is_starved, denied.is_denied_by_system) = (true, true);
+    }
+
+    pub(crate) fn is_denied_by_system(&self) -> bool {
+        self.lock().is_denied_by_system
     }
 
     pub(crate) fn is_starved(&self) -> bool {

@@ -3,18 +3,20 @@
 use crate::checksum;
 use crate::compiled::{self, Cache};
 use crate::engine::{self, Ticker};
-use crate::error::{HostError, LoadError};
+use crate::error::{HostError, LoadError, is_out_of_memory};
 use crate::limits::Budget;
 use crate::load::{self, Template};
 use crate::log::{LogLine, PluginLog};
 use crate::lookup::Lookup;
 use crate::plugin::Plugin;
+use crate::run::PAUSE_MAX;
 use crate::state::{self, RunState};
 use agent_core::plugin::digest::Digest;
+use agent_runtime::crash_guard;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use wasmtime::Engine;
 use wasmtime::component::{Component, Linker};
@@ -116,18 +118,7 @@ impl Host {
     /// and checks what it says. Refuses what was compiled ahead, which anybody could have made.
     pub async fn load(&self, component: Vec<u8>) -> Result<Plugin, LoadError> {
         load::is_component(&component)?;
-        let one = self.shared.compiling.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let begun = Instant::now();
-        let shared = self.shared.clone();
-        let loaded = off_the_runtime(move || {
-            // Held until the work is done, which it is also when nobody waits for it any more.
-            let _one = one;
-            let digest = Digest::of(&component);
-            let code = shared.compiled(digest, &component)?;
-            let template = load::template(&shared.native.engine, &shared.native.linker, &code)?;
-            Ok((digest, template))
-        });
-        let (digest, template) = loaded.await?;
+        let (begun, (digest, template)) = self.load_code(component, Shared::load_component).await?;
         self.plugin(digest, self.shared.native.engine.clone(), template, begun).await
     }
 
@@ -146,25 +137,33 @@ impl Host {
         if compiled.len() as u64 > load::COMPILED_BYTES_MAX {
             return Err(LoadError::TooLarge(load::COMPILED_BYTES_MAX));
         }
-        let begun = Instant::now();
-        let shared = self.shared.clone();
-        let loaded = off_the_runtime(move || {
-            let digest = Digest::of(&compiled);
-            let compiled = checksum::verify(&compiled)?;
-            let native = compiled::trusted(&shared.native.engine, compiled);
-            let (code, machine) = match native {
-                Ok(code) => (code, &shared.native),
-                Err(error) => {
-                    let machine = shared.portable()?;
-                    let code = compiled::trusted(&machine.engine, compiled);
-                    (code.map_err(|_| LoadError::IncompatiblePrecompiled(error.root_cause().to_string()))?, machine)
-                }
-            };
-            let template = load::template(&machine.engine, &machine.linker, &code)?;
-            Ok((digest, machine.engine.clone(), template))
-        });
-        let (digest, engine, template) = loaded.await?;
+        let (begun, (digest, (engine, template))) = self.load_code(compiled, Shared::load_precompiled).await?;
         self.plugin(digest, engine, template, begun).await
+    }
+
+    /// Runs `load` off the runtime, again and again while the system denies memory. Also returns when it began.
+    async fn load_code<T: Send + 'static>(
+        &self,
+        file: Vec<u8>,
+        load: fn(&Shared, Digest, &[u8]) -> Result<T, LoadError>,
+    ) -> Result<(Instant, (Digest, T)), LoadError> {
+        let file = Arc::new(file);
+        loop {
+            let one = self.shared.turn_to_compile(&file).await;
+            let (begun, shared, file) = (Instant::now(), self.shared.clone(), file.clone());
+            let loaded = off_the_runtime(move || {
+                // Held until the work is done, which it is also when nobody waits for it any more.
+                let _one = one;
+                let digest = Digest::of(&file);
+                crash_guard::check(digest)?;
+                let _running = crash_guard::enter(digest);
+                Ok((digest, load(&shared, digest, &file)?))
+            });
+            match loaded.await {
+                Err(LoadError::NoSystemMemory) => self.shared.budget.queue.pause(PAUSE_MAX).await,
+                loaded => return Ok((begun, loaded?)),
+            }
+        }
     }
 
     /// Whether a file is one that was compiled ahead (`.cwasm`), by its first bytes.
@@ -186,7 +185,7 @@ impl Host {
         template: Template,
         begun: Instant,
     ) -> Result<Plugin, LoadError> {
-        let description = load::describe(&self.shared, &engine, &template).await?;
+        let description = load::describe(&self.shared, digest, &engine, &template).await?;
         Ok(Plugin::new(self.shared.clone(), digest, engine, template, description, begun.elapsed()))
     }
 
@@ -202,6 +201,31 @@ impl Host {
 }
 
 impl Shared {
+    /// Precompiled code does not wait for the compiler.
+    async fn turn_to_compile(&self, file: &[u8]) -> Option<OwnedSemaphorePermit> {
+        if Host::is_compiled(file) { None } else { self.compiling.clone().acquire_owned().await.ok() }
+    }
+
+    fn load_component(&self, digest: Digest, component: &[u8]) -> Result<Template, LoadError> {
+        load::template(&self.native.engine, &self.native.linker, &self.compiled(digest, component)?)
+    }
+
+    fn load_precompiled(&self, _: Digest, file: &[u8]) -> Result<(Engine, Template), LoadError> {
+        let image = checksum::verify(file)?;
+        let (code, machine) = match compiled::trusted(&self.native.engine, image) {
+            Ok(code) => (code, &self.native),
+            Err(error) => {
+                let machine = self.portable()?;
+                let failed = |second: wasmtime::Error| match is_out_of_memory(&error) || is_out_of_memory(&second) {
+                    true => LoadError::NoSystemMemory,
+                    false => LoadError::IncompatiblePrecompiled(error.root_cause().to_string()),
+                };
+                (compiled::trusted(&machine.engine, image).map_err(failed)?, machine)
+            }
+        };
+        Ok((machine.engine.clone(), load::template(&machine.engine, &machine.linker, &code)?))
+    }
+
     fn compiled(&self, digest: Digest, component: &[u8]) -> Result<Component, LoadError> {
         let log = |level, message: &str| {
             self.settings.log.line(&LogLine { plugin: "-", subject: "", level, message });
@@ -245,7 +269,10 @@ fn compile(
     component: &[u8],
     keep: impl FnOnce(&[u8]) -> Option<Component>,
 ) -> Result<Component, LoadError> {
-    let failed = |error: wasmtime::Error| LoadError::DoesNotCompile(format!("{error:#}"));
+    let failed = |error: wasmtime::Error| match is_out_of_memory(&error) {
+        true => LoadError::NoSystemMemory,
+        false => LoadError::DoesNotCompile(format!("{error:#}")),
+    };
     let code = engine.precompile_component(component).map_err(failed)?;
     match keep(&code) {
         Some(kept) => Ok(kept),

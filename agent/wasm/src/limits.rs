@@ -150,6 +150,13 @@ impl ResourceLimiter for Meter {
         Ok(self.grow(desired.saturating_sub(current) as u64))
     }
 
+    fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
+        if crate::error::is_out_of_memory(&error) {
+            self.denials.system_memory();
+        }
+        Ok(())
+    }
+
     fn table_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
         if maximum.is_some_and(|max| desired > max) {
             return Ok(false);

@@ -8,6 +8,7 @@ use crate::host::{Host, Shared};
 use crate::run::{Run, Start, not_started, until_not_starved};
 use crate::state::RunState;
 use crate::{Failure, Grants, Limits, RunReport};
+use agent_core::plugin::digest::Digest;
 use std::sync::Arc;
 use std::time::Duration;
 use wasmtime::Engine;
@@ -132,15 +133,17 @@ fn missing_or(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Error) -> Lo
 /// Asks a plugin to describe itself, with nothing granted. Also returns the memory that its instance took.
 pub(crate) async fn describe(
     shared: &Arc<Shared>,
+    digest: Digest,
     engine: &Engine,
     template: &Template,
 ) -> Result<(Description, u64), LoadError> {
-    let report = until_not_starved(|| run_describe(shared, engine, template)).await;
+    let report = until_not_starved(shared, || run_describe(shared, digest, engine, template)).await;
     Ok((description::checked(report.result.map_err(LoadError::Describe)?)?, report.usage.memory_bytes_peak))
 }
 
 async fn run_describe(
     shared: &Arc<Shared>,
+    digest: Digest,
     engine: &Engine,
     template: &Template,
 ) -> RunReport<Result<about::Description, Failure>> {
@@ -154,6 +157,7 @@ async fn run_describe(
     let start = Start {
         shared,
         engine,
+        digest,
         plugin: "-".into(),
         subject: "",
         grants: &Grants::default(),

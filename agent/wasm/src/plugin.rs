@@ -137,7 +137,7 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
-        until_not_starved(|| self.check_once(grants, limits, subject, config)).await
+        until_not_starved(&self.inner.shared, || self.check_once(grants, limits, subject, config)).await
     }
 
     /// Delivers one notification. `subject` names the `notify` block in log lines.
@@ -149,7 +149,7 @@ impl Plugin {
         config: &str,
         notification: &Notification,
     ) -> RunReport<Result<(), Failure>> {
-        until_not_starved(|| self.notify_once(grants, limits, subject, config, notification)).await
+        until_not_starved(&self.inner.shared, || self.notify_once(grants, limits, subject, config, notification)).await
     }
 
     /// Runs a discoverer once. `subject` names the `discover` block in log lines.
@@ -160,7 +160,7 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
-        until_not_starved(|| self.discover_once(grants, limits, subject, config)).await
+        until_not_starved(&self.inner.shared, || self.discover_once(grants, limits, subject, config)).await
     }
 
     /// Renders once. What was read comes back even when the render failed: it should be tried again when that changes.
@@ -172,7 +172,10 @@ impl Plugin {
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
-        until_not_starved(|| self.render_once(grants, limits, subject, request.clone(), Arc::clone(&catalog))).await
+        until_not_starved(&self.inner.shared, || {
+            self.render_once(grants, limits, subject, request.clone(), Arc::clone(&catalog))
+        })
+        .await
     }
 
     async fn check_once(
@@ -315,6 +318,7 @@ impl Plugin {
         Start {
             shared,
             engine,
+            digest: self.inner.digest,
             plugin: name.clone(),
             subject,
             grants,

@@ -6,6 +6,7 @@
 use crate::capability::Capabilities;
 use crate::catalog::Catalog;
 use crate::engine::Ticker;
+use crate::error::is_out_of_memory;
 use crate::failure::{Denials, Failure, FailureKind};
 use crate::host::Shared;
 use crate::http::Http;
@@ -14,6 +15,8 @@ use crate::lines::{GuestOutput, Lines};
 use crate::sockets::{ResolvedNames, SocketCount};
 use crate::state::RunState;
 use crate::{Grants, Limits, RunReport, Usage};
+use agent_core::plugin::digest::Digest;
+use agent_runtime::crash_guard;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,11 +35,15 @@ const RESOURCES_MAX: usize = 1024;
 const HANDED_BYTES_MAX: u64 = 8 << 20;
 /// Random bytes of one call.
 const RANDOM_BYTES_MAX: u64 = 1 << 20;
+/// The time until the next attempt after the system has denied memory.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// What a run is started with.
 pub(crate) struct Start<'a> {
     pub(crate) shared: &'a Arc<Shared>,
     pub(crate) engine: &'a Engine,
+    pub(crate) digest: Digest,
     pub(crate) plugin: Arc<str>,
     pub(crate) subject: &'a str,
     pub(crate) grants: &'a Grants,
@@ -64,7 +71,7 @@ pub(crate) enum Interruption {
 
 impl Run {
     pub(crate) async fn prepare(start: Start<'_>) -> Result<Run, Failure> {
-        let Start { shared, engine, plugin, subject, grants, limits, catalog, initial_bytes } = start;
+        let Start { shared, engine, digest, plugin, subject, grants, limits, catalog, initial_bytes } = start;
         let (denials, job) = (Arc::new(Denials::default()), format!("{plugin}/{subject}"));
         let meter =
             Meter::acquire(shared.budget.clone(), denials.clone(), job, initial_bytes, limits.memory_bytes).await;
@@ -100,7 +107,7 @@ impl Run {
             catalog,
             reads: BTreeSet::new(),
         };
-        let clock = Arc::new(CpuClock::new(limits.cpu));
+        let clock = Arc::new(CpuClock::new(digest, limits.cpu));
         let store = store(engine, state, limits, &clock);
         Ok(Run { store, clock, limits: limits.clone(), started, denials, lines })
     }
@@ -125,7 +132,9 @@ impl Run {
         let denied = denials.clauses();
         let kind = match ended {
             // Even a result may only describe the failed allocation.
+            _ if denials.is_starved() && denials.is_denied_by_system() => Err(FailureKind::NoSystemMemory),
             _ if denials.is_starved() => Err(FailureKind::Starved),
+            Ok(Err(error)) if is_out_of_memory(&error) => Err(FailureKind::NoSystemMemory),
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => Err(why(&error, &limits, &denials, &lines)),
             Err(Interruption::Cpu) => Err(FailureKind::OutOfCpu(limits.cpu)),
@@ -138,15 +147,22 @@ impl Run {
     }
 }
 
-/// Repeats a run until it has had the memory that it needed. Each repetition waits for twice as much.
-pub(crate) async fn until_not_starved<T, F>(run: impl Fn() -> F) -> RunReport<Result<T, Failure>>
+/// Repeats a run until it has had the memory that it needed. Each repetition waits for twice as much of the budget,
+/// or twice as long if the system denied the memory.
+pub(crate) async fn until_not_starved<T, F>(shared: &Shared, run: impl Fn() -> F) -> RunReport<Result<T, Failure>>
 where
     F: Future<Output = RunReport<Result<T, Failure>>>,
 {
+    let mut pause = PAUSE_MIN;
     loop {
         let report = run().await;
-        if !matches!(report.result, Err(Failure { kind: FailureKind::Starved, .. })) {
-            return report;
+        match report.result {
+            Err(Failure { kind: FailureKind::Starved, .. }) => {}
+            Err(Failure { kind: FailureKind::NoSystemMemory, .. }) => {
+                shared.budget.queue.pause(pause).await;
+                pause = (2 * pause).min(PAUSE_MAX);
+            }
+            _ => return report,
         }
     }
 }
@@ -244,6 +260,8 @@ fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Line
 
 /// The CPU time of one run, in nanoseconds.
 pub(crate) struct CpuClock {
+    /// The plugin file that uses it.
+    digest: Digest,
     max: u64,
     spent: AtomicU64,
     /// The thread's clock when the poll in progress began.
@@ -251,9 +269,9 @@ pub(crate) struct CpuClock {
 }
 
 impl CpuClock {
-    fn new(max: Duration) -> CpuClock {
+    fn new(digest: Digest, max: Duration) -> CpuClock {
         let max = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX);
-        CpuClock { max, spent: AtomicU64::new(0), since: AtomicU64::new(0) }
+        CpuClock { digest, max, spent: AtomicU64::new(0), since: AtomicU64::new(0) }
     }
 
     /// Runs a future until it is ready, or used its CPU time, or its wall time is over.
@@ -293,6 +311,7 @@ impl<F: Future> Future for Metered<'_, F> {
     type Output = Result<F::Output, Interruption>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let _blamed = crash_guard::enter(self.clock.digest);
         let begin = thread_cpu_ns();
         self.clock.since.store(begin, Ordering::Relaxed);
         let running = self.ticker.enter();

@@ -160,6 +160,8 @@ fn a_group_is_whole_after_kills_at_any_moment() {
             put(&agent, "/v1/kv/release", format!("{release};").as_bytes());
         }
         agent.kill();
+        // As after a power cut, the template is not blamed.
+        let _ = fs::remove_file(folder.join("data/crash-guard"));
     }
     let mut agent =
         Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-node=n1", &data, &format!("-config-file={config}")]);

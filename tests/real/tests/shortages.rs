@@ -4,12 +4,14 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+use std::{fs, thread};
 
 use real::address::own_address;
 use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::http::{Connection, Response, get, request};
 use real::namespaces::SmallDisk;
 use real::pool::until;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 const SHORTAGES: &str = "/v1/agent/shortages";
@@ -144,17 +146,30 @@ mod disk {
     }
 
     #[test]
+    fn a_ttl_check_accepts_results_on_a_full_disk() {
+        let disk = SmallDisk::of(32);
+        let agent = start(&disk, own_address(), &[r#"-hcl=check { name = "door" ttl = "1h" status = "passing" }"#]);
+        disk.fill();
+
+        assert_eq!(request(agent.address, "PUT", "/v1/agent/check/warn/door", b"").status, 200);
+
+        assert_eq!(get(agent.address, "/v1/agent/checks")["door"]["Status"], "warning");
+    }
+
+    #[test]
     fn a_follower_that_cannot_write_forwards_requests_and_rejects_deleted_tokens() {
         let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
-        let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" } }"#;
+        let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" default = "root" } }"#;
+        let rendered = directory.path().join("rendered");
+        let template = format!(r#"-hcl=template {{ contents = "{{{{ key \"a\" }}}}" destination = {rendered:?} }}"#);
         let call = |agent: &Agent, method: &str, path: &str, body: &[u8]| request(agent.address, method, path, body);
         let mut leader =
             Agent::start_member(directory.path(), "a", own_address(), &[], &["-server", "-bootstrap", acl]);
         leader.wait_for_leadership();
-        let join = |path: &Path, name: &str| {
-            Agent::start_member(path, name, own_address(), &[leader.address], &["-server", acl])
+        let join = |path: &Path, name: &str, more: &str| {
+            Agent::start_member(path, name, own_address(), &[leader.address], &["-server", acl, more])
         };
-        let (_other, mut full) = (join(directory.path(), "b"), join(disk.path(), "c"));
+        let (_other, mut full) = (join(directory.path(), "b", "-server"), join(disk.path(), "c", &template));
         until(3 * PATIENCE, "three voters", || {
             let servers = call(&leader, "GET", "/v1/operator/raft/configuration?token=root", b"").text();
             (servers.matches(r#""Voter":true"#).count() == 3).then_some(())
@@ -164,7 +179,13 @@ mod disk {
             serde_json::from_slice(&call(&leader, "PUT", "/v1/acl/token?token=root", policies).body).expect("JSON");
         let [id, secret] = ["AccessorID", "SecretID"].map(|field| token[field].as_str().expect("a string"));
         let write = |agent: &Agent| call(agent, "PUT", &format!("/v1/kv/a?token={secret}"), b"1").status;
+        assert_eq!(call(&leader, "PUT", "/v1/kv/late", b"early").status, 200);
         assert_eq!(write(&full), 200);
+        let shows = |text: &str| until(PATIENCE, text, || (fs::read_to_string(&rendered).ok()? == text).then_some(()));
+        shows("1");
+        let waiting = format!("/v1/kv/late?index={}", get(full.address, "/v1/kv/a")[0]["ModifyIndex"]);
+        let address = full.address;
+        let waiting = thread::spawn(move || request(address, "GET", &waiting, b""));
 
         disk.fill();
         for number in 0..10 {
@@ -176,12 +197,22 @@ mod disk {
 
         assert_eq!(write(&full), 403);
         assert_eq!(call(&full, "GET", &format!("/v1/kv/a?stale&token={secret}"), b"").status, 403);
-        assert_ne!(call(&full, "GET", &format!("/v1/agent/self?token={secret}"), b"").status, 200);
+        assert_eq!(call(&full, "GET", &format!("/v1/agent/self?token={secret}"), b"").status, 403);
         assert_eq!(call(&full, "PUT", "/v1/session/create?token=root", br#"{"Node": "a"}"#).status, 200);
+
+        assert_eq!(call(&leader, "PUT", "/v1/kv/a", b"2").status, 200);
+        shows("2");
+        assert_eq!(call(&leader, "PUT", "/v1/kv/late", b"").status, 200);
+        let woken = waiting.join().expect("the blocking query returns");
+        assert!(woken.text().contains(r#""Value":null"#), "{}", woken.text());
+        assert_eq!(call(&leader, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#).status, 200);
+        until(PATIENCE, "the new service in DNS", || resolves_till(&full).then_some(()));
+        assert_eq!(get(full.address, SHORTAGES)[0]["Resource"], "disk");
+
         disk.make_room();
-        until(PATIENCE, "recovery", || {
-            (call(&full, "GET", "/v1/agent/self?token=root", b"").status == 200).then_some(())
-        });
+        poll(full.address, SHORTAGES, |all| *all == json!([]));
+        assert_eq!(call(&leader, "PUT", "/v1/kv/a", b"3").status, 200);
+        shows("3");
     }
 
     #[test]
@@ -227,6 +258,77 @@ fn the_agent_raises_its_limit_of_open_files_but_not_that_of_scripts() {
 }
 
 #[test]
+fn deleting_keys_frees_their_memory_after_a_restart() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = format!("-data-dir={}", directory.path().display());
+    let start = || {
+        let mut agent =
+            Agent::start(Binary::Lictor, &["-server", "-bootstrap", &data, r#"-hcl=limits { memory = "1GiB" }"#]);
+        agent.wait_for_leadership();
+        agent
+    };
+    let heap_mib = |agent: &Agent| -> Option<u64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", agent.id())).ok()?;
+        Some(status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse::<u64>().ok()? >> 10)
+    };
+    let agent = start();
+    let empty = heap_mib(&agent).expect("the kernel reports it");
+    assert!((0..150).all(|number| put(&agent, &format!("junk/{number}"), 400_000).status == 200));
+    agent.kill();
+    let agent = start();
+
+    assert_eq!(request(agent.address, "DELETE", "/v1/kv/junk/?recurse", b"").status, 200);
+
+    until(PATIENCE, "release of half of the memory", || (heap_mib(&agent)? < empty + 30).then_some(()));
+}
+
+#[test]
+fn a_lack_of_open_files_is_reported() {
+    let mut command = Command::new("bash");
+    command.args(["-c", "ulimit -n 64; exec \"$0\" \"$@\""]).arg(Binary::Lictor.path());
+    let mut agent = Agent::spawn(command, own_address(), &["-dev"]);
+    agent.wait_for_leadership();
+
+    let connections: Vec<_> = (0..64).map(|_| Connection::open(agent.address).expect("a connection")).collect();
+
+    agent.wait_for_line("the limit on open files is reached");
+    drop(connections);
+    assert_eq!(get(agent.address, SHORTAGES)[0]["Resource"], "open-files");
+}
+
+#[test]
+fn the_agent_starts_without_a_template_that_crashes_it() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let path = |name: &str| directory.path().join(name);
+    let config = format!(
+        r#"data_dir = {:?}
+        template {{ contents = "{{{{ plugin \"sh\" \"-c\" \"kill -9 $PPID\" }}}}" destination = {:?} }}
+        template {{ contents = "works" destination = {:?} }}"#,
+        directory.path(),
+        path("fatal"),
+        path("harmless")
+    );
+    let config = format!("-config-file={}", config_file(directory.path(), "templates.hcl", &config));
+    let address = own_address();
+    let start = || Agent::start_at(address, Binary::Lictor, &["-server", "-bootstrap", &config]);
+    for _ in 0..3 {
+        let mut agent = start();
+        until(PATIENCE, "a crash", || agent.has_ended().then_some(()));
+    }
+
+    let mut agent = start();
+
+    agent.wait_for_line("the template is disabled for 10 minutes because it was running during 2 crashes");
+    until(PATIENCE, "the other template", || path("harmless").exists().then_some(()));
+    assert!(get(address, "/v1/agent/templates")[0]["Error"].to_string().contains("disabled"));
+    // An orderly restart ends the quarantine.
+    agent.signal(Signal::INT);
+    agent.wait();
+    let mut agent = start();
+    until(PATIENCE, "a crash", || agent.has_ended().then_some(()));
+}
+
+#[test]
 fn a_ca_bundle_that_is_installed_later_needs_no_restart() {
     let (directory, address) = (tempfile::tempdir().expect("a temporary directory"), own_address());
     let path = |name: &str| directory.path().join(name).display().to_string();
@@ -248,7 +350,26 @@ fn a_ca_bundle_that_is_installed_later_needs_no_restart() {
     agent.wait_for_leadership();
     poll(address, "/v1/agent/checks", |checks| checks["api"]["Output"].to_string().contains("x509"));
 
-    std::fs::copy(path("consul-agent-ca.pem"), path("bundle.pem")).expect("the directory is writable");
+    fs::copy(path("consul-agent-ca.pem"), path("bundle.pem")).expect("the directory is writable");
 
     poll(address, "/v1/agent/checks", |checks| checks["api"]["Status"] == "passing");
+}
+
+/// Sources the service script as OpenRC does, with stand-ins for OpenRC's own commands.
+#[test]
+fn the_openrc_script_fails_for_a_rejected_configuration() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let script = include_str!("../../../cross/services/lictor.openrc")
+        .replace("/usr/bin/lictor", &Binary::Lictor.path().display().to_string())
+        .replace("/etc/lictor.d", &directory.path().display().to_string());
+    let succeeds = |function: &str| {
+        let script = format!("{script}\ncheckpath() {{ :; }}; ebegin() {{ :; }}; eend() {{ return $1; }}; {function}");
+        let mut shell = Command::new("bash");
+        shell.args(["-c", &format!("supervise-daemon() {{ :; }}\n{script}")]);
+        shell.env("LICTOR_OPTS", "-data-dir=/var/lib/lictor -bind=127.0.0.1").status().expect("bash").success()
+    };
+    config_file(directory.path(), "late.hcl", r#"advertise_addr = "{{ GetInterfaceIP \"late0\" }}""#);
+    assert_eq!(["start_pre", "reload"].map(succeeds), [true, true]);
+    config_file(directory.path(), "typo.hcl", "servr = true");
+    assert_eq!(["start_pre", "reload"].map(succeeds), [false, false]);
 }

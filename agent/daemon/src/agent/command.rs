@@ -19,7 +19,7 @@ use agent_runtime::control::Control;
 use agent_runtime::env::{Env, ListenAddress, SystemClock};
 use agent_runtime::notify::{ServiceManager, State};
 use agent_runtime::telemetry::LogStream;
-use agent_runtime::{host_memory, open_files, reexec};
+use agent_runtime::{crash_guard, host_memory, open_files, reexec};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Interval;
@@ -36,7 +36,11 @@ pub fn run(given: &ParsedFlags, program: &str) -> u8 {
     let name = banner::name(program);
     match prepare(given, name) {
         Ok((prepared, runtime, log)) => {
+            if let Some(data_dir) = &prepared.loaded.config.data_dir {
+                crash_guard::start(data_dir);
+            }
             let end = runtime.block_on(live(given.clone(), prepared, name, &log));
+            crash_guard::stop();
             let code = u8::from(!matches!(end, End::Left));
             if !matches!(end, End::Again) {
                 tracing::info!(code, "Exit code");
@@ -71,7 +75,9 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(Prepared, Runtime, LogStr
     let memory_limit = host_memory::read().limit(configured);
     if configured.is_some() && memory_limit != configured {
         let mib = memory_limit.unwrap_or_default() >> 20;
-        loaded.warnings.push(format!("limits.memory is more than this host or its cgroup allows; using {mib} MiB"));
+        loaded
+            .warnings
+            .push(format!("limits.memory is more than this host, its cgroup or ulimit allows; using {mib} MiB"));
     }
     if memory_limit.is_some()
         && let Err(error) = reexec::with_eager_memory_release()

@@ -41,7 +41,7 @@ use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::notify::NotificationSender;
 use agent_cluster::views::Views;
 use agent_core::local::Definitions;
-use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns, WanDns};
+use agent_dns::{DnsOptions, DnsServer, EncryptedDns, ServersDns};
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::{AgentApi, Api, NextEvents, ServerApi, Sessions, Subscriptions};
 use agent_local::checks::Prober;
@@ -464,10 +464,7 @@ async fn start_dns(
     certificate: &Arc<PortTls>,
 ) -> Result<DnsServer, AgentError> {
     let source = match prepared {
-        Prepared::Server(prepared) => agent_dns::Source::Here(
-            Arc::clone(&prepared.store),
-            Some(Arc::new(WanDns(Arc::clone(&prepared.wan), Arc::clone(access)))),
-        ),
+        Prepared::Server(prepared) => prepared.dns_source(),
         Prepared::Client(parts) => agent_dns::Source::Servers(Arc::new(ServersDns {
             servers: Arc::clone(&parts.servers),
             views: Arc::clone(views),

@@ -12,7 +12,7 @@ use agent_cluster::{gossip, replication, rpc};
 use agent_core::ca::enrollment::AgentCa;
 use agent_core::state::State;
 use agent_core::store::Store;
-use agent_dns::DnsResponder;
+use agent_dns::{DnsResponder, LeaderDns, WanDns};
 use agent_endpoints::agent_requests::AgentRequests;
 use agent_endpoints::{AgentApi, ServerApi};
 use agent_local::sync::RaftCatalog;
@@ -31,7 +31,7 @@ const RENEWALS: usize = 1024;
 
 /// What a server needs before Raft starts: all that can be refused by the system.
 pub(super) struct Prepared {
-    pub(super) store: Arc<Store>,
+    store: Arc<Store>,
     levels: Arc<FeatureLevels>,
     listener: Box<dyn Listener>,
     identity: rpc::PeerIdentity,
@@ -40,7 +40,9 @@ pub(super) struct Prepared {
     book: Arc<rpc::AddressBook>,
     /// Empty until this server is a member of a cluster.
     cluster: Arc<OnceLock<u128>>,
-    pub(super) wan: Arc<Wan>,
+    /// Empty until Raft runs.
+    started: Arc<OnceLock<Consensus>>,
+    wan: Arc<Wan>,
     access: Arc<AccessControl>,
 }
 
@@ -86,7 +88,22 @@ impl Prepared {
         let wan = Wan::new(env.clone(), settings.wan.clone(), wan_identity);
         wan.load_cache().await;
         let access = Arc::clone(access);
-        Ok(Prepared { store, levels, listener, identity, pool, book, cluster, wan, access })
+        Ok(Prepared { store, levels, listener, identity, pool, book, cluster, started: Arc::default(), wan, access })
+    }
+
+    /// What the DNS server answers from. It starts before Raft.
+    pub(super) fn dns_source(&self) -> agent_dns::Source {
+        let started = Arc::clone(&self.started);
+        let leader = LeaderDns {
+            substitute: Box::new(move || Some(started.get()?.substitute()?.address)),
+            pool: self.pool.clone(),
+            access: Arc::clone(&self.access),
+        };
+        agent_dns::Source::Here {
+            store: Arc::clone(&self.store),
+            remote: Some(Arc::new(WanDns(Arc::clone(&self.wan), Arc::clone(&self.access)))),
+            leader: Some(Arc::new(leader)),
+        }
     }
 
     /// Recovers what is on the disk and starts Raft.
@@ -118,6 +135,7 @@ impl Prepared {
             stamp: propose::stamp(env.clone(), Arc::clone(&self.store)),
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
+        self.started.get_or_init(|| consensus.clone());
         let logged_ca = match settings.agent_tls.relies_on_built_in_ca() && self.store.read(State::authority).is_none()
         {
             true => agent_endpoints::ca::server::logged_ca(disk, &identity.node_id).await,
@@ -157,7 +175,7 @@ impl ServerParts {
         running: &mut Running,
     ) -> Arc<ServerApi> {
         let ServerParts { prepared, consensus, catalog, logged_ca, acl } = self;
-        let Prepared { store, levels, listener, identity, pool, book, cluster, wan, access } = prepared;
+        let Prepared { store, levels, listener, identity, pool, book, cluster, started: _, wan, access } = prepared;
         let known_cluster = Arc::clone(&cluster);
         book.open(agent.gossip.clone(), settings.identity.datacenter.clone());
         let (renewed, renewals) = mpsc::channel(RENEWALS);

@@ -1,19 +1,28 @@
-//! Copies the shortages of Raft's disk and of the plugin host to the agent's list.
+//! Copies the shortages that other components detect to the agent's list.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::shortage::Resource;
 use agent_endpoints::Api;
+use agent_runtime::{open_files, resolver};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// A shortage of plugin memory ends when no run has been delayed for this long. Checks run in bursts, and each change
-/// costs a report to the hub.
-const PLUGIN_CALM: Duration = Duration::from_secs(60);
+/// An intermittent shortage ends when it has not occurred for this long. Work comes in bursts, and each change costs a
+/// report to the hub.
+const CALM: Duration = Duration::from_secs(60);
 
 /// Runs until the future is dropped.
 pub(super) async fn follow(api: Arc<Api>) {
-    tokio::join!(follow_disk(&api), follow_plugins(&api));
+    let lookups = "host name lookups are delayed because a name server does not respond to many others";
+    let files = "connections are delayed because the limit on open files is reached";
+    tokio::join!(
+        follow_disk(&api),
+        follow_plugins(&api),
+        follow_intermittent(&api, Resource::Resolver, lookups, resolver::delayed_lookups(), |count| *count > 0),
+        follow_intermittent(&api, Resource::OpenFiles, files, open_files::failures(), |()| false),
+    );
 }
 
 async fn follow_disk(api: &Api) {
@@ -29,11 +38,21 @@ async fn follow_disk(api: &Api) {
 
 async fn follow_plugins(api: &Api) {
     let Some(plugins) = &api.plugins else { return };
-    let mut delayed = plugins.delayed_runs().await;
-    while delayed.wait_for(|count| *count > 0).await.is_ok() {
-        let detail = "plugin runs are delayed because other runs use all of plugin_memory_max";
-        api.shortages.set(Resource::PluginMemory, Some(detail.to_owned()));
-        while matches!(timeout(PLUGIN_CALM, delayed.changed()).await, Ok(Ok(()))) || *delayed.borrow() > 0 {}
-        api.shortages.set(Resource::PluginMemory, None);
+    let detail = "plugin runs are delayed because plugin_memory_max or the system's memory is used up";
+    follow_intermittent(api, Resource::PluginMemory, detail, plugins.delayed_runs().await, |count| *count > 0).await;
+}
+
+/// Reports a shortage while `signal` changes or its value `is_short`.
+async fn follow_intermittent<T>(
+    api: &Api,
+    resource: Resource,
+    detail: &str,
+    mut signal: watch::Receiver<T>,
+    is_short: fn(&T) -> bool,
+) {
+    while is_short(&signal.borrow()) || signal.changed().await.is_ok() {
+        api.shortages.set(resource, Some(detail.to_owned()));
+        while matches!(timeout(CALM, signal.changed()).await, Ok(Ok(()))) || is_short(&signal.borrow()) {}
+        api.shortages.set(resource, None);
     }
 }

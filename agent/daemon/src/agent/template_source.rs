@@ -46,6 +46,10 @@ impl DataSource for AgentSource {
         };
         self.0.watch(&[topic])
     }
+
+    fn signals_changes(&self) -> bool {
+        !self.0.is_behind()
+    }
 }
 
 /// The agent's plugins as template renderers.

@@ -11,8 +11,9 @@ use agent_core::local;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::rollout::{Input, Output, Rollout};
 use agent_core::plugin::saved::{Rejection, SavedState};
-use agent_local::plugin::Slot;
+use agent_local::plugin::{LoadFailure, Slot};
 use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, sleep_until};
 
 use super::offer::{self, Loaded, Offer};
 use super::source::{ErrorKind, Source, SourceError};
@@ -20,7 +21,7 @@ use super::{Deps, trial};
 
 /// The result of a background task.
 enum Done {
-    Loaded(Digest, Result<Loaded, String>),
+    Loaded(Digest, Result<Loaded, LoadFailure>),
     Tried(Digest, Option<String>),
 }
 
@@ -38,10 +39,18 @@ struct Loop {
     /// The candidate, once it is loaded.
     candidate: Option<Loaded>,
     work: JoinSet<Done>,
+    /// When to start over, because a version failed to load for a temporary reason.
+    retry_at: Option<Instant>,
 }
 
 /// Keeps a plugin up to date for as long as the future is polled.
 pub(super) async fn follow(deps: Deps, slot: Arc<Slot>) {
+    loop {
+        follow_until_retry(deps.clone(), Arc::clone(&slot)).await;
+    }
+}
+
+async fn follow_until_retry(deps: Deps, slot: Arc<Slot>) {
     let mut retries = slot.retries();
     let mut this = Loop::start(deps, slot).await;
     let mut next = std::pin::pin!(Source::new(&this.deps, &this.slot).next());
@@ -54,6 +63,7 @@ pub(super) async fn follow(deps: Deps, slot: Arc<Slot>) {
                 next.set(Source::new(&this.deps, &this.slot).next());
                 Some(Input::Retry { force: *retries.borrow_and_update() })
             }
+            () = sleep_until(this.retry_at.unwrap_or_else(Instant::now)), if this.retry_at.is_some() => return,
             (source, found) = &mut next => {
                 next.set(source.next());
                 this.found(found).await
@@ -132,7 +142,7 @@ impl Loop {
                 self.candidate = Some(loaded);
                 Some(if fault.is_some() { Input::Tried { version, fault } } else { Input::Loaded(version) })
             }
-            Ok(Done::Loaded(version, Err(reason))) => Some(Input::Refused { version, reason }),
+            Ok(Done::Loaded(version, Err(failure))) => Some(Input::Refused { version, reason: self.failed(failure) }),
             Ok(Done::Tried(version, fault)) => self.candidate.is_some().then_some(Input::Tried { version, fault }),
             Err(error) if error.is_cancelled() => None,
             Err(_) => {
@@ -141,6 +151,12 @@ impl Loop {
                 Some(Input::Refused { version: *version, reason: reason.to_owned() })
             }
         }
+    }
+
+    /// Schedules the retry of a temporary failure, and returns the message.
+    fn failed(&mut self, failure: LoadFailure) -> String {
+        self.retry_at = self.retry_at.into_iter().chain(failure.retry_at).min();
+        failure.reason
     }
 
     fn load(&mut self, version: Digest) {

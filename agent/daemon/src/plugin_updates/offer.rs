@@ -9,7 +9,7 @@ use agent_core::plugin::digest::Digest;
 use agent_core::plugin::saved::{Artifact, Provenance, Trust, Version};
 use agent_local::plugin::settings::Origin;
 use agent_local::plugin::trust::distrust_text;
-use agent_local::plugin::{LoadedVersion, Slot, VersionFile};
+use agent_local::plugin::{LoadFailure, LoadedVersion, Slot, VersionFile};
 use agent_wasm::{COMPILED_BYTES_MAX, Host};
 use bytes::Bytes;
 use flate2::Compression;
@@ -64,12 +64,12 @@ pub(super) struct Loaded {
 
 /// Verifies the first file of an offer against the current settings, and loads it. This is the only place where an
 /// agent decides to load native code.
-pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<Loaded, String> {
+pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<Loaded, LoadFailure> {
     let (digest, artifact, file) = (offer.version.digest, &offer.version.artifacts[0], offer.files[0].clone());
     let trust = Trust { keys: deps.fetcher.trusted(), has_path: matches!(slot.settings.origin, Origin::File(_)) };
     let may_be_native = artifact.authorize(&digest, trust).map_err(|error| distrust_text(&error))?;
     if !artifact.is_precompiled && !deps.plugins.options().platform.compiles {
-        return Err(format!("{NO_COMPILER}: use a file from `lictor plugin compile`"));
+        return Err(format!("{NO_COMPILER}: use a file from `lictor plugin compile`").into());
     }
     let (code, component) = match &artifact.provenance {
         Provenance::Variant(variant) => {

@@ -10,6 +10,7 @@ use agent_core::mesh::leaf::{Leaf, SignedLeaf};
 use agent_core::state::tables::Index;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Response};
+use agent_raft::ReadError;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::{Method, StatusCode};
@@ -21,7 +22,7 @@ use super::require;
 use crate::identify::authorizer;
 use crate::own_api::request;
 use crate::read::ReadOptions;
-use crate::{Api, ClientApi, ServerApi};
+use crate::{Api, ServerApi};
 
 /// A blocking query for the leaf certificate of a service. The caller must check `service:write` before and after it.
 pub(super) async fn leaf(
@@ -33,8 +34,10 @@ pub(super) async fn leaf(
     wait: Duration,
 ) -> Result<Arc<Leaf>, ApiError> {
     match api {
-        Api::Server(api) => cache.get(&api.env, &LocalIssuer { api, token }, service, after, wait).await,
-        Api::Client(api) => cache.get(&api.env, &RpcIssuer { api, token }, service, after, wait).await,
+        Api::Server(api) if api.consensus.substitute().is_none() => {
+            cache.get(&api.env, &LocalIssuer { api, token }, service, after, wait).await
+        }
+        Api::Server(_) | Api::Client(_) => cache.get(&api.env, &RpcIssuer { api, token }, service, after, wait).await,
     }
 }
 
@@ -64,13 +67,20 @@ impl LeafIssuer for LocalIssuer<'_> {
 }
 
 struct RpcIssuer<'a> {
-    api: &'a ClientApi,
+    api: &'a Api,
     token: &'a str,
 }
 
 impl RpcIssuer<'_> {
     async fn send(&self, method: Method, target: &str, token: &str, body: String) -> Result<Response, ApiError> {
-        let response = self.api.by_server(&request(method, target, token, body.into())?).await?;
+        let request = request(method, target, token, body.into())?;
+        let response = match self.api {
+            Api::Client(client) => client.by_server(&request).await?,
+            Api::Server(server) => {
+                let no_leader = || ApiError::internal(ReadError::NoLeader.to_string());
+                server.forward_to_leader(&request).await.ok_or_else(no_leader)??
+            }
+        };
         match response.status {
             StatusCode::OK => Ok(response),
             status => Err(ApiError::new(status, String::from_utf8_lossy(response.whole()))),

@@ -72,7 +72,11 @@ pub async fn open_remote(
 ) -> Result<Box<dyn Stream>, String> {
     let mut proxy = proxy.clone();
     if matches!(to, RemoteTarget::Peer(_)) {
-        let rights = api.access.resolve(&api.store, &proxy.token).await.map_err(|error| error.to_string())?;
+        let rights = match api.permissions_at_leader(&proxy.token).await {
+            Some(found) => found,
+            None => api.access.resolve(&api.store, &proxy.token).await,
+        };
+        let rights = rights.map_err(|error| error.to_string())?;
         if !rights.is_none_or(|known| known.rights.allows(Access::Read, Resource::Service(&proxy.service))) {
             return Err(DENIED.to_owned());
         }

@@ -125,7 +125,7 @@ async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptio
     };
     loop {
         let (index, topics) = position();
-        if index != options.index {
+        if index != options.index || api.store.is_behind() {
             return;
         }
         let mut changed = api.store.watch(&topics);

@@ -24,6 +24,7 @@ use agent_core::state::tables::Status;
 use agent_wasm::{Host, HostSettings, Plugin, SystemLookup};
 use arc_swap::ArcSwap;
 use tokio::sync::{OnceCell, watch};
+use tokio::time::Instant;
 
 pub use catalog::AgentCatalog;
 pub use history::Histories;
@@ -54,6 +55,20 @@ pub struct VersionFile {
     pub component: Vec<u8>,
     /// Whether precompiled native code is allowed: the file is local or has a trusted signature.
     pub may_be_native: bool,
+}
+
+/// Why a version is not loaded.
+pub struct LoadFailure {
+    /// The message for the operator.
+    pub reason: String,
+    /// When to try again, if the cause is temporary.
+    pub retry_at: Option<Instant>,
+}
+
+impl From<String> for LoadFailure {
+    fn from(reason: String) -> LoadFailure {
+        LoadFailure { reason, retry_at: None }
+    }
 }
 
 /// The plugins of one agent. Shared by reference.
@@ -210,13 +225,13 @@ impl Plugins {
     ///
     /// # Errors
     /// Why it is no component that this agent can run.
-    pub async fn load(&self, found: VersionFile) -> Result<Plugin, String> {
+    pub async fn load(&self, found: VersionFile) -> Result<Plugin, LoadFailure> {
         let host = self.host.get_or_try_init(|| self.start_host()).await?;
         let loaded = match found.may_be_native {
             true => host.load_trusted(found.component).await,
             false => host.load(found.component).await,
         };
-        loaded.map_err(|error| error.to_string())
+        loaded.map_err(|error| LoadFailure { reason: error.to_string(), retry_at: error.retry_at() })
     }
 
     async fn start_host(&self) -> Result<Host, String> {

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
+use agent_core::state::Command;
 use agent_core::state::State;
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::snapshot::encode;

@@ -20,7 +20,7 @@ impl Default for Health {
 
 impl Health {
     /// Why writes are suspended, if they are.
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub fn fault(&self) -> Option<String> {
         self.fault.borrow().clone()
     }
 
@@ -30,7 +30,8 @@ impl Health {
         fault.ok().flatten().expect("the sender is alive")
     }
 
-    pub(super) fn set_fault(&self, fault: Option<String>) {
+    /// Suspends writes with this cause, or resumes them.
+    pub fn set_fault(&self, fault: Option<String>) {
         self.fault.send_replace(fault);
     }
 
@@ -39,7 +40,8 @@ impl Health {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_free_bytes(&self, bytes: u64) {
+    /// Publishes the free space.
+    pub fn set_free_bytes(&self, bytes: u64) {
         self.free_bytes.store(bytes, Ordering::Relaxed);
     }
 }

@@ -4,6 +4,7 @@
 //! replaces with the edge build. In the regular suite, that agent has `plugin_compile = false` instead.
 
 mod bundled;
+mod faults;
 mod fleet;
 mod nodes;
 mod restarts;

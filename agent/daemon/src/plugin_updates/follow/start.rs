@@ -23,8 +23,8 @@ impl Loop {
         let conditions = Digest::of(format!("{} {platform:?} {settings:?}", env!("CARGO_PKG_VERSION")).as_bytes());
         let saved = deps.store.state(&slot.name, &origin_text(&settings.origin), &conditions).await;
         let (rollout, work) = (Rollout::new(None, settings.trials), JoinSet::new());
-        let mut this =
-            Loop { deps, slot, rollout, saved, conditions, is_restored: false, offered: None, candidate: None, work };
+        let (is_restored, offered, candidate, retry_at) = Default::default();
+        let mut this = Loop { deps, slot, rollout, saved, conditions, is_restored, offered, candidate, work, retry_at };
         if let (None, Some(version)) = (this.slot.serving(), this.saved.active.clone()) {
             this.is_restored = this.restore(&version).await;
         }
@@ -92,7 +92,7 @@ impl Loop {
 
     /// Activates a version without trials. With `replaces_saved`, the offer also becomes the saved version.
     async fn resume(&mut self, offer: Offer, replaces_saved: bool) -> Result<(), String> {
-        let loaded = offer::load(&self.deps, &self.slot, &offer).await?;
+        let loaded = offer::load(&self.deps, &self.slot, &offer).await.map_err(|failure| self.failed(failure))?;
         if replaces_saved {
             self.saved.active = Some(offer.version.clone());
             self.save(Some(&offer)).await;

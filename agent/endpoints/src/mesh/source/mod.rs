@@ -25,6 +25,7 @@ use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Resource};
 use agent_proxy::{Endpoint, Host, HttpSource, LeafCertificate, ProxySource, RemoteDialer};
 use agent_runtime::env::{BoxFuture, Stream};
+use tokio::sync::Mutex;
 
 use self::queries::{ChainQuery, InstancesQuery, IntentionsQuery, PolicyQuery, Query, SettingsQuery};
 use super::authority::read_ca;
@@ -34,6 +35,8 @@ use crate::identify::{authorizer, local_authorizer};
 use crate::own_api::OwnApi;
 use crate::read::{Consistency, ReadOptions, barrier};
 use crate::{Api, ServerApi};
+
+type Fetch<T> = BoxFuture<'static, Result<Response<T>, Error>>;
 
 /// This agent as seen by a proxy with one ACL token. Cheap to clone.
 #[derive(Clone)]
@@ -60,21 +63,51 @@ impl AgentSource {
         if self.token.is_empty() { self.api.access.token(TokenUse::Default) } else { self.token.to_string() }
     }
 
+    /// This agent, if it is a server whose state follows the cluster's.
     fn server(&self) -> Option<&Arc<ServerApi>> {
-        if let Api::Server(server) = &*self.api { Some(server) } else { None }
+        match &*self.api {
+            Api::Server(server) if server.consensus.substitute().is_none() => Some(server),
+            Api::Server(_) | Api::Client(_) => None,
+        }
     }
 
     fn is_local(&self, datacenter: &str) -> bool {
         datacenter.is_empty() || datacenter == self.api.identity.datacenter
     }
 
-    /// Watches the replicated state; `None` on a client agent.
-    fn watch<Q: Query>(&self, query: Q) -> Option<BlockingQuery<Q::Value>> {
-        let (source, server, query) = (self.clone(), Arc::clone(self.server()?), Arc::new(query));
-        Some(BlockingQuery::from_fn(move |index, wait| {
-            let (server, query, token) = (Arc::clone(&server), Arc::clone(&query), source.token());
+    /// Watches the replicated state with `query`, or else sends the equivalent `forwarded`.
+    fn watch<Q: Query>(&self, query: Q, forwarded: BlockingQuery<Q::Value>) -> BlockingQuery<Q::Value> {
+        let query = Arc::new(query);
+        self.read_or_forward(forwarded, move |server, token, index, wait| {
+            let query = Arc::clone(&query);
             Box::pin(async move { Ok(queries::run(&server, &*query, &token, index, wait).await?) })
-        }))
+        })
+    }
+
+    /// A server chooses for each request, because its disk may stop accepting writes at any time.
+    fn read_or_forward<T: Send + 'static>(
+        &self,
+        forwarded: BlockingQuery<T>,
+        read: impl Fn(Arc<ServerApi>, String, Index, Duration) -> Fetch<T> + Send + Sync + 'static,
+    ) -> BlockingQuery<T> {
+        if let Api::Client(_) = &*self.api {
+            return forwarded;
+        }
+        let (source, forwarded) = (self.clone(), Arc::new(Mutex::new(forwarded)));
+        BlockingQuery::from_fn(move |index, wait| match source.server() {
+            Some(server) => read(Arc::clone(server), source.token(), index, wait),
+            None => {
+                let forwarded = Arc::clone(&forwarded);
+                Box::pin(async move {
+                    let mut forwarded = forwarded.lock().await;
+                    if index == 0 {
+                        // The caller wants the current result, not the next change.
+                        forwarded.retry();
+                    }
+                    forwarded.next_response().await
+                })
+            }
+        })
     }
 
     async fn read_leaf(
@@ -116,23 +149,22 @@ impl ProxySource for AgentSource {
     }
 
     fn roots(&self) -> BlockingQuery<Vec<String>> {
-        let Some(server) = self.server().cloned() else { return self.forwarded.roots() };
-        BlockingQuery::from_fn(move |index, wait| Box::pin(read_roots(Arc::clone(&server), index, wait)))
+        self.read_or_forward(self.forwarded.roots(), |server, _, index, wait| Box::pin(read_roots(server, index, wait)))
     }
 
     fn settings(&self, kind: &'static str, name: &str) -> BlockingQuery<ProxySettings> {
-        self.watch(SettingsQuery { kind, name: name.to_owned() }).unwrap_or_else(|| self.forwarded.settings(kind, name))
+        self.watch(SettingsQuery { kind, name: name.to_owned() }, self.forwarded.settings(kind, name))
     }
 
     fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain> {
         let query = ChainQuery { service: service.to_owned(), datacenter: datacenter.to_owned() };
-        self.watch(query).unwrap_or_else(|| self.forwarded.chain(service, datacenter))
+        self.watch(query, self.forwarded.chain(service, datacenter))
     }
 
     fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
         let is_local = destination.peer.is_empty() && self.is_local(&destination.datacenter);
-        let local = if is_local { self.watch(InstancesQuery(destination.clone())) } else { None };
-        local.unwrap_or_else(|| self.forwarded.instances(destination))
+        let forwarded = self.forwarded.instances(destination);
+        if is_local { self.watch(InstancesQuery(destination.clone()), forwarded) } else { forwarded }
     }
 
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)> {
@@ -140,11 +172,11 @@ impl ProxySource for AgentSource {
     }
 
     fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>> {
-        self.watch(PolicyQuery(service.to_owned())).unwrap_or_else(|| self.forwarded.inbound_policy(service))
+        self.watch(PolicyQuery(service.to_owned()), self.forwarded.inbound_policy(service))
     }
 
     fn intention_changes(&self, service: &str) -> BlockingQuery<()> {
-        self.watch(IntentionsQuery(service.to_owned())).unwrap_or_else(|| self.forwarded.intention_changes(service))
+        self.watch(IntentionsQuery(service.to_owned()), self.forwarded.intention_changes(service))
     }
 
     fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Decision, Error>> {

@@ -1,0 +1,141 @@
+//! Decides which plugins and templates the agent starts without, because they were running when it crashed.
+//!
+//! The agent keeps a [`Record`] in a file, and erases it when it exits in order. A record of the current boot that is
+//! found at startup therefore means a crash, while one of an earlier boot means a power cut and is ignored. Times
+//! are measured from the boot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::plugin::digest::Digest;
+
+/// How many crashes a subject must be involved in. One can be a coincidence.
+const CRASHES_MIN: u32 = 2;
+
+/// The first quarantine. Each further crash doubles it, up to the maximum.
+const QUARANTINE_MIN: Duration = Duration::from_secs(10 * 60);
+const QUARANTINE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// How long a crash is remembered, after any quarantine that it has caused.
+const PROBATION: Duration = Duration::from_secs(3600);
+
+/// The most subjects whose crashes are counted.
+const SUSPECTS_MAX: usize = 32;
+
+/// A plugin file or a template, identified by its content, so that a corrected version runs at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Subject(u64);
+
+impl From<Digest> for Subject {
+    fn from(digest: Digest) -> Subject {
+        Subject(u64::from_be_bytes(*digest.as_bytes().first_chunk().expect("a digest has 32 bytes")))
+    }
+}
+
+/// The crashes that a subject was involved in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Suspicion {
+    /// How many there were.
+    pub crashes: u32,
+    /// When the last one was noticed, in seconds.
+    last_s: u64,
+}
+
+impl Suspicion {
+    /// For how long after the last crash the subject must not run.
+    pub fn quarantine(&self) -> Duration {
+        let doublings = self.crashes.checked_sub(CRASHES_MIN);
+        doublings.map_or(Duration::ZERO, |doublings| (QUARANTINE_MIN * (1 << doublings.min(8))).min(QUARANTINE_MAX))
+    }
+
+    /// When the subject may run again.
+    pub fn until(&self) -> Duration {
+        Duration::from_secs(self.last_s).saturating_add(self.quarantine())
+    }
+
+    fn forgotten_at(&self) -> Duration {
+        self.until().saturating_add(PROBATION)
+    }
+}
+
+/// What a running agent leaves behind if it crashes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The kernel's ID of the boot.
+    pub boot: String,
+    /// The subjects that are using a CPU, once for each thread.
+    pub running: Vec<Subject>,
+    /// The subjects of recent crashes.
+    pub suspects: BTreeMap<Subject, Suspicion>,
+}
+
+impl Record {
+    /// The record of the next start, if the agent that left this one crashed during the boot `boot`.
+    pub fn after_crash(mut self, boot: &str, now: Duration) -> Option<Record> {
+        self.suspects.retain(|_, suspicion| now < suspicion.forgotten_at());
+        for subject in BTreeSet::from_iter(std::mem::take(&mut self.running)) {
+            if self.suspects.len() < SUSPECTS_MAX || self.suspects.contains_key(&subject) {
+                let suspicion = self.suspects.entry(subject).or_default();
+                *suspicion = Suspicion { crashes: suspicion.crashes.saturating_add(1), last_s: now.as_secs() };
+            }
+        }
+        (self.boot == boot).then_some(self)
+    }
+
+    /// Why a subject must not run at `now`, if it must not.
+    pub fn quarantine(&self, subject: Subject, now: Duration) -> Option<Suspicion> {
+        self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.until())
+    }
+
+    /// Until when an agent that started after a crash at `now` records what is running.
+    pub fn probation_end(&self, now: Duration) -> Duration {
+        self.suspects.values().map(Suspicion::forgotten_at).fold(now + PROBATION, Duration::max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    /// The record after crashes, each with its minute and what was running.
+    fn after(crashes: &[(u32, &[u64])]) -> Record {
+        crashes.iter().fold(Record::default(), |record, (minute, running)| {
+            let running = running.iter().copied().map(Subject).collect();
+            Record { running, ..record }.after_crash("", *minute * MINUTE).expect("the boot is the same")
+        })
+    }
+
+    fn is_disabled(record: &Record, subject: u64, minute: u32) -> bool {
+        record.quarantine(Subject(subject), minute * MINUTE).is_some()
+    }
+
+    #[test]
+    fn only_a_subject_of_repeated_crashes_is_quarantined() {
+        let record = after(&[(0, &[1, 2, 2]), (1, &[3]), (2, &[1])]);
+        assert_eq!([1, 2, 3].map(|subject| is_disabled(&record, subject, 2)), [true, false, false]);
+        assert!(!is_disabled(&after(&[(0, &[1]), (60, &[1])]), 1, 60), "the first crash is forgotten");
+    }
+
+    #[test]
+    fn other_crashes_do_not_prolong_a_quarantine() {
+        let record = after(&[(0, &[1]), (1, &[1]), (9, &[])]);
+        assert_eq!([10, 11].map(|minute| is_disabled(&record, 1, minute)), [true, false]);
+    }
+
+    #[test]
+    fn each_further_crash_doubles_the_quarantine_up_to_a_day() {
+        let record = |crashes| after(&vec![(0, &[1][..]); crashes]);
+        let minutes = |crashes| record(crashes).suspects[&Subject(1)].quarantine().as_secs() / 60;
+        assert_eq!([2, 3, 4, 100].map(minutes), [10, 20, 40, 1440]);
+        assert_eq!(record(3).probation_end(MINUTE), 80 * MINUTE);
+    }
+
+    #[test]
+    fn a_power_cut_is_no_crash() {
+        assert_eq!(after(&[(0, &[1])]).after_crash("another boot", MINUTE), None);
+    }
+}

@@ -1,0 +1,28 @@
+//! Forwards catalog questions to the leader while this server's disk accepts no writes, because its state is outdated.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use agent_cluster::acl::{AccessControl, TokenUse};
+use agent_cluster::rpc::Pool;
+use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion};
+use agent_runtime::env::BoxFuture;
+
+use super::ServerResolver;
+
+/// Resolves questions at the leader.
+pub struct LeaderDns {
+    /// The leader's RPC address, while it substitutes for this server.
+    pub substitute: Box<dyn Fn() -> Option<SocketAddr> + Send + Sync>,
+    /// The connections to the other servers.
+    pub pool: Pool,
+    /// Provides the DNS token.
+    pub access: Arc<AccessControl>,
+}
+
+impl ServerResolver for LeaderDns {
+    fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
+        let (leader, pool, token) = ((self.substitute)(), self.pool.clone(), self.access.token(TokenUse::Dns));
+        Box::pin(async move { pool.forward_dns(leader?, question, &token).await.ok() })
+    }
+}

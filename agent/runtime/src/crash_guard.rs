@@ -1,0 +1,141 @@
+//! Records which plugin or template is running, so that the next start knows which one crashed the process.
+//!
+//! The rules are in [`agent_core::crash_guard`]. The file is written at startup and at exit, and in between only during
+//! the probation that follows a crash. It is never synced, because the page cache outlives the process, and it is
+//! overwritten in place, which works on a full disk. A crash concerns the whole process, so the guard is global. Its
+//! functions do nothing unless [`start`] was called.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use agent_core::crash_guard::{Record, Subject};
+use agent_core::plugin::digest::Digest;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::time::Instant;
+
+const FILE_BYTES: usize = 4096;
+
+static GUARD: OnceLock<Mutex<Guard>> = OnceLock::new();
+
+struct Guard {
+    file: File,
+    record: Record,
+    /// `None` if no crash preceded this start, or if the probation has ended.
+    probation_end: Option<Duration>,
+}
+
+impl Guard {
+    fn open(data_dir: &Path) -> io::Result<Guard> {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
+        let path = data_dir.join("crash-guard");
+        let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
+        // The record of an agent that is still running is no crash.
+        file.try_lock()?;
+        let mut bytes = [b' '; FILE_BYTES];
+        file.read_at(&mut bytes, 0)?;
+        let now = uptime();
+        let crashed = serde_json::from_slice::<Record>(&bytes).ok().and_then(|left| left.after_crash(&boot, now));
+        let probation_end = crashed.as_ref().map(|record| record.probation_end(now));
+        Ok(Guard { file, record: crashed.unwrap_or(Record { boot, ..Record::default() }), probation_end })
+    }
+
+    fn write(&self, mut content: Vec<u8>) {
+        content.resize(FILE_BYTES, b' ');
+        // Without the record, a crash only goes uncounted.
+        let _ = self.file.write_all_at(&content, 0);
+    }
+
+    fn save(&self) {
+        self.write(serde_json::to_vec(&self.record).unwrap_or_default());
+    }
+}
+
+fn uptime() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
+}
+
+fn guard() -> Option<MutexGuard<'static, Guard>> {
+    Some(GUARD.get()?.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+/// Starts the guard with the record in `data_dir`. Blocks.
+pub fn start(data_dir: &Path) {
+    match Guard::open(data_dir) {
+        Ok(guard) => {
+            if guard.probation_end.is_some() {
+                tracing::warn!("the previous agent process crashed or was killed");
+            }
+            guard.save();
+            GUARD.get_or_init(|| Mutex::new(guard));
+        }
+        Err(error) => tracing::debug!(%error, "crashes of this agent process will not be counted"),
+    }
+}
+
+/// Records an orderly exit, which also ends every quarantine. Blocks.
+pub fn stop() {
+    if let Some(mut guard) = guard() {
+        guard.probation_end = None;
+        guard.write(Vec::new());
+    }
+}
+
+/// Why a plugin or template must not run yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "disabled for {minutes} minutes because it was running during {crashes} crashes of the agent: replace it, give \
+     the agent more memory, or restart the agent to try it again now"
+)]
+pub struct Quarantine {
+    crashes: u32,
+    minutes: u64,
+    /// When it may run again.
+    pub until: Instant,
+}
+
+/// Checks that the plugin file or template with this digest may run.
+///
+/// # Errors
+/// [`Quarantine`].
+pub fn check(digest: Digest) -> Result<(), Quarantine> {
+    let now = uptime();
+    let Some(suspicion) = guard().and_then(|guard| guard.record.quarantine(digest.into(), now)) else { return Ok(()) };
+    let (minutes, until) = (suspicion.quarantine().as_secs() / 60, Instant::now() + (suspicion.until() - now));
+    Err(Quarantine { crashes: suspicion.crashes, minutes, until })
+}
+
+/// Blames a crash on a plugin or template, until it is dropped. Do not hold it while waiting.
+#[must_use]
+pub struct Running(Option<Subject>);
+
+/// Records that this thread begins to load or run the plugin file or template with this digest.
+pub fn enter(digest: Digest) -> Running {
+    let Some(mut guard) = guard() else { return Running(None) };
+    let Some(end) = guard.probation_end else { return Running(None) };
+    let subject = (uptime() < end).then(|| Subject::from(digest));
+    match subject {
+        Some(subject) => guard.record.running.push(subject),
+        None => {
+            guard.probation_end = None;
+            guard.record.running.clear();
+        }
+    }
+    guard.save();
+    Running(subject)
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if let Some(subject) = self.0
+            && let Some(mut guard) = guard().filter(|guard| guard.probation_end.is_some())
+            && let Some(position) = guard.record.running.iter().position(|running| *running == subject)
+        {
+            guard.record.running.swap_remove(position);
+            guard.save();
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Reads and parses the templates of a runner. All functions block.
+
+use std::fs;
+
+use agent_compat::go::io_error;
+use agent_compat::text;
+use agent_core::plugin::render::RenderRequest;
+use agent_render::{Dialect, ForEach, Renderer, Source, Template, TemplateError};
+
+use super::plugin::PluginTemplate;
+use super::quarantine::Quarantines;
+use super::settings::{Settings, TemplateSettings};
+
+/// The templates as they are run.
+pub(crate) struct Prepared {
+    pub renderer: Renderer,
+    /// The places in the configuration of those that the renderer runs.
+    pub places: Vec<usize>,
+    pub by_plugin: Vec<PluginTemplate>,
+    /// Those that can't be read, with the reason, where the others go on.
+    pub unusable: Vec<(usize, String)>,
+    pub quarantines: Quarantines,
+    /// Those in quarantine, with the reason.
+    pub disabled: Vec<(usize, String)>,
+}
+
+/// Reads and parses the templates of a runner without plugins. Blocks.
+///
+/// # Errors
+/// The mistake that would stop the runner at its start.
+pub fn check_templates(settings: &Settings) -> Result<(), String> {
+    prepare(settings, None).map(drop)
+}
+
+/// Reads all templates. `identity` is the node and data centre that plugins are told.
+pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -> Result<Prepared, String> {
+    let renderer = Renderer::new(Vec::new());
+    let (places, unusable, quarantines, disabled) = Default::default();
+    let mut prepared = Prepared { renderer, places, by_plugin: Vec::new(), unusable, quarantines, disabled };
+    let mut sources = Vec::new();
+    for (place, template) in settings.templates.iter().enumerate() {
+        let read = match template.renderer.as_str() {
+            "" => contents(template).and_then(|text| {
+                sources.push(parse(template, &text)?);
+                prepared.places.push(place);
+                if let Some(quarantine) = prepared.quarantines.add(&text) {
+                    prepared.disabled.push((place, format!("{}: the template is {quarantine}", template.name())));
+                }
+                Ok(())
+            }),
+            _ => by_plugin(place, template, identity.clone()).map(|template| prepared.by_plugin.push(template)),
+        };
+        match read {
+            Err(reason) if template.error_fatal => return Err(reason),
+            Err(reason) => prepared.unusable.push((place, reason)),
+            Ok(()) => {}
+        }
+    }
+    prepared.renderer = Renderer::new(sources);
+    Ok(prepared)
+}
+
+/// A template as the renderer runs it.
+pub(crate) fn source(settings: &TemplateSettings) -> Result<Source, String> {
+    parse(settings, &contents(settings)?)
+}
+
+fn parse(settings: &TemplateSettings, text: &str) -> Result<Source, String> {
+    let said = |error: TemplateError| error.to_string();
+    let template = Template::parse(settings.name(), text, &settings.delimiters, &Dialect::ConsulTemplate);
+    let for_each = match settings.for_each.as_str() {
+        "" => None,
+        elements => Some(ForEach::parse(elements, &settings.destination).map_err(said)?),
+    };
+    Ok(Source { template: template.map_err(said)?, for_each, options: settings.options.clone(), wait: settings.wait })
+}
+
+/// A template that a plugin renders.
+fn by_plugin(
+    place: usize,
+    settings: &TemplateSettings,
+    identity: Option<(String, String)>,
+) -> Result<PluginTemplate, String> {
+    let plugin = settings.renderer.clone();
+    let Some((node, datacenter)) = identity else {
+        return Err(format!(
+            "template.renderer: plugin {plugin:?} can only run inside an agent; move this template \
+             block to an agent's configuration file"
+        ));
+    };
+    let (config, template) = (settings.config.clone(), contents(settings)?);
+    let request = RenderRequest { config, template, node, datacenter };
+    Ok(PluginTemplate { place, plugin, subject: settings.destination.clone(), request })
+}
+
+/// The text of a template, from its file or the configuration.
+pub(crate) fn contents(settings: &TemplateSettings) -> Result<String, String> {
+    if settings.source.is_empty() {
+        return Ok(settings.contents.clone());
+    }
+    let path = &settings.source;
+    let said = |reason: String| format!("failed to read template: {reason}");
+    let bytes = fs::read(path).map_err(|error| said(format!("open {path}: {}", io_error(&error))))?;
+    text::decode(&bytes).map(|text| text.into_owned()).map_err(|error| said(format!("{path}: {error}")))
+}

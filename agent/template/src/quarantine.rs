@@ -1,0 +1,33 @@
+//! Keeps templates that have crashed the agent from running; see [`agent_runtime::crash_guard`].
+
+use agent_core::plugin::digest::Digest;
+use agent_runtime::crash_guard::{self, Quarantine, Running};
+use tokio::time::Instant;
+
+/// The quarantine of each template of a renderer, by its position there.
+#[derive(Default)]
+pub(crate) struct Quarantines {
+    templates: Vec<(Digest, Option<Quarantine>)>,
+}
+
+impl Quarantines {
+    /// Adds the next template. Returns its quarantine, if it has one.
+    pub(crate) fn add(&mut self, text: &str) -> Option<Quarantine> {
+        let digest = Digest::of(text.as_bytes());
+        let quarantine = crash_guard::check(digest).err();
+        self.templates.push((digest, quarantine));
+        quarantine
+    }
+
+    /// Begins a render, unless the template is in quarantine.
+    pub(crate) fn enter(&mut self, position: usize) -> Option<Running> {
+        let (digest, quarantine) = &mut self.templates[position];
+        quarantine.take_if(|quarantine| quarantine.until <= Instant::now());
+        quarantine.is_none().then(|| crash_guard::enter(*digest))
+    }
+
+    /// When the next quarantine ends.
+    pub(crate) fn next_end(&self) -> Option<Instant> {
+        self.templates.iter().filter_map(|(_, quarantine)| Some(quarantine.as_ref()?.until)).min()
+    }
+}

@@ -1,0 +1,85 @@
+//! A plugin that crashes the agent, or for which the system has no memory, fails no other work.
+
+use std::env::consts::ARCH;
+use std::fs;
+
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+use super::*;
+
+/// Precompiles a plugin as 0.7 did, without a checksum, and overwrites its machine code.
+fn crashing(site: &Site) -> String {
+    let component = site.good(1);
+    site.run(&["plugin", "compile", &component, "-target", ARCH]);
+    let mut file = fs::read(component.replace(".wasm", &format!(".{ARCH}.cwasm"))).expect("the compiler's output");
+    file.truncate(file.len() - 32);
+    let word = |at: usize| usize::from_le_bytes(*file[at..].first_chunk().expect("an ELF field"));
+    let code = (word(40)..file.len()).step_by(64).find(|section| word(section + 8) & 4 != 0).expect("a code section");
+    let (start, length) = (word(code + 24), word(code + 32));
+    file[start..start + length].fill(0);
+    write(site.directory.path(), "crashing.cwasm", &file)
+}
+
+fn block(file: &str) -> String {
+    format!("plugin \"trivial\" {{ path = {file:?} }}")
+}
+
+#[test]
+fn the_agent_starts_without_a_plugin_that_crashes_it() {
+    let site = Site::new();
+    let crashing = block(&crashing(&site));
+    let config = site.config("server", &[&crashing, CHECK]);
+    fs::create_dir(site.path("server")).expect("the directory is writable");
+    for _ in 0..3 {
+        let mut agent = Agent::start_at(site.server, Binary::Peer, &["-server", "-bootstrap", "-config-file", &config]);
+        until(PATIENCE, "a crash", || agent.has_ended().then_some(()));
+    }
+
+    let server = site.start_server(&[&crashing, CHECK]);
+
+    wait_for(&server, "/Refused/Reason", "disabled for 10 minutes because it was running during 2 crashes");
+    let corrected = site.good(2);
+    server.kill();
+    wait_until_running(&site.start_server(&[&block(&corrected), CHECK]), &corrected);
+}
+
+#[test]
+fn a_check_waits_while_the_system_denies_memory() {
+    let site = Site::new();
+    let plugin = site.good(1);
+    let mut server = site.start_server(&[&block(&plugin), CHECK]);
+    wait_until_running(&server, &plugin);
+    let process = Pid::from_raw(server.id().cast_signed());
+    let limit = |current| prlimit(process, Resource::As, Rlimit { current, maximum: None }).expect("our own child");
+
+    limit(Some(1 << 20));
+
+    server.wait_for_line("the system's memory is used up");
+    assert_eq!(get(server.address, "/v1/agent/shortages")[0]["Resource"], "plugin-memory");
+    assert_eq!(get(server.address, "/v1/agent/checks")["service:web"]["Status"], "passing");
+    limit(None);
+    let late = br#"{"Name": "late", "Plugin": "trivial", "Interval": "1s"}"#;
+    assert_eq!(real::http::request(server.address, "PUT", "/v1/agent/check/register", late).status, 200);
+    until(PATIENCE, "a result", || {
+        (get(server.address, "/v1/agent/checks")["late"]["Status"] == "passing").then_some(())
+    });
+}
+
+#[test]
+fn plugin_checks_pass_in_a_small_address_space() {
+    let site = Site::new();
+    let plugin = site.good(1);
+    let config = site.config("server", &[&block(&plugin), CHECK]);
+    // For a release binary, this is about `ulimit -v 262144`.
+    let binary_kib = fs::metadata(Binary::Peer.path()).expect("the binary exists").len() >> 10;
+    let mut command = Command::new("bash");
+    command
+        .args(["-c", &format!("ulimit -v {}; exec \"$0\" \"$@\"", (230 << 10) + binary_kib)])
+        .arg(Binary::Peer.path());
+    // The static binary's C library reserves nothing for each thread.
+    command.env("MALLOC_ARENA_MAX", "1");
+
+    let server = Agent::spawn(command, site.server, &["-server", "-bootstrap", "-config-file", &config]);
+
+    wait_until_running(&server, &plugin);
+}
