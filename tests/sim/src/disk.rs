@@ -3,7 +3,7 @@
 //! Writes are visible at once and durable after a seeded delay, in order and
 //! in groups, as the real log thread does it. A crash keeps a random prefix of
 //! what was not flushed yet; an acknowledged write is never among what is lost,
-//! unless the test asked for a disk that lies.
+//! unless the test asked for a disk that lies. During an [`Outage`] it holds writes back, as the real one does.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use agent_daemon::agent::disks::Disks;
 use agent_raft::disk::memory::Records;
 use agent_raft::disk::open::OpenError;
-use agent_raft::disk::{BoxFuture, Bytes, Completion, Disk, DiskState, Op, StoredSnapshot, closed};
+use agent_raft::disk::{BoxFuture, Bytes, Completion, Disk, DiskState, Health, Op, StoredSnapshot, closed};
 use tokio::sync::Notify;
 
 use crate::outside::SimRandom;
@@ -35,6 +35,15 @@ impl Speed {
     pub const SLOW: Speed = Speed { flush_us_min: 10_000, flush_us_max: 100_000 };
 }
 
+/// Why a disk accepts no writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// Another program has taken all space.
+    Full,
+    /// The file system was remounted read-only.
+    ReadOnly,
+}
+
 /// The disks of one server: what survives its crashes, and the one it has open. Cheap to clone.
 #[derive(Clone)]
 pub struct SimDisks {
@@ -47,13 +56,14 @@ struct Inner {
     speed: Speed,
     /// Acknowledges before it flushes: the planted bug that the durability check must find.
     lies: bool,
+    outage: Option<Outage>,
     open: Option<Arc<SimDisk>>,
 }
 
 impl SimDisks {
     /// An empty disk.
     pub fn new(random: SimRandom) -> Self {
-        let inner = Inner { durable: Records::default(), speed: Speed::FAST, lies: false, open: None };
+        let inner = Inner { durable: Records::default(), speed: Speed::FAST, lies: false, outage: None, open: None };
         SimDisks { random, inner: Arc::new(Mutex::new(inner)) }
     }
 
@@ -66,6 +76,11 @@ impl SimDisks {
     /// Changes how long flushes take from now on.
     pub fn set_speed(&self, speed: Speed) {
         self.inner().speed = speed;
+    }
+
+    /// Starts or ends an outage. The server notices at its next flush or refresh.
+    pub fn set_outage(&self, outage: Option<Outage>) {
+        self.inner().outage = outage;
     }
 
     /// Makes every write acknowledged before it is flushed.
@@ -108,7 +123,9 @@ impl Disks for SimDisks {
         Box::pin(async {
             let live = self.inner().durable.clone();
             let queue = Queue { live, waiting: VecDeque::new(), dead: false };
-            let disk = Arc::new(SimDisk { disks: self.clone(), queue: Mutex::new(queue), filled: Notify::new() });
+            let (queue, filled, health) = (Mutex::new(queue), Notify::new(), Arc::default());
+            let disk = Arc::new(SimDisk { disks: self.clone(), queue, filled, health });
+            disk.try_write();
             self.inner().open = Some(disk.clone());
             tokio::spawn(disk.clone().flush());
             Ok(disk as Arc<dyn Disk>)
@@ -121,6 +138,7 @@ struct SimDisk {
     disks: SimDisks,
     queue: Mutex<Queue>,
     filled: Notify,
+    health: Arc<Health>,
 }
 
 struct Queue {
@@ -145,7 +163,7 @@ impl SimDisk {
                 }
                 queue.waiting.len()
             };
-            if group == 0 {
+            if group == 0 || self.health.fault().is_some() {
                 self.filled.notified().await;
                 continue;
             }
@@ -154,7 +172,24 @@ impl SimDisk {
         }
     }
 
+    fn measure(&self) -> Option<Outage> {
+        let outage = self.disks.inner().outage;
+        self.health.set_free_bytes(if outage == Some(Outage::Full) { 0 } else { u64::MAX });
+        outage
+    }
+
+    /// Returns whether the disk accepts writes, and suspends them otherwise.
+    fn try_write(&self) -> bool {
+        if let (Some(outage), None) = (self.measure(), self.health.fault()) {
+            self.health.set_fault(Some(format!("the simulated disk is {outage:?}")));
+        }
+        self.health.fault().is_none()
+    }
+
     fn flushed(&self, group: usize) {
+        if !self.try_write() {
+            return;
+        }
         let group: Vec<_> = {
             let mut queue = self.queue();
             let group = group.min(queue.waiting.len());
@@ -179,6 +214,9 @@ impl Disk for SimDisk {
 
     fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            if matches!(op, Op::SnapshotChunk { .. } | Op::Snapshot { .. }) && !self.try_write() {
+                return done.complete(Err(io::ErrorKind::StorageFull.into()));
+            }
             let lies = self.disks.inner().lies;
             let mut queue = self.queue();
             if queue.dead {
@@ -202,11 +240,29 @@ impl Disk for SimDisk {
         Box::pin(async { self.read(Records::read_snapshot) })
     }
 
+    fn health(&self) -> Arc<Health> {
+        Arc::clone(&self.health)
+    }
+
+    fn refresh(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if self.measure().is_none() && self.health.fault().is_some() {
+                self.health.set_fault(None);
+                self.filled.notify_one();
+            }
+        })
+    }
+
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let group = self.queue().waiting.len();
             self.flushed(group);
-            self.queue().dead = true;
+            let held_back = {
+                let mut queue = self.queue();
+                queue.dead = true;
+                std::mem::take(&mut queue.waiting)
+            };
+            drop(held_back);
             self.filled.notify_one();
         })
     }

@@ -1,6 +1,6 @@
 //! One datacenter of whole agents: seeded faults, upgrades, restores and planted bugs.
 
-use sim::agents::{Bugs, Plan, access, alerts, mesh, plugin_reports, run, snapshot, upgrade, views};
+use sim::agents::{Bugs, Plan, access, alerts, mesh, outages, plugin_reports, run, snapshot, upgrade, views};
 use sim::first_sync::{self, ServiceToken};
 use sim::seeds::{Seeds, first_failure};
 use sim::world::Report;
@@ -12,6 +12,16 @@ fn world(seed: u64, bugs: Bugs) -> Report {
 #[test]
 fn seeded_faults() {
     Seeds { ci: 12, all: 80 }.check(|seed| world(seed, Bugs::default()));
+}
+
+#[test]
+fn one_server_survives_disk_outages() {
+    Seeds { ci: 8, all: 500 }.check(|seed| outages::run(seed, 1));
+}
+
+#[test]
+fn three_servers_survive_disk_outages() {
+    Seeds { ci: 8, all: 500 }.check(|seed| outages::run(seed, 3));
 }
 
 #[test]

@@ -35,7 +35,7 @@ impl World {
     }
 
     /// Half the time whoever leads, else anybody.
-    fn victim(&self) -> usize {
+    pub(super) fn victim(&self) -> usize {
         let other = self.below(self.hosts.len());
         let leader = (0..self.hosts.len()).find(|place| self.scene.leads(*place));
         leader.filter(|_| self.random.happens(500)).unwrap_or(other)
@@ -79,7 +79,7 @@ impl World {
     }
 
     /// Takes a snapshot, in the agent's own time.
-    fn compact(&mut self, place: usize) {
+    pub(super) fn compact(&mut self, place: usize) {
         let life = self.hosts[place].life.as_ref();
         if let Some((life, consensus)) = life.and_then(|life| Some((life, life.consensus()?))) {
             life.spawn(async move { consensus.compact().await });

@@ -89,6 +89,7 @@ async fn write(client: &mut Client, method: &str, path: &str, body: String) -> O
             _ => Outcome::Unknown,
         },
         Some(response) if response.body.trim_ascii() == b"No cluster leader" => Outcome::Refused,
+        Some(response) if response.body.starts_with(b"the write was rejected") => Outcome::Refused,
         Some(_) | None => Outcome::Unknown,
     }
 }

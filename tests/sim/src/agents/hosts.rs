@@ -198,7 +198,7 @@ fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Sett
     (settings.identity.bootstrap, settings.identity.server) = (false, expect.is_some());
     settings.http = vec![ListenAddress::Tcp(SocketAddr::new(ip, 8500))];
     (settings.rpc_address, settings.rpc_bind) = (SocketAddr::new(ip, 8300), SocketAddr::new(ip, 8300));
-    (settings.expect, settings.elects_itself) = (expect.unwrap_or(0), false);
+    (settings.expect, settings.elects_itself) = (expect.unwrap_or(0), expect == Some(1));
     let who = gossip::MemberIdentity {
         bootstrap: false,
         expect: u32::try_from(expect.unwrap_or(0)).expect("few servers"),

@@ -19,6 +19,7 @@ pub mod moves;
 mod nat;
 pub mod net;
 pub mod observe;
+pub mod outages;
 pub mod plugin_reports;
 mod quic;
 pub mod scene;
@@ -102,6 +103,8 @@ pub struct World {
     people: Runtime,
     scene: Scene,
     lives: u64,
+    /// Whether an agent may exit by itself, to be restarted.
+    may_exit: bool,
 }
 
 /// Runs the world that follows from `seed`. Call outside a runtime.
@@ -139,7 +142,7 @@ impl World {
         let doors = hosts.iter().map(Host::http).collect();
         let scene = Scene::new(seed, plan, &ground.net, &ground.trace, doors);
         let people = crate::runtime::new(seed);
-        World { plan, ground, random, hosts, people, scene, lives: 0 }
+        World { plan, ground, random, hosts, people, scene, lives: 0, may_exit: true }
     }
 
     /// Lets a millisecond pass.
@@ -248,6 +251,7 @@ impl World {
         for place in 0..self.hosts.len() {
             self.hosts[place].go_on();
             self.hosts[place].disks.set_speed(crate::disk::Speed::FAST);
+            self.hosts[place].disks.set_outage(None);
             self.boot(place);
         }
     }

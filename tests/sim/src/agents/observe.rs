@@ -41,7 +41,7 @@ impl World {
         for place in 0..self.hosts.len() {
             let Some(why) = self.hosts[place].life.as_ref().and_then(Life::failure) else { continue };
             self.ground.trace.note(format_args!("{} {why}", self.hosts[place].name));
-            if why.starts_with("does not start") {
+            if why.starts_with("does not start") || !self.may_exit {
                 self.scene.judge(Err(format!("restart: {} {why}", self.hosts[place].name)));
             }
             self.crash(place, false);

@@ -1,0 +1,67 @@
+//! The disks of 1 or 3 servers fill up or turn read-only at random steps, while clients work.
+//!
+//! No acknowledged write is lost, no agent exits, and writes resume through every agent.
+
+use std::time::Duration;
+
+use super::clients::{PATIENCE, ask};
+use super::{Plan, World};
+use crate::disk::Outage;
+use crate::world::Report;
+
+/// The longest until writes work again after the last outage has ended.
+const RESUME: Duration = Duration::from_secs(15);
+
+/// Runs a seed with this number of servers.
+pub fn run(seed: u64, servers: usize) -> Report {
+    agent_raft::runtime::seed(seed);
+    let plan = Plan { servers, clients: 1, freezes_clocks: false, loses_one: false, ..Plan::of(seed) };
+    let mut world = World::new(seed, plan);
+    world.may_exit = false;
+    if world.form() {
+        let mut clients = world.clients();
+        (0..6).for_each(|_| world.next_outage());
+        world.heal();
+        world.expect_writes();
+        world.finish(&mut clients);
+        world.converge();
+    }
+    world.report()
+}
+
+impl World {
+    fn next_outage(&mut self) {
+        let pause = Duration::from_millis(self.random.below(1_500));
+        self.run_for(pause);
+        let (place, what) = (self.victim(), self.random.below(8));
+        self.note(&format!("outage {what} {}", self.hosts[place].name));
+        let disks = self.hosts[place].disks.clone();
+        match what {
+            0..2 => disks.set_outage(Some(Outage::Full)),
+            2..4 => disks.set_outage(Some(Outage::ReadOnly)),
+            4 => self.hosts.iter().for_each(|host| host.disks.set_outage(None)),
+            5 => self.compact(place),
+            _ => {
+                self.crash(place, what == 6);
+                self.boot(place);
+            }
+        }
+    }
+
+    fn expect_writes(&mut self) {
+        let scene = self.scene.clone();
+        let doors = self.hosts.len();
+        let written = self.people.spawn(async move {
+            for door in 0..doors {
+                let mut client = scene.client("resumer", door);
+                while ask(&mut client, "PUT", "/v1/kv/resumed", "1", PATIENCE).await.is_none_or(|it| it.status != 200) {
+                    scene.pause(50, 50).await;
+                }
+            }
+        });
+        if !self.run_until(RESUME, |_| written.is_finished()) {
+            self.scene.judge(Err("outage: writes do not resume".to_owned()));
+        }
+        written.abort();
+    }
+}
