@@ -199,6 +199,12 @@ ecosystem *SCENARIOS:
             cargo nextest run --offline --workspace --run-ignored only -E 'test(real_vault::)'
     fi
 
+# Run the arm64 package on emulated 128 MB devices through shortages and power cuts. Needs root; not in CI.
+device *OPTIONS: plugins build
+    lictor=${CARGO_TARGET_DIR:-target}/debug/lictor; \
+        package=${PACKAGE:-$(tests/device/package "$lictor" "$(cross/binary aarch64)" "$plugins/wasm32-wasip2/release")}; \
+        tests/device/run "$lictor" "$package" {{OPTIONS}}
+
 # Run a real cluster under load for MINUTES, with a fault every 20 seconds. SEED selects the faults. Needs root.
 faults MINUTES="30" SEED="1" CLIENTS="2":
     cargo build --release --quiet
