@@ -89,9 +89,9 @@ def greedy_script(shop: Shop) -> str:
     arguments = ["/usr/bin/dd", "if=/dev/zero", "of=/dev/null", "bs=200M", "count=1"]
     service = {"name": "greedy", "check": {"args": arguments, "interval": "1h", "timeout": "5m"}}
     shop.machine.write("/etc/lictor.d/greedy.json", json.dumps({"service": service}))
-    # Otherwise the kernel would refuse the allocation instead of killing the script.
+    # Otherwise the kernel would deny the allocation at once.
     shop.machine.shell("echo 1 >/proc/sys/vm/overcommit_memory; systemctl restart lictor")
-    until("the kernel's kill", lambda: shop.machine.shell("busybox grep '^oom_kill [1-9]' /proc/vmstat"))
+    until("the script's end", lambda: "out of memory" in shop.api("GET", "agent/checks")["service:greedy"]["Output"])
     shop.expect_job()
     shop.machine.shell("rm /etc/lictor.d/greedy.json; sync; echo 0 >/proc/sys/vm/overcommit_memory")
     shop.api("PUT", "agent/reload")

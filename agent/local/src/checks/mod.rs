@@ -10,6 +10,7 @@ mod grpc;
 mod h2ping;
 mod http;
 mod script;
+mod script_memory;
 mod tail;
 mod tcp;
 #[cfg(test)]

@@ -17,23 +17,32 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::time::timeout_at;
 
-use super::critical;
 use super::dial::os_text;
 use super::tail::Tail;
+use super::{critical, script_memory};
 
 /// How long a killed group gets to let go of the output.
 const KILLED_GRACE: Duration = Duration::from_secs(1);
 
 pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: usize) -> Outcome {
     let Some(program) = args.first() else { return critical("exec: no command".to_owned()) };
-    let (mut child, mut output) = match spawn(args) {
+    let (mut child, mut output) = match spawn(args).inspect_err(agent_runtime::exhaustion::report_spawn) {
         Ok(started) => started,
         Err(error) => return critical(explain(program, &error)),
     };
     let group = ProcessGroup::led_by(&child);
     let deadline = tokio::time::Instant::now() + timeout;
     let mut tail = Tail::new(output_bytes_max);
-    match timeout_at(deadline, run(&mut child, &mut output, &mut tail)).await {
+    let process = child.id().expect("the process has not been waited for");
+    script_memory::prefer_as_victim(process);
+    let ended = tokio::select! {
+        biased;
+        ended = timeout_at(deadline, run(&mut child, &mut output, &mut tail)) => ended,
+        mib = script_memory::exhausted_by(process) => {
+            return critical(format!("killed the script: it used {mib} MiB, and the host was out of memory"));
+        }
+    };
+    match ended {
         Ok(Ok(exit)) => {
             group.detach();
             Outcome { status: status_of(exit.code()), output: printed(&tail, output_bytes_max) }

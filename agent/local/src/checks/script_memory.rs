@@ -1,0 +1,67 @@
+//! Keeps a script check that leaks memory from taking the agent with it.
+//!
+//! Before the kernel kills a process, it evicts the code of all programs again and again. On a small device that stalls
+//! the agent for longer than its watchdog waits, so the agent kills such a script first. The files in `/proc` are the
+//! kernel's tables, and reading them waits for no disk.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Makes the kernel prefer a script to the agent when it must kill one, even if the script is smaller.
+pub(super) fn prefer_as_victim(process: u32) {
+    // The script may have exited already.
+    let _ = fs::write(format!("/proc/{process}/oom_score_adj"), "500");
+}
+
+/// Returns the memory of a process group, in MiB, once that group has exhausted the host's memory.
+pub(super) async fn exhausted_by(group: u32) -> u64 {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if let Some(kib) = excessive_kib(Path::new("/proc"), group) {
+            return kib >> 10;
+        }
+    }
+}
+
+/// The memory of the group, if that is a quarter of the host's while less than a tenth is available.
+fn excessive_kib(proc: &Path, group: u32) -> Option<u64> {
+    let host = fs::read_to_string(proc.join("meminfo")).ok()?;
+    let total = field(&host, "MemTotal:")?;
+    if field(&host, "MemAvailable:")? >= total / 10 {
+        return None;
+    }
+    let is_process = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<u32>().is_ok();
+    let statuses = fs::read_dir(proc).ok()?.flatten().filter(is_process);
+    let statuses = statuses.filter_map(|process| fs::read_to_string(process.path().join("status")).ok());
+    let members = statuses.filter(|status| field(status, "NSpgid:") == Some(group.into()));
+    Some(members.filter_map(|status| field(&status, "RssAnon:")).sum()).filter(|kib| *kib >= total / 4)
+}
+
+fn field(table: &str, name: &str) -> Option<u64> {
+    table.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_script_on_an_exhausted_host_is_killed() {
+        let proc = tempfile::tempdir().unwrap();
+        for (process, group, kib) in [(7, 7, 100), (8, 7, 200), (9, 9, 200)] {
+            let directory = proc.path().join(process.to_string());
+            fs::create_dir(&directory).unwrap();
+            fs::write(directory.join("status"), format!("NSpgid:\t{group}\t1\nRssAnon:\t {kib} kB\n")).unwrap();
+        }
+        let verdicts = |available: u32| {
+            let table = format!("MemTotal: 1000 kB\nMemAvailable: {available} kB\n");
+            fs::write(proc.path().join("meminfo"), table).unwrap();
+            [7, 9].map(|group| excessive_kib(proc.path(), group))
+        };
+        assert_eq!(verdicts(100), [None, None]);
+        assert_eq!(verdicts(99), [Some(300), None]);
+    }
+}
