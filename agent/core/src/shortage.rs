@@ -6,7 +6,7 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Resource {
-    /// The file system of a server's Raft data is full or does not accept writes.
+    /// The file system of the data directory is full or does not accept writes.
     Disk,
     /// The agent is near its memory limit.
     Memory,
@@ -16,6 +16,8 @@ pub enum Resource {
     OpenFiles,
     /// Host name lookups wait for a thread, because other lookups get no response.
     Resolver,
+    /// The agent or the host has reached its limit on threads and processes.
+    Threads,
 }
 
 /// The prefix of the check name under which a site reports a shortage. A hub of 0.7 knows no other kind for it.
@@ -23,8 +25,14 @@ pub const CHECK_PREFIX: &str = "shortage:";
 
 impl Resource {
     /// All resources.
-    pub const ALL: [Resource; 5] =
-        [Resource::Disk, Resource::Memory, Resource::PluginMemory, Resource::OpenFiles, Resource::Resolver];
+    pub const ALL: [Resource; 6] = [
+        Resource::Disk,
+        Resource::Memory,
+        Resource::PluginMemory,
+        Resource::OpenFiles,
+        Resource::Resolver,
+        Resource::Threads,
+    ];
 
     /// The name in the API, metrics and reports.
     pub fn name(self) -> &'static str {
@@ -34,6 +42,7 @@ impl Resource {
             Resource::PluginMemory => "plugin-memory",
             Resource::OpenFiles => "open-files",
             Resource::Resolver => "resolver",
+            Resource::Threads => "threads",
         }
     }
 
@@ -47,6 +56,7 @@ impl Resource {
             Resource::PluginMemory => "Shorten the timeouts of plugin checks, or raise plugin_memory_max.",
             Resource::OpenFiles => "Raise the hard limit on open files (LimitNOFILE), or reduce the number of clients.",
             Resource::Resolver => "Check the name servers in /etc/resolv.conf, or use IP addresses.",
+            Resource::Threads => "Raise the limit on tasks (TasksMax or ulimit -u), or run fewer scripts.",
         }
     }
 }

@@ -57,8 +57,8 @@ pub enum LocalError {
     /// The change was rejected and had no effect. The message matches Consul's.
     #[error("{0}")]
     Refused(Refusal),
-    /// The change was applied but not written to disk, so a restart loses it.
-    #[error("could not persist the definition: {0}")]
+    /// The change was applied but not written to disk, so a restart loses it until a retry succeeds.
+    #[error("could not persist the definition: {0}; the change is in effect, and is saved when the disk accepts it")]
     NotPersisted(String),
     /// The event loop has stopped.
     #[error("the agent is shutting down")]
@@ -90,6 +90,7 @@ pub struct LocalHandle {
     requests: mpsc::Sender<(Input, ReplySender)>,
     view: Arc<ArcSwap<LocalView>>,
     version: watch::Receiver<u64>,
+    disk_shortage: watch::Receiver<Option<String>>,
 }
 
 impl LocalHandle {
@@ -101,6 +102,11 @@ impl LocalHandle {
         let (answer, answered) = oneshot::channel();
         self.requests.send((input, answer)).await.map_err(|_| LocalError::Stopped)?;
         answered.await.unwrap_or(Err(LocalError::Stopped))
+    }
+
+    /// Watches why changes are not saved, which is `None` while all are.
+    pub fn disk_shortage(&self) -> watch::Receiver<Option<String>> {
+        self.disk_shortage.clone()
     }
 
     /// The latest snapshot. Never waits.
@@ -127,9 +133,10 @@ pub async fn start(deps: Deps) -> Result<(LocalHandle, JoinHandle<()>), LocalErr
     let (requests, incoming) = mpsc::channel(REQUESTS_MAX);
     let view = Arc::new(ArcSwap::from_pointee(LocalView::default()));
     let (published, version) = watch::channel(0);
-    let handle = LocalHandle { requests, view: view.clone(), version };
+    let (shortage, disk_shortage) = watch::channel(None);
+    let handle = LocalHandle { requests, view: view.clone(), version, disk_shortage };
     let (answer, loaded) = oneshot::channel();
-    let task = tokio::spawn(Loop::run(deps, incoming, view, published, answer));
+    let task = tokio::spawn(Loop::run(deps, incoming, view, published, shortage, answer));
     match loaded.await.unwrap_or(Err(LocalError::Stopped)) {
         // What the disk did not take is in the log: an agent starts all the same.
         Ok(()) | Err(LocalError::NotPersisted(_)) => Ok((handle, task)),
@@ -174,11 +181,12 @@ impl Loop {
         mut incoming: mpsc::Receiver<(Input, ReplySender)>,
         view: Arc<ArcSwap<LocalView>>,
         published: watch::Sender<u64>,
+        shortage: watch::Sender<Option<String>>,
         loaded: ReplySender,
     ) {
         let Deps { env, catalog, prober, persist, settings, config } = deps;
         let (reports, mut reported) = mpsc::channel(REPORTS_MAX);
-        let (writer, persisted) = StateWriter::start(persist, env.clone()).await;
+        let (writer, persisted) = StateWriter::start(persist, env.clone(), shortage).await;
         let runs = Runs::new(prober, reports.clone());
         let mirrors = Mirrors::new(catalog.clone(), reports.clone());
         let local = Local::new(settings);

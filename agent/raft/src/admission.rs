@@ -149,6 +149,10 @@ impl Inner {
                 "the server is near its memory limit (limits.memory) and accepts no new data; delete data first".into(),
             ));
         }
+        // Snapshots fail for another reason than space, such as inodes. Updates must leave them the space to succeed.
+        let usage = admission.meter.usage();
+        let is_stalled = admission.meter.has_failed() && usage.free > usage.snapshot;
+        let growth = if growth == Growth::Steady && is_stalled { Growth::Control } else { growth };
         let mut hold = Hold::new(self.hold_time);
         loop {
             if let Some(fault) = self.disk_fault() {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use crate::env::{Listener, Stream};
-use crate::open_files;
+use crate::exhaustion;
 
 /// How long to wait when the system can't accept a connection, out of file descriptors usually: others end meanwhile.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -37,7 +37,7 @@ pub async fn connections(
         match accepted {
             Ok((stream, peer)) => admit(&mut open, stream, peer),
             Err(error) => {
-                if !open_files::report(&error) {
+                if !exhaustion::report(&error) {
                     tracing::warn!(error = %error, "could not accept {what}");
                 }
                 tokio::time::sleep(PAUSE).await;

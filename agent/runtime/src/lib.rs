@@ -8,6 +8,7 @@
 //!   because the simulator runs many agents in one process. Gauges are computed on request, so nothing ticks.
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.
 //! - [`shortages`] lists the resources that are short. [`fair_queue`] shares one, as [`resolver`] does with its threads.
+//! - [`exhaustion`] notices a lack of descriptors or threads.
 //! - [`crash_guard`] finds the plugin or template that crashes the process.
 //! - [`interfaces`] and [`sockaddr`] list the host's addresses and evaluate go-sockaddr expressions.
 
@@ -20,6 +21,7 @@ pub mod dns_exchange;
 pub mod draft_file;
 pub mod durable_file;
 pub mod env;
+pub mod exhaustion;
 pub mod fair_queue;
 pub mod file_watch;
 pub mod host_memory;

@@ -2,18 +2,14 @@
 //!
 //! The usual soft limit of 1,024 protects programs that use `select`, and is far too low for a gateway.
 
-use std::io;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::OnceLock;
 
-use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
-use tokio::sync::watch;
 
 /// More descriptors than this would not fit in the memory of most hosts.
 const SOFT_LIMIT_MAX: u64 = 1 << 20;
 
 static INHERITED: OnceLock<Rlimit> = OnceLock::new();
-static EXHAUSTED: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 
 /// Raises the soft limit to the hard limit. If that is not permitted, the limit stays as it is.
 pub fn raise_limit() {
@@ -34,18 +30,4 @@ pub fn restore_limit(process_id: Option<u32>) {
         // This fails if the process has exited or changed its user.
         let _ = prlimit(Some(process), Resource::Nofile, *inherited);
     }
-}
-
-/// Signals a shortage if `error` says that no more files can be opened. Returns whether it does.
-pub fn report(error: &io::Error) -> bool {
-    let is_exhausted = matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
-    if is_exhausted {
-        EXHAUSTED.send_replace(());
-    }
-    is_exhausted
-}
-
-/// Signals each later failure that [`report`] recognizes.
-pub fn failures() -> watch::Receiver<()> {
-    EXHAUSTED.subscribe()
 }

@@ -14,6 +14,7 @@ use std::{fs, io, thread};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::exhaustion;
 use crate::fair_queue::FairQueue;
 
 const THREADS_MAX: u32 = 32;
@@ -89,12 +90,16 @@ impl Resolver {
             return Ok(running.clone());
         }
         let ((tx, rx), resolver, owned) = (watch::channel(None), Arc::clone(self), name.to_owned());
-        thread::Builder::new().name("resolver".to_owned()).stack_size(STACK_BYTES).spawn(move || {
-            let answer = (resolver.ask)(&owned).map_err(|error| (error.kind(), error.to_string()));
-            resolver.pending().remove(&owned);
-            drop(permit);
-            tx.send_replace(Some(answer));
-        })?;
+        thread::Builder::new()
+            .name("resolver".to_owned())
+            .stack_size(STACK_BYTES)
+            .spawn(move || {
+                let answer = (resolver.ask)(&owned).map_err(|error| (error.kind(), error.to_string()));
+                resolver.pending().remove(&owned);
+                drop(permit);
+                tx.send_replace(Some(answer));
+            })
+            .inspect_err(exhaustion::report_spawn)?;
         pending.insert(name.to_owned(), rx.clone());
         Ok(rx)
     }

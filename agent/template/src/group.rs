@@ -102,6 +102,14 @@ impl Groups {
         self.resume(runner, name);
     }
 
+    /// Tries again to replace the files of a group.
+    pub fn repeat(&mut self, runner: &Runner, name: &str) {
+        if let Some(running) = self.groups.get(name).filter(|running| !running.is_busy) {
+            running.latest.lock().unwrap_or_else(PoisonError::into_inner).is_new = true;
+        }
+        self.resume(runner, name);
+    }
+
     /// Begins with the files of a group, if there is something new and it has nothing else to do.
     pub fn resume(&mut self, runner: &Runner, name: &str) {
         let Some(running) = self.groups.get_mut(name).filter(|running| !running.is_busy) else { return };

@@ -6,6 +6,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
+use std::thread::Builder;
 use std::time::Duration;
 
 use agent_compat::go::io_error;
@@ -97,10 +98,9 @@ impl Host for SystemHost {
         let (done, ended) = mpsc::channel();
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
         // Both are read while it runs, or it would wait for us.
-        let errors = std::thread::spawn(move || read(stderr));
-        std::thread::spawn(move || {
+        let readers = Builder::new().spawn(move || read(stderr)).and_then(|errors| {
             // Nobody waits any more for a plugin that was too slow.
-            let _ = done.send(read(stdout));
+            Builder::new().spawn(move || drop(done.send(read(stdout)))).map(|_| errors)
         });
         let printed = ended.recv_timeout(PLUGIN_TIMEOUT);
         if printed.is_err()
@@ -110,6 +110,7 @@ impl Host for SystemHost {
             let _ = kill_process_group(group, Signal::KILL);
         }
         let status = child.wait().map_err(|error| failed(&io_error(&error)))?;
+        let errors = readers.map_err(|error| failed(&io_error(&error)))?;
         let Ok(printed) = printed else { return Err(failed("the command did not finish in 30s")) };
         if printed.len() as u64 > PRINTED_MAX {
             return Err(failed(&format!("the command's output exceeds {PRINTED_MAX} bytes")));

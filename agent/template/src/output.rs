@@ -1,6 +1,7 @@
 //! Writes rendered templates to disk and runs the commands of those that changed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use agent_core::plugin::digest::Digest;
 use agent_runtime::env::{Clock, SystemClock};
@@ -12,7 +13,7 @@ use super::group::{Groups, Replacement, called};
 use super::product::{Product, check_file, check_staged, shown, stage_own, write, write_others};
 use super::program;
 use super::receipts;
-use super::retries::Retries;
+use super::retries::{Retries, is_shortage};
 use super::runner::Runner;
 use super::settings::TemplateSettings;
 
@@ -26,6 +27,10 @@ pub struct Output<'a> {
     done: Vec<bool>,
     groups: Groups,
     retries: Retries,
+    /// The writes to repeat; that of a group by its first member.
+    rewrites: Retries,
+    /// What those writes have to write, except in groups.
+    unwritten: BTreeMap<usize, Arc<Product>>,
     /// The receipts of files that are in place, but whose command has not succeeded yet.
     pending_receipts: BTreeMap<usize, Digest>,
 }
@@ -44,7 +49,8 @@ impl<'a> Output<'a> {
                 retries.record(place, state.command_error.is_empty() || template.receipts.is_some());
             }
         }
-        Ok(Output { runner, done, groups: Groups::new(runner).await?, retries, pending_receipts: BTreeMap::new() })
+        let (groups, (rewrites, unwritten, pending_receipts)) = (Groups::new(runner).await?, Default::default());
+        Ok(Output { runner, done, groups, retries, rewrites, unwritten, pending_receipts })
     }
 
     /// Whether every template has been rendered.
@@ -69,7 +75,7 @@ impl<'a> Output<'a> {
             }
             self.note_rendered(place);
             match template.group.is_empty() || self.runner.is_dry {
-                true => _ = single.insert(place, product),
+                true => _ = single.insert(place, Arc::new(product)),
                 false => self.groups.take(self.runner, &template.group, place, product),
             }
         }
@@ -145,7 +151,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    async fn write(&mut self, made: BTreeMap<usize, Product>) -> Result<bool, String> {
+    async fn write(&mut self, made: BTreeMap<usize, Arc<Product>>) -> Result<bool, String> {
         let mut changed = Vec::new();
         let mut writing: JoinSet<(usize, Result<bool, String>)> = JoinSet::new();
         let templates = &self.runner.settings.templates;
@@ -153,6 +159,7 @@ impl<'a> Output<'a> {
             made.iter().filter_map(|(place, product)| Some((*place, receipts::owed(&templates[*place], product)?)));
         let owed: BTreeMap<_, _> = owed.collect();
         self.pending_receipts.retain(|place, _| !made.contains_key(place));
+        self.unwritten.extend(made.clone());
         let mut waiting = made.into_iter();
         loop {
             while writing.len() < WRITES_MAX
@@ -172,6 +179,11 @@ impl<'a> Output<'a> {
             }
             let Some(written) = writing.join_next().await else { break };
             let (place, written) = written.map_err(|error| error.to_string())?;
+            let must_retry = written.as_ref().is_err_and(|reason| is_shortage(reason));
+            self.rewrites.record(place, !must_retry);
+            if !must_retry {
+                self.unwritten.remove(&place);
+            }
             match written {
                 Ok(is_changed) => {
                     self.done[place] = true;
@@ -199,17 +211,30 @@ impl<'a> Output<'a> {
         self.execute(changed, |output, place, result| output.note_written(place, Some(result))).await
     }
 
-    /// When to call [`Output::retry_commands`].
+    /// When to call [`Output::retry`].
     pub fn next_retry(&self) -> Option<Instant> {
-        self.retries.next()
+        self.retries.next().into_iter().chain(self.rewrites.next()).min()
     }
 
-    /// Runs the failed commands whose backoff is over.
+    /// Repeats the failed writes and commands whose backoff is over. Returns whether a file has changed.
     ///
     /// # Errors
     /// As [`Output::take`].
-    pub async fn retry_commands(&mut self) -> Result<(), String> {
-        self.execute(&self.retries.due(), Self::note_retried).await
+    pub async fn retry(&mut self) -> Result<bool, String> {
+        let (mut single, runner) = (BTreeMap::new(), self.runner);
+        let is_frozen = runner.states.as_ref().is_some_and(|states| states.is_frozen());
+        for place in self.rewrites.due() {
+            // The write of a group takes time, and must not be due again meanwhile.
+            self.rewrites.record(place, is_frozen);
+            match self.unwritten.remove(&place) {
+                _ if is_frozen => {}
+                Some(product) => _ = single.insert(place, product),
+                None => self.groups.repeat(runner, &runner.settings.templates[place].group),
+            }
+        }
+        let is_changed = self.write(single).await?;
+        self.execute(&self.retries.due(), Self::note_retried).await?;
+        Ok(is_changed)
     }
 
     /// Runs the commands of these templates. A failure does not prevent the remaining commands.
@@ -255,6 +280,7 @@ impl<'a> Output<'a> {
     /// As [`Output::take`].
     pub async fn replaced(&mut self, replacement: Replacement) -> Result<bool, String> {
         let Replacement { name, places, outcome } = replacement;
+        self.rewrites.record(places[0], !outcome.as_ref().is_err_and(|reason| is_shortage(reason)));
         let is_changed = match outcome {
             Ok(is_changed) => {
                 places.iter().for_each(|place| self.done[*place] = true);
@@ -287,7 +313,7 @@ fn now() -> String {
 
 /// Replaces the file of a template once its check agrees. Returns whether one has changed.
 /// If it `is_owed`, the check also runs on an unchanged file.
-async fn checked(template: TemplateSettings, product: Product, is_owed: bool) -> Result<bool, String> {
+async fn checked(template: TemplateSettings, product: Arc<Product>, is_owed: bool) -> Result<bool, String> {
     let (check, destination) = (template.check.clone().unwrap_or_default(), template.destination.clone());
     let staged =
         spawn_blocking(move || Ok::<_, String>((write_others(&template, &product)?, stage_own(&template, &product)?)));

@@ -1,15 +1,25 @@
-//! Schedules the retries of failed template commands.
+//! Schedules the retries of failed template commands, and of writes that failed for lack of a resource.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent_compat::go::io_error;
+use rustix::io::Errno;
 use tokio::time::Instant;
 
 use super::consul::Retry;
 
 const BACKOFF: Retry = Retry { attempts: 0, backoff: Duration::from_secs(2), max_backoff: Duration::from_secs(300) };
 
-/// The templates whose command has failed since their file last changed, by position.
+/// Whether the message of a failed write names a cause that may end by itself. Other failures, such as a rejected check or
+/// a reload that was rolled back, must not be repeated.
+pub fn is_shortage(reason: &str) -> bool {
+    let causes = [Errno::NOSPC, Errno::DQUOT, Errno::ROFS, Errno::IO, Errno::MFILE, Errno::NFILE];
+    let reason = reason.to_lowercase();
+    causes.into_iter().any(|cause| reason.contains(&io_error(&cause.into()).to_lowercase()))
+}
+
+/// The templates whose command or write has failed since their file last changed, by position.
 #[derive(Default)]
 pub struct Retries(BTreeMap<usize, Failure>);
 

@@ -192,36 +192,39 @@ impl Runner {
             let due = followed.renderer.next_step().map(|at| followed.begun + at.since_start());
             let (reload_at, retry_at) = (program.as_ref().and_then(SupervisedProcess::reload_at), output.next_retry());
             let mut next = tokio::select! {
-                biased;
-                control = controls.recv() => match must_stop(control, program.as_ref()) {
-                    true => return Ok(Exit::Stopped),
-                    false => None,
-                },
-                code = ended(program) => return Ok(Exit::ChildExited(code)),
-                () = sleep_until(reload_at) => match reload(program, controls).await? {
-                    Some(exit) => return Ok(exit),
-                    None => None,
-                },
-                () = sleep_until(notices.waiting_due()), if program.is_none() => {
-                    notices.log_waiting();
-                    None
-                }
-                () = sleep_until(retry_at) => output.retry_commands().await.map(|()| None)?,
-                // In once mode, only the child process matters after it has started.
-                first = updates.recv(), if !(settings.once && program.is_some()) => first,
-                Some((place, made)) = made.recv() => {
-                    let mut products = Vec::new();
-                    self.add_made(place, made, &mut products, output)?;
-                    is_changed |= output.take(products).await?;
-                    None
-                }
-                replacement = output.next_group() => {
-                    is_changed |= output.replaced(replacement).await?;
-                    None
-                }
-                () = sleep_until(due) => None,
-                () = sleep_until(followed.quarantines.next_end()) => None,
-            };
+                           biased;
+                           control = controls.recv() => match must_stop(control, program.as_ref()) {
+                               true => return Ok(Exit::Stopped),
+                               false => None,
+                           },
+                           code = ended(program) => return Ok(Exit::ChildExited(code)),
+                           () = sleep_until(reload_at) => match reload(program, controls).await? {
+                               Some(exit) => return Ok(exit),
+                               None => None,
+                           },
+                           () = sleep_until(notices.waiting_due()), if program.is_none() => {
+                               notices.log_waiting();
+                               None
+                           }
+                           () = sleep_until(retry_at) => {
+            is_changed |= output.retry().await?;
+            None
+            }
+                           // In once mode, only the child process matters after it has started.
+                           first = updates.recv(), if !(settings.once && program.is_some()) => first,
+                           Some((place, made)) = made.recv() => {
+                               let mut products = Vec::new();
+                               self.add_made(place, made, &mut products, output)?;
+                               is_changed |= output.take(products).await?;
+                               None
+                           }
+                           replacement = output.next_group() => {
+                               is_changed |= output.replaced(replacement).await?;
+                               None
+                           }
+                           () = sleep_until(due) => None,
+                           () = sleep_until(followed.quarantines.next_end()) => None,
+                       };
             while let Some(told) = next {
                 followed.data_errors.observe(&told, TokioInstant::now());
                 self.take_in(&mut followed.renderer, told, &mut notices)?;

@@ -10,7 +10,7 @@ use real::address::own_address;
 use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::http::{Connection, Response, get, request};
 use real::namespaces::SmallDisk;
-use real::pool::until;
+use real::pool::{throughout, until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -143,6 +143,98 @@ mod disk {
         // A failed sync delays the next one by at least 15 seconds.
         let has_result = || (get(agent.address, "/v1/health/state/warning") != json!([])).then_some(());
         until(Duration::from_secs(12), "the check's result", has_result);
+    }
+
+    #[test]
+    fn updates_leave_space_for_the_snapshot_while_there_are_no_inodes() {
+        let disk = SmallDisk::of(16);
+        let agent = start(&disk, own_address(), &[]);
+        disk.remount("nr_inodes=100");
+        let filler = disk.path().join("files");
+        fs::create_dir(&filler).expect("the disk has inodes");
+        assert!((0..100).any(|number| fs::write(filler.join(number.to_string()), "").is_err()));
+
+        let failed = (0..300).map(|_| put(&agent, "large", 100_000)).find(|response| response.status != 200);
+
+        assert!(failed.expect("the log cannot grow forever").text().contains("disk is nearly full"));
+        fs::remove_dir_all(filler).expect("our own files");
+        until(3 * PATIENCE, "a compaction", || (put(&agent, "new", 10).status == 200).then_some(()));
+    }
+
+    #[test]
+    fn a_client_agent_reports_a_full_disk_and_saves_its_services_later() {
+        let (disk, address) = (SmallDisk::of(4), own_address());
+        let data = format!("-data-dir={}", disk.path().display());
+        let start = |more: &[&str]| {
+            let mut agent = Agent::start_at(address, Binary::Lictor, &[&[&data[..]], more].concat());
+            agent.wait_for_line("agent running!");
+            agent
+        };
+        let agent = start(&[]);
+        disk.fill();
+
+        let response = request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#);
+
+        assert!(response.status == 500 && response.text().contains("the change is in effect"), "{}", response.text());
+        poll(address, SHORTAGES, |all| all[0]["Resource"] == "disk");
+        disk.make_room();
+        poll(address, SHORTAGES, |all| *all == json!([]));
+        agent.kill();
+        disk.remount("ro");
+        let [log, pid] = ["log", "pid"].map(|name| format!("-{name}-file={}/agent.{name}", disk.path().display()));
+        let _agent = start(&[&log, &pid]);
+        assert_eq!(get(address, "/v1/agent/services")["till"]["Service"], "till");
+    }
+
+    #[test]
+    fn templates_are_written_when_their_disk_has_space_again() {
+        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(4));
+        let path = |name: &str| disk.path().join(name);
+        let config = format!(
+            r#"template {{ contents = "a" destination = {:?} }}
+            template {{ contents = "b" destination = {:?} template_group = "g" }}
+            template_group "g" {{ reload = "true" }}"#,
+            path("single"),
+            path("grouped")
+        );
+        disk.fill();
+        let config = format!("-config-file={}", config_file(directory.path(), "templates.hcl", &config));
+        let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
+        agent.wait_for_leadership();
+        poll(agent.address, "/v1/agent/templates", |all| {
+            (0..2).all(|at| all[at]["Error"].to_string().contains("space"))
+        });
+
+        disk.make_room();
+
+        until(PATIENCE, "both files", || (path("single").exists() && path("grouped").exists()).then_some(()));
+    }
+
+    #[test]
+    fn a_lack_of_threads_neither_ends_the_agent_nor_fails_its_checks() {
+        let disk = SmallDisk::of(32);
+        // The limit does not apply to root. The other user may be unable to reach the build directory.
+        let as_user = |program: &str| {
+            let mut command = Command::new("setpriv");
+            command.args(["--reuid=54321", "--regid=54321", "--clear-groups"]);
+            command.args(["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", program]);
+            command
+        };
+        let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
+        let data = format!("-data-dir={}/data", disk.path().display());
+        let arguments = ["-server", "-bootstrap", "-enable-local-script-checks", &data, check];
+        let mut agent = Agent::spawn(as_user(&Binary::Lictor.path().display().to_string()), own_address(), &arguments);
+        agent.wait_for_leadership();
+        poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
+        // Idle threads end after 30 seconds.
+        throughout(Duration::from_secs(33), || assert!(!agent.has_ended()));
+
+        let limited = as_user("prlimit").args([&format!("--pid={}", agent.id()), "--nproc=1:"]).status();
+
+        assert!(limited.expect("prlimit is installed").success());
+        poll(agent.address, SHORTAGES, |all| all[0]["Resource"] == "threads");
+        assert_eq!(request(agent.address, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#).status, 200);
+        assert_eq!(get(agent.address, "/v1/agent/checks")["true"]["Status"], "passing");
     }
 
     #[test]
@@ -283,17 +375,20 @@ fn deleting_keys_frees_their_memory_after_a_restart() {
 }
 
 #[test]
-fn a_lack_of_open_files_is_reported() {
+fn a_lack_of_open_files_is_reported_and_fails_no_check() {
     let mut command = Command::new("bash");
     command.args(["-c", "ulimit -n 64; exec \"$0\" \"$@\""]).arg(Binary::Lictor.path());
-    let mut agent = Agent::spawn(command, own_address(), &["-dev"]);
+    let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
+    let mut agent = Agent::spawn(command, own_address(), &["-dev", "-enable-local-script-checks", check]);
     agent.wait_for_leadership();
+    poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
 
-    let connections: Vec<_> = (0..64).map(|_| Connection::open(agent.address).expect("a connection")).collect();
+    let mut connections: Vec<_> = (0..64).map(|_| Connection::open(agent.address).expect("a connection")).collect();
 
     agent.wait_for_line("the limit on open files is reached");
-    drop(connections);
-    assert_eq!(get(agent.address, SHORTAGES)[0]["Resource"], "open-files");
+    let mut text = |path: &str| connections[0].request("GET", path, b"").expect("a response").text();
+    assert!(text(SHORTAGES).contains("open-files"));
+    throughout(Duration::from_secs(3), || assert!(text("/v1/agent/checks").contains("passing")));
 }
 
 #[test]

@@ -30,8 +30,8 @@ pub const SIZE_BYTES_MAX: u64 = (1 << 36) - 1;
 /// The largest snapshot for [`super::Command::Restore`], in bytes.
 pub const ORIGINAL_SIZE_BYTES_MAX: u64 = 1 << 30;
 
-/// This many staged chunks are joined into one allocation. mimalloc returns an allocation above 16 MiB to the system at
-/// once. A smaller one that another thread frees stays resident, which would double the peak memory of a restore.
+/// This many staged chunks are joined into one allocation. The allocator returns a large allocation to the system at
+/// once. A small one that another thread frees may stay resident, which would double the peak memory of a restore.
 const CHUNKS_PER_BLOCK: usize = 65;
 
 /// [`PIECE_BYTES`] as a length.

@@ -16,10 +16,11 @@ use agent_local::persist::RecordStore;
 use agent_local::plugin::Plugins;
 use agent_raft::disk::open::OnDamage;
 use agent_runtime::control::Control;
+use agent_runtime::durable_file::is_disk_shortage;
 use agent_runtime::env::{Env, ListenAddress, SystemClock};
 use agent_runtime::notify::{ServiceManager, State};
 use agent_runtime::telemetry::LogStream;
-use agent_runtime::{crash_guard, host_memory, open_files, reexec};
+use agent_runtime::{crash_guard, exhaustion, host_memory, open_files, reexec};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Interval;
@@ -94,9 +95,11 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(Prepared, Runtime, LogStr
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
         .max_blocking_threads(resources.blocking_threads_max)
+        .thread_keep_alive(exhaustion::THREAD_KEEP_ALIVE)
         .enable_all()
         .build()
         .map_err(|error| format!("could not start the agent's worker threads: {error}"))?;
+    runtime.spawn(exhaustion::keep_one_thread());
     let log = LogStream::install(&settings::log_options(&loaded.config.log, name), Arc::new(SystemClock))
         .map_err(|error| format!("could not open the log: {error}"))?;
     Ok((Prepared { loaded, memory_limit }, runtime, log))
@@ -441,7 +444,10 @@ impl PidFile {
     fn write(path: Option<&Path>) -> Result<PidFile, String> {
         if let Some(path) = path {
             let explain = |error| format!("could not write pid_file {}: {error}", path.display());
-            fs::write(path, std::process::id().to_string()).map_err(explain)?;
+            match fs::write(path, std::process::id().to_string()) {
+                Err(error) if is_disk_shortage(&error) => tracing::warn!("{}", explain(error)),
+                written => written.map_err(explain)?,
+            }
         }
         Ok(PidFile(path.map(Path::to_owned)))
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_core::shortage::Resource;
 use agent_endpoints::Api;
-use agent_runtime::{open_files, resolver};
+use agent_runtime::{exhaustion, resolver};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -16,22 +16,31 @@ const CALM: Duration = Duration::from_secs(60);
 /// Runs until the future is dropped.
 pub(super) async fn follow(api: Arc<Api>) {
     let lookups = "host name lookups are delayed because a name server does not respond to many others";
-    let files = "connections are delayed because the limit on open files is reached";
+    let files = "connections and checks are delayed because the limit on open files is reached";
+    let threads = "checks are delayed because the limit on threads and processes is reached";
     tokio::join!(
         follow_disk(&api),
         follow_plugins(&api),
         follow_intermittent(&api, Resource::Resolver, lookups, resolver::delayed_lookups(), |count| *count > 0),
-        follow_intermittent(&api, Resource::OpenFiles, files, open_files::failures(), |()| false),
+        follow_intermittent(&api, Resource::OpenFiles, files, exhaustion::open_files(), |()| false),
+        follow_intermittent(&api, Resource::Threads, threads, exhaustion::threads(), |()| false),
     );
 }
 
 async fn follow_disk(api: &Api) {
-    let Api::Server(server) = api else { return };
-    let mut shortage = server.consensus.disk_shortage();
+    let mut records = api.local.disk_shortage();
+    let mut raft = match api {
+        Api::Server(server) => server.consensus.disk_shortage(),
+        Api::Client(_) => records.clone(),
+    };
     loop {
-        api.shortages.set(Resource::Disk, shortage.borrow_and_update().clone());
-        if shortage.changed().await.is_err() {
-            return;
+        let [of_raft, of_records] = [&mut raft, &mut records].map(|shortage| shortage.borrow_and_update().clone());
+        api.shortages.set(Resource::Disk, of_raft.or(of_records));
+        tokio::select! {
+            biased;
+            Ok(()) = raft.changed() => {}
+            Ok(()) = records.changed() => {}
+            else => return,
         }
     }
 }

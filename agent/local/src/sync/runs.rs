@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::local::{Input, RunId};
 use agent_core::state::tables::Status;
+use agent_runtime::exhaustion::Observer;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -15,6 +17,9 @@ use crate::checks::Prober;
 
 /// How many probes run at once. The others wait their turn; their timeouts begin with it.
 const PROBES_MAX: usize = 64;
+
+/// The time until a probe is repeated that may have failed for lack of descriptors or threads.
+const SHORTAGE_PAUSE: Duration = Duration::from_secs(2);
 
 /// The probes of one agent. Dropping it ends them all.
 pub(super) struct Runs {
@@ -43,7 +48,7 @@ impl Runs {
         let handle = self.tasks.spawn(async move {
             let _permit = permits.acquire_owned().await;
             tracing::trace!(check = %spec.id, "running a check");
-            let outcome = contained(&*prober, &spec).await;
+            let outcome = conclusive(&*prober, &spec).await;
             tracing::trace!(check = %spec.id, status = outcome.status.as_str(), "check finished");
             // The loop that asked may have ended.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
@@ -55,6 +60,18 @@ impl Runs {
         if let Some(handle) = self.handles.remove(&run) {
             handle.abort();
         }
+    }
+}
+
+/// Repeats a probe until its result describes the target, and not a shortage of the agent.
+async fn conclusive(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
+    loop {
+        let observer = Observer::begin();
+        let outcome = contained(prober, spec).await;
+        if outcome.status == Status::Passing || !observer.saw_shortage() {
+            return outcome;
+        }
+        tokio::time::sleep(SHORTAGE_PAUSE).await;
     }
 }
 

@@ -1,10 +1,16 @@
 //! Writes local state to disk in order, in a background task. A request completes once its records are written.
+//!
+//! A change that the disk rejects is in effect all the same. It is reported as a shortage and retried until it is saved.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use agent_core::local::{PersistedState, Record};
 use agent_core::state::tables::{CheckId, ServiceId};
 use agent_runtime::env::Env;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{Instant, sleep_until};
 use tracing::{debug, error};
 
 use super::{LocalError, ReplySender};
@@ -13,11 +19,26 @@ use crate::persist::RecordStore;
 /// How many steps may wait for the disk before the loop does.
 const JOBS_MAX: usize = 256;
 
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
 /// One change of what is kept.
 pub(super) enum Change {
     Store(Record),
     ForgetService(ServiceId),
     ForgetCheck(CheckId),
+}
+
+impl Change {
+    /// The file that it replaces or removes.
+    fn target(&self) -> (&'static str, String) {
+        match self {
+            Change::Store(Record::Service(spec)) => ("service", spec.service.id.clone()),
+            Change::ForgetService(id) => ("service", id.clone()),
+            Change::Store(Record::Check(spec)) => ("check", spec.id.clone()),
+            Change::ForgetCheck(id) => ("check", id.clone()),
+            Change::Store(Record::Ttl { id, .. }) => ("result", id.clone()),
+        }
+    }
 }
 
 /// The changes of one step and who waits for them.
@@ -35,7 +56,11 @@ pub(super) struct StateWriter {
 
 impl StateWriter {
     /// Loads what was kept and starts the writer.
-    pub(super) async fn start(persist: Option<RecordStore>, env: Env) -> (Self, PersistedState) {
+    pub(super) async fn start(
+        persist: Option<RecordStore>,
+        env: Env,
+        shortage: watch::Sender<Option<String>>,
+    ) -> (Self, PersistedState) {
         let Some(persist) = persist else { return (StateWriter { worker: None }, PersistedState::default()) };
         let now_ms = env.clock.wall_ms();
         let loading = persist.clone();
@@ -44,7 +69,7 @@ impl StateWriter {
             PersistedState::default()
         });
         let (jobs, incoming) = mpsc::channel(JOBS_MAX);
-        let worker = tokio::spawn(work(persist, env, incoming));
+        let worker = tokio::spawn(work(persist, env, incoming, shortage));
         (StateWriter { worker: Some((jobs, worker)) }, persisted)
     }
 
@@ -87,16 +112,45 @@ impl Job {
     }
 }
 
-async fn work(persist: RecordStore, env: Env, mut incoming: mpsc::Receiver<Job>) {
-    while let Some(mut job) = incoming.recv().await {
-        let changes = std::mem::take(&mut job.changes);
+async fn work(
+    persist: RecordStore,
+    env: Env,
+    mut incoming: mpsc::Receiver<Job>,
+    shortage: watch::Sender<Option<String>>,
+) {
+    let (mut unsaved, mut retry_at) = (BTreeMap::new(), Instant::now());
+    loop {
+        let (changes, job): (Vec<Change>, _) = tokio::select! {
+            biased;
+            () = sleep_until(retry_at), if !unsaved.is_empty() => (std::mem::take(&mut unsaved).into_values().collect(), None),
+            job = incoming.recv() => match job {
+                Some(mut job) => (std::mem::take(&mut job.changes), Some(job)),
+                None => return,
+            },
+        };
+        if unsaved.is_empty() {
+            retry_at = Instant::now() + RETRY_INTERVAL;
+        }
         let (persist, now_ms) = (persist.clone(), env.clock.wall_ms());
-        let written = spawn_blocking(move || {
-            // One that fails must not keep the others from being tried.
-            let results: Vec<_> = changes.iter().map(|change| apply(&persist, change, now_ms)).collect();
-            results.into_iter().collect::<Result<(), String>>()
-        });
-        job.finish(written.await.unwrap_or_else(|panic| Err(panic.to_string())));
+        // One that fails must not keep the others from being tried.
+        let apply = move |change: Change| (apply(&persist, &change, now_ms), change);
+        let applied = spawn_blocking(move || changes.into_iter().map(apply).collect::<Vec<_>>()).await;
+        let mut written = applied.as_ref().map(drop).map_err(ToString::to_string);
+        for (result, change) in applied.unwrap_or_default() {
+            match result {
+                Ok(()) => unsaved.remove(&change.target()),
+                Err(_) => unsaved.insert(change.target(), change),
+            };
+            written = written.and(result);
+        }
+        if written.is_err() || unsaved.is_empty() {
+            let detail =
+                written.as_ref().err().map(|why| format!("{why}; a restart would lose changes of services and checks"));
+            shortage.send_if_modified(|known| std::mem::replace(known, detail) != *known);
+        }
+        if let Some(job) = job {
+            job.finish(written);
+        }
     }
 }
 

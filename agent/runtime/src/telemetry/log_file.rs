@@ -8,6 +8,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::log::LogOptions;
+use crate::durable_file::is_disk_shortage;
 use crate::env::Clock;
 
 /// The digits of a file's moment, in nanoseconds since the Unix epoch.
@@ -24,7 +25,8 @@ pub(super) struct LogFile {
     extension: String,
     /// The current file.
     path: PathBuf,
-    file: fs::File,
+    /// `None` until the disk has accepted a file.
+    file: Option<fs::File>,
     size_bytes: u64,
     opened_ms: u64,
     options: LogOptions,
@@ -34,7 +36,7 @@ impl LogFile {
     /// Begins a file.
     ///
     /// # Errors
-    /// Its folder can't be made, or the file can't be opened.
+    /// Its folder can't be made, or the file can't be opened, for another reason than a full or read-only disk.
     pub(super) fn open(path: &Path, options: &LogOptions, clock: &dyn Clock) -> io::Result<LogFile> {
         let is_folder = path.to_string_lossy().ends_with('/') || path.is_dir();
         let (folder, stem, extension) = match is_folder {
@@ -46,9 +48,12 @@ impl LogFile {
         };
         let extension = format!(".{}", extension.map_or("log".into(), |extension| extension.to_string_lossy()));
         let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-        fs::create_dir_all(folder)?;
         let opened_ms = clock.wall_ms();
-        let (path, file) = begin(folder, &stem, &extension, opened_ms)?;
+        let (path, file) = match begin(folder, &stem, &extension, opened_ms) {
+            Ok((path, file)) => (path, Some(file)),
+            Err(error) if is_disk_shortage(&error) => (path.to_owned(), None),
+            Err(error) => return Err(error),
+        };
         let folder = folder.to_owned();
         Ok(LogFile { folder, stem, extension, path, file, size_bytes: 0, opened_ms, options: options.clone() })
     }
@@ -67,14 +72,16 @@ impl LogFile {
         let LogOptions { rotate_bytes, rotate_ms, .. } = self.options;
         let too_big = rotate_bytes > 0 && self.size_bytes >= rotate_bytes;
         let too_old = rotate_ms > 0 && now_ms.saturating_sub(self.opened_ms) >= rotate_ms;
-        let rotated = if too_big || too_old { self.rotate(now_ms) } else { Ok(()) };
-        self.file.write_all(text.as_bytes())?;
+        let rotated = if too_big || too_old || self.file.is_none() { self.rotate(now_ms) } else { Ok(()) };
+        let Some(file) = &mut self.file else { return rotated };
+        file.write_all(text.as_bytes())?;
         self.size_bytes += text.len() as u64;
         rotated
     }
 
     fn rotate(&mut self, now_ms: u64) -> io::Result<()> {
-        (self.path, self.file) = begin(&self.folder, &self.stem, &self.extension, now_ms)?;
+        let (path, file) = begin(&self.folder, &self.stem, &self.extension, now_ms)?;
+        (self.path, self.file) = (path, Some(file));
         self.size_bytes = 0;
         self.opened_ms = now_ms;
         self.remove_old()
@@ -105,6 +112,7 @@ impl LogFile {
 
 /// A new file for the moment `now_ms`, or the first free one after it.
 fn begin(folder: &Path, stem: &str, extension: &str, now_ms: u64) -> io::Result<(PathBuf, fs::File)> {
+    fs::create_dir_all(folder)?;
     for moment in (now_ms.saturating_mul(1_000_000)..).take(FILES_PER_MOMENT_MAX) {
         let path = folder.join(format!("{stem}-{moment:0MOMENT_DIGITS$}{extension}"));
         match fs::OpenOptions::new().create_new(true).append(true).open(&path) {
