@@ -86,16 +86,15 @@ def silent_resolver(shop: Shop) -> str:
 
 
 def greedy_script(shop: Shop) -> str:
-    arguments = ["/usr/bin/dd", "if=/dev/zero", "of=/dev/null", "bs=200M", "count=1"]
+    arguments = ["/usr/bin/busybox", "awk", 'BEGIN { for (;;) leak[n++] = sprintf("%999s", n) }']
     service = {"name": "greedy", "check": {"args": arguments, "interval": "1h", "timeout": "5m"}}
     shop.machine.write("/etc/lictor.d/greedy.json", json.dumps({"service": service}))
-    # Otherwise the kernel would deny the allocation at once.
-    shop.machine.shell("echo 1 >/proc/sys/vm/overcommit_memory; systemctl restart lictor")
+    shop.machine.shell("systemctl restart lictor")
     until("the script's end", lambda: "out of memory" in shop.api("GET", "agent/checks")["service:greedy"]["Output"])
     shop.expect_job()
-    shop.machine.shell("rm /etc/lictor.d/greedy.json; sync; echo 0 >/proc/sys/vm/overcommit_memory")
+    shop.machine.shell("rm /etc/lictor.d/greedy.json; sync")
     shop.api("PUT", "agent/reload")
-    return "a script check that runs out of memory"
+    return "a script check that leaks memory"
 
 
 def strict_limits(shop: Shop) -> str:

@@ -211,33 +211,6 @@ mod disk {
     }
 
     #[test]
-    fn a_lack_of_threads_neither_ends_the_agent_nor_fails_its_checks() {
-        let disk = SmallDisk::of(32);
-        // The limit does not apply to root. The other user may be unable to reach the build directory.
-        let as_user = |program: &str| {
-            let mut command = Command::new("setpriv");
-            command.args(["--reuid=54321", "--regid=54321", "--clear-groups"]);
-            command.args(["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", program]);
-            command
-        };
-        let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
-        let data = format!("-data-dir={}/data", disk.path().display());
-        let arguments = ["-server", "-bootstrap", "-enable-local-script-checks", &data, check];
-        let mut agent = Agent::spawn(as_user(&Binary::Lictor.path().display().to_string()), own_address(), &arguments);
-        agent.wait_for_leadership();
-        poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
-        // Idle threads end after 30 seconds.
-        throughout(Duration::from_secs(33), || assert!(!agent.has_ended()));
-
-        let limited = as_user("prlimit").args([&format!("--pid={}", agent.id()), "--nproc=1:"]).status();
-
-        assert!(limited.expect("prlimit is installed").success());
-        poll(agent.address, SHORTAGES, |all| all[0]["Resource"] == "threads");
-        assert_eq!(request(agent.address, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#).status, 200);
-        assert_eq!(get(agent.address, "/v1/agent/checks")["true"]["Status"], "passing");
-    }
-
-    #[test]
     fn a_ttl_check_accepts_results_on_a_full_disk() {
         let disk = SmallDisk::of(32);
         let agent = start(&disk, own_address(), &[r#"-hcl=check { name = "door" ttl = "1h" status = "passing" }"#]);
@@ -328,6 +301,52 @@ mod disk {
         report(&|problems| problems[0]["Name"] == "shortage:disk");
         disk.make_room();
         report(&|problems| *problems == json!([]));
+    }
+}
+
+mod host {
+    use super::*;
+
+    #[test]
+    fn a_lack_of_threads_neither_ends_the_agent_nor_fails_its_checks() {
+        let disk = SmallDisk::of(32);
+        // The limit does not apply to root. The other user may be unable to reach the build directory.
+        let as_user = |program: &str| {
+            let mut command = Command::new("setpriv");
+            command.args(["--reuid=54321", "--regid=54321", "--clear-groups"]);
+            command.args(["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", program]);
+            command
+        };
+        let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
+        let data = format!("-data-dir={}/data", disk.path().display());
+        let arguments = ["-server", "-bootstrap", "-enable-local-script-checks", &data, check];
+        let mut agent = Agent::spawn(as_user(&Binary::Lictor.path().display().to_string()), own_address(), &arguments);
+        agent.wait_for_leadership();
+        poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
+        // Idle threads end after 30 seconds.
+        throughout(Duration::from_secs(33), || assert!(!agent.has_ended()));
+
+        let limited = as_user("prlimit").args([&format!("--pid={}", agent.id()), "--nproc=1:"]).status();
+
+        assert!(limited.expect("prlimit is installed").success());
+        poll(agent.address, SHORTAGES, |all| all[0]["Resource"] == "threads");
+        assert_eq!(request(agent.address, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#).status, 200);
+        assert_eq!(get(agent.address, "/v1/agent/checks")["true"]["Status"], "passing");
+    }
+
+    #[test]
+    fn a_large_script_is_killed_when_the_host_is_out_of_memory() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let meminfo = config_file(directory.path(), "meminfo", "MemTotal: 800000 kB\nMemAvailable: 1000 kB\n");
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-ec", "mount --bind \"$0\" /proc/meminfo; exec \"$@\"", &meminfo]);
+        command.arg(Binary::Lictor.path());
+        let check =
+            r#"-hcl=check { name = "dd" args = ["dd", "if=/dev/zero", "of=/dev/null", "bs=250M"] interval = "1h" }"#;
+        let mut agent = Agent::spawn(command, own_address(), &["-dev", "-enable-local-script-checks", check]);
+        agent.wait_for_leadership();
+
+        poll(agent.address, "/v1/agent/checks", |checks| checks["dd"]["Output"].to_string().contains("out of memory"));
     }
 }
 

@@ -10,6 +10,9 @@ use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// What counts as available includes the code of running programs, which takes about this much.
+const CODE_KIB: u64 = 24 << 10;
+
 /// Makes the kernel prefer a script to the agent when it must kill one, even if the script is smaller.
 pub(super) fn prefer_as_victim(process: u32) {
     // The script may have exited already.
@@ -26,11 +29,11 @@ pub(super) async fn exhausted_by(group: u32) -> u64 {
     }
 }
 
-/// The memory of the group, if that is a quarter of the host's while less than a tenth is available.
+/// The memory of the group, if that is a quarter of the host's while little is available.
 fn excessive_kib(proc: &Path, group: u32) -> Option<u64> {
     let host = fs::read_to_string(proc.join("meminfo")).ok()?;
     let total = field(&host, "MemTotal:")?;
-    if field(&host, "MemAvailable:")? >= total / 10 {
+    if field(&host, "MemAvailable:")? >= CODE_KIB.max(total / 10) {
         return None;
     }
     let is_process = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<u32>().is_ok();
@@ -51,17 +54,17 @@ mod tests {
     #[test]
     fn only_a_large_script_on_an_exhausted_host_is_killed() {
         let proc = tempfile::tempdir().unwrap();
-        for (process, group, kib) in [(7, 7, 100), (8, 7, 200), (9, 9, 200)] {
+        for (process, group, kib) in [(7, 7, 10_000), (8, 7, 20_000), (9, 9, 20_000)] {
             let directory = proc.path().join(process.to_string());
             fs::create_dir(&directory).unwrap();
             fs::write(directory.join("status"), format!("NSpgid:\t{group}\t1\nRssAnon:\t {kib} kB\n")).unwrap();
         }
         let verdicts = |available: u32| {
-            let table = format!("MemTotal: 1000 kB\nMemAvailable: {available} kB\n");
+            let table = format!("MemTotal: 100000 kB\nMemAvailable: {available} kB\n");
             fs::write(proc.path().join("meminfo"), table).unwrap();
             [7, 9].map(|group| excessive_kib(proc.path(), group))
         };
-        assert_eq!(verdicts(100), [None, None]);
-        assert_eq!(verdicts(99), [Some(300), None]);
+        assert_eq!(verdicts(25_000), [None, None]);
+        assert_eq!(verdicts(24_000), [Some(30_000), None]);
     }
 }
