@@ -49,7 +49,7 @@ impl LogFile {
         let extension = format!(".{}", extension.map_or("log".into(), |extension| extension.to_string_lossy()));
         let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
         let opened_ms = clock.wall_ms();
-        let (path, file) = match begin(folder, &stem, &extension, opened_ms) {
+        let (path, file) = match fs::create_dir_all(folder).and_then(|()| begin(folder, &stem, &extension, opened_ms)) {
             Ok((path, file)) => (path, Some(file)),
             Err(error) if is_disk_shortage(&error) => (path.to_owned(), None),
             Err(error) => return Err(error),
@@ -80,6 +80,9 @@ impl LogFile {
     }
 
     fn rotate(&mut self, now_ms: u64) -> io::Result<()> {
+        if self.file.is_none() {
+            fs::create_dir_all(&self.folder)?;
+        }
         let (path, file) = begin(&self.folder, &self.stem, &self.extension, now_ms)?;
         (self.path, self.file) = (path, Some(file));
         self.size_bytes = 0;
@@ -112,7 +115,6 @@ impl LogFile {
 
 /// A new file for the moment `now_ms`, or the first free one after it.
 fn begin(folder: &Path, stem: &str, extension: &str, now_ms: u64) -> io::Result<(PathBuf, fs::File)> {
-    fs::create_dir_all(folder)?;
     for moment in (now_ms.saturating_mul(1_000_000)..).take(FILES_PER_MOMENT_MAX) {
         let path = folder.join(format!("{stem}-{moment:0MOMENT_DIGITS$}{extension}"));
         match fs::OpenOptions::new().create_new(true).append(true).open(&path) {
