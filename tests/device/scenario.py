@@ -86,15 +86,18 @@ def silent_resolver(shop: Shop) -> str:
 
 
 def greedy_script(shop: Shop) -> str:
-    arguments = ["/usr/bin/busybox", "awk", 'BEGIN { for (;;) leak[n++] = sprintf("%999s", n) }']
-    service = {"name": "greedy", "check": {"args": arguments, "interval": "1h", "timeout": "5m"}}
-    shop.machine.write("/etc/lictor.d/greedy.json", json.dumps({"service": service}))
-    shop.machine.shell("systemctl restart lictor")
-    until("the script's end", lambda: "out of memory" in shop.api("GET", "agent/checks")["service:greedy"]["Output"])
-    shop.expect_job()
-    shop.machine.shell("rm /etc/lictor.d/greedy.json; sync")
+    gradual = ["/usr/bin/busybox", "awk", 'BEGIN { for (;;) leak[n++] = sprintf("%999s", n) }']
+    sudden = ["/usr/bin/dd", "if=/dev/zero", "of=/dev/null", "bs=200M", "count=1"]
+    for arguments in (gradual, sudden):
+        service = {"name": "greedy", "check": {"args": arguments, "interval": "1h", "timeout": "5m"}}
+        shop.machine.write("/etc/lictor.d/greedy.json", json.dumps({"service": service}))
+        # Otherwise the kernel would deny the sudden allocation.
+        shop.machine.shell("echo 1 >/proc/sys/vm/overcommit_memory; systemctl restart lictor")
+        until("the kill", lambda: "out of memory" in shop.api("GET", "agent/checks")["service:greedy"]["Output"])
+        shop.expect_job()
+    shop.machine.shell("rm /etc/lictor.d/greedy.json; sync; echo 0 >/proc/sys/vm/overcommit_memory")
     shop.api("PUT", "agent/reload")
-    return "a script check that leaks memory"
+    return "script checks that take all memory, gradually and at once"
 
 
 def strict_limits(shop: Shop) -> str:

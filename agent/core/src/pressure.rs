@@ -46,6 +46,14 @@ pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
     (open_files_max.unwrap_or(u64::MAX) / 8).clamp(1, 8192) as usize
 }
 
+/// Listeners accept connections only while fewer descriptors are in use. The rest are for checks, files and the
+/// connections that the agent opens.
+#[must_use]
+pub fn descriptors_for_clients(open_files_max: Option<u64>) -> u64 {
+    let limit = open_files_max.unwrap_or(u64::MAX);
+    limit - (limit / 4).min(256)
+}
+
 /// The least memory limit. Below it, an idle agent would shed all load.
 pub const LIMIT_BYTES_MIN: u64 = 16 << 20;
 

@@ -73,7 +73,7 @@ pub fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 /// Removes a file if it exists.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(path, &error)),
+        Err(error) if !was_absent(path, &error) => Err(named(path, &error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -82,8 +82,16 @@ pub fn remove(path: &Path) -> io::Result<()> {
 pub fn remove_durably(path: &Path) -> io::Result<()> {
     let directory = path.parent().expect("a stored file is in a directory");
     match fs::remove_file(path).and_then(|()| fs::File::open(directory)?.sync_all()) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(path, &error)),
+        Err(error) if !was_absent(path, &error) => Err(named(path, &error)),
         Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Whether a removal failed for a file that does not exist. A read-only file system rejects even that.
+fn was_absent(path: &Path, error: &io::Error) -> bool {
+    match error.kind() {
+        io::ErrorKind::ReadOnlyFilesystem => matches!(path.try_exists(), Ok(false)),
+        kind => kind == io::ErrorKind::NotFound,
     }
 }
 

@@ -273,6 +273,7 @@ struct TcpListener(tokio::net::TcpListener);
 impl Listener for TcpListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
+            crate::exhaustion::wait_for_client_descriptor(&self.0).await;
             let (stream, peer) = self.0.accept().await?;
             stream.set_nodelay(true)?;
             Ok((Box::new(stream) as Box<dyn Stream>, Some(peer)))
@@ -289,6 +290,7 @@ struct UnixListener(tokio::net::UnixListener, PathBuf);
 impl Listener for UnixListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
+            crate::exhaustion::wait_for_client_descriptor(&self.0).await;
             let (stream, _) = self.0.accept().await?;
             Ok((Box::new(stream) as Box<dyn Stream>, None))
         })

@@ -1,11 +1,18 @@
 //! Notices when the process runs out of descriptors or threads. Both belong to the whole process, so this is global.
 
+use std::cell::Cell;
 use std::io;
+use std::os::fd::{AsFd, AsRawFd};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use rustix::io::Errno;
+use agent_core::pressure::descriptors_for_clients;
+use rustix::io::{Errno, fcntl_dupfd_cloexec};
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
+
+/// How often a listener that waits for descriptors looks for one.
+const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 /// How long an idle thread for file access is kept.
 pub const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(30);
@@ -13,11 +20,22 @@ pub const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(30);
 static OPEN_FILES: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 static THREADS: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 
+tokio::task_local! {
+    /// Whether the work in [`observe`] has lacked a descriptor or a thread.
+    static WAS_AFFECTED: Cell<bool>;
+}
+
+fn signal(shortage: &watch::Sender<()>) {
+    shortage.send_replace(());
+    // Most work is not observed.
+    let _ = WAS_AFFECTED.try_with(|was_affected| was_affected.set(true));
+}
+
 /// Signals a shortage if `error` says that no more files can be opened. Returns whether it does.
 pub fn report(error: &io::Error) -> bool {
     let is_exhausted = matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
     if is_exhausted {
-        OPEN_FILES.send_replace(());
+        signal(&OPEN_FILES);
     }
     is_exhausted
 }
@@ -25,7 +43,21 @@ pub fn report(error: &io::Error) -> bool {
 /// As [`report`], for the error of starting a thread or a process.
 pub fn report_spawn(error: &io::Error) {
     if !report(error) && Errno::from_io_error(error) == Some(Errno::AGAIN) {
-        THREADS.send_replace(());
+        signal(&THREADS);
+    }
+}
+
+/// Waits until `listener` may accept a connection without using the descriptors that are reserved for checks and files.
+///
+/// The kernel assigns the lowest free descriptor, so the number of a duplicate tells how many are in use.
+pub async fn wait_for_client_descriptor(listener: &impl AsFd) {
+    let is_available = || {
+        let lowest_free = fcntl_dupfd_cloexec(listener, 0).ok().and_then(|fd| u64::try_from(fd.as_raw_fd()).ok());
+        lowest_free.is_some_and(|used| used < descriptors_for_clients(getrlimit(Resource::Nofile).current))
+    };
+    while !is_available() {
+        signal(&OPEN_FILES);
+        tokio::time::sleep(ACCEPT_RETRY).await;
     }
 }
 
@@ -39,22 +71,20 @@ pub fn threads() -> watch::Receiver<()> {
     THREADS.subscribe()
 }
 
-/// Tells whether work that has failed may have lacked descriptors or threads, which its error often does not say.
-pub struct Observer([watch::Receiver<()>; 2]);
-
-impl Observer {
-    /// Begins to observe, before the work starts.
-    pub fn begin() -> Observer {
-        Observer([open_files(), threads()])
-    }
-
-    /// Whether there has been a shortage since then, or there is one now.
-    pub fn saw_shortage(&self) -> bool {
+/// Runs `work`. Returns `None` if its result `is_failure` and a lack of descriptors or threads may be the cause.
+pub async fn observe<T>(work: impl Future<Output = T>, is_failure: impl FnOnce(&T) -> bool) -> Option<T> {
+    let observed = async {
+        let result = work.await;
+        if !is_failure(&result) {
+            return Some(result);
+        }
+        // Libraries often hide the cause of their errors.
         if let Err(error) = io::pipe().and_then(|first| Ok((first, io::pipe()?))) {
             report(&error);
         }
-        self.0.iter().any(|failures| failures.has_changed().unwrap_or(false))
-    }
+        (!WAS_AFFECTED.with(Cell::get)).then_some(result)
+    };
+    WAS_AFFECTED.scope(Cell::new(false), observed).await
 }
 
 /// Keeps one thread for file access alive, and never returns. If Tokio has one, work waits for it when no more threads

@@ -32,7 +32,7 @@ pub fn check_templates(settings: &Settings) -> Result<(), String> {
     prepare(settings, None).map(drop)
 }
 
-/// Reads all templates. `identity` is the node and data centre that plugins are told.
+/// Reads all templates. `identity` is the node and datacenter that are passed to plugins.
 pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -> Result<Prepared, String> {
     let renderer = Renderer::new(Vec::new());
     let (places, unusable, quarantines, disabled) = Default::default();

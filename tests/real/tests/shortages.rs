@@ -11,7 +11,7 @@ use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::http::{Connection, Response, get, request};
 use real::namespaces::SmallDisk;
 use real::pool::{throughout, until};
-use rustix::process::Signal;
+use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
 const SHORTAGES: &str = "/v1/agent/shortages";
@@ -184,6 +184,11 @@ mod disk {
         let [log, pid] = ["log", "pid"].map(|name| format!("-{name}-file={}/agent.{name}", disk.path().display()));
         let _agent = start(&[&log, &pid]);
         assert_eq!(get(address, "/v1/agent/services")["till"]["Service"], "till");
+
+        // A service that is gone before it was saved leaves nothing to save.
+        assert_eq!(request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "brief"}"#).status, 500);
+        assert_eq!(request(address, "PUT", "/v1/agent/service/deregister/brief", b"").status, 200);
+        poll(address, SHORTAGES, |all| *all == json!([]));
     }
 
     #[test]
@@ -394,20 +399,40 @@ fn deleting_keys_frees_their_memory_after_a_restart() {
 }
 
 #[test]
-fn a_lack_of_open_files_is_reported_and_fails_no_check() {
+fn idle_connections_leave_descriptors_for_checks() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let down = directory.path().join("down");
     let mut command = Command::new("bash");
     command.args(["-c", "ulimit -n 64; exec \"$0\" \"$@\""]).arg(Binary::Lictor.path());
-    let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
-    let mut agent = Agent::spawn(command, own_address(), &["-dev", "-enable-local-script-checks", check]);
+    let check = format!(r#"-hcl=check {{ name = "up" args = ["test", "!", "-e", {down:?}] interval = "1s" }}"#);
+    let mut agent = Agent::spawn(command, own_address(), &["-dev", "-enable-local-script-checks", &check]);
     agent.wait_for_leadership();
-    poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
+    poll(agent.address, "/v1/agent/checks", |checks| checks["up"]["Status"] == "passing");
 
     let mut connections: Vec<_> = (0..64).map(|_| Connection::open(agent.address).expect("a connection")).collect();
 
     agent.wait_for_line("the limit on open files is reached");
     let mut text = |path: &str| connections[0].request("GET", path, b"").expect("a response").text();
     assert!(text(SHORTAGES).contains("open-files"));
-    throughout(Duration::from_secs(3), || assert!(text("/v1/agent/checks").contains("passing")));
+    throughout(Duration::from_secs(2), || assert!(text("/v1/agent/checks").contains("passing")));
+    fs::write(down, "").expect("a writable directory");
+    until(PATIENCE, "the failure of the check", || text("/v1/agent/checks").contains("warning").then_some(()));
+}
+
+#[test]
+fn a_lack_of_open_files_fails_no_check() {
+    let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", "-enable-local-script-checks", check]);
+    poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
+    let mut connection = Connection::open(agent.address).expect("a connection");
+    let mut checks = || connection.request("GET", "/v1/agent/checks", b"").expect("a response").text();
+    assert!(checks().contains("passing"));
+
+    let limit = Rlimit { current: Some(8), maximum: Some(8) };
+    prlimit(Pid::from_raw(agent.id().cast_signed()), Resource::Nofile, limit).expect("the agent is our child");
+
+    agent.wait_for_line("the limit on open files is reached");
+    throughout(Duration::from_secs(3), || assert!(checks().contains("passing")));
 }
 
 #[test]

@@ -6,6 +6,7 @@
 pub mod alias;
 pub mod fields;
 pub mod schedule;
+pub mod script_memory;
 pub mod spec;
 pub mod streak;
 pub mod text;

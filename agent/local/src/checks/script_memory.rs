@@ -6,12 +6,8 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// What counts as available includes the code of running programs, which takes about this much.
-const CODE_KIB: u64 = 24 << 10;
+use agent_core::health::script_memory::Memory;
 
 /// Makes the kernel prefer a script to the agent when it must kill one, even if the script is smaller.
 pub(super) fn prefer_as_victim(process: u32) {
@@ -21,26 +17,31 @@ pub(super) fn prefer_as_victim(process: u32) {
 
 /// Returns the memory of a process group, in MiB, once that group has exhausted the host's memory.
 pub(super) async fn exhausted_by(group: u32) -> u64 {
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if let Some(kib) = excessive_kib(Path::new("/proc"), group) {
+    let proc = Path::new("/proc");
+    while let Some(memory) = host_memory(proc) {
+        if let Some(kib) = excessive_kib(proc, memory, group) {
             return kib >> 10;
         }
+        tokio::time::sleep(memory.poll_interval()).await;
     }
+    std::future::pending().await
 }
 
-/// The memory of the group, if that is a quarter of the host's while little is available.
-fn excessive_kib(proc: &Path, group: u32) -> Option<u64> {
-    let host = fs::read_to_string(proc.join("meminfo")).ok()?;
-    let total = field(&host, "MemTotal:")?;
-    if field(&host, "MemAvailable:")? >= CODE_KIB.max(total / 10) {
+fn host_memory(proc: &Path) -> Option<Memory> {
+    let table = fs::read_to_string(proc.join("meminfo")).ok()?;
+    Some(Memory { total_kib: field(&table, "MemTotal:")?, available_kib: field(&table, "MemAvailable:")? })
+}
+
+/// The memory of the group, if it must be killed.
+fn excessive_kib(proc: &Path, memory: Memory, group: u32) -> Option<u64> {
+    if !memory.is_exhausted() {
         return None;
     }
     let is_process = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<u32>().is_ok();
     let statuses = fs::read_dir(proc).ok()?.flatten().filter(is_process);
     let statuses = statuses.filter_map(|process| fs::read_to_string(process.path().join("status")).ok());
     let members = statuses.filter(|status| field(status, "NSpgid:") == Some(group.into()));
-    Some(members.filter_map(|status| field(&status, "RssAnon:")).sum()).filter(|kib| *kib >= total / 4)
+    Some(members.filter_map(|status| field(&status, "RssAnon:")).sum()).filter(|kib| memory.is_exhausted_by(*kib))
 }
 
 fn field(table: &str, name: &str) -> Option<u64> {
@@ -62,7 +63,7 @@ mod tests {
         let verdicts = |available: u32| {
             let table = format!("MemTotal: 100000 kB\nMemAvailable: {available} kB\n");
             fs::write(proc.path().join("meminfo"), table).unwrap();
-            [7, 9].map(|group| excessive_kib(proc.path(), group))
+            [7, 9].map(|group| excessive_kib(proc.path(), host_memory(proc.path()).unwrap(), group))
         };
         assert_eq!(verdicts(25_000), [None, None]);
         assert_eq!(verdicts(24_000), [Some(30_000), None]);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::local::{Input, RunId};
 use agent_core::state::tables::Status;
-use agent_runtime::exhaustion::Observer;
+use agent_runtime::exhaustion;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -66,9 +66,8 @@ impl Runs {
 /// Repeats a probe until its result describes the target, and not a shortage of the agent.
 async fn conclusive(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     loop {
-        let observer = Observer::begin();
-        let outcome = contained(prober, spec).await;
-        if outcome.status == Status::Passing || !observer.saw_shortage() {
+        let is_failure = |outcome: &Outcome| outcome.status != Status::Passing;
+        if let Some(outcome) = exhaustion::observe(contained(prober, spec), is_failure).await {
             return outcome;
         }
         tokio::time::sleep(SHORTAGE_PAUSE).await;

@@ -1,0 +1,50 @@
+//! Decides when a script check is killed for using up the host's memory.
+
+use std::time::Duration;
+
+/// What counts as available includes the code of running programs, which takes about this much.
+const CODE_KIB: u64 = 24 << 10;
+
+/// How fast a process can fill memory: 2 GB a second.
+const FILL_KIB_PER_MS: u64 = 2_000;
+
+/// The host's memory, as the kernel reports it.
+#[derive(Clone, Copy, Debug)]
+pub struct Memory {
+    /// All memory that programs can use.
+    pub total_kib: u64,
+    /// The part that is free or can be reclaimed.
+    pub available_kib: u64,
+}
+
+impl Memory {
+    fn headroom_kib(self) -> Option<u64> {
+        self.available_kib.checked_sub(CODE_KIB.max(self.total_kib / 10))
+    }
+
+    /// Whether the kernel is about to evict the code of running programs.
+    pub fn is_exhausted(self) -> bool {
+        self.headroom_kib().is_none()
+    }
+
+    /// Whether a script of this size is a main cause of that.
+    pub fn is_exhausted_by(self, script_kib: u64) -> bool {
+        self.is_exhausted() && script_kib >= self.total_kib / 4
+    }
+
+    /// The time until the next measurement, in which a script cannot use much more than the headroom.
+    pub fn poll_interval(self) -> Duration {
+        Duration::from_millis((self.headroom_kib().unwrap_or(0) / FILL_KIB_PER_MS).clamp(10, 1_000))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_measured_more_often_as_it_runs_out() {
+        let interval = |available_kib| Memory { total_kib: 8_000_000, available_kib }.poll_interval().as_millis();
+        assert_eq!([7_000_000, 1_000_000, 810_000, 0].map(interval), [1_000, 100, 10, 10]);
+    }
+}
