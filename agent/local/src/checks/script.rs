@@ -5,6 +5,7 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use agent_core::health::spec::Outcome;
 use agent_core::health::text;
 use agent_core::state::tables::Status;
 use agent_runtime::process_group::ProcessGroup;
+use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
@@ -23,6 +25,10 @@ use super::{critical, script_memory};
 
 /// How long a killed group gets to let go of the output.
 const KILLED_GRACE: Duration = Duration::from_secs(1);
+
+/// The output of a script that was killed before it printed anything.
+pub(super) const KILLED: &str =
+    "the script was ended by SIGKILL, which the kernel sends when the host is out of memory";
 
 pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: usize) -> Outcome {
     let Some(program) = args.first() else { return critical("exec: no command".to_owned()) };
@@ -45,7 +51,11 @@ pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: 
     match ended {
         Ok(Ok(exit)) => {
             group.detach();
-            Outcome { status: status_of(exit.code()), output: printed(&tail, output_bytes_max) }
+            let mut output = printed(&tail, output_bytes_max);
+            if output.is_empty() && exit.signal() == Some(Signal::KILL.as_raw()) {
+                KILLED.clone_into(&mut output);
+            }
+            Outcome { status: status_of(exit.code()), output }
         }
         Ok(Err(error)) => critical(explain(program, &error)),
         Err(_) => {
