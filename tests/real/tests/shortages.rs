@@ -423,6 +423,7 @@ fn idle_connections_leave_descriptors_for_checks() {
 fn a_lack_of_open_files_fails_no_check() {
     let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-enable-local-script-checks", check]);
+    agent.wait_for_leadership();
     poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
     let mut connection = Connection::open(agent.address).expect("a connection");
     let mut checks = || connection.request("GET", "/v1/agent/checks", b"").expect("a response").text();
