@@ -69,7 +69,8 @@ impl World {
             let Some((life, store)) = host.life.as_ref().and_then(|life| Some((life, life.store()?))) else { continue };
             let index = store.snapshot().kv.get(WATCHED).map_or(0, |entry| entry.modify_index);
             // A host that lost its power tells nobody that it has forgotten their questions.
-            if index <= asleep.seen || life.number != asleep.life {
+            // A restarted server must not respond before it has caught up, because it may have returned newer data.
+            if index <= asleep.seen || life.number != asleep.life || store.is_behind() {
                 continue;
             }
             let since_ms = *asleep.overdue_since_ms.get_or_insert(life.ran_ms);
