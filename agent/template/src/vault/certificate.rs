@@ -24,7 +24,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub fn issued(response: &Json, settings: &VaultSettings) -> Result<(Value, Lease), VaultError> {
     let data = &response["data"];
     let pem = |json: &Json| json.as_str().map(|text| format!("{}\n", text.trim_end()));
-    let certificate = pem(&data["certificate"]).unwrap_or_default();
+    let certificate = first_certificate(data["certificate"].as_str().unwrap_or_default()).unwrap_or_default();
     let missing = || VaultError::Other("Vault's response contains no certificate".to_owned());
     let (from_ms, until_ms) = validity_of(&certificate).ok_or_else(missing)?;
     let mut chain: Vec<String> = data["ca_chain"].as_array().into_iter().flatten().filter_map(pem).collect();
@@ -37,6 +37,13 @@ pub fn issued(response: &Json, settings: &VaultSettings) -> Result<(Value, Lease
     let wait = before_expiry(Duration::from_millis(until_ms.saturating_sub(start_ms)), settings);
     let value = vault::certificate(&certificate, &pem(&data["private_key"]).unwrap_or_default(), &chain);
     Ok((value, Lease::Fixed(wait.max(INTERVAL_MIN))))
+}
+
+/// With `format=pem_bundle`, the private key and the CA are in the same field as the certificate.
+fn first_certificate(bundle: &str) -> Option<String> {
+    const END: &str = "-----END CERTIFICATE-----";
+    let block = &bundle[bundle.find("-----BEGIN CERTIFICATE-----")?..];
+    Some(format!("{}{END}\n", block.split_once(END)?.0))
 }
 
 /// The certificate in a file, unless it is due for replacement. The file must have exactly one leaf certificate and

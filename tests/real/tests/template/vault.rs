@@ -138,7 +138,9 @@ fn a_certificate_in_the_destination_is_reused() {
         }
         let files = ["dc1-server-consul-0.pem", "dc1-server-consul-0-key.pem", "consul-agent-ca.pem"];
         let [leaf, key, ca] = files.map(|name| fs::read_to_string(directory.path().join(name)).unwrap());
-        (200, json!({"data": {"certificate": leaf.trim(), "private_key": key.trim(), "issuing_ca": ca.trim()}}))
+        // As with `format=pem_bundle`.
+        let bundle = format!("{key}{leaf}{ca}");
+        (200, json!({"data": {"certificate": bundle.trim(), "private_key": key.trim(), "issuing_ca": ca.trim()}}))
     });
     let directory = tempfile::tempdir().unwrap();
     let render = |fields: &str| {
@@ -148,7 +150,7 @@ fn a_certificate_in_the_destination_is_reused() {
         fs::read_to_string(directory.path().join("out")).unwrap()
     };
     let issued = || vault.count(r#"PUT pki/issue/web t0ken {"common_name":"web"}"#);
-    render("{{ .Cert }}");
+    assert_eq!(render("{{ .Cert }}").matches("-----BEGIN").count(), 1);
     let first = render("{{ .CA }}{{ .Cert }}{{ .Key }}");
     assert_eq!((first.matches("-----BEGIN").count(), issued()), (3, 2), "a certificate without its key is not reused");
     assert_eq!((render("{{ .CA }}{{ .Cert }}{{ .Key }}"), issued()), (first, 2));
