@@ -8,7 +8,7 @@ use agent_compat::goflag::FlagSpec;
 
 use super::command::{BASE, Command, Failure, GROUP, Invocation};
 use super::options::Http;
-use super::table;
+use super::{table, terminal};
 
 const NODE_META: FlagSpec =
     FlagSpec::pair("node-meta", "Include only nodes with this metadata. May be given several times.").repeated();
@@ -83,7 +83,7 @@ fn datacenters(run: &mut Invocation) -> Result<(), Failure> {
     let answer = client.wait_for(client.api().catalog().datacenters());
     let answer = answer.map_err(|error| Failure::new(format!("Error listing datacenters: {error}")))?;
     for name in &answer {
-        run.line(name);
+        run.line(&terminal::item(name));
     }
     Ok(())
 }
@@ -143,10 +143,11 @@ fn services(run: &mut Invocation) -> Result<(), Failure> {
     }
     if run.flags.bool("tags") {
         let joined = |tags: &BTreeSet<String>| tags.iter().cloned().collect::<Vec<_>>().join(",");
-        let rows: Vec<_> = services.iter().map(|(name, tags)| (name.clone(), joined(tags))).collect();
+        let rows: Vec<_> =
+            services.iter().map(|(name, tags)| (terminal::item(name), terminal::item(&joined(tags)))).collect();
         run.line(&table::pairs(&rows));
     } else {
-        run.line(&services.into_keys().collect::<Vec<_>>().join("\n"));
+        run.line(&services.keys().map(|name| terminal::item(name)).collect::<Vec<_>>().join("\n"));
     }
     Ok(())
 }

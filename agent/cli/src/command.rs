@@ -4,6 +4,7 @@ use std::io::Write;
 
 use super::client::{Client, Reachability};
 use super::options::{self, Http};
+use super::terminal;
 use agent_compat::goflag::{FlagSpec, ParsedFlags};
 use serde_json::Value;
 
@@ -104,21 +105,25 @@ impl Invocation<'_> {
         Client::new(options::settings(&self.flags, self.variable).map_err(failed)?, self.reachability).map_err(failed)
     }
 
-    /// Writes a line to standard output.
+    /// Writes a line to standard output, with its control characters escaped.
     pub fn line(&mut self, line: &str) {
-        self.bytes(line.as_bytes());
-        self.bytes(b"\n");
+        self.data(format!("{}\n", terminal::text(line)).as_bytes());
     }
 
-    /// Writes bytes to standard output.
+    /// Writes text to standard output, with its control characters escaped.
     pub fn bytes(&mut self, bytes: &[u8]) {
+        self.data(terminal::text(&String::from_utf8_lossy(bytes)).as_bytes());
+    }
+
+    /// Writes bytes to standard output unchanged, such as a value that the user has requested.
+    pub fn data(&mut self, bytes: &[u8]) {
         // A reader that went away, as in `| head`, is no failure of the command.
         let _ = self.out.write_all(bytes);
     }
 
-    /// Writes a line to standard error.
+    /// Writes a line to standard error, with its control characters escaped.
     pub fn eprint_line(&mut self, line: &str) {
-        let _ = writeln!(self.err, "{line}");
+        let _ = writeln!(self.err, "{}", terminal::text(line));
     }
 
     /// Whether `-format` selects JSON instead of `pretty`, the default.

@@ -49,6 +49,7 @@ mod site_status;
 mod snapshot;
 pub mod table;
 mod template;
+pub mod terminal;
 mod version;
 mod watch;
 

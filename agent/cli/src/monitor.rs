@@ -45,10 +45,16 @@ pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
 /// Prints until the agent ends it, which is a failure, or a signal asks for the end.
 async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
-    let out = &mut run.out;
+    let (out, mut pending) = (&mut run.out, Vec::new());
     let printing = client.stream(call, |bytes| {
+        // A chunk may end within a character.
+        pending.extend_from_slice(bytes);
+        let incomplete = pending.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
+        let lines: Vec<u8> = pending.drain(..pending.len() - incomplete).collect();
         // The reader of a pipe may go away first; the next signal ends the command.
-        let _ = out.write_all(bytes).and_then(|()| out.flush());
+        let _ = out
+            .write_all(crate::terminal::text(&String::from_utf8_lossy(&lines)).as_bytes())
+            .and_then(|()| out.flush());
     });
     match signals.until_shutdown(printing).await {
         Err(_) => Ok(()),

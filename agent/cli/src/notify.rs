@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation, too_many};
 use crate::options::Http;
-use crate::table;
+use crate::{table, terminal};
 
 const NO_NOTIFIERS: &str = "No notifiers are configured. Add a notify block to the configuration of every server.";
 
@@ -78,7 +78,7 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn pretty(statuses: &[NotifierStatus]) -> String {
-    let row = |cells: &[&str]| cells.iter().map(|cell| printable(cell)).collect::<Vec<_>>();
+    let row = |cells: &[&str]| cells.iter().map(|cell| (*cell).to_owned()).collect::<Vec<_>>();
     let mut notifiers = vec![row(&["Notifier", "Plugin", "Alerts", "Queued", "Dropped", "Last error"])];
     let mut alerts = vec![row(&["Notifier", "Severity", "Since", "Alert"])];
     for status in statuses {
@@ -113,15 +113,10 @@ fn test(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(NO_NOTIFIERS));
     }
     for TestResult { name, server, error } in &results {
-        run.line(&printable(&match error {
+        run.line(&terminal::item(&match error {
             None => format!("{name}: server {server} delivered the test message"),
             Some(error) => format!("{name}: server {server} could not deliver the test message: {error}"),
         }));
     }
     if results.iter().all(|result| result.error.is_none()) { Ok(()) } else { Err(Failure::new("")) }
-}
-
-/// Check names and plugin errors must not be able to control the terminal.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }

@@ -1,8 +1,11 @@
 //! Formats text tables as Consul prints them.
 
+use crate::terminal;
+
 /// Columns as wide as their widest cell, two spaces between, nothing after the last.
 pub fn columns(rows: &[Vec<String>]) -> String {
-    let widths = widths(rows);
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| terminal::item(cell)).collect()).collect();
+    let widths = widths(&rows);
     let lines = rows.iter().map(|row| {
         let last = row.len().saturating_sub(1);
         let cells =

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::read;
 use crate::command::{Failure, Invocation, too_many};
-use crate::table;
+use crate::{table, terminal};
 
 /// `kv get`.
 pub fn get(run: &mut Invocation) -> Result<(), Failure> {
@@ -23,7 +23,7 @@ pub fn get(run: &mut Invocation) -> Result<(), Failure> {
     let key = key.strip_prefix('/').unwrap_or(&key).to_owned();
     if keys {
         for name in read(run, |kv| kv.keys(&key, run.flags.last("separator").unwrap_or("/")))? {
-            run.line(&name);
+            run.line(&terminal::item(&name));
         }
         return Ok(());
     }
@@ -43,13 +43,13 @@ fn print_entries(run: &mut Invocation, entries: &[KvEntry], recurse: bool) -> Re
                 run.line("");
             }
             let shown = detailed_entry(entry, &String::from_utf8_lossy(&value));
-            run.line(&shown);
+            run.data(format!("{shown}\n").as_bytes());
             continue;
         }
         if recurse {
-            run.bytes(format!("{}:", entry.key).as_bytes());
+            run.bytes(format!("{}:", terminal::item(&entry.key)).as_bytes());
         }
-        run.bytes(&value);
+        run.data(&value);
         run.line("");
     }
     Ok(())
@@ -59,10 +59,10 @@ fn detailed_entry(entry: &KvEntry, value: &str) -> String {
     let rows = [
         ("CreateIndex", entry.create_index.to_string()),
         ("Flags", entry.flags.to_string()),
-        ("Key", entry.key.clone()),
+        ("Key", terminal::item(&entry.key)),
         ("LockIndex", entry.lock_index.to_string()),
         ("ModifyIndex", entry.modify_index.to_string()),
-        ("Session", entry.session.as_deref().unwrap_or("-").to_owned()),
+        ("Session", terminal::item(entry.session.as_deref().unwrap_or("-"))),
         ("Value", value.to_owned()),
     ];
     table::pairs(&rows.map(|(name, value)| (name.to_owned(), value)))

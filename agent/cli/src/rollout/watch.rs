@@ -37,7 +37,7 @@ impl Screen {
         if self.is_terminal {
             // Moves up to the previous text and erases it. Line wrapping is off, so that the count is right.
             let up = "\x1b[A".repeat(self.shown.lines().count());
-            run.bytes(format!("{up}\r\x1b[J\x1b[?7l{text}\x1b[?7h\n").as_bytes());
+            run.data(format!("{up}\r\x1b[J\x1b[?7l{}\x1b[?7h\n", crate::terminal::text(&text)).as_bytes());
         } else {
             run.line(&text);
         }

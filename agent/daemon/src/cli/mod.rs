@@ -144,7 +144,7 @@ fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut 
     if !failure.message.is_empty() {
         let hint = if shell.hints && reachability.is_unreachable() { hint(shell.program) } else { String::new() };
         // As above: a closed standard error leaves the exit code alone.
-        let _ = writeln!(err, "{}{hint}", failure.message);
+        let _ = writeln!(err, "{}{hint}", agent_cli::terminal::text(&failure.message));
     }
     failure.code
 }

@@ -12,6 +12,7 @@ mod show;
 use agent_cli::command::{BASE, Command, Failure, GROUP, Invocation, too_many};
 use agent_cli::options::Http;
 use agent_cli::rollout;
+use agent_cli::terminal::item as printable;
 use agent_compat::goflag::FlagSpec;
 
 use directory::{Diagnostic, Directory};
@@ -118,13 +119,6 @@ fn argument(run: &Invocation, what: &str) -> Result<String, Failure> {
         [] | [_] => Err(Failure::new(format!("Missing {what} argument"))),
         words => Err(too_many(1, words.len())),
     }
-}
-
-/// Escapes the characters that would control a terminal or reorder its text.
-fn printable(text: &str) -> String {
-    let is_control =
-        |c: char| c.is_control() && c != '\t' || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    text.chars().map(|c| if is_control(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
 }
 
 fn count(number: usize, noun: &str) -> String {

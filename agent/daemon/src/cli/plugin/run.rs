@@ -196,7 +196,8 @@ fn render(
                 if !file.path.is_empty() {
                     call.line(&format!("==> {}", file.path));
                 }
-                call.line(&String::from_utf8_lossy(&file.content));
+                call.data(&file.content);
+                call.line("");
             }
         }
     }

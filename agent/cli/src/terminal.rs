@@ -1,0 +1,39 @@
+//! Escapes the characters with which names from other hosts could control the operator's terminal.
+
+/// Whether a character controls a terminal, or reorders the text that follows it.
+fn is_unsafe(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// The form of an escape is JSON's, so a JSON document keeps its meaning.
+fn escape(text: &str, is_kept: impl Fn(&str) -> bool) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for (at, character) in text.char_indices() {
+        match is_unsafe(character) && !is_kept(&text[at..]) {
+            true => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
+            false => escaped.push(character),
+        }
+    }
+    escaped
+}
+
+/// Escapes text, except its line breaks and tabs. All output of commands passes through this.
+pub fn text(text: &str) -> String {
+    escape(text, |rest| rest.starts_with(['\n', '\t']) || rest.starts_with("\r\n"))
+}
+
+/// Escapes one item of a listing, which must not start another line.
+pub fn item(text: &str) -> String {
+    escape(text, |rest| rest.starts_with('\t'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(text("ä\x1b[2J\r\u{9b}\u{202e}\tb\r\nc\n"), "ä\\u001b[2J\\u000d\\u009b\\u202e\tb\r\nc\n");
+        assert_eq!(item("web\nforged"), "web\\u000aforged");
+    }
+}
