@@ -44,6 +44,11 @@ impl Error {
         if let Error::Status { status, .. } = self { Some(*status) } else { None }
     }
 
+    /// Whether the request names a datacenter that the servers do not know, as opposed to one that is unreachable.
+    pub fn is_unknown_datacenter(&self) -> bool {
+        matches!(self, Error::Status { message, .. } if message.ends_with("No path to datacenter"))
+    }
+
     /// The cause, if the agent rejected the request.
     pub fn rejection(&self) -> Option<Rejection> {
         if let Error::Status { reason, .. } = self { Some(*reason) } else { None }

@@ -2,7 +2,7 @@
 //!
 //! [`Container`] is the Engine API's description. Each published port becomes an ordinary registration body, so all
 //! registrations share one decoder and validator. `SERVICE_80_NAME` applies only to port 80, and `SERVICE_NAME` to all
-//! ports. Unknown attributes become service metadata.
+//! ports. Unknown attributes become service metadata, except environment variables that look like credentials.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::local::ExternalSource;
+use crate::secret::{has_credentials, is_credential_name};
 
 /// How many digits of a container's id are shown.
 const SHOWN_DIGITS: usize = 12;
@@ -175,6 +176,8 @@ impl Container {
         if let Some(check) = self.check(&said, port) {
             service["Check"] = check;
         }
+        // Metadata is public, and the command or path of a check may contain a password.
+        said.retain(|name, _| !name.starts_with("check_"));
         ExternalSource::CONTAINERS.mark(&mut said, self.mark());
         service["Meta"] = said.into_iter().map(|(key, value)| (key, Value::from(value))).collect::<Map<_, _>>().into();
         Some(service)
@@ -183,6 +186,8 @@ impl Container {
     /// What labels and environment say about a port, by their names without `SERVICE_`; and whether its name is meant for it alone.
     fn said(&self, port: &str) -> (BTreeMap<String, String>, bool) {
         let env = self.config.env.iter().flatten().filter_map(|pair| pair.split_once('='));
+        // An application may have its own variables with this prefix, such as SERVICE_PASSWORD.
+        let env = env.filter(|(name, value)| is_setting(name) || !is_credential_name(name) && !has_credentials(value));
         let labels = self.config.labels.iter().flatten().map(|(name, value)| (name.as_str(), value.as_str()));
         let (mut of_all, mut of_port) = (BTreeMap::new(), BTreeMap::new());
         for (name, value) in env.chain(labels) {
@@ -212,10 +217,12 @@ impl Container {
         } else {
             format!("{address}:{}", port.port)
         };
+        // Without the slash, a path such as `@host/` would name another host.
+        let url = |scheme: &str, path: &str| format!("{scheme}://{at}/{}", path.strip_prefix('/').unwrap_or(path));
         let mut check = if let Some(path) = get("http") {
-            json!({"HTTP": format!("http://{at}{path}"), "Method": get("http_method").unwrap_or_default()})
+            json!({"HTTP": url("http", path), "Method": get("http_method").unwrap_or_default()})
         } else if let Some(path) = get("https") {
-            json!({"HTTP": format!("https://{at}{path}"), "Method": get("https_method").unwrap_or_default(),
+            json!({"HTTP": url("https", path), "Method": get("https_method").unwrap_or_default(),
                 "TLSSkipVerify": get("tls_skip_verify").is_some()})
         } else if let Some(command) = get("cmd") {
             json!({"DockerContainerID": self.id, "Args": ["/bin/sh", "-c", command]})
@@ -246,6 +253,13 @@ impl Container {
         }
         Some(check)
     }
+}
+
+/// Whether a variable configures the registration, and so does not become metadata.
+fn is_setting(variable: &str) -> bool {
+    let name = variable.trim_start_matches("SERVICE_").trim_start_matches(|one: char| one.is_ascii_digit());
+    let name = name.trim_start_matches('_').to_lowercase();
+    ["name", "id", "tags", "ignore"].contains(&name.as_str()) || name.starts_with("check_")
 }
 
 /// The digits of a container's id that are shown.
@@ -323,6 +337,17 @@ mod tests {
     }
 
     #[test]
+    fn credentials_and_checks_do_not_become_metadata() {
+        let env = ["SERVICE_PASSWORD=x", "SERVICE_80_API_KEY=x", "SERVICE_DB=pg://u:x@db", "SERVICE_REGION=eu"];
+        let env = [&env[..], &["SERVICE_HEALTH_CHECK_TOKEN=x", "SERVICE_80_TAGS=urlprefix-/ auth=basic"]].concat();
+        let labels = json!({"SERVICE_CHECK_CMD": "login -p x", "SERVICE_shard_key": "a"});
+        let found = container(&env, labels, json!({"80/tcp": published("8080")})).services(&rules());
+        let keys: Vec<_> = found[0]["Meta"].as_object().unwrap().keys().collect();
+        assert_eq!(keys, ["docker-container", "external-source", "region", "shard_key"]);
+        assert_eq!(found[0]["Tags"], json!(["urlprefix-/ auth=basic"]));
+    }
+
+    #[test]
     fn containers_in_the_hosts_network_have_the_ports_they_name() {
         let mut host = container(&[], json!({"SERVICE_NAME": "ssh"}), json!({}));
         assert_eq!(host.services(&rules()), Vec::<Value>::new(), "it is not published");
@@ -351,6 +376,7 @@ mod tests {
                 .clone()
         };
         assert_eq!(check("TCP", "true"), json!({"TCP": "10.0.0.7:8080", "Interval": "10s"}));
+        assert_eq!(check("HTTP", "@other/")["HTTP"], "http://10.0.0.7:8080/@other/");
         assert_eq!(check("TTL", "30s"), json!({"TTL": "30s"}));
         assert_eq!(check("SCRIPT", "nc $SERVICE_IP $SERVICE_PORT")["Args"][2], "nc 10.0.0.7 8080");
         assert_eq!(check("CMD", "/up")["DockerContainerID"], "0123456789abcdef");

@@ -12,7 +12,7 @@
 //! | Local agent | [`local`], [`health`], [`container`], [`discovery`], [`plugin`] |
 //! | Small hosts | [`pressure`], [`disk_space`], [`shortage`], [`crash_guard`] |
 //! | Cluster | [`gossip`], [`coordinate`], [`leader`], [`client`], [`level`], [`alert`] |
-//! | Security | [`acl`], [`ca`] |
+//! | Security | [`acl`], [`ca`], [`origin`], [`secret`] |
 //! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`] |
 //! | Migration | [`consul_snapshot`] |
 //!
@@ -64,12 +64,14 @@ pub mod leader;
 pub mod level;
 pub mod local;
 pub mod mesh;
+pub mod origin;
 pub mod overview;
 pub mod peering;
 pub mod plugin;
 pub mod pressure;
 pub mod query;
 pub mod replication;
+pub mod secret;
 pub mod shortage;
 pub mod split_mix;
 pub mod state;

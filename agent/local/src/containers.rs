@@ -13,6 +13,7 @@ use agent_cluster::acl::Secret;
 use agent_core::container::{Rules, mark};
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_core::local::{self, ExternalSource, Input, Refusal};
+use agent_core::origin::Origin;
 use agent_core::state::tables::{ServiceId, Status};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -96,7 +97,7 @@ impl Source {
         let mut specs = Vec::new();
         for service in &found {
             match decode_service(service, &Defaults::http()) {
-                Ok(spec) => specs.push(ServiceSpec { token: self.token.0.clone(), ..spec }),
+                Ok(spec) => specs.push(ServiceSpec { token: self.token.0.clone(), origin: Origin::Container, ..spec }),
                 Err(error) => tracing::warn!(container = mark(id), %error, "could not register a container's service"),
             }
         }
@@ -132,7 +133,7 @@ impl Source {
             self.local.send(Input::AddService { spec, source, replace_existing_checks: true })
         };
         let mut added = add(spec.clone()).await;
-        if let Err(LocalError::Refused(refusal @ Refusal::ScriptsDisabled(_))) = &added {
+        if let Err(LocalError::Refused(refusal @ (Refusal::ScriptsDisabled(_) | Refusal::NotPermitted(_)))) = &added {
             let why = refusal.to_string();
             added = add(ServiceSpec {
                 checks: spec.checks.into_iter().map(|check| not_run(check, &why)).collect(),
@@ -157,7 +158,7 @@ fn leave_out_odd_meta(service: &mut Value) {
 /// A check that may not run, in its place one that says why: nobody knows that the service is well.
 fn not_run(check: CheckSpec, why: &str) -> CheckSpec {
     match check.kind {
-        CheckKind::Script { .. } | CheckKind::Docker { .. } => CheckSpec {
+        CheckKind::Script { .. } | CheckKind::Docker { .. } | CheckKind::Http { .. } => CheckSpec {
             kind: CheckKind::Fixed,
             initial_status: Some(Status::Critical),
             notes: why.to_owned(),

@@ -351,7 +351,7 @@ mod tests {
 
     fn service(id: &str) -> ServiceSpec {
         let service = Service { id: id.into(), name: "web".into(), ..Service::default() };
-        ServiceSpec { service, checks: Vec::new(), token: String::new() }
+        ServiceSpec::new(service, Vec::new())
     }
 
     fn ttl(id: &str) -> Record {

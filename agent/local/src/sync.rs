@@ -71,6 +71,9 @@ impl From<LocalError> for ApiError {
             LocalError::Refused(Refusal::Denied(missing)) => {
                 ApiError::new(hyper::StatusCode::FORBIDDEN, missing.to_string())
             }
+            LocalError::Refused(Refusal::NotPermitted(denial)) => {
+                ApiError::new(hyper::StatusCode::FORBIDDEN, denial.to_string())
+            }
             // Consul has no such checks, so no client waits for its code.
             LocalError::Refused(Refusal::UnknownPlugin(_) | Refusal::PluginConfig { .. }) => {
                 ApiError::bad_request(error.to_string())

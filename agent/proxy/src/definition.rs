@@ -1,9 +1,11 @@
 //! A proxy's listeners and upstreams, derived from its service registration.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use agent_api::definition::Proxy;
 use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
+use agent_core::origin::{Author, Denial, Effect, Origin, Policy};
 use agent_runtime::dial::joined;
 use serde_json::Value;
 
@@ -35,6 +37,30 @@ pub struct Inbound {
     pub config: InboundSettings,
     /// The exposed paths in the registration.
     pub exposed: Vec<ExposedPath>,
+    /// The author of the registration.
+    pub origin: Origin,
+    /// Decides which ports may be exposed.
+    pub policy: Arc<Policy>,
+    /// Why the proxy must not forward to the local service, if it must not.
+    pub denial: Option<Denial>,
+}
+
+impl Inbound {
+    /// The paths of the registration, or else those of the config entries, each with the decision about its port.
+    pub(crate) fn paths<'a>(
+        &'a self,
+        service: &'a str,
+        central: &'a [ExposedPath],
+    ) -> impl Iterator<Item = (&'a ExposedPath, Result<(), Denial>)> {
+        // A config entry does not record its author, who may be a hub or have a token for only this service.
+        let (paths, origin) =
+            if self.exposed.is_empty() { (central, Origin::Hub) } else { (&self.exposed[..], self.origin) };
+        let own_port = self.local.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        paths.iter().map(move |path| match own_port == Some(path.local_port) {
+            true => (path, Ok(())),
+            false => (path, self.policy.authorize(Author { origin, service }, Effect::ExposePort(path.local_port))),
+        })
+    }
 }
 
 /// A service that the proxied service connects to.
@@ -94,6 +120,9 @@ impl ProxySpec {
                 local,
                 config: InboundSettings::read(&config),
                 exposed: ExposedPath::read_all(&proxy.expose.clone().into()),
+                // A separate process has no permissions beyond those of the operator who starts it for this registration.
+                origin: Origin::File,
+                ..Inbound::default()
             }),
             upstreams: upstreams
                 .map(|upstream| Upstream {
@@ -126,7 +155,8 @@ mod tests {
                 listen: "0.0.0.0:9000".to_owned(),
                 local: "[::1]:80".to_owned(),
                 config: InboundSettings { max_connections: Some(3), ..InboundSettings::default() },
-                exposed: Vec::new(),
+                origin: Origin::File,
+                ..Inbound::default()
             }),
             upstreams: vec![Upstream { service, datacenter, listen, config, ..Upstream::default() }],
         };

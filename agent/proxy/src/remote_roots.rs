@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use agent_api::Error;
 use agent_core::mesh::authority::SpiffeId;
 use agent_tls::mesh::MeshRoots;
 use tokio::time::Instant;
@@ -35,7 +36,8 @@ impl RemoteRoots {
         RemoteRoots { source, cache: Mutex::default() }
     }
 
-    /// The mesh to which an unverified name claims to belong. During an outage, the cached roots apply.
+    /// The mesh to which an unverified name claims to belong. During an outage, the cached roots apply,
+    /// but not after the removal of a site.
     pub async fn mesh_of(&self, claimed: &SpiffeId) -> Result<Arc<RemoteMesh>, String> {
         let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
         let cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
@@ -45,7 +47,11 @@ impl RemoteRoots {
         let mesh = match self.fetch(claimed).await {
             Ok(mesh) => Arc::new(mesh),
             Err(error) => {
+                if error.is_unknown_datacenter() {
+                    self.cache.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+                }
                 return cached
+                    .filter(|_| !error.is_unknown_datacenter())
                     .ok_or_else(|| format!("could not fetch the CA roots of {}: {error}", claimed.trust_domain));
             }
         };
@@ -58,9 +64,13 @@ impl RemoteRoots {
     }
 
     /// Peers are identified by their trust domains, and datacenters by their names.
-    async fn fetch(&self, claimed: &SpiffeId) -> Result<RemoteMesh, String> {
+    async fn fetch(&self, claimed: &SpiffeId) -> Result<RemoteMesh, Error> {
         let peer = self.source.peer_of(&claimed.trust_domain).await?.unwrap_or_default();
         let roots = self.source.roots_of(crate::target(&claimed.datacenter, &peer)).await?;
-        Ok(RemoteMesh { roots: MeshRoots::new(roots.iter().map(String::as_str))?, peer, fetched: Instant::now() })
+        Ok(RemoteMesh {
+            roots: MeshRoots::new(roots.iter().map(String::as_str)).map_err(Error::Decode)?,
+            peer,
+            fetched: Instant::now(),
+        })
     }
 }

@@ -88,16 +88,17 @@ impl Sidecar {
 
     fn apply(&mut self, spec: &ProxySpec, central_paths: &[ExposedPath]) {
         let mut wanted = Vec::new();
-        match &spec.inbound {
+        let inbound = spec.inbound.as_ref().filter(|inbound| {
+            let Some(denial) = &inbound.denial else { return true };
+            tracing::error!(service = spec.service, error = %denial, "the proxy is not accepting inbound connections");
+            false
+        });
+        match inbound {
             Some(inbound) => wanted.push((inbound.listen.clone(), Role::Inbound(self.inbound_proxy(inbound)))),
             None => self.inbound = None,
         }
         wanted.extend(spec.upstreams.iter().map(|upstream| (upstream.listen.clone(), self.upstream(upstream))));
-        if let Some(inbound) = &spec.inbound {
-            wanted.extend(
-                self.exposed(inbound, if inbound.exposed.is_empty() { central_paths } else { &inbound.exposed }),
-            );
-        }
+        wanted.extend(inbound.into_iter().flat_map(|inbound| self.exposed(inbound, central_paths)));
         let mut before = std::mem::take(&mut self.listeners);
         for (address, role) in wanted {
             if self.listeners.contains_key(&address) {
@@ -126,7 +127,9 @@ impl Sidecar {
     fn inbound_proxy(&mut self, inbound: &Inbound) -> Arc<InboundProxy> {
         let address = || Arc::new(PlainAddress(self.context.host.env.clone(), inbound.local.clone()));
         let proxy = match &self.inbound {
-            Some((known, proxy)) if known == inbound => return Arc::clone(proxy),
+            Some((known, proxy)) if (&known.local, known.config) == (&inbound.local, inbound.config) => {
+                return Arc::clone(proxy);
+            }
             Some((_, proxy)) => Arc::clone(proxy),
             None => InboundProxy::start(&self.context, address()),
         };
@@ -143,13 +146,17 @@ impl Sidecar {
     }
 
     /// Exposed paths listen on the host of the inbound listener.
-    fn exposed(&self, inbound: &Inbound, paths: &[ExposedPath]) -> Vec<(String, Role)> {
+    fn exposed(&self, inbound: &Inbound, central_paths: &[ExposedPath]) -> Vec<(String, Role)> {
         let [bind, local] =
             [&inbound.listen, &inbound.local].map(|address| address.rsplit_once(':').unwrap_or_default().0);
         let local = local.trim_matches(['[', ']']);
         let mut by_address: BTreeMap<String, Vec<ExposedPath>> = BTreeMap::new();
-        for path in paths {
-            by_address.entry(format!("{bind}:{}", path.listener_port)).or_default().push(path.clone());
+        let service = &self.context.service;
+        for (path, decision) in inbound.paths(service, central_paths) {
+            match decision {
+                Ok(()) => by_address.entry(format!("{bind}:{}", path.listener_port)).or_default().push(path.clone()),
+                Err(error) => tracing::warn!(service, path = path.path, %error, "the proxy does not expose a path"),
+            }
         }
         let role = |(address, paths): (String, Vec<ExposedPath>)| match self.role_at(&address) {
             Some(Role::Exposed(known)) if known.paths == paths && known.host == local => {

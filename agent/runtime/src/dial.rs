@@ -1,7 +1,7 @@
 //! Opens TCP connections to `HOST:PORT` addresses.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -31,6 +31,47 @@ pub async fn connect(env: &Env, address: &str, limit: Duration) -> Result<Box<dy
     };
     let connected = timeout(limit, connecting).await;
     connected.map_err(|_| "the connection timed out".to_owned())?.map_err(|error| format!("{address}: {error}"))
+}
+
+/// Whether connections to an address stay on this host. In doubt, they do.
+pub fn is_local(address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    address.is_loopback()
+        || !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+}
+
+/// Why a connection to a closed port of this host was not opened.
+pub fn closed_port(port: u16) -> String {
+    format!(
+        "port {port} of this host belongs to the agent's API or to another service of the mesh: add it to shared_ports \
+         to allow the connection"
+    )
+}
+
+/// As [`connect`]. If the port `is_closed`, only addresses of other hosts are tried.
+///
+/// # Errors
+/// As [`connect`], or the port is closed.
+pub async fn connect_unless_closed(
+    env: &Env,
+    (host, port): (&str, u16),
+    is_closed: bool,
+    limit: Duration,
+) -> Result<Box<dyn Stream>, String> {
+    if !is_closed {
+        return connect(env, &joined(host, port), limit).await;
+    }
+    let connecting = async {
+        let mut addresses = env.network.look_up(host, port).await?;
+        addresses.retain(|address| !is_local(address.ip()));
+        if addresses.is_empty() {
+            Err(io::Error::other(closed_port(port)))
+        } else {
+            connect_to_any(env, &addresses).await
+        }
+    };
+    let connected = timeout(limit, connecting).await.map_err(|_| "the connection timed out".to_owned())?;
+    connected.map_err(|error| format!("{}: {error}", joined(host, port)))
 }
 
 /// Tries each address of a host: `localhost` often resolves to an IPv6 address on which the server does not listen.

@@ -26,6 +26,8 @@ pub struct PluginTemplate {
     pub subject: String,
     /// The input of the plugin.
     pub request: RenderRequest,
+    /// Whether errors must not quote values.
+    pub hides_values: bool,
 }
 
 /// The files that a plugin rendered, or its error.

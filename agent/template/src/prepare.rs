@@ -90,7 +90,13 @@ fn by_plugin(
     };
     let (config, template) = (settings.config.clone(), contents(settings)?);
     let request = RenderRequest { config, template, node, datacenter };
-    Ok(PluginTemplate { place, plugin, subject: settings.destination.clone(), request })
+    Ok(PluginTemplate {
+        place,
+        plugin,
+        subject: settings.destination.clone(),
+        request,
+        hides_values: settings.options.hides_values,
+    })
 }
 
 /// The text of a template, from its file or the configuration.

@@ -392,6 +392,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
                 .collect(),
             sandbox: text(block.text("sandbox_path")?),
             has_vault: defaults.has_vault,
+            hides_values: false,
             destination,
         },
         is_confined: false,

@@ -55,6 +55,12 @@ pub enum LoadError {
          in plugin_trust"
     )]
     Precompiled,
+    /// The file has native code, but its name does not say so.
+    #[error(
+        "the file contains native code, which runs outside the sandbox, but its name does not end in .cwasm: use the \
+         WebAssembly file, or rename this one if you trust its author"
+    )]
+    Misnamed,
     /// It was compiled ahead for another processor, another version of the agent, or is damaged. Says which.
     #[error(
         "the precompiled plugin is incompatible with this agent ({0}): recompile it for this CPU with this version of `lictor plugin compile`"

@@ -1,6 +1,6 @@
 //! A plugin's permissions, parsed from its `allow` block. Parse errors include a valid example.
 //!
-//! Grants are allowlists: anything not listed is denied. This module performs no I/O.
+//! Grants are allowlists: anything not listed is denied.
 
 mod network;
 mod url;
@@ -38,6 +38,8 @@ pub struct Grants {
     pub system: bool,
     /// Whether the plugin may keep state between runs.
     pub state: bool,
+    /// The ports of this host to which the plugin must not connect, although a grant covers them.
+    pub closed_ports: Vec<u16>,
 }
 
 impl Grants {
@@ -47,8 +49,20 @@ impl Grants {
         fn within<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))
         }
-        let Grants { network, urls, directories, environment, icmp, multicast, serial, unix, disks, system, state } =
-            self;
+        let Grants {
+            network,
+            urls,
+            directories,
+            environment,
+            icmp,
+            multicast,
+            serial,
+            unix,
+            disks,
+            system,
+            state,
+            closed_ports: _,
+        } = self;
         let keys = [
             ("network", within(network, &limit.network, NetworkGrant::covers)),
             ("urls", within(urls, &limit.urls, UrlGrant::covers)),
@@ -63,6 +77,11 @@ impl Grants {
             ("state", !state || limit.state),
         ];
         keys.into_iter().find(|(_, is_within)| !is_within).map(|(key, _)| key)
+    }
+
+    /// Whether `to` is a closed port of this host.
+    pub(crate) fn is_closed(&self, to: SocketAddr) -> bool {
+        self.closed_ports.contains(&to.port()) && agent_runtime::dial::is_local(to.ip())
     }
 
     /// Whether an address or subnet in `allow.network` contains `to`.

@@ -166,6 +166,19 @@ impl Host {
         }
     }
 
+    /// Whether a file's name declares native code. An operator expects any other file to run in the sandbox.
+    pub fn may_be_native(path: &std::path::Path) -> bool {
+        path.extension().is_some_and(|extension| extension == "cwasm")
+    }
+
+    /// Rejects native code in a file whose name does not declare it.
+    ///
+    /// # Errors
+    /// [`LoadError::Misnamed`].
+    pub fn check_file_name(path: &std::path::Path, file: &[u8]) -> Result<(), LoadError> {
+        if Host::is_compiled(file) && !Host::may_be_native(path) { Err(LoadError::Misnamed) } else { Ok(()) }
+    }
+
     /// Whether a file is one that was compiled ahead (`.cwasm`), by its first bytes.
     pub fn is_compiled(file: &[u8]) -> bool {
         Engine::detect_precompiled(file) == Some(wasmtime::Precompiled::Component)

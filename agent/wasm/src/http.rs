@@ -172,6 +172,9 @@ async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result
 /// Why a request to `host` must not go to this address. Network grants, where there are any, decide alone; otherwise addresses that mean this
 /// host or its cloud's metadata are only for URLs that name them.
 fn refused(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
+    if grants.is_closed(address) {
+        return Some(crate::sockets::CLOSED);
+    }
     if !grants.network.is_empty() {
         return (!grants.network_allows_resolved(host, address)).then_some("is not within allow.network");
     }

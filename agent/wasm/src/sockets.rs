@@ -22,6 +22,9 @@ pub(crate) const ADDRESSES_MAX: usize = 64;
 /// Names that a run may look up. Half of what may be looked up at a time in the process, so that one run does not keep all others waiting.
 pub(crate) const NAMES_MAX: u32 = 16;
 
+/// Why a connection to a closed port is denied.
+pub(crate) const CLOSED: &str = "is the agent's own API and is not listed in shared_ports";
+
 /// Counts what a run opens.
 #[derive(Debug)]
 pub(crate) struct SocketCount {
@@ -88,6 +91,10 @@ pub(crate) fn allowed(
             (address.port() == 0 && address.ip().is_unspecified(), "bind a socket to")
         }
         SocketAddrUse::TcpListen | SocketAddrUse::TcpAccept => (false, "listen on"),
+        SocketAddrUse::TcpConnect if grants.is_closed(address) => {
+            denials.add(|| format!("was not allowed to connect to {address}, which {CLOSED}"));
+            return false;
+        }
         SocketAddrUse::TcpConnect => (names.is_granted(grants, address), "connect to"),
         SocketAddrUse::UdpSend => (names.is_granted(grants, address), "send to"),
         // What comes from elsewhere is nobody's fault but the sender's: it is dropped without a word.

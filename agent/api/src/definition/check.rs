@@ -246,8 +246,8 @@ impl RawCheck {
             deregister_critical_service_after_ms: floor(milliseconds(self.deregister_after), DEREGISTER_MS_MIN),
             output_bytes_max: usize::try_from(self.output_size_max).unwrap_or(0),
             token: self.token.clone(),
-            without_agent_tls: false,
             kind: self.kind(),
+            ..CheckSpec::default()
         })
     }
 

@@ -102,4 +102,6 @@ fn invalid(reason: impl Into<String>) -> DecodeError {
 #[cfg(test)]
 mod audit_tests;
 #[cfg(test)]
+mod origin_tests;
+#[cfg(test)]
 mod tests;

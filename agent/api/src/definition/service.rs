@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use agent_compat::go::error_list;
 use agent_core::health::fields::{decode_meta, tag_own_address};
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
+use agent_core::origin::Origin;
 use agent_core::state::catalog::Listeners;
 use agent_core::state::tables::{Service, ServiceAddress, Weights};
 use serde_json::Value;
@@ -48,7 +49,7 @@ pub fn decode_service(value: &Value, defaults: &Defaults) -> Result<ServiceSpec,
     let token = fields.string("Token")?;
     raw.validate()?;
     let (service, checks) = raw.into_records()?;
-    Ok(ServiceSpec { checks: name_checks(checks, &service), service, token })
+    Ok(ServiceSpec { checks: name_checks(checks, &service), service, token, origin: Origin::Token })
 }
 
 /// A service as written: right in shape, not judged yet.

@@ -103,5 +103,5 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
         empty if empty.is_empty() => service.token.clone(),
         own => own,
     };
-    Ok(Some(ServiceSpec { checks: name_checks(checks, &own), service: own, token }))
+    Ok(Some(ServiceSpec { checks: name_checks(checks, &own), service: own, token, origin: service.origin }))
 }

@@ -84,7 +84,8 @@ impl Handler {
     pub fn name(&self) -> String {
         match self {
             Handler::Script(script) => script.args.join(" "),
-            Handler::Http(target) => target.url.clone(),
+            // The path of a webhook is its secret.
+            Handler::Http(target) => agent_core::secret::url_origin(&target.url),
         }
     }
 }

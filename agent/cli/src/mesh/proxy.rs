@@ -5,6 +5,7 @@ use std::sync::Arc;
 use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
+use agent_core::origin::{Policy, PortRanges};
 use agent_proxy::{Host, HttpSource, Inbound, ProxySpec, Upstream};
 use agent_runtime::env::{Env, SystemClock};
 use agent_runtime::telemetry::{Level, LogOptions, LogStream};
@@ -45,6 +46,13 @@ pub const COMMANDS: &[Command] = &[Command {
         ),
         FlagSpec::value("service", "string", "Name of the service that the proxy represents."),
         FlagSpec::value("service-addr", "string", "Address of the local service."),
+        FlagSpec::value(
+            "shared-port",
+            "port",
+            "A local port or range that Expose paths of config entries may name, besides the service's own. May be \
+            given several times.",
+        )
+        .repeated(),
         FlagSpec::value("sidecar-for", "string", "Run as the registered sidecar proxy of the service with this ID."),
         FlagSpec::value(
             "upstream",
@@ -147,7 +155,12 @@ fn registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value>, Fai
 
 fn proxy(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
-    let what = wanted(run, &client)?;
+    let mut what = wanted(run, &client)?;
+    let shared_ports =
+        PortRanges::parse(run.flags.all("shared-port")).map_err(|error| wrong(format!("-shared-port: {error}")))?;
+    if let Some(inbound) = &mut what.inbound {
+        inbound.policy = Arc::new(Policy { shared_ports, ..Policy::default() });
+    }
     let registration = registration(run, &what)?;
     let level = run.flags.last("log-level").filter(|level| !level.is_empty()).unwrap_or("info");
     let level = Level::parse(level).ok_or_else(|| wrong(format!("{level:?} is not a valid log level")))?;

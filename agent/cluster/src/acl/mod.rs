@@ -29,10 +29,11 @@ use tokio::sync::watch;
 use cache::ResolvedTokens;
 
 pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
+pub use agent_core::secret::Secret;
 pub use agent_http::message::authorize::{DENIED, TokenPermissions, UnknownToken};
 pub use delegation::{is_delegated, is_from_site};
 pub use remote::Primary;
-pub use tokens::{AgentTokens, Secret, TokenUse};
+pub use tokens::{AgentTokens, TokenUse};
 
 /// How long a request waits for a just upgraded server to learn whether its datacenter was left open.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -140,6 +141,11 @@ pub struct AccessControl {
 }
 
 impl AccessControl {
+    /// The name of this agent's node.
+    pub fn node(&self) -> &str {
+        &self.node
+    }
+
     /// Creates the resolver of `node`. `set` holds the tokens previously set through the API, and `kept_bytes_max`
     /// bounds the cache.
     pub fn new(

@@ -1,9 +1,10 @@
 //! The agent's own tokens, set in the configuration or through the API.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
 
+use agent_core::secret::Secret;
 use agent_runtime::mirrored;
 use serde_json::{Map, Value};
 
@@ -38,16 +39,6 @@ impl TokenUse {
     /// Parses a token name, including Consul's legacy names.
     pub fn parse(word: &str) -> Option<TokenUse> {
         WORDS.iter().find(|(_, words)| words.contains(&word)).map(|(wanted, _)| *wanted)
-    }
-}
-
-/// A secret, which no log shows.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Secret(pub String);
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_empty() { "none" } else { "hidden" })
     }
 }
 

@@ -132,6 +132,7 @@ impl<'a> Writer<'a> {
             | Input::AliasNode { .. }
             | Input::Adjust { .. }
             | Input::Plugins(_)
+            | Input::Policy(_)
             | Input::ClusterSize(_)
             | Input::ServersChanged
             | Input::RemoteView(_)

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::record::Record;
 use crate::leader::reconcile::SERVER_SERVICE;
 use crate::level::ACLS;
-use crate::state::tables::{Collection, Document, DocumentOp};
+use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Command, State};
 
 /// The setting that records the creation of the bootstrap token.
@@ -22,6 +22,17 @@ pub(crate) const UPGRADE_ID: &str = "acl-upgrade";
 #[must_use]
 pub fn is_bootstrapped(state: &State) -> bool {
     state.document(Collection::Setting, BOOTSTRAP_ID).value.is_some()
+}
+
+/// The index at which `acl bootstrap` became unavailable; `None` while any caller can run it. A site whose hub has
+/// created a token has an administrator, although it was never bootstrapped.
+#[must_use]
+pub fn bootstrap_closed_at(state: &State) -> Option<Index> {
+    if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_ID).value {
+        return Some(marker.modify_index);
+    }
+    let tokens = state.document_list(Collection::AclToken).value;
+    tokens.iter().map(|token| token.create_index).min().filter(|_| !is_left_open(state))
 }
 
 /// Whether the datacenter was open when it was upgraded, and has not been bootstrapped since.

@@ -7,10 +7,8 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::filter::{Family, Filter, FilterError};
+use crate::secret::HIDDEN;
 use crate::state::tables::Check;
-
-/// Replaces a secret in an error message.
-const HIDDEN: &str = "<hidden>";
 
 /// Shorter values occur in ordinary words, so they are hidden only if their key marks them as credentials.
 const SECRET_BYTES_MIN: usize = 6;

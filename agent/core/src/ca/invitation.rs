@@ -27,6 +27,13 @@ const CHECK_BYTES: usize = 4;
 /// Servers that are named at most: a new agent needs one that answers.
 pub const SERVERS_MAX: usize = 5;
 
+/// Whether a join address is meant as an invitation, even a damaged one. Such text must never be logged.
+pub fn is_meant(text: &str) -> bool {
+    // A host name that ends this way is followed by a port.
+    let is_secret = |(_, rest): (&str, &str)| rest.trim().parse::<u16>().is_err();
+    text.to_ascii_lowercase().split_once("invitation:").is_some_and(is_secret)
+}
+
 /// Where one server is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerEndpoint {
@@ -148,12 +155,13 @@ impl Invitation {
         }
     }
 
-    /// Reads a line; blanks and line breaks in it don't count, for terminals put them there.
+    /// Parses a line. Whitespace and quotation marks are ignored, because terminals and pasting add them.
     ///
     /// # Errors
     /// What is wrong with it, and what to do.
     pub fn parse(line: &str) -> Result<Invitation, String> {
-        let line: String = line.chars().filter(|letter| !letter.is_whitespace()).collect();
+        let line: String =
+            line.chars().filter(|letter| !letter.is_whitespace() && !"\"'`“”‘’".contains(*letter)).collect();
         let incomplete = "the invitation is truncated or corrupted: copy the whole line that `lictor invite` printed";
         let digits = line.strip_prefix(PREFIX).ok_or_else(|| format!("an invitation must start with {PREFIX}"))?;
         let bytes = URL_SAFE_NO_PAD.decode(digits).map_err(|_| incomplete)?;
@@ -216,6 +224,8 @@ mod tests {
             let refused = Invitation::parse(&line[..length]).unwrap_err();
             assert!(refused.contains("truncated"), "{length}: {refused}");
         }
+        assert_eq!(Invitation::parse(&format!("\"{line}\"")), Ok(invitation()));
+        assert!(is_meant(&format!("KEY='{}", &line[3..])) && !is_meant("my-invitation:8301"));
         assert!(Invitation::parse("10.0.0.1").unwrap_err().contains("must start with"));
     }
 

@@ -5,6 +5,8 @@ use serde_json::Value;
 use crate::health::spec::{CheckKind, CheckSpec};
 use crate::interpolation::{Fault, fill};
 use crate::local::{LocalCheck, Source};
+use crate::origin::Origin;
+use crate::secret::reference::{self, Part};
 use crate::state::tables::Service;
 
 /// Separates a service's ID from the number of an attached check.
@@ -39,6 +41,7 @@ impl CheckTemplate {
             id: format!("{}{ID_INFIX}{number}", service.id),
             name: if spec.name.is_empty() { format!("Service '{}' check", service.name) } else { spec.name.clone() },
             service_id: service.id.clone(),
+            origin: Origin::Discoverer,
             kind: substitute(&spec.kind, &service.address, service.port).expect("`new` validated the template"),
             ..spec.clone()
         }
@@ -91,7 +94,16 @@ fn substitute_json(value: &mut Value, address: &str, port: u16) -> Result<(), St
     Ok(())
 }
 
+/// References to secrets stay, because they are resolved for each run.
 fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, String> {
+    let substitute = |part| match part {
+        Part::Text(text) => substitute_variables(text, address, port),
+        Part::Reference(name) => Ok(reference::to(name)),
+    };
+    reference::parts(template).into_iter().map(substitute).collect()
+}
+
+fn substitute_variables(template: &str, address: &str, port: u16) -> Result<String, String> {
     // An IPv6 address needs brackets before a port and in a URL.
     let template = match address.contains(':') {
         true => template.replace("${address}:", "[${address}]:").replace("//${address}", "//[${address}]"),

@@ -7,6 +7,7 @@ use super::{Policy, Rejection, check, owner, services};
 use crate::Instant;
 use crate::health::spec::ServiceSpec;
 use crate::local::{Input, LocalView, Source};
+use crate::origin::Origin;
 use crate::plugin::discovery::DiscoveredService;
 use crate::state::tables::{Service, ServiceId, fold};
 
@@ -111,7 +112,8 @@ fn changes(
     }
     for (id, service) in wanted {
         let checks = policy.checks.iter().zip(1..).map(|(template, number)| template.attach(&service, number));
-        let spec = ServiceSpec { checks: checks.collect(), service, token: token.to_owned() };
+        let spec =
+            ServiceSpec { checks: checks.collect(), service, token: token.to_owned(), origin: Origin::Discoverer };
         let mut stale = attached.remove(id.as_str()).unwrap_or_default();
         stale.retain(|known| spec.checks.iter().all(|check| check.id != **known));
         changes.extend(stale.into_iter().map(|check| change(&id, Input::RemoveCheck { id: check.clone() })));

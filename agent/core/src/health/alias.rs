@@ -15,6 +15,7 @@ pub fn evaluate<'a>(
     node: &str,
     service_id: &str,
     service_exists: bool,
+    copies_output: bool,
     checks: impl Iterator<Item = &'a Check>,
 ) -> Outcome {
     if !service_id.is_empty() && !service_exists {
@@ -30,7 +31,8 @@ pub fn evaluate<'a>(
     let output = match worst {
         None => "No checks found.".to_owned(),
         Some(Check { status: Status::Passing, .. }) => "All checks passing.".to_owned(),
-        Some(check) => format!("Aliased check {:?} failing: {}", check.name, check.output),
+        Some(check) if copies_output => format!("Aliased check {:?} failing: {}", check.name, check.output),
+        Some(check) => format!("Aliased check {:?} failing", check.name),
     };
     Outcome { status: worst.map_or(Status::Passing, |worst| worst.status), output }
 }
@@ -71,7 +73,7 @@ mod tests {
             ("nosvc", false, Status::Critical, "Service nosvc could not be found on node n1"),
         ];
         for (service, exists, status, output) in cases {
-            let outcome = evaluate("a", "n1", service, exists, checks.iter());
+            let outcome = evaluate("a", "n1", service, exists, true, checks.iter());
             assert_eq!(outcome, Outcome { status, output: output.into() }, "{service}");
         }
     }
@@ -80,13 +82,13 @@ mod tests {
     fn nothing_to_mirror_passes_and_says_so() {
         let checks = [check("db", "db", Status::Critical)];
         let expected = Outcome { status: Status::Passing, output: "No checks found.".into() };
-        assert_eq!(evaluate("a", "n1", "bare", true, checks.iter()), expected);
+        assert_eq!(evaluate("a", "n1", "bare", true, true, checks.iter()), expected);
     }
 
     #[test]
     fn two_aliases_of_a_node_do_not_hold_each_other_down() {
         let mirror = |id: &str| Check { kind: KIND.into(), ..check(id, "", Status::Critical) };
         let checks = [mirror("a"), mirror("b")];
-        assert_eq!(evaluate("a", "n1", "", true, checks.iter()).status, Status::Passing);
+        assert_eq!(evaluate("a", "n1", "", true, true, checks.iter()).status, Status::Passing);
     }
 }

@@ -4,9 +4,11 @@
 //! checks.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::origin::{Origin, Permit};
 use crate::state::tables::{CheckId, Service, ServiceId, Status};
 
 /// TLS options of a check that opens a connection.
@@ -131,7 +133,7 @@ impl CheckKind {
 /// One check as defined. Defaults (ids, floors, timeouts) are already filled in.
 ///
 /// Persisted as JSON: a field that a file does not have yet gets its default.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CheckSpec {
     /// Unique on this agent.
@@ -162,9 +164,19 @@ pub struct CheckSpec {
     pub output_bytes_max: usize,
     /// ACL token to sync with, empty for the agent's.
     pub token: String,
-    /// Whether the check must not present the agent's certificate, despite `enable_agent_tls_for_checks`.
+    /// The author.
+    pub origin: Origin,
+    /// The limits of one run, which are derived from the origin when the run starts.
     #[serde(skip)]
-    pub without_agent_tls: bool,
+    pub permit: Permit,
+}
+
+/// Omits the token and the parameters, which may contain credentials.
+impl fmt::Debug for CheckSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let CheckSpec { id, service_id, kind, origin, .. } = self;
+        write!(f, "{} check {id:?} of service {service_id:?} from {origin:?}", kind.as_str())
+    }
 }
 
 impl CheckSpec {
@@ -175,7 +187,7 @@ impl CheckSpec {
 }
 
 /// One service as defined, with its checks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
     /// The record it becomes in the catalog; node and indexes are filled in later.
     pub service: Service,
@@ -183,6 +195,24 @@ pub struct ServiceSpec {
     pub checks: Vec<CheckSpec>,
     /// ACL token to sync with, empty for the agent's.
     pub token: String,
+    /// The author, also of its checks.
+    #[serde(default)]
+    pub origin: Origin,
+}
+
+impl ServiceSpec {
+    /// A service without a token, from an API caller.
+    pub fn new(service: Service, checks: Vec<CheckSpec>) -> Self {
+        ServiceSpec { service, checks, token: String::new(), origin: Origin::Token }
+    }
+}
+
+/// Omits the token.
+impl fmt::Debug for ServiceSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ServiceSpec { service, checks, origin, token: _ } = self;
+        write!(f, "{service:?} with {checks:?} from {origin:?}")
+    }
 }
 
 /// The result of one probe.

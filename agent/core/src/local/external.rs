@@ -46,11 +46,11 @@ impl ExternalSource {
 }
 
 impl LocalView {
-    /// Whether the service is already registered with the same fields and token. Checks are not compared.
+    /// Whether the service is already registered with the same fields, token and origin. Checks are not compared.
     pub fn has_service(&self, spec: &ServiceSpec) -> bool {
         self.services.get(&spec.service.id).is_some_and(|known| {
             let Service { node, create_index, modify_index, .. } = known.service.clone();
-            known.token == spec.token
+            (&known.token, known.origin) == (&spec.token, spec.origin)
                 && known.service == Service { node, create_index, modify_index, ..spec.service.clone() }
         })
     }

@@ -12,6 +12,7 @@ use super::machine::Local;
 use super::view::Source;
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use crate::origin::Origin;
 use crate::state::tables::CheckId;
 
 /// The checks that are run again start at random times within this period.
@@ -85,6 +86,7 @@ impl Local {
 
     fn put_hub_check(&mut self, now: Instant, mut spec: CheckSpec) -> Result<(), Refusal> {
         self.fill_in(&mut spec);
+        spec.origin = Origin::Hub;
         match self.view.checks.get(&spec.id) {
             Some(found) if found.source != Source::Hub => return Err(Refusal::DefinedLocally),
             Some(found) if *found.spec == spec => return Ok(()),

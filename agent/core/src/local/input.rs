@@ -13,6 +13,7 @@ use super::view::Source;
 use crate::acl::ResolvedToken;
 use crate::acl::effect::MissingPermission;
 use crate::health::spec::{CheckSpec, Outcome, ServiceSpec};
+use crate::origin::{Denial, Policy};
 use crate::plugin::Schema;
 use crate::state::Command;
 use crate::state::tables::{CheckId, NodeName, ServiceId, Status};
@@ -164,6 +165,8 @@ pub enum Input {
     },
     /// Which plugins the agent has from now on. Checks that are registered already stay. *Replies.*
     Plugins(Plugins),
+    /// Replaces the policy. Registered checks that it denies become critical at their next run. *Replies.*
+    Policy(Arc<Policy>),
     /// The number of members of the cluster: spaces full syncs out.
     ClusterSize(usize),
     /// A leader became known or servers changed: compare with the catalog soon.
@@ -315,6 +318,12 @@ pub enum Refusal {
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),
+    /// The definition's origin may not cause one of its effects.
+    #[error(transparent)]
+    NotPermitted(Denial),
+    /// A container tried to replace a service that does not belong to a container.
+    #[error("the ID {0:?} belongs to a service that is not a container's: change SERVICE_ID")]
+    NotOfContainer(ServiceId),
     /// A discoverer tried to change a service or check that it did not register.
     #[error("the ID {0:?} belongs to a service or check that this discoverer did not register")]
     NotOwned(String),

@@ -15,25 +15,17 @@ use crate::discovery::verify_ownership;
 use crate::health::schedule::Schedule;
 use crate::health::streak::Streak;
 use crate::health::text::OUTPUT_BYTES_MAX;
+use crate::origin::Policy;
 use crate::split_mix::SplitMix64;
 use crate::state::tables::{CheckId, Node, NodeName, ServiceId, Status};
 
-/// The sources from which script checks are accepted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ScriptPolicy {
-    /// Configuration files may (`enable_local_script_checks` or `enable_script_checks`).
-    pub from_config: bool,
-    /// The HTTP API may (`enable_script_checks`).
-    pub from_api: bool,
-}
-
-/// The initial settings. [`Input::Adjust`] and [`Input::Plugins`] update some of them.
+/// The initial settings. [`Input::Adjust`], [`Input::Plugins`] and [`Input::Policy`] update some of them.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// This node's record as it goes to the catalog; indexes are ignored.
     pub node: Node,
-    /// Who may define script checks.
-    pub scripts: ScriptPolicy,
+    /// What definitions may cause. The view has the current policy.
+    pub policy: Arc<Policy>,
     /// The plugins that checks may name.
     pub plugins: Plugins,
     /// The services and checks from the hub. The caller has validated them against the site's limits.
@@ -57,7 +49,7 @@ impl Settings {
     pub fn new(node: Node, seed: u64) -> Self {
         Settings {
             node,
-            scripts: ScriptPolicy::default(),
+            policy: Arc::default(),
             plugins: Plugins::new(),
             hub: Arc::default(),
             sidecar_ports: (21000, 21255),
@@ -129,7 +121,7 @@ impl Local {
     /// An agent that registered nothing yet.
     pub fn new(settings: Settings) -> Self {
         Local {
-            view: LocalView::default(),
+            view: LocalView { policy: Arc::clone(&settings.policy), ..LocalView::default() },
             tracks: BTreeMap::new(),
             schedule: Schedule::default(),
             timers: Timers::default(),
@@ -169,6 +161,7 @@ impl Local {
         let changes_definitions = matches!(
             input,
             Input::Reload(_)
+                | Input::Policy(_)
                 | Input::AddService { .. }
                 | Input::AddCheck { .. }
                 | Input::RemoveService { .. }
@@ -232,6 +225,11 @@ impl Local {
             Input::AliasNode { node, remote } => self.alias_node(node, *remote),
             Input::Plugins(plugins) => {
                 self.settings.plugins = plugins;
+                self.reply(Ok(()));
+            }
+            Input::Policy(policy) => {
+                self.view.policy = policy;
+                self.changed();
                 self.reply(Ok(()));
             }
             Input::Adjust { node_meta, discard_check_output } => {

@@ -9,6 +9,7 @@ use crate::Instant;
 use crate::health::alias;
 use crate::health::spec::{CheckKind, Outcome};
 use crate::health::text;
+use crate::origin::{Author, Effect};
 use crate::state::tables::NodeName;
 
 impl Local {
@@ -49,14 +50,16 @@ impl Local {
         if !is_itself_new && !touched.contains(&of_node) && !touched.contains(&(node.clone(), service.clone())) {
             return None;
         }
+        let author = Author { origin: local.spec.origin, service: &local.check.service_name };
+        let copies_output = self.view.policy.allows(author, Effect::CopyCheckOutput);
         if node.is_empty() {
             let exists = self.view.services.contains_key(service);
             let checks = self.view.checks.values().map(|c| &c.check);
-            Some(alias::evaluate(id, node, service, exists, checks))
+            Some(alias::evaluate(id, node, service, exists, copies_output, checks))
         } else {
             let remote = self.mirrored.get(node)?;
             let exists = remote.services.contains_key(service);
-            Some(alias::evaluate(id, node, service, exists, remote.checks.values().map(|c| &**c)))
+            Some(alias::evaluate(id, node, service, exists, copies_output, remote.checks.values().map(|c| &**c)))
         }
     }
 

@@ -4,7 +4,8 @@
 //! Readers get a [`LocalView`]. Probes, file writes and server requests are returned as [`Output`]s for `agent-local`
 //! to perform.
 //!
-//! The rules are in `register` (definitions), `results` (check results), `mirror` (alias checks), `settle` (due work
+//! The rules are in `register` (definitions), `permits` (what their origins may cause),
+//! `results` (check results), `mirror` (alias checks), `settle` (due work
 //! and syncing), `sidecar` (sidecar proxies) and `hub` (definitions from a hub).
 
 pub mod anti_entropy;
@@ -14,6 +15,7 @@ mod hub;
 mod input;
 mod machine;
 mod mirror;
+mod permits;
 mod register;
 mod results;
 mod resume;
@@ -30,7 +32,8 @@ pub use input::{
     Definitions, Input, LogLine, Output, PersistedState, Plugins, Record, Refusal, RunId, SyncId, SyncResult, TtlState,
     Weight,
 };
-pub use machine::{Local, ScriptPolicy, Settings};
+pub use machine::{Local, Settings};
+pub use permits::ProxyAddresses;
 pub use view::{LocalCheck, LocalService, LocalView, Source};
 
 /// The id of the check that stands for maintenance of the whole node.

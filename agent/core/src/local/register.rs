@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use super::input::{Definitions, LogLine, Output, PersistedState, Record, Refusal, Weight};
 use super::machine::{Local, Track};
+use super::permits::ProxyAddresses;
 use super::sidecar::PROXY;
 use super::timers::Alarm;
 use super::view::{LocalCheck, LocalService, Source};
-use super::{CHECKS_MAX, NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, SERVICES_MAX};
+use super::{CHECKS_MAX, ExternalSource, NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, SERVICES_MAX};
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use crate::origin::{Denial, Origin};
 use crate::state::tables::{Check, Service, Status};
 
 /// The shortest time between two runs, in milliseconds.
@@ -34,7 +36,7 @@ impl Local {
             let id = spec.service.id.clone();
             if self.view.services.contains_key(&id) {
                 self.emit(Output::ForgetService(id));
-            } else if let Err(refusal) = self.add_service(now, spec, Source::Api, false) {
+            } else if let Err(refusal) = self.restore_service(now, spec) {
                 self.log(
                     LogLine::new(Weight::Warn, "could not restore a service registration from the data directory")
                         .service(&id)
@@ -50,7 +52,7 @@ impl Local {
             let service_is_gone = !spec.service_id.is_empty() && !self.view.services.contains_key(&spec.service_id);
             if self.view.checks.get(&id).is_some_and(|check| check.source != Source::Hub) || service_is_gone {
                 self.emit(Output::ForgetCheck(id));
-            } else if let Err(refusal) = self.add_check(now, spec, Source::Api) {
+            } else if let Err(refusal) = self.restore_check(now, spec) {
                 self.log(
                     LogLine::new(Weight::Warn, "could not restore a check registration from the data directory")
                         .check(&id)
@@ -63,6 +65,24 @@ impl Local {
         self.kept_ports.clear();
         self.begin_startup(now);
         result
+    }
+
+    /// A proxy that is no longer permitted stays registered. [`super::LocalView::authorize_target`] decides whether it runs.
+    fn restore_service(&mut self, now: Instant, spec: ServiceSpec) -> Result<(), Refusal> {
+        match self.add_service(now, spec.clone(), Source::Api, false) {
+            Err(Refusal::NotPermitted(_)) => self.put_service(spec, Source::Api),
+            result => result?,
+        }
+        Ok(())
+    }
+
+    /// A check that is no longer permitted stays registered and fails. Without it, its service would pass unchecked.
+    fn restore_check(&mut self, now: Instant, spec: CheckSpec) -> Result<(), Refusal> {
+        match self.add_check(now, spec.clone(), Source::Api) {
+            Err(Refusal::NotPermitted(_)) => self.put_check(now, spec, Source::Api),
+            result => result?,
+        }
+        Ok(())
     }
 
     /// Configuration files were read again.
@@ -125,17 +145,19 @@ impl Local {
         replace: bool,
     ) -> Result<(), Refusal> {
         let id = spec.service.id.clone();
+        spec.origin = source.origin(spec.origin);
+        self.admit_service(&spec)?;
         self.give_port(&mut spec)?;
         for check in &mut spec.checks {
-            check.service_id.clone_from(&id);
-            self.admit_check(check, source)?;
+            (check.service_id, check.origin) = (id.clone(), spec.origin);
+            self.admit_check(check, Some(&spec.service), source)?;
         }
         if !self.view.services.contains_key(&id) && self.view.services.len() >= SERVICES_MAX {
             return Err(Refusal::TooMany);
         }
         let kept: BTreeSet<_> = spec.checks.iter().map(|c| c.id.clone()).collect();
-        let ServiceSpec { service, checks, token } = spec;
-        self.put_service(service, token, source);
+        let checks = std::mem::take(&mut spec.checks);
+        self.put_service(spec, source);
         if replace {
             let is_kept = |check_id: &str| kept.contains(check_id) || check_id.starts_with(SERVICE_MAINTENANCE_PREFIX);
             let replaced: Vec<_> =
@@ -146,26 +168,33 @@ impl Local {
         Ok(())
     }
 
-    pub(super) fn add_check(&mut self, now: Instant, spec: CheckSpec, source: Source) -> Result<(), Refusal> {
-        if !spec.service_id.is_empty() && !self.view.services.contains_key(&spec.service_id) {
+    fn admit_service(&self, ServiceSpec { service, origin, .. }: &ServiceSpec) -> Result<(), Refusal> {
+        let is_foreign = |(id, known): (&String, &Arc<LocalService>)| {
+            id.eq_ignore_ascii_case(&service.id)
+                && (known.source != Source::Api || ExternalSource::CONTAINERS.owner(&known.service).is_none())
+        };
+        if *origin == Origin::Container && self.view.services.iter().any(is_foreign) {
+            return Err(Refusal::NotOfContainer(service.id.clone()));
+        }
+        self.view.authorize_service(service, *origin).map_err(Refusal::NotPermitted)
+    }
+
+    pub(super) fn add_check(&mut self, now: Instant, mut spec: CheckSpec, source: Source) -> Result<(), Refusal> {
+        let service = self.view.services.get(&spec.service_id).map(|local| &local.service);
+        if !spec.service_id.is_empty() && service.is_none() {
             return Err(Refusal::MissingService(spec.service_id));
         }
-        self.admit_check(&spec, source)?;
+        spec.origin = source.origin(spec.origin);
+        self.admit_check(&spec, service, source)?;
         self.put_check(now, spec, source);
         Ok(())
     }
 
-    fn admit_check(&self, spec: &CheckSpec, source: Source) -> Result<(), Refusal> {
-        let policy = self.settings.scripts;
-        let scripts_allowed = match source {
-            Source::Api => policy.from_api,
-            Source::Config => policy.from_config || policy.from_api,
-            // The hub can only name a command of this node's configuration.
-            Source::Hub => true,
-        };
-        if matches!(spec.kind, CheckKind::Script { .. } | CheckKind::Docker { .. }) && !scripts_allowed {
-            return Err(Refusal::ScriptsDisabled(source));
-        }
+    fn admit_check(&self, spec: &CheckSpec, service: Option<&Service>, source: Source) -> Result<(), Refusal> {
+        self.view.authorize_check(spec, service).map_err(|denial| match denial {
+            Denial::Command => Refusal::ScriptsDisabled(source),
+            denial => Refusal::NotPermitted(denial),
+        })?;
         // The hub's check may need a plugin version that is not active yet. Each run validates the config.
         if let (CheckKind::Plugin { plugin, config }, Source::Api | Source::Config) = (&spec.kind, source) {
             self.admit_config(plugin, config)?;
@@ -185,12 +214,12 @@ impl Local {
         schema.check(&config).map_err(wrong)
     }
 
-    fn put_service(&mut self, service: Service, token: String, source: Source) {
+    fn put_service(&mut self, ServiceSpec { service, token, origin, checks: _ }: ServiceSpec, source: Source) {
         let service = Service { node: self.settings.node.name.clone(), create_index: 0, modify_index: 0, ..service };
         let id = service.id.clone();
         match source {
             Source::Api => {
-                let spec = ServiceSpec { service: service.clone(), checks: Vec::new(), token: token.clone() };
+                let spec = ServiceSpec { service: service.clone(), checks: Vec::new(), token: token.clone(), origin };
                 self.emit(Output::Persist(Record::Service(Box::new(spec))));
             }
             Source::Config if self.view.services.get(&id).is_some_and(|s| s.source == Source::Api) => {
@@ -198,11 +227,15 @@ impl Local {
             }
             Source::Config | Source::Hub => {}
         }
-        let local = LocalService { service, token, source };
+        let local = LocalService { service, token, source, origin };
         if self.view.services.get(&id).is_some_and(|known| **known == local) {
             return;
         }
         self.name_checks(&local.service);
+        match ProxyAddresses::of(&local.service, origin).filter(|_| self.view.policy.runs_proxies) {
+            Some(target) => self.view.proxies.insert(id.clone(), target),
+            None => self.view.proxies.remove(&id),
+        };
         self.view.services.insert(id.clone(), Arc::new(local));
         self.pending.gone_services.remove(&id);
         self.touch(&id);
@@ -345,6 +378,7 @@ impl Local {
             self.emit(Output::ForgetService(id.to_owned()));
         }
         self.view.blocked.remove(id);
+        self.view.proxies.remove(id);
         self.pending.services.remove(id);
         self.pending.gone_services.insert(id.to_owned());
         if !service.token.is_empty() {

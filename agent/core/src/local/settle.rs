@@ -9,6 +9,8 @@ use super::machine::Local;
 use super::timers::Alarm;
 use super::view::{LocalCheck, Source};
 use crate::Instant;
+use crate::health::spec::Outcome;
+use crate::state::tables::Status;
 
 impl Local {
     pub(super) fn settle(&mut self, now: Instant) {
@@ -23,8 +25,13 @@ impl Local {
             }
         }
         while let Some((id, run)) = self.schedule.next_due(now) {
-            let spec = self.view.checks.get(&id).expect("only registered checks are on the schedule").spec.clone();
-            self.emit(Output::Run { spec, run });
+            let check = self.view.checks.get(&id).expect("only registered checks are on the schedule");
+            match self.view.runnable(check) {
+                Ok(spec) => self.emit(Output::Run { spec, run }),
+                Err(denial) => {
+                    self.probe_done(now, &id, run, Outcome { status: Status::Critical, output: denial.to_string() })
+                }
+            }
         }
         self.mirror(now);
         self.sync(now);

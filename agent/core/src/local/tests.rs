@@ -16,6 +16,7 @@ use Status::{Critical, Passing, Warning};
 mod discovering;
 mod hub;
 mod log;
+mod origins;
 mod registering;
 mod running;
 mod syncing;
@@ -180,7 +181,7 @@ fn service(id: &str, tags: &[&str]) -> Service {
 }
 
 fn add(id: &str, tags: &[&str], checks: Vec<CheckSpec>) -> Input {
-    let spec = Box::new(ServiceSpec { service: service(id, tags), checks, token: String::new() });
+    let spec = Box::new(ServiceSpec::new(service(id, tags), checks));
     Input::AddService { spec, source: Source::Api, replace_existing_checks: false }
 }
 

@@ -2,15 +2,18 @@
 //!
 //! The state machine publishes a new view after each step that changes the state.
 
+use std::fmt;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
 use super::hub::HubStatus;
+use super::permits::ProxyAddresses;
 use crate::health::spec::CheckSpec;
+use crate::origin::{Origin, Policy};
 use crate::state::tables::{Check, CheckId, Service, ServiceId};
 
-/// The origin of a service or check definition.
+/// Where a definition is stored, which decides what replaces and removes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     /// The HTTP API: kept in the data directory, survives a restart.
@@ -21,15 +24,35 @@ pub enum Source {
     Hub,
 }
 
+impl Source {
+    /// The origin of a definition from this source. Only stored registrations have several, and name their own.
+    pub(super) fn origin(self, named: Origin) -> Origin {
+        match self {
+            Source::Api => named,
+            Source::Config => Origin::File,
+            Source::Hub => Origin::Hub,
+        }
+    }
+}
+
 /// A service of this agent.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct LocalService {
     /// The record as it goes to the catalog; its indexes are zero.
     pub service: Service,
     /// ACL token to sync with, empty for the agent's.
     pub token: String,
-    /// Who defined it.
+    /// Where it is stored.
     pub source: Source,
+    /// The author.
+    pub origin: Origin,
+}
+
+/// Omits the token.
+impl fmt::Debug for LocalService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} from {:?}", self.service, self.origin)
+    }
 }
 
 /// A check of this agent with its latest result.
@@ -58,6 +81,10 @@ pub struct LocalView {
     pub hub: Arc<HubStatus>,
     /// Whether the catalog still lacks the first results of the checks that the agent started with.
     pub is_starting: bool,
+    /// What definitions may cause.
+    pub policy: Arc<Policy>,
+    /// The addresses of the proxies that this agent runs, by the proxy's ID.
+    pub proxies: OrdMap<ServiceId, ProxyAddresses>,
 }
 
 impl LocalView {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::AccessControl;
-use agent_core::acl::enforcement::{is_bootstrapped, record_upgrade};
+use agent_core::acl::enforcement::{bootstrap_closed_at, record_upgrade};
 use agent_core::level::ACLS;
 use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
@@ -95,7 +95,7 @@ async fn report(api: &ServerApi) {
         sleep(REPORT_INTERVAL).await;
     }
     let settings = &api.access.settings;
-    if settings.primary.is_empty() && !api.store.read(is_bootstrapped) {
+    if settings.primary.is_empty() && api.store.read(bootstrap_closed_at).is_none() {
         tracing::warn!(
             "ACLs are not bootstrapped: run `lictor acl bootstrap` now, because any caller can run it to get a \
              management token"

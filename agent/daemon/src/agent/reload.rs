@@ -52,6 +52,7 @@ impl Agent {
             tokens,
             notifiers,
             fleet,
+            shared,
         } = new;
         self.check_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
         self.api.access.reload(tokens);
@@ -59,7 +60,11 @@ impl Agent {
         give_token(&self.api.access, &mut definitions);
         // Checks may be of plugins that are new.
         let meta = settings::adjustable(&node_meta, http_conns_per_client_max).meta;
-        self.hub.configure(|node| (node.plugins, node.limits, node.meta) = (plugins, fleet, meta)).await;
+        let change = |node: &mut super::hub::NodeConfig| {
+            (node.plugins, node.limits, node.meta) = (plugins, fleet, meta);
+            (node.policy.secrets, node.policy.shared_ports) = (shared.secrets, shared.ports);
+        };
+        self.hub.configure(change).await;
         self.local().send(Input::Reload(definitions)).await?;
         self.load_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
         if https_tls.protocols != old.https_tls.protocols && !self.dns.encrypted_addresses().is_empty() {

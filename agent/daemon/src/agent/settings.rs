@@ -17,7 +17,8 @@ use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::ca::invitation::Invitation;
 use agent_core::dns::DnsConfig;
 use agent_core::level::LEVEL;
-use agent_core::local::{self, Definitions, ScriptPolicy};
+use agent_core::local::{self, Definitions};
+use agent_core::origin::{Policy, ScriptPolicy};
 use agent_core::replication::keys::Rule;
 use agent_core::state::tables::{AutopilotConfig, Node};
 use agent_dns::EncryptedAddresses;
@@ -227,10 +228,7 @@ impl Settings {
             replicate: config.wan.replicate.clone(),
             gossip: gossip_of(config, &identity),
             local: local::Settings {
-                scripts: ScriptPolicy {
-                    from_config: config.checks.scripts_from_files,
-                    from_api: config.checks.scripts_from_http,
-                },
+                policy: Arc::new(policy(config)),
                 check_update_interval: config.checks.update_interval,
                 discard_check_output: config.checks.discard_output,
                 output_bytes_max: config.checks.output_bytes_max,
@@ -324,6 +322,23 @@ impl Settings {
             memory_bytes_max: None,
             identity,
         }
+    }
+}
+
+/// What definitions may cause. The plan of the hub's definitions adds the plugins and the `fleet` block.
+fn policy(config: &Config) -> Policy {
+    let ports = &config.network.ports;
+    Policy {
+        scripts: ScriptPolicy {
+            from_config: config.checks.scripts_from_files,
+            from_api: config.checks.scripts_from_http,
+        },
+        is_api_open: !config.access.enabled,
+        api_ports: [ports.http, ports.https].into_iter().flatten().collect(),
+        runs_proxies: config.runs_sidecars,
+        shared_ports: config.shared.ports.clone(),
+        secrets: config.shared.secrets.clone(),
+        ..Policy::default()
     }
 }
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::local::LocalView;
 use agent_core::local::sidecar::{PROXY, SUFFIX};
+use agent_core::local::{LocalService, LocalView};
 use agent_endpoints::Api;
 use agent_endpoints::mesh::AgentSource;
 use agent_proxy::{ProxySpec, run_sidecar};
@@ -23,7 +23,7 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
     loop {
         let mut before = std::mem::take(&mut running);
         for known in view.services.values().filter(|known| known.service.kind == PROXY) {
-            let spec = ProxySpec::new(&known.service.address, known.service.port, &known.service.proxy_json);
+            let spec = permitted(&view, known);
             let key = (known.service.id.clone(), spec.service.clone(), known.token.clone());
             let tx = before.remove(&key).unwrap_or_else(|| {
                 let (tx, rx) = watch::channel(spec.clone());
@@ -39,6 +39,16 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
         while tasks.try_join_next().is_some() {}
         view = api.local.changed(view.version).await;
     }
+}
+
+/// The configuration of a proxy, with the limits of its origin.
+fn permitted(view: &LocalView, LocalService { service, origin, .. }: &LocalService) -> ProxySpec {
+    let mut spec = ProxySpec::new(&service.address, service.port, &service.proxy_json);
+    if let Some(inbound) = &mut spec.inbound {
+        (inbound.origin, inbound.policy) = (*origin, Arc::clone(&view.policy));
+        inbound.denial = view.authorize_target(&service.id).err();
+    }
+    spec
 }
 
 /// Rejects a reload that would remove a registered proxy only because its new definition is invalid.

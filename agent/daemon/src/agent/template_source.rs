@@ -70,7 +70,9 @@ impl PluginRenderer for AgentRenderer {
             let catalog = Arc::new(AgentCatalog::new(self.api.client()));
             match self.plugins.serving(&template.plugin) {
                 Ok((slot, serving)) => {
-                    serving.render(&slot, &template.subject, template.request.clone(), catalog).await
+                    serving
+                        .render(&slot, &template.subject, template.request.clone(), catalog, template.hides_values)
+                        .await
                 }
                 Err(reason) => (Err(reason), Vec::new()),
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use agent_api::Response;
 use agent_api::watch::{Handler, Watch, WatchState};
+use agent_core::secret::Redactor;
 use agent_core::state::tables::Status;
 use agent_endpoints::own_api::OwnApi;
 use agent_local::checks::Prober;
@@ -57,7 +58,10 @@ async fn handle(prober: &dyn Prober, handler: &Handler, index: u64, news: &Value
             Err(error) => tracing::error!(watch_handler = %name, %error, "Failed to run watch handler"),
         },
         Handler::Http(target) => {
-            let outcome = prober.probe(&target.request(index, body)).await;
+            let mut outcome = prober.probe(&target.request(index, body)).await;
+            let mut redactor = Redactor::default();
+            redactor.add_whole_url(&target.url);
+            outcome.output = redactor.apply(outcome.output);
             match outcome.status {
                 Status::Passing => {
                     tracing::trace!(watch = %name, output = %outcome.output, "http watch handler output")

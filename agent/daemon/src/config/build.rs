@@ -77,6 +77,7 @@ pub(super) fn config(
     let plugins = plugins(&mut reader, &resources);
     let notifiers = super::notify::config(&mut reader, &plugins.declared);
     let fleet = super::fleet::config(&mut reader);
+    let shared = super::shared::config(&mut reader);
     let backup = backup::config(&mut reader);
     let containers = containers::config(&mut reader);
     let discover = discover::config(&mut reader, &plugins.declared);
@@ -121,6 +122,7 @@ pub(super) fn config(
         checks,
         plugins,
         fleet,
+        shared,
         notifiers,
         backup,
         containers,

@@ -73,6 +73,8 @@ pub struct Config {
     pub plugins: Plugins,
     /// What a hub may cause on this node.
     pub fleet: super::FleetLimits,
+    /// The `secret` blocks and `shared_ports`.
+    pub shared: super::SharedResources,
     /// The `notify` blocks, by name.
     pub notifiers: NotifierDeclarations,
     /// Registration of containers as services.

@@ -67,7 +67,15 @@ pub(crate) fn values(kind: Kind) -> Vec<Value> {
         Kind::Float => vec![json!(0.7)],
         Kind::Size => vec![json!("77MiB")],
         Kind::List => {
-            vec![json!(["x"]), json!(["-x"]), json!(["10.0.0.0/8"]), json!(["10.1.2.4"]), json!([KEY]), json!(["/x"])]
+            vec![
+                json!(["x"]),
+                json!(["-x"]),
+                json!(["10.0.0.0/8"]),
+                json!(["10.1.2.4"]),
+                json!([KEY]),
+                json!(["/x"]),
+                json!([7]),
+            ]
         }
         Kind::Map => vec![json!({"x": "7s"})],
         Kind::Any => vec![
@@ -81,6 +89,7 @@ pub(crate) fn values(kind: Kind) -> Vec<Value> {
             json!([{"datacenter": "x", "source": "x"}]),
             json!([{"x": {"plugin": "base"}}]),
             json!([{"state": true}]),
+            json!([{"x": {"file": "/x"}}]),
         ],
     }
 }

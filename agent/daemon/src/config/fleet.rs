@@ -29,6 +29,8 @@ pub struct FleetLimits {
     pub http_methods: BTreeSet<String>,
     /// Whether services may be mesh proxies or have sidecars.
     pub allow_proxies: bool,
+    /// Whether HTTP checks may call the API of agents, without the default token.
+    pub allow_agent_api: bool,
 }
 
 pub(super) fn config(reader: &mut Reader<'_>) -> FleetLimits {
@@ -68,6 +70,7 @@ pub(super) fn config(reader: &mut Reader<'_>) -> FleetLimits {
         replaceable_plugins,
         http_methods: document.list("fleet.http_methods").iter().map(|method| method.to_ascii_uppercase()).collect(),
         allow_proxies: document.bool("fleet.allow_proxies").unwrap_or(false),
+        allow_agent_api: document.bool("fleet.allow_agent_api").unwrap_or(false),
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
     let invitation = invitation(document)?;
     let addresses = |key: &str| {
         let written = join_list(document, key, host).into_iter();
-        written.filter(|address| !address.trim_start().starts_with(invitation::PREFIX)).collect::<Vec<String>>()
+        written.filter(|address| !invitation::is_meant(address)).collect::<Vec<String>>()
     };
     let invited_by = invitation.iter().flat_map(|invitation| &invitation.servers);
     let invited_by = invited_by.map(|server| SocketAddr::new(server.address, server.gossip_port).to_string());
@@ -102,7 +102,7 @@ pub(super) fn provider_warnings(document: &Document) -> Vec<String> {
 fn is_join_entry(entry: &str) -> bool {
     provider_name(entry).is_some()
         || entry.contains("{{")
-        || entry.trim_start().starts_with(invitation::PREFIX)
+        || invitation::is_meant(entry)
         || address::remote(entry, 0).is_some()
 }
 
@@ -121,7 +121,7 @@ pub(super) fn own_address(reader: &mut Reader<'_>, host: &[Interface], key: &str
 /// It can't be used, or there are several.
 pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, ConfigError> {
     let written = [document.list("start_join"), document.list("retry_join")].concat();
-    let mut found = written.iter().filter(|address| address.trim_start().starts_with(invitation::PREFIX));
+    let mut found = written.iter().filter(|address| invitation::is_meant(address));
     match (found.next(), found.next()) {
         (None, _) => Ok(None),
         (Some(line), None)

@@ -19,11 +19,14 @@ mod gossip;
 mod mesh;
 mod network;
 mod notify;
+#[cfg(test)]
+mod origin_tests;
 mod rates;
 mod raw;
 mod reload;
 mod resources;
 pub(crate) mod schema;
+mod shared;
 mod summary;
 mod tls;
 mod unsupported;
@@ -46,6 +49,7 @@ pub use fleet::FleetLimits;
 pub use mesh::GatewaySettings;
 pub use reload::{ReloadDiff, Reloadable, reloadable_diff};
 pub use resources::Resources;
+pub use shared::SharedResources;
 pub(crate) use unsupported::REJECTED_SETTINGS;
 
 use agent_api::definition::{self, DecodeError, Defaults, Source};

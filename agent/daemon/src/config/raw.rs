@@ -44,6 +44,7 @@ impl Document {
         move_definition(&mut members, "check", "checks");
         move_definition(&mut members, "plugin", "plugins");
         move_definition(&mut members, "notify", "notify");
+        move_definition(&mut members, "secret", "secret");
         move_definition(&mut members, "discover", "discover");
         move_definition(&mut members, "template", "templates");
         move_definition(&mut members, "replicate", "replicate");
@@ -296,11 +297,14 @@ fn whole(value: &Value) -> Option<i64> {
 }
 
 fn list(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Value> {
-    let Value::Array(items) = value else {
+    let Value::Array(mut items) = value else {
         let kind = if value.is_object() { "map" } else { go_type(&value) };
         mistakes.kinds.push(format!("'{path}': source data must be an array or slice, got {kind}"));
         return None;
     };
+    if path == "shared_ports" {
+        items.iter_mut().filter(|item| item.is_number()).for_each(|item| *item = item.to_string().into());
+    }
     for (position, item) in items.iter().enumerate().filter(|(_, item)| !item.is_string()) {
         mistakes.wrong_kind(&format!("{path}[{position}]"), "string", item);
     }

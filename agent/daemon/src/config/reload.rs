@@ -13,8 +13,8 @@ use agent_local::plugin::PluginDeclarations;
 use agent_runtime::telemetry::Level;
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
-use super::FleetLimits;
 use super::checked::{Config, Http};
+use super::{FleetLimits, SharedResources};
 
 /// Everything that changes while the agent runs; a value that is not here waits for a restart. Whoever applies it takes
 /// it apart without `..`, so that nothing is called reloadable and forgotten.
@@ -48,6 +48,8 @@ pub struct Reloadable {
     pub notifiers: NotifierDeclarations,
     /// What a hub may cause on this node.
     pub fleet: FleetLimits,
+    /// The `secret` blocks and `shared_ports`.
+    pub shared: SharedResources,
 }
 
 impl Reloadable {
@@ -69,6 +71,7 @@ impl Reloadable {
             tokens: config.access.tokens.clone(),
             notifiers: config.notifiers.clone(),
             fleet: config.fleet.clone(),
+            shared: config.shared.clone(),
         }
     }
 
@@ -88,6 +91,7 @@ impl Reloadable {
             tokens,
             notifiers,
             fleet,
+            shared,
         } = self;
         config.identity.node_meta = node_meta;
         config.log.level = log_level;
@@ -103,6 +107,7 @@ impl Reloadable {
         config.access.tokens = tokens;
         config.notifiers = notifiers;
         config.fleet = fleet;
+        config.shared = shared;
     }
 }
 
@@ -154,6 +159,7 @@ fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
         backup,
         notifiers: _,
         fleet: _,
+        shared: _,
         runs_sidecars,
         gateways,
         mesh_authority,

@@ -130,7 +130,8 @@ static ROWS: &[Row] = &[
     Row("cache", Float, Ignored, &["entry_fetch_rate"]),
     // Checks, sessions, queries.
     Row("", Any, Used, &["service", "services", "check", "checks", "plugin", "plugins"]),
-    Row("", List, Used, &["plugin_trust"]),
+    Row("", Any, Used, &["secret"]),
+    Row("", List, Used, &["plugin_trust", "shared_ports"]),
     Row("", Size, Used, &["plugin_memory_max"]),
     Row("", Any, Used, &["notify"]),
     Row("", Text, Used, &["plugin_dir"]),
@@ -149,7 +150,7 @@ static ROWS: &[Row] = &[
     Row("fleet", Text, Used, &["hub"]),
     Row("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),
     Row("fleet", Any, Used, &["commands", "plugin_allow"]),
-    Row("fleet", Bool, Used, &["allow_proxies"]),
+    Row("fleet", Bool, Used, &["allow_proxies", "allow_agent_api"]),
     // Scheduled backups.
     Row("backup", Text, Used, &["interval", "directory", "command"]),
     Row("backup", Int, Used, &["retain"]),

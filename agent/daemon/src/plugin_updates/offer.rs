@@ -49,6 +49,7 @@ impl Offer {
     /// Reads a local file. Blocks.
     pub(super) fn read(path: &Path, provenance: Provenance) -> io::Result<Offer> {
         let file = read_bounded(File::open(path)?)?;
+        Host::check_file_name(path, &file).map_err(io::Error::other)?;
         Ok(Offer::of_file(Digest::of(&file), file.into(), provenance))
     }
 }
@@ -68,6 +69,10 @@ pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<Load
     let (digest, artifact, file) = (offer.version.digest, &offer.version.artifacts[0], offer.files[0].clone());
     let trust = Trust { keys: deps.fetcher.trusted(), has_path: matches!(slot.settings.origin, Origin::File(_)) };
     let may_be_native = artifact.authorize(&digest, trust).map_err(|error| distrust_text(&error))?;
+    // An earlier version of the agent may have saved such a file.
+    if let (Origin::File(path), Provenance::Path) = (&slot.settings.origin, &artifact.provenance) {
+        Host::check_file_name(path, &file).map_err(|error| error.to_string())?;
+    }
     if !artifact.is_precompiled && !deps.plugins.options().platform.compiles {
         return Err(format!("{NO_COMPILER}: use a file from `lictor plugin compile`").into());
     }

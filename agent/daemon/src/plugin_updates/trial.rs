@@ -26,10 +26,10 @@ pub(super) struct Trial {
 
 impl Trial {
     pub(super) fn new(Deps { api, plugins, .. }: &Deps, plugin: &str) -> Trial {
-        let uses =
-            |spec: &&Arc<CheckSpec>| matches!(&spec.kind, CheckKind::Plugin { plugin: name, .. } if name == plugin);
-        let checks =
-            api.local.view().checks.values().map(|check| &check.spec).filter(uses).take(CHECKS_MAX).cloned().collect();
+        let uses = |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin: name, .. } if name == plugin);
+        let view = api.local.view();
+        let checks = view.checks.values().filter(|check| uses(&check.spec));
+        let checks = checks.filter_map(|check| view.runnable(check).ok()).take(CHECKS_MAX).collect();
         let discoverers =
             plugins.discoverers.load().values().filter(|one| one.settings.plugin == plugin).cloned().collect();
         let mut notifiers = Vec::new();

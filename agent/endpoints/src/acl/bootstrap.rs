@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use agent_compat::go::uuid_error;
-use agent_core::acl::enforcement::{BOOTSTRAP_ID, is_bootstrapped};
+use agent_core::acl::enforcement::{BOOTSTRAP_ID, bootstrap_closed_at, is_bootstrapped};
 use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
 use agent_core::level::ACLS;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
@@ -101,9 +101,12 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         Some(file) => reset_index(file.clone()).await,
         None => 0,
     };
-    let made = match make(api, wanted, BY_HAND, 0).await? {
-        Err(before) if before == reset => make(api, wanted, BY_HAND, reset).await?,
-        made => made,
+    barrier(api, Consistency::Default).await?;
+    let (closed_at, has_marker) = api.store.read(|state| (bootstrap_closed_at(state), is_bootstrapped(state)));
+    let made = match closed_at.filter(|_| api.access.holds(&api.store)) {
+        Some(index) if index != reset => Err(index),
+        Some(index) if has_marker => make(api, wanted, BY_HAND, index).await?,
+        _ => make(api, wanted, BY_HAND, 0).await?,
     };
     match made {
         Ok(id) => {

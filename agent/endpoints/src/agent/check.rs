@@ -9,7 +9,7 @@ use agent_http::message::decode::request_body;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::sync::LocalError;
 
-use super::service::{restricted, token};
+use super::service::{origin, restricted, token};
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 use crate::view::{ById, LocalCheckView};
@@ -52,7 +52,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let body = request_body(&request.body)?;
     let mut spec = decode_check(&body, &Defaults::http())?;
-    spec.token = token(spec.token, request);
+    (spec.token, spec.origin) = (token(spec.token, request), origin(api, request));
     let source = agent_core::local::Source::Api;
     api.local.send(restricted(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
     for warning in warnings_of(&[], std::slice::from_ref(&body), Source::Http) {

@@ -40,7 +40,7 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let is_invitation = request.rest().trim_start().starts_with(agent_core::ca::invitation::PREFIX);
+    let is_invitation = agent_core::ca::invitation::is_meant(request.rest());
     if is_wan(request) {
         let Api::Server(server) = api else {
             return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));

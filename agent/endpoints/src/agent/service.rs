@@ -8,6 +8,7 @@ use agent_core::acl::effect::Writer;
 use agent_core::filter::{Family, Filter};
 use agent_core::health::spec::ServiceSpec;
 use agent_core::local::{Input, LocalService, LocalView, Refusal, Source};
+use agent_core::origin::Origin;
 use agent_core::state::tables::Service;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::request_body;
@@ -33,6 +34,14 @@ pub(super) fn restricted(request: &Request, input: Input) -> Result<Input, ApiEr
         Some(token) => Input::Restricted { token: Arc::clone(token), input: Box::new(input) },
         None => input,
     })
+}
+
+/// The origin of a definition that a request registers. Without ACLs the caller is unknown, which matters once they are
+/// enabled.
+pub(super) fn origin(api: &Api, request: &Request) -> Origin {
+    let agent = Resource::Agent(&api.identity.node_name);
+    let is_administrator = api.access.settings.enabled && request.authorizer.allows(Access::Write, agent);
+    if is_administrator { Origin::Administrator } else { Origin::Token }
 }
 
 /// The token to sync a definition with: its own, or the one it came with.
@@ -99,17 +108,20 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let body = request_body(&request.body)?;
     let specs = decode_services(&body, &Defaults::http())?;
     let replace_existing_checks = matches!(request.parameter("replace-existing-checks"), Some("" | "true"));
+    let (origin, view) = (origin(api, request), api.local.view());
+    let permitted = specs.iter().try_for_each(|spec| view.authorize_service(&spec.service, origin));
     let input = |spec: ServiceSpec| {
-        let spec = Box::new(ServiceSpec { token: token(spec.token, request), ..spec });
+        let spec = Box::new(ServiceSpec { token: token(spec.token, request), origin, ..spec });
         Input::AddService { spec, source: Source::Api, replace_existing_checks }
     };
     let inputs: Vec<Input> = specs.into_iter().map(input).collect();
     if let Some(token) = request.limits()? {
         // A service is not registered if its sidecar is denied.
-        let (writer, view) = (Writer::new(&token.rights), api.local.view());
+        let writer = Writer::new(&token.rights);
         let decision = inputs.iter().try_for_each(|input| writer.local(&view, &api.identity.node_name, input));
         decision.map_err(|missing| LocalError::Refused(Refusal::Denied(missing)))?;
     }
+    permitted.map_err(|denial| LocalError::Refused(Refusal::NotPermitted(denial)))?;
     // Clients expect an empty answer.
     for warning in warnings_of(std::slice::from_ref(&body), &[], Defaults::http().source) {
         tracing::warn!("{warning}");

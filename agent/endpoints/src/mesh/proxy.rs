@@ -11,7 +11,7 @@ use agent_core::peering::PEERING_DISABLED;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Authorizer, DENIED, Resource};
-use agent_runtime::dial::{connect, joined};
+use agent_runtime::dial::connect_unless_closed;
 use agent_runtime::env::Stream;
 
 use super::source::queries::{endpoint, read_instances};
@@ -32,7 +32,8 @@ pub async fn open(
     to: &ProxyAddress<'_>,
 ) -> Result<Box<dyn Stream>, String> {
     authorize(&api, peer.as_deref(), to).await.map_err(|error| error.to_string())?;
-    connect(&api.env, &joined(&to.host, to.port), CONNECT_TIME).await
+    let is_closed = api.local.view().is_closed_to_catalog(&to.service, to.port);
+    connect_unless_closed(&api.env, (&to.host, to.port), is_closed, CONNECT_TIME).await
 }
 
 /// Only registered addresses are allowed: otherwise a tunnel could reach any host of this network.

@@ -3,6 +3,7 @@
 //! Each connection has one task. A disconnect drops the task and cancels its handler.
 
 mod linger;
+mod on_behalf;
 mod origin;
 mod outgoing;
 mod upload;
@@ -73,6 +74,7 @@ async fn connection(
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
             request.follows = stream::wanted(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
+            on_behalf::limit(&mut request, &head.headers)?;
             Ok(request)
         });
         Box::pin(answer(api, request, body, &compressor, coding))

@@ -5,6 +5,7 @@
 //! which keys exist.
 
 use agent_cluster::acl::{is_delegated, is_from_site};
+use agent_core::state::{State, plugin};
 use agent_http::message::authorize::DENIED;
 use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
@@ -50,6 +51,12 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
         ));
     }
     if !is_from_site(token) {
+        match (route.method.as_str(), route.pattern) {
+            ("PUT" | "DELETE", "/v1/plugin/name/") => check_key_write(api, request, &plugin::key(request.rest()))?,
+            ("DELETE", "/v1/kv/") if request.has("recurse") => check_tree_deletion(api, request, request.rest())?,
+            ("PUT" | "DELETE", "/v1/kv/") => check_key_write(api, request, request.rest())?,
+            _ => {}
+        }
         return Ok(());
     }
     if !ALLOWED.contains(&(route.method.as_str(), route.pattern)) || request.has("peer") {
@@ -72,4 +79,28 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
     }
     Ok(())
+}
+
+/// Rejects a write from the hub to a key that selects the code of one of the site's own plugins.
+pub(crate) fn check_key_write(api: &ServerApi, request: &Request, key: &str) -> Result<(), ApiError> {
+    match key.strip_prefix(plugin::KEY_PREFIX).filter(|_| is_delegated(request.authorizer.token())) {
+        Some(name) if !api.fleet.hub_may_replace_plugin(name) => {
+            let message = format!(
+                "{DENIED}: the hub may not replace the plugin {name:?} of datacenter {}: assign the plugin in the \
+                 fleet directory, or add it to fleet.replaceable_plugins on the site's servers",
+                api.identity.datacenter
+            );
+            Err(ApiError::new(StatusCode::FORBIDDEN, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// As [`check_key_write`], for the keys below `prefix`. Without its key, a plugin runs its newest version.
+pub(crate) fn check_tree_deletion(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
+    if !is_delegated(request.authorizer.token()) {
+        return Ok(());
+    }
+    let keys = api.store.read(State::plugin_list).value.into_iter().map(|found| plugin::key(&found.plugin.name));
+    keys.filter(|key| key.starts_with(prefix)).try_for_each(|key| check_key_write(api, request, &key))
 }

@@ -18,6 +18,7 @@ use super::kv::KvView;
 use super::read::{Consistency, ReadOptions, barrier};
 use super::routes::{Route, route};
 use super::view::{NodeView, ServiceView, TxnCheckView};
+use crate::site::scope;
 use body::{Body, decode_ops};
 
 pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => txn, Txn)];
@@ -36,6 +37,7 @@ async fn txn(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let value = decode::first_value(&request.body).map_err(parse_failed)?;
     let Body { ops, failures, writes } = decode_ops(&value).map_err(|error| parse_failed(error.to_string()))?;
     check_size(api, &value, &ops)?;
+    ops.iter().try_for_each(|op| check_plugin_keys(api, request, op))?;
     // What is meant for reads is nothing to one that writes.
     let consistency = match writes {
         true => Consistency::Default,
@@ -66,6 +68,15 @@ fn check_size(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Resu
         Some(write) => {
             too_large(format!("Value for key {:?} is too large ({} > {max} bytes)", write.key, write.value.len()))
         }
+    }
+}
+
+/// Keeps a hub from selecting the code of a site's plugins.
+fn check_plugin_keys(api: &ServerApi, request: &Request, op: &TxnOp) -> Result<(), ApiError> {
+    match op {
+        TxnOp::Kv(KvOp::DeleteTree { prefix }) => scope::check_tree_deletion(api, request, prefix),
+        TxnOp::Kv(KvOp::Delete { key } | KvOp::DeleteCas { key, .. }) => scope::check_key_write(api, request, key),
+        _ => write_of(op).map_or(Ok(()), |write| scope::check_key_write(api, request, &write.key)),
     }
 }
 

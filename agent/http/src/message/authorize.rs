@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_core::acl::ResolvedToken;
 pub use agent_core::acl::{Access, Resource};
+use agent_core::secret::Secret;
 
 /// What is said to who may not do something.
 pub const DENIED: &str = "Permission denied";
@@ -22,7 +23,7 @@ pub type TokenPermissions = Option<Arc<ResolvedToken>>;
 /// Authorizes one request by its token.
 #[derive(Debug)]
 pub struct Authorizer {
-    token: String,
+    token: Secret,
     limits: Option<Limits>,
 }
 
@@ -44,7 +45,7 @@ impl agent_core::acl::Authorize for Authorizer {
 impl Authorizer {
     /// An unrestricted authorizer. An empty token is the anonymous token.
     pub fn new(token: String) -> Self {
-        Authorizer { token, limits: None }
+        Authorizer { token: Secret(token), limits: None }
     }
 
     /// Restricts the request to the resolved permissions. If they are unchanged, [`Authorizer::has_refused`] is too.
@@ -61,13 +62,13 @@ impl Authorizer {
 
     /// The secret of the token.
     pub fn token(&self) -> &str {
-        &self.token
+        &self.token.0
     }
 
     /// Sets a fallback token if the request has none.
     pub fn or_token(&mut self, token: impl FnOnce() -> String) {
-        if self.token.is_empty() {
-            self.token = token();
+        if self.token.0.is_empty() {
+            self.token = Secret(token());
         }
     }
 
@@ -104,7 +105,7 @@ impl Authorizer {
     /// An authorizer with the same permissions, without the token's secret and the record of failed checks.
     pub fn detached(&self) -> Authorizer {
         let copy = |limits: &Limits| Limits { resolved: limits.resolved.clone(), refused: AtomicBool::new(false) };
-        Authorizer { token: String::new(), limits: self.limits.as_ref().map(copy) }
+        Authorizer { token: Secret::default(), limits: self.limits.as_ref().map(copy) }
     }
 
     /// Records that a reused response was filtered by ACLs.

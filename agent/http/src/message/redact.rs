@@ -2,10 +2,9 @@
 
 use agent_compat::go::uuid_error;
 use agent_core::ca::invitation;
+use agent_core::secret::HIDDEN;
 
 use super::Request;
-
-const HIDDEN: &str = "<hidden>";
 
 impl Request {
     /// The URL for the log, without secrets.
@@ -36,7 +35,7 @@ fn is_secret_parameter(name: &str) -> bool {
 
 /// The part of a path that is a credential. Mistyped paths are logged too, so repeated slashes do not matter.
 fn path_secret(path: &str) -> Option<&str> {
-    if let Some((_, invitation)) = path.split_once(invitation::PREFIX) {
+    if let Some((_, invitation)) = path.split_once(':').filter(|_| invitation::is_meant(path)) {
         return Some(invitation.trim());
     }
     let mut segments =

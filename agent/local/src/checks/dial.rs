@@ -7,6 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use agent_runtime::dial::{closed_port, is_local};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -25,7 +26,19 @@ const ADDRESS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// # Errors
 /// Go's text: `dial tcp 127.0.0.1:1: connect: connection refused`.
 pub(super) async fn dial(host_port: &str, deadline: Instant) -> Result<TcpStream, String> {
+    dial_unless_closed(host_port, &[], deadline).await
+}
+
+/// As [`dial`], but fails for the `closed_ports` of this host.
+pub(super) async fn dial_unless_closed(
+    host_port: &str,
+    closed_ports: &[u16],
+    deadline: Instant,
+) -> Result<TcpStream, String> {
     let addresses = resolve("tcp", host_port, deadline).await?;
+    if let Some(closed) = addresses.iter().find(|to| closed_ports.contains(&to.port()) && is_local(to.ip())) {
+        return Err(format!("dial tcp {closed}: {}", closed_port(closed.port())));
+    }
     let mut first_error = None;
     for (place, address) in addresses.iter().enumerate() {
         let left = deadline.saturating_duration_since(Instant::now());

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_core::health::spec::{Outcome, TlsOptions};
+use agent_core::origin::{self, ApiAccess, Permit};
+use agent_core::secret::{Redactor, is_credential_name, url_without_credentials};
 use agent_core::state::tables::Status;
 use agent_runtime::env::Stream;
 use agent_tls::TlsConnector;
@@ -21,7 +23,7 @@ use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::time::{Instant, timeout_at};
 
 use super::critical;
-use super::dial::dial;
+use super::dial::dial_unless_closed;
 use super::tail::Tail;
 use response::{Head, read_body, read_head};
 use url::Url;
@@ -30,9 +32,6 @@ use url::Url;
 const REDIRECTS_MAX: usize = 10;
 
 const TIMED_OUT: &str = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
-
-/// What says who asks. A redirect to another host does not take it along.
-const CREDENTIALS: [&str; 3] = ["authorization", "cookie", "www-authenticate"];
 
 /// What to ask for.
 pub(super) struct Request<'a> {
@@ -43,6 +42,8 @@ pub(super) struct Request<'a> {
     pub(super) follow_redirects: bool,
     pub(super) tls_options: &'a TlsOptions,
     pub(super) output_bytes_max: usize,
+    pub(super) permit: &'a Permit,
+    pub(super) redactor: &'a Redactor,
 }
 
 /// One request on the way, of which redirects may make several.
@@ -53,6 +54,8 @@ struct Hop<'a> {
     referer: Option<String>,
     /// It goes to the host that the check names.
     at_home: bool,
+    /// What an agent's API grants to it.
+    api: ApiAccess,
 }
 
 pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Duration) -> Outcome {
@@ -92,7 +95,7 @@ async fn follow(
     deadline: Instant,
 ) -> Result<(Head, String), (String, String)> {
     let home = url.host_name().to_owned();
-    let mut hop = Hop { method, url, body: request.body, referer: None, at_home: true };
+    let mut hop = Hop { method, url, body: request.body, referer: None, at_home: true, api: request.permit.api };
     let mut at = request.url.to_owned();
     for _ in 0..REDIRECTS_MAX {
         let asked = timeout_at(deadline, ask(request, &hop, tls, deadline)).await;
@@ -105,10 +108,12 @@ async fn follow(
                 // What goes wrong from here on is no failure: the status was already told.
                 let _ = timeout_at(deadline, read_body(&mut stream, &head, &mut tail)).await;
             }
-            return Ok((head, tail.text()));
+            return Ok((head, request.redactor.without_fragments(tail.text(), request.output_bytes_max)));
         };
-        hop = redirect(hop, head.code, &location, &home).map_err(|error| (at, error))?;
-        at = location;
+        let shown = url_without_credentials(&location);
+        hop = redirect(hop, head.code, &location, &home)
+            .map_err(|error| (at, format!("failed to parse Location header {shown:?}: parse {shown:?}: {error}")))?;
+        at = shown;
     }
     Err((at, format!("stopped after {REDIRECTS_MAX} redirects")))
 }
@@ -129,7 +134,8 @@ async fn ask(
         return Err("http: no Host in request URL".to_owned());
     }
     let message = compose(request, hop)?;
-    let stream = dial(&format!("{host}:{}", hop.url.port().unwrap_or(default_port)), deadline).await?;
+    let address = format!("{host}:{}", hop.url.port().unwrap_or(default_port));
+    let stream = dial_unless_closed(&address, &request.permit.closed_ports, deadline).await?;
     let stream: Box<dyn Stream> = match hop.url.scheme.as_str() {
         "https" => {
             let bare = host.trim_start_matches('[').trim_end_matches(']');
@@ -158,7 +164,9 @@ fn compose(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
             return Err(format!("net/http: invalid header field value for {name:?}"));
         }
     }
-    let own = |wanted: &str| request.header.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
+    // A proxy drops the headers that `Connection` lists, which could be the mark.
+    let is_sent = |(name, _): &(&String, _)| hop.api == ApiAccess::Full || !name.eq_ignore_ascii_case("connection");
+    let own = |wanted: &str| request.header.iter().filter(is_sent).find(|(name, _)| name.eq_ignore_ascii_case(wanted));
     let mut lines = vec![format!("{} {} HTTP/1.1", hop.method, hop.url.target)];
     let host = own("host").and_then(|(_, values)| values.first()).filter(|_| hop.at_home);
     lines.push(format!("Host: {}", host.map_or(hop.url.host.trim_end_matches(':'), String::as_str)));
@@ -174,13 +182,15 @@ fn compose(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
             lines.push(format!("{name}: {value}"));
         }
     }
+    lines.extend(hop.api.header().map(|value| format!("{}: {value}", origin::HEADER)));
     if !hop.body.is_empty() || matches!(hop.method, "POST" | "PUT" | "PATCH") {
         lines.push(format!("Content-Length: {}", hop.body.len()));
     }
-    for (name, values) in request.header {
+    for (name, values) in request.header.iter().filter(is_sent) {
         let lower = name.to_ascii_lowercase();
         let is_ours = ["host", "content-length", "transfer-encoding"].contains(&lower.as_str());
-        if is_ours || !hop.at_home && CREDENTIALS.contains(&lower.as_str()) {
+        // A redirect to another host does not take credentials along.
+        if is_ours || !hop.at_home && (is_credential_name(name) || lower == "www-authenticate") {
             continue;
         }
         lines.extend(values.iter().map(|value| format!("{name}: {value}")));
@@ -221,14 +231,16 @@ fn is_redirect(code: u16) -> bool {
 
 /// The request after a redirect: 307 and 308 repeat it, the others ask again with GET and without a body.
 fn redirect<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<Hop<'a>, String> {
-    let url = hop.url.join(location);
-    let url =
-        url.map_err(|error| format!("failed to parse Location header {location:?}: parse {location:?}: {error}"))?;
+    let url = hop.url.join(location)?;
     let repeats = matches!(code, 307 | 308);
     let method = if repeats || matches!(hop.method, "GET" | "HEAD") { hop.method } else { "GET" };
     let body = if repeats { hop.body } else { "" };
     let leaves_https = hop.url.scheme == "https" && url.scheme == "http";
-    let referer = (!leaves_https).then(|| hop.url.referer());
     let at_home = url.host_name().eq_ignore_ascii_case(home);
-    Ok(Hop { method, url, body, referer, at_home })
+    let mut referer = hop.url.referer();
+    // The query may contain a key.
+    referer.truncate(referer.find('?').filter(|_| !at_home).unwrap_or(referer.len()));
+    // The target chooses the new address, so that must not get an agent's default token.
+    let api = if url.host == hop.url.host { hop.api } else { hop.api.max(ApiAccess::OwnToken) };
+    Ok(Hop { method, url, body, referer: Some(referer).filter(|_| !leaves_https), at_home, api })
 }

@@ -11,6 +11,7 @@ mod h2ping;
 mod http;
 mod script;
 mod script_memory;
+pub(crate) mod secrets;
 mod tail;
 mod tcp;
 #[cfg(test)]
@@ -25,6 +26,7 @@ use std::time::Duration;
 
 use agent_core::health::spec::{CheckKind, CheckSpec, Outcome};
 use agent_core::health::text::OUTPUT_BYTES_MAX;
+use agent_core::secret::reference;
 use agent_core::state::tables::Status;
 use agent_runtime::env::BoxFuture;
 
@@ -80,21 +82,11 @@ impl Prober for SystemProber {
         let timeout = timeout_of(spec);
         let output_bytes_max = if spec.output_bytes_max == 0 { OUTPUT_BYTES_MAX } else { spec.output_bytes_max };
         Box::pin(async move {
-            let of_agent = self.agent_tls.as_ref().filter(|_| !spec.without_agent_tls).and_then(|tls| tls.for_checks());
+            let of_agent =
+                self.agent_tls.as_ref().filter(|_| !spec.permit.withholds_certificate).and_then(|tls| tls.for_checks());
             let connector = of_agent.as_deref().unwrap_or(&self.tls);
             match &spec.kind {
-                CheckKind::Http { url, method, header, body, disable_redirects, tls } => {
-                    let request = http::Request {
-                        url,
-                        method,
-                        header,
-                        body,
-                        follow_redirects: !disable_redirects,
-                        tls_options: tls,
-                        output_bytes_max,
-                    };
-                    http::probe(&request, connector, timeout).await
-                }
+                CheckKind::Http { .. } => probe_http(spec, connector, timeout, output_bytes_max).await,
                 CheckKind::Tcp { address, use_tls, tls } => {
                     tcp::probe(address, use_tls.then_some((connector, tls)), timeout).await
                 }
@@ -120,6 +112,29 @@ impl Prober for SystemProber {
             }
         })
     }
+}
+
+/// Runs an HTTP check with the values of its secrets, and removes all credentials from its output.
+async fn probe_http(
+    spec: &CheckSpec,
+    tls: &agent_tls::TlsConnector,
+    timeout: Duration,
+    output_bytes_max: usize,
+) -> Outcome {
+    let (values, mut redactor) = match secrets::read(&spec.permit).await {
+        Ok(secrets) => secrets,
+        Err(error) => return critical(error),
+    };
+    let kind = reference::resolve(&spec.kind, &values);
+    redactor.add_check(&kind);
+    let CheckKind::Http { url, method, header, body, disable_redirects, tls: tls_options } = &kind else {
+        unreachable!("resolving references keeps the type of a check")
+    };
+    let (follow_redirects, permit, redactor) = (!disable_redirects, &spec.permit, &redactor);
+    let request =
+        http::Request { url, method, header, body, follow_redirects, tls_options, output_bytes_max, permit, redactor };
+    let Outcome { status, output } = http::probe(&request, tls, timeout).await;
+    Outcome { status, output: redactor.apply(output) }
 }
 
 /// How long one run may take: what the check says, or 30 seconds for scripts and 10 for all others.

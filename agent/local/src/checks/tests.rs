@@ -136,7 +136,7 @@ async fn http_sends_what_the_check_says_and_consuls_headers() {
         tls: TlsOptions::default(),
     })
     .await;
-    assert_eq!(outcome.output, format!("HTTP POST http://us%40er:pw@{address}/path?q=1: 200 OK Output: "));
+    assert_eq!(outcome.output, format!("HTTP POST http://<hidden>@{address}/path?q=1: 200 OK Output: "));
     let request = seen.lock().unwrap().to_lowercase();
     assert!(request.starts_with("post /path?q=1 http/1.1\r\n") && request.ends_with("\r\n\r\nzz"), "{request}");
     for line in [
@@ -337,7 +337,8 @@ async fn scripts_speak_through_their_exit_code() {
         ("echo out; echo err >&2", Passing, "out\nerr\n"),
         ("echo out; exit 1", Warning, "out\n"),
         ("echo out; exit 3", Critical, "out\n"),
-        ("kill -9 $$", Critical, ""),
+        ("kill $$", Critical, ""),
+        ("kill -9 $$", Critical, script::KILLED),
     ];
     for (program, status, output) in cases {
         assert_eq!(run(script(program)).await, Outcome { status, output: output.into() }, "{program}");

@@ -205,12 +205,12 @@ mod tests {
 
     #[test]
     fn http_checks_follow_redirects_only_on_request() {
-        for (setting, expected) in [("", "disable_redirects: true"), ("disable_redirects = false", "redirects: false")]
-        {
+        let checks = |setting: &str| {
             let check = format!(r#"check {{ http = "http://${{address}}/" interval = "5s" {setting} }}"#);
-            let declared = read(&format!(r#"discover "a" {{ plugin = "p" {check} }}"#)).unwrap();
-            assert!(format!("{:?}", declared["a"].policy.checks).contains(expected), "{setting}");
-        }
+            read(&format!(r#"discover "a" {{ plugin = "p" {check} }}"#)).unwrap()["a"].policy.checks.clone()
+        };
+        assert_eq!(checks(""), checks("disable_redirects = true"));
+        assert_ne!(checks(""), checks("disable_redirects = false"));
     }
 
     #[test]

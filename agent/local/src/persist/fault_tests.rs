@@ -100,7 +100,12 @@ fn populate(persist: &RecordStore) {
         let service = Service { id: id.into(), name: "web".into(), port: 8080, ..Service::default() };
         let state = TtlState { status: Status::Passing, output: "ok".into() };
         for record in [
-            Record::Service(Box::new(ServiceSpec { service, checks: Vec::new(), token: "secret".into() })),
+            Record::Service(Box::new(ServiceSpec {
+                service,
+                checks: Vec::new(),
+                token: "secret".into(),
+                origin: Default::default(),
+            })),
             Record::Check(Box::new(CheckSpec::new(id, CheckKind::Ttl { ttl_ms: 1_000 }))),
             Record::Ttl { id: id.into(), state, ttl_ms: 1_000 },
         ] {

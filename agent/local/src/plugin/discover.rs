@@ -1,8 +1,10 @@
 //! Runs a plugin version as a discoverer.
 
 use agent_core::plugin::discovery::DiscoveredService;
+use agent_core::secret::Redactor;
 use agent_wasm::World;
 
+use super::redaction::RunSecrets;
 use super::{LoadedVersion, Slot};
 use crate::discovery::DiscoverSettings;
 
@@ -15,7 +17,8 @@ impl LoadedVersion {
         self.can_run(slot, World::Discoverer, &block.config)?;
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let subject = format!("discover:{}", block.policy.name);
-        let ran = self.plugin.discover(grants, limits, &subject, &block.config).await;
-        ran.result.map_err(|failure| failure.to_string())
+        let secrets = RunSecrets::new(Redactor::default(), grants, &block.config);
+        let ran = secrets.around(self.plugin.discover(grants, limits, &subject, &block.config)).await;
+        ran.result.map_err(|failure| secrets.redact(failure))
     }
 }

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     fn run<'a>(check: &'a str, config: &'a str) -> Run<'a> {
-        Run { plugin: "ping", check, config, timeout: None, output_bytes_max: None }
+        Run { plugin: "ping", check, config, timeout: None, output_bytes_max: None, permit: Box::leak(Box::default()) }
     }
 
     fn metrics() -> [Metric; 2] {

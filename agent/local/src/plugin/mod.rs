@@ -7,6 +7,7 @@ mod discover;
 mod history;
 mod metrics;
 mod notify;
+mod redaction;
 pub mod settings;
 mod slot;
 mod tracing_log;
@@ -19,6 +20,7 @@ use std::time::Duration;
 
 use agent_core::health::spec::{CheckKind, CheckSpec, Outcome};
 use agent_core::local;
+use agent_core::origin::Permit;
 use agent_core::plugin::release::Platform;
 use agent_core::state::tables::Status;
 use agent_wasm::{Host, HostSettings, Plugin, SystemLookup};
@@ -97,6 +99,8 @@ pub struct Run<'a> {
     pub timeout: Option<Duration>,
     /// The check's own limit of output, in bytes, if it has one.
     pub output_bytes_max: Option<usize>,
+    /// The limits that follow from the check's origin.
+    pub permit: &'a Permit,
 }
 
 impl<'a> Run<'a> {
@@ -109,6 +113,7 @@ impl<'a> Run<'a> {
             config,
             timeout: (spec.timeout_ms > 0).then(|| Duration::from_millis(spec.timeout_ms)),
             output_bytes_max: (spec.output_bytes_max > 0).then_some(spec.output_bytes_max),
+            permit: &spec.permit,
         })
     }
 }

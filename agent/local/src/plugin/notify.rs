@@ -3,9 +3,11 @@
 use agent_cluster::notify::NotificationSender;
 use agent_core::alert::settings::NotifierSettings;
 use agent_core::plugin::notification::Notification;
+use agent_core::secret::Redactor;
 use agent_runtime::env::BoxFuture;
 use agent_wasm::{FailureKind, Grants, World};
 
+use super::redaction::RunSecrets;
 use super::{LoadedVersion, Plugins, Slot};
 
 impl LoadedVersion {
@@ -22,7 +24,7 @@ impl LoadedVersion {
     ) -> Result<(), String> {
         self.can_run(slot, World::Notifier, config)?;
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
-        let ran = self.plugin.notify(grants, limits, subject, config, notification).await;
+        let ran = secrets(slot, config).around(self.plugin.notify(grants, limits, subject, config, notification)).await;
         ran.result.map_err(|failure| failure.to_string())
     }
 
@@ -40,7 +42,8 @@ impl LoadedVersion {
         let config = settings.config.expose();
         self.can_run(slot, World::Notifier, &config).map_err(|error| redact(slot, settings, &error))?;
         let grants = Grants { environment: slot.settings.grants.environment.clone(), ..Grants::default() };
-        let ran = self.plugin.notify(&grants, &slot.settings.limits, name, &config, sample).await;
+        let run = self.plugin.notify(&grants, &slot.settings.limits, name, &config, sample);
+        let ran = secrets(slot, &config).around(run).await;
         match ran.result.map_err(|failure| failure.kind) {
             Ok(()) | Err(FailureKind::Reported(_)) => Ok(()),
             Err(kind) => Err(redact(slot, settings, &kind.to_string())),
@@ -69,6 +72,13 @@ impl NotificationSender for Plugins {
         });
         usable.err()
     }
+}
+
+/// The secrets for a notifier's log lines. The path of a webhook is one of them.
+fn secrets(slot: &Slot, config: &str) -> RunSecrets {
+    let mut redactor = Redactor::default();
+    config.split('"').filter(|text| text.contains("://")).for_each(|url| redactor.add_whole_url(url));
+    RunSecrets::new(redactor, &slot.settings.grants, config)
 }
 
 /// Hides the values of the notifier's config and environment variables.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use agent_api::definition::{DecodeError, Fields, Source, lacks_unit};
+use agent_core::origin::{PluginAccess, Users};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::plugin::check_name;
 pub use agent_wasm::Grants;
@@ -73,6 +74,17 @@ pub struct PluginSettings {
     pub limits: Limits,
     /// How many times a new version is tried beside the old one before it serves.
     pub trials: u32,
+    /// The API callers that may use it, instead of the default.
+    pub usable_by: Option<Users>,
+}
+
+impl PluginSettings {
+    /// Who may use the plugin.
+    pub fn access(&self, is_usable_by_hub: bool) -> PluginAccess {
+        // Saved state belongs to one check.
+        let has_grants = self.grants.exceeds(&Grants { state: true, ..Grants::default() }).is_some();
+        PluginAccess { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub }
+    }
 }
 
 /// The plugins of one agent, by name.
@@ -108,7 +120,7 @@ pub fn declared(written: &[Value]) -> Result<PluginDeclarations, String> {
 /// # Errors
 /// What is wrong, with the key named.
 pub fn settings(block: &Value) -> Result<PluginSettings, String> {
-    let fields = open(block, &["path", "digest", "allow", "limits", "trials", "bundled"], "")?;
+    let fields = open(block, &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"], "")?;
     let text = |key| fields.string(key).map_err(in_words);
     let is_bundled = fields.flag("bundled").map_err(in_words)? == Some(true);
     let origin = match (text("path")?, text("digest")?) {
@@ -132,7 +144,9 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
     let none = Value::Null;
     let grants = grants(fields.get("allow").unwrap_or(&none))?;
     let limits = limits(fields.get("limits").unwrap_or(&none))?;
-    Ok(PluginSettings { origin, grants, limits, trials })
+    let users = |_| Users::of_plugin(fields.strings("usable_by").map_err(in_words)?);
+    let usable_by = fields.get("usable_by").map(users).transpose()?;
+    Ok(PluginSettings { origin, grants, limits, trials, usable_by })
 }
 
 /// Reads an `allow` block.
@@ -158,6 +172,7 @@ pub fn grants(block: &Value) -> Result<Grants, String> {
         disks: each(list("disks")?, |path| exact_path("disks", path))?,
         system: flag("system")?,
         state: flag("state")?,
+        closed_ports: Vec::new(),
     })
 }
 
@@ -286,6 +301,8 @@ mod tests {
             ),
             (r#"plugin "a" { path = "x" digest = "y" }"#, "path and digest can't both be set"),
             (r#"plugin "a" { path = "x" bundled = true }"#, "bundled = true cannot be combined with path"),
+            (r#"plugin "a" { usable_by = ["web"] }"#, r#"usable_by: "web" must be service:NAME"#),
+            (r#"plugin "a" { usable_by = ["hub"] }"#, "use fleet.usable_plugins"),
             (r#"plugin "a" { trials = 1000 }"#, "trials is 1000; at most 100 are allowed"),
             (r#"plugin "a" {} plugin "a" {}"#, r#"plugin "a": declared twice"#),
         ] {

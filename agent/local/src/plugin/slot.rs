@@ -1,5 +1,6 @@
 //! One declared plugin: its settings, its active version, and the status of its rollout.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,14 +11,18 @@ use agent_core::health::spec::Outcome;
 use agent_core::plugin::Schema;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::report::PluginStatus;
+use agent_core::secret::Redactor;
+use agent_core::secret::reference::resolve_config;
 use agent_core::state::tables::Status;
 use agent_wasm::catalog::{Catalog, Read};
-use agent_wasm::{File, Limits, Metric, Plugin, RenderRequest, World};
+use agent_wasm::{Failure, FailureKind, File, Limits, Metric, Plugin, RenderRequest, World};
 use arc_swap::ArcSwapOption;
 use tokio::sync::watch;
 
 use super::Run;
+use super::redaction::RunSecrets;
 use super::settings::{Origin, PluginSettings};
+use crate::checks::secrets;
 
 /// Configs whose verdict is remembered for one version. More than an agent has checks with different ones, or they are judged again.
 const VERDICTS_MAX: usize = 256;
@@ -221,44 +226,67 @@ impl LoadedVersion {
 
     /// Runs a check with what `slot` grants.
     pub async fn run(&self, slot: &Slot, run: &Run<'_>) -> CheckRun {
-        if let Err(reason) = self.can_run(slot, World::HealthCheck, run.config) {
-            return (Err(reason), Vec::new());
+        let (values, redactor) = match secrets::read(run.permit).await {
+            Ok(secrets) => secrets,
+            Err(reason) => return (Err(reason), Vec::new()),
+        };
+        let config = if values.is_empty() { Cow::from(run.config) } else { resolve_config(run.config, &values).into() };
+        let mut grants = Cow::Borrowed(&slot.settings.grants);
+        if !run.permit.closed_ports.is_empty() {
+            grants.to_mut().closed_ports.extend(&run.permit.closed_ports);
+        }
+        let secrets = RunSecrets::new(redactor, &grants, &config);
+        if let Err(reason) = self.can_run(slot, World::HealthCheck, &config) {
+            return (Err(secrets.redact(reason)), Vec::new());
         }
         let limits = limits(&slot.settings.limits, run);
-        let ran = self.plugin.check(&slot.settings.grants, &limits, run.check, run.config).await;
+        let ran = secrets.around(self.plugin.check(&grants, &limits, run.check, &config)).await;
         match ran.result {
-            Ok(found) => {
-                let mut output = found.output;
+            Ok(mut found) => {
+                let mut output = secrets.without_fragments(found.output, limits.output_bytes);
                 let mut unreported = ran.denied;
                 unreported.retain(|clause| !output.contains(clause));
                 if found.status != Status::Passing && !unreported.is_empty() {
                     // WASI gives the plugin only an error code, which does not name the missing grant.
                     let _ = write!(output, "\nThe plugin {}", unreported.join(", and "));
                 }
-                (Ok(Outcome { status: found.status, output }), found.metrics)
+                for (_, value) in found.metrics.iter_mut().flat_map(|metric| &mut metric.labels) {
+                    *value = secrets.redact(&*value);
+                }
+                (Ok(Outcome { status: found.status, output: secrets.redact(output) }), found.metrics)
             }
-            Err(failure) => (Err(failure.to_string()), Vec::new()),
+            Err(failure) => (Err(secrets.redact(failure)), Vec::new()),
         }
     }
 
     /// Renders once with what `slot` grants. `subject` names the template in log lines. What was read comes back in any case.
+    /// With `hides_values`, the error omits the plugin's own message, which may quote the data.
     pub async fn render(
         &self,
         slot: &Slot,
         subject: &str,
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
+        hides_values: bool,
     ) -> (Result<Vec<File>, String>, Vec<Read>) {
         if let Err(reason) = self.can_run(slot, World::TemplateRenderer, &request.config) {
             return (Err(reason), Vec::new());
         }
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
-        let ran = self.plugin.render(grants, limits, subject, request, catalog).await;
+        let secrets = RunSecrets::new(Redactor::default(), grants, &request.config);
+        let ran = secrets.around(self.plugin.render(grants, limits, subject, request, catalog)).await;
         let denied = match &ran.denied[..] {
             [] => String::new(),
             denied => format!("; the plugin {}", denied.join(", and ")),
         };
-        (ran.result.map_err(|failure| format!("{failure}{denied}")), ran.reads.into_iter().collect())
+        let explain = |failure: Failure| match failure.kind {
+            FailureKind::Renderer(_) if hides_values => {
+                format!("the renderer reported an error, which is hidden because it may contain a secret{denied}")
+            }
+            _ if hides_values => format!("{}{denied}", failure.kind),
+            _ => secrets.redact(format!("{failure}{denied}")),
+        };
+        (ran.result.map_err(explain), ran.reads.into_iter().collect())
     }
 
     /// Checks that the version is of the needed kind and that its schema accepts the config.

@@ -8,6 +8,7 @@ pub(super) struct Tracing;
 impl PluginLog for Tracing {
     fn line(&self, line: &LogLine<'_>) {
         let LogLine { plugin, subject: check, level, message } = *line;
+        let message = super::redaction::log_line(message);
         match level {
             LogLevel::Trace => tracing::trace!(plugin, check, "{message}"),
             LogLevel::Debug => tracing::debug!(plugin, check, "{message}"),

@@ -96,7 +96,7 @@ fn web() -> Input {
     let kind = CheckKind::Udp { address: "a:1".into() };
     let service = Service { id: "web".into(), name: "web".into(), ..Service::default() };
     let checks = vec![CheckSpec { interval_ms: 10_000, ..CheckSpec::new("c", kind) }];
-    let spec = Box::new(ServiceSpec { service, checks, token: String::new() });
+    let spec = Box::new(ServiceSpec::new(service, checks));
     Input::AddService { spec, source: Source::Api, replace_existing_checks: false }
 }
 

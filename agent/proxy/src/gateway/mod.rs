@@ -42,6 +42,9 @@ pub trait GatewaySource: Send + Sync {
     /// Watches a leaf certificate that is signed now, and so has the gateway's current DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
 
+    /// Whether a linked service must not have this port of the agent's host as its address.
+    fn is_port_closed(&self, service: &str, port: u16) -> bool;
+
     /// Watches the agent's load shedding level; `None` if the agent has no memory limit.
     fn shedding_level(&self) -> Option<watch::Receiver<Level>>;
 

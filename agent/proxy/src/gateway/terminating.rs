@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_core::health::spec::TlsOptions;
 use agent_core::mesh::gateway::Link;
 use agent_core::mesh::routing::{InboundSettings, Protocol};
-use agent_runtime::dial::{connect, joined};
+use agent_runtime::dial::connect_unless_closed;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::gateway::{certificate, client_config};
 use agent_tls::handshake;
@@ -240,7 +240,9 @@ impl Connect for ExternalService {
 impl ExternalService {
     async fn open(&self, instance: &Endpoint, limit: Duration) -> Result<Box<dyn Stream>, String> {
         let tls = if self.link.ca_file.is_empty() { None } else { Some(self.tls_config().await?) };
-        let stream = connect(&self.gateway.host.env, &joined(&instance.host, instance.port), limit).await?;
+        let is_closed = self.gateway.source.is_port_closed(&self.link.service, instance.port);
+        let stream =
+            connect_unless_closed(&self.gateway.host.env, (&instance.host, instance.port), is_closed, limit).await?;
         let Some(config) = tls else { return Ok(stream) };
         let options = TlsOptions { server_name: self.link.sni.clone(), skip_verify: false };
         let secured = timeout(HANDSHAKE_TIMEOUT, handshake(config, stream, &instance.host, &options)).await;

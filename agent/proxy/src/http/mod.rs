@@ -7,6 +7,7 @@ mod body;
 mod deadline;
 mod message;
 mod pool;
+mod private;
 mod replay;
 mod server;
 
@@ -17,6 +18,7 @@ pub(crate) use message::{
     remove_identity_headers, reply, rewrite_path,
 };
 pub(crate) use pool::{Connect, Failure, FailureLog, Outgoing, Pool, STREAMS_PER_CONNECTION};
+pub(crate) use private::PrivatePools;
 pub(crate) use server::{Handler, serve};
 
 /// The largest request or response head, and the most that an HTTP/1.1 connection buffers in each direction.

@@ -15,6 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{Instant, sleep};
 
 use super::message::accept_response;
+use super::private::PrivatePools;
 use super::replay::Recording;
 use super::{
     Body, CONNECTION_WINDOW_BYTES, Deadline, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, closing, host, is_upgrade, reply,
@@ -69,6 +70,11 @@ impl Outgoing {
 
     pub fn is_http2(&self) -> bool {
         self.is_http2
+    }
+
+    /// The connections of the client, if it must not share any.
+    pub fn private_pools(&self) -> Option<&PrivatePools> {
+        self.head.extensions.get()
     }
 
     /// Whether the whole body is still available for another attempt.
@@ -170,6 +176,17 @@ pub(crate) struct Pool {
     opening: tokio::sync::Mutex<Option<(Instant, String)>>,
     /// A non-idempotent request uses no HTTP/1.1 connection that has been idle for longer.
     reuse_limit: Option<Duration>,
+    /// Whether the pool belongs to one client, which needs the same connection for its next request.
+    is_private: bool,
+}
+
+/// Identifies a pool without keeping its connections open.
+pub(super) struct PoolId(Weak<Mutex<Connections>>);
+
+impl PoolId {
+    pub fn is(&self, pool: &Pool) -> bool {
+        self.0.as_ptr() == Arc::as_ptr(&pool.connections)
+    }
 }
 
 #[derive(Default)]
@@ -207,6 +224,14 @@ impl Pool {
         Pool { reuse_limit: Some(Duration::from_secs(1)), ..Pool::default() }
     }
 
+    pub(super) fn private() -> Pool {
+        Pool { is_private: true, ..Pool::default() }
+    }
+
+    pub(super) fn id(&self) -> PoolId {
+        PoolId(Arc::downgrade(&self.connections))
+    }
+
     /// The number of idle HTTP/1.1 connections.
     pub fn idle(&self) -> usize {
         lock(&self.connections).idle.len()
@@ -227,13 +252,14 @@ impl Pool {
         timeout: Duration,
         outgoing: &Outgoing,
     ) -> Result<Response<Body>, Failure> {
-        let mut resends = 0;
+        let private = outgoing.private_pools().map(|pools| pools.instead_of(self));
+        let (pool, mut resends) = (private.as_deref().unwrap_or(self), 0);
         loop {
-            let pooled = if outgoing.is_http2 || resends == 0 { self.take(outgoing) } else { None };
+            let pooled = if outgoing.is_http2 || resends == 0 { pool.take(outgoing) } else { None };
             let is_reused = pooled.is_some();
             let lease = match pooled {
                 Some(lease) => lease,
-                None => Box::pin(self.open(to, timeout, outgoing)).await.map_err(Failure::unreachable)?,
+                None => Box::pin(pool.open(to, timeout, outgoing)).await.map_err(Failure::unreachable)?,
             };
             let failure = match exchange(lease, outgoing).await {
                 Ok(response) => return Ok(response),
@@ -257,7 +283,7 @@ impl Pool {
             return Some(Lease::Http2(Arc::clone(sender)));
         }
         connections.idle.retain(|(_, sender)| !sender.is_closed());
-        let newest = connections.idle.iter().rposition(|(_, sender)| sender.is_ready())?;
+        let newest = connections.idle.iter().rposition(|(_, sender)| self.is_private || sender.is_ready())?;
         let (used, sender) = connections.idle.remove(newest);
         let is_stale = !outgoing.is_idempotent() && self.reuse_limit.is_some_and(|limit| used.elapsed() > limit);
         (!is_stale).then(|| Lease::Http1(Some(sender), Arc::downgrade(&self.connections)))
@@ -318,7 +344,11 @@ async fn exchange(mut lease: Lease, outgoing: &Outgoing) -> Result<Response<Body
     let invalid = |error: String| Failure { outcome: Outcome::Reset, error };
     let request = outgoing.request().map_err(invalid)?;
     let sent: Result<Response<Incoming>, _> = match &mut lease {
-        Lease::Http1(Some(sender), _) => sender.try_send_request(request).await,
+        Lease::Http1(Some(sender), _) => {
+            // A private connection may still be finishing its last response. If it has closed, sending fails too.
+            let _ = sender.ready().await;
+            sender.try_send_request(request).await
+        }
         Lease::Http1(None, _) => return Err(invalid("the connection is closed".to_owned())),
         Lease::Http2(sender) => http2::SendRequest::clone(sender).try_send_request(request).await,
     };

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use agent_core::mesh::routing::FramingScanner;
@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::io::InspectReader;
 
 use super::message::accept_request;
+use super::private::{PrivatePools, authenticates_connection};
 use super::{Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, closing, is_upgrade, reply};
 use crate::counter::Counter;
 use crate::listener::{Caller, Shutdown};
@@ -55,6 +56,8 @@ struct Connection {
     close: Notify,
     scanner: Mutex<FramingScanner>,
     requests: AtomicU64,
+    /// Set once the client has authenticated its connection.
+    private: OnceLock<PrivatePools>,
     /// The two sides of an accepted upgrade, and the body that holds the upstream's resources.
     tunnel: Mutex<Option<(OnUpgrade, OnUpgrade, Body)>>,
 }
@@ -70,6 +73,7 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
         close: Notify::new(),
         scanner: Mutex::default(),
         requests: AtomicU64::new(0),
+        private: OnceLock::new(),
         tunnel: Mutex::default(),
     });
     // Boxed, so that a connection has no space reserved for the other version.
@@ -206,6 +210,9 @@ impl Connection {
         }
         let (mut head, body) = request.into_parts();
         accept_request(&mut head)?;
+        if self.private.get().is_some() || authenticates_connection(&head.headers) {
+            head.extensions.insert(self.private.get_or_init(PrivatePools::default).clone());
+        }
         let client = head.extensions.remove::<OnUpgrade>().filter(|_| is_upgrade(&head));
         Ok((Request::from_parts(head, body.into()), client))
     }

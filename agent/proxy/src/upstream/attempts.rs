@@ -9,6 +9,7 @@ use agent_runtime::dial::joined;
 
 use super::destinations::{Group, Instance, Routing};
 use super::dial::MeshDialer;
+use crate::http::PrivatePools;
 use crate::{CONNECT_TIMEOUT, Context, lock};
 
 /// The attempts of one request or connection.
@@ -18,6 +19,8 @@ pub(super) struct Attempts<'a> {
     resolution: &'a Resolution,
     settings: &'a UpstreamSettings,
     hash: Option<u64>,
+    /// The connections of a client that must return to the instance at which it has authenticated.
+    pub private: Option<&'a PrivatePools>,
     pub history: AttemptHistory,
 }
 
@@ -55,7 +58,7 @@ impl<'a> Attempts<'a> {
         settings: &'a UpstreamSettings,
         hash: Option<u64>,
     ) -> Self {
-        Attempts { context, routing, resolution, settings, hash, history: AttemptHistory::default() }
+        Attempts { context, routing, resolution, settings, hash, private: None, history: AttemptHistory::default() }
     }
 
     pub fn connect_timeout(&self) -> Duration {
@@ -67,6 +70,7 @@ impl<'a> Attempts<'a> {
             context: self.context,
             destination: &attempt.group.destination,
             endpoint: &attempt.active.0.endpoint,
+            removals: &attempt.group.removals,
         }
     }
 
@@ -93,6 +97,9 @@ impl<'a> Attempts<'a> {
         let is_usable = |one: &&Arc<Instance>| !skips_ejected || !lock(&one.health).is_ejected(env.now());
         let mut usable: Vec<&Arc<Instance>> = instances.iter().filter(is_usable).collect();
         self.history.narrow(group, &mut usable, |one| one.id);
+        if let Some(used) = self.private.and_then(|private| usable.iter().find(|one| private.has_used(&one.pool))) {
+            return Some(Arc::clone(used));
+        }
         let candidate = |one: &&Arc<Instance>| Candidate {
             id: one.id,
             weight: one.endpoint.weight,

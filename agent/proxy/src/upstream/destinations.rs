@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
 
+use agent_api::BlockingQuery;
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::routing::{InstanceHealth, RouteTable, stable_hash};
 use agent_runtime::dial::joined;
@@ -11,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::Upstream;
 use crate::http::Pool;
-use crate::source::{Endpoint, ProxySource, latest, next_value};
+use crate::source::{Endpoint, ProxySource, latest, log_failure, next_value};
 
 type Instances = Arc<[Arc<Instance>]>;
 
@@ -27,8 +28,10 @@ pub(super) struct Group {
     pub destination: Destination,
     /// The position of round robin.
     pub turn: AtomicU64,
+    /// Signals that the destination's datacenter no longer exists, as after `site remove`.
+    pub removals: watch::Sender<()>,
     instances: watch::Receiver<Option<Instances>>,
-    _task: JoinSet<()>,
+    task: JoinSet<()>,
 }
 
 /// An instance with its connections. It outlives changes to the routes and to other instances.
@@ -43,19 +46,24 @@ pub(super) struct Instance {
 }
 
 impl Group {
-    fn new(destination: &Destination, instances: watch::Receiver<Option<Instances>>, task: JoinSet<()>) -> Arc<Group> {
-        Arc::new(Group { destination: destination.clone(), turn: AtomicU64::new(0), instances, _task: task })
+    fn new(destination: &Destination, instances: watch::Receiver<Option<Instances>>) -> Group {
+        let (destination, turn, removals, task) =
+            (destination.clone(), AtomicU64::new(0), Default::default(), JoinSet::new());
+        Group { destination, turn, removals, instances, task }
     }
 
     fn watch(source: &dyn ProxySource, destination: &Destination) -> Arc<Group> {
-        let ((tx, instances), mut task) = (watch::channel(None), JoinSet::new());
+        let (tx, instances) = watch::channel(None);
+        let mut group = Group::new(destination, instances);
         let (mut query, name) = (source.instances(destination), format!("instances of {}", destination.service));
-        task.spawn(async move {
+        let removals = group.removals.clone();
+        group.task.spawn(async move {
             loop {
-                update(&tx, next_value(&mut query, &name).await);
+                let endpoints = next_unless_removed(&mut query, &name, &removals).await;
+                update(&tx, endpoints.unwrap_or_default());
             }
         });
-        Group::new(destination, instances, task)
+        Arc::new(group)
     }
 
     /// The healthy instances; none if they cannot be loaded.
@@ -66,6 +74,22 @@ impl Group {
     /// As [`Group::instances`], without waiting for the first result.
     pub fn loaded(&self) -> Instances {
         self.instances.borrow().clone().unwrap_or_default()
+    }
+}
+
+/// The next result of a query; `None` if its datacenter is unknown. That is not an outage: the last addresses may still
+/// be routable, and must not be used.
+async fn next_unless_removed<T>(query: &mut BlockingQuery<T>, name: &str, removals: &watch::Sender<()>) -> Option<T> {
+    loop {
+        match query.next().await {
+            Ok(response) => return Some(response.value),
+            Err(error) if error.is_unknown_datacenter() => {
+                tracing::warn!(query = name, %error, "the datacenter of an upstream is unknown or was removed");
+                removals.send_replace(());
+                return None;
+            }
+            Err(error) => log_failure(name, &error),
+        }
     }
 }
 
@@ -123,12 +147,14 @@ async fn publish_query(source: &dyn ProxySource, upstream: &Upstream, tx: &watch
     let (mut destination, mut endpoints) = next_value(&mut query, &name).await;
     loop {
         let (instances_tx, instances) = watch::channel(None);
-        let groups = vec![Group::new(&destination, instances, JoinSet::new())];
+        let group = Group::new(&destination, instances);
+        let (removals, groups) = (group.removals.clone(), vec![Arc::new(group)]);
         tx.send_replace(Some(Arc::new(Routing { table: RouteTable::direct(destination.clone()), groups })));
         let current = destination.clone();
         while destination == current {
             update(&instances_tx, endpoints);
-            (destination, endpoints) = next_value(&mut query, &name).await;
+            let next = next_unless_removed(&mut query, &name, &removals).await;
+            (destination, endpoints) = next.unwrap_or_else(|| (current.clone(), Vec::new()));
         }
     }
 }

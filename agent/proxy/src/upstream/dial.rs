@@ -8,8 +8,10 @@ use agent_core::mesh::chain::Destination;
 use agent_runtime::dial::{connect, joined};
 use agent_runtime::env::{BoxFuture, Stream};
 use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
+use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
+use super::revocable::Revocable;
 use crate::http::Connect;
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
 
@@ -18,6 +20,8 @@ pub(super) struct MeshDialer<'a> {
     pub context: &'a Context,
     pub destination: &'a Destination,
     pub endpoint: &'a Endpoint,
+    /// Signals that the destination's datacenter was removed.
+    pub removals: &'a watch::Sender<()>,
 }
 
 impl Connect for MeshDialer<'_> {
@@ -60,12 +64,22 @@ impl MeshDialer<'_> {
     async fn dial(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
         let (host, destination) = (&self.context.host, self.destination);
         let target = crate::target(&destination.datacenter, &destination.peer);
-        let direct = || connect(&host.env, address, timeout);
-        let Some(dialer) = host.dialer.as_ref().filter(|dialer| dialer.reaches(target)) else { return direct().await };
+        let mut removals = self.removals.subscribe();
+        let direct = async {
+            let stream = connect(&host.env, address, timeout).await?;
+            // A tunnel ends with its WAN connection, but a direct connection would outlive the removal.
+            let removed = async move {
+                if removals.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            };
+            Ok::<Box<dyn Stream>, String>(Box::new(Revocable::new(stream, removed)))
+        };
+        let Some(dialer) = host.dialer.as_ref().filter(|dialer| dialer.reaches(target)) else { return direct.await };
         match dialer.dial(target, &destination.service, self.endpoint).await {
             Ok(stream) => Ok(stream),
             // The instance may be routable although the WAN connection is down.
-            Err(tunnel_error) => direct().await.map_err(|error| format!("{tunnel_error}; {error}")),
+            Err(tunnel_error) => direct.await.map_err(|error| format!("{tunnel_error}; {error}")),
         }
     }
 }

@@ -79,7 +79,8 @@ impl UpstreamClient {
                 Err(error) => return reply(StatusCode::SERVICE_UNAVAILABLE, error),
             };
             let in_flight = self.context.host.metrics.in_flight.admit(None);
-            let attempts = Attempts::new(&self.context, routing, resolution, &settings, affinity.hash);
+            let mut attempts = Attempts::new(&self.context, routing, resolution, &settings, affinity.hash);
+            attempts.private = outgoing.private_pools();
             let result = self.exchange(attempts, &outgoing, retry).await;
             let mut response =
                 result.unwrap_or_else(|failure| failure.into_response(&self.upstream.service, &outgoing, &self.log));

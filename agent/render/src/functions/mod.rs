@@ -186,6 +186,8 @@ pub struct Options {
     pub sandbox: String,
     /// Whether the Vault functions are available.
     pub has_vault: bool,
+    /// Whether errors must not quote values, even before the template has read from Vault.
+    pub hides_values: bool,
     /// The template's destination, in which `pkiCert` looks for a certificate.
     pub destination: String,
 }
@@ -241,7 +243,7 @@ pub struct Scope<'a> {
     options: &'a Options,
     rendering: Rendering,
     scratch: BTreeMap<String, Value>,
-    /// Whether a Vault function has been called.
+    /// Whether a Vault function has been called, or [`Options::hides_values`] is set.
     holds_secrets: bool,
 }
 
@@ -261,7 +263,7 @@ impl<'a> Scope<'a> {
             options,
             rendering: Rendering::default(),
             scratch: BTreeMap::new(),
-            holds_secrets: false,
+            holds_secrets: options.hides_values,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! are known to quote no value are kept.
 
 /// The prefixes of messages that quote only types, and names from the template's source.
-const WITHOUT_VALUES: [&str; 10] = [
+const WITHOUT_VALUES: [&str; 11] = [
     "can't evaluate field ",
     "error calling pkiCert: ",
     "error calling secret: ",
@@ -13,13 +13,14 @@ const WITHOUT_VALUES: [&str; 10] = [
     "map has no entry for key ",
     "nil data; no entry for key ",
     "nil pointer evaluating ",
+    "the template needs more than ",
     "wrong number of args for ",
     "wrong type for value; ",
 ];
 
 /// The part of an error's reason that is safe to log.
 pub fn redact(reason: &str) -> String {
-    const HIDDEN: &str = "the details are hidden because the template reads from Vault";
+    const HIDDEN: &str = "the details are hidden because they may contain a secret";
     match reason.split_once(": ") {
         _ if WITHOUT_VALUES.iter().any(|prefix| reason.starts_with(prefix)) => reason.to_owned(),
         Some((call, _)) if call.starts_with("error calling ") => format!("{call}: {HIDDEN}"),

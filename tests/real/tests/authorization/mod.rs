@@ -4,6 +4,7 @@
 mod agents;
 pub mod api;
 mod case;
+mod definitions;
 mod differential;
 mod enforcement;
 mod federation;

@@ -2,8 +2,10 @@
 
 mod definitions;
 mod delivery;
+mod limits;
 mod plugins;
 mod relay;
+mod secrets;
 
 use std::fs;
 use std::net::Ipv4Addr;

@@ -8,6 +8,7 @@ mod reloads;
 mod remote;
 mod routing;
 mod timeouts;
+mod trust;
 
 use std::io;
 use std::net::TcpStream;

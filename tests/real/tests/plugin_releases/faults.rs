@@ -83,3 +83,21 @@ fn plugin_checks_pass_in_a_small_address_space() {
 
     wait_until_running(&server, &plugin);
 }
+
+#[test]
+fn native_code_is_loaded_only_from_a_cwasm_file() {
+    let site = Site::new();
+    let (native, misnamed) =
+        (site.path("trivial.cwasm").display().to_string(), site.path("x.wasm").display().to_string());
+    site.run(&["plugin", "compile", &site.good(1), "-target=portable", "-out", &native]);
+    fs::copy(&native, &misnamed).expect("a writable directory");
+    site.run(&["plugin", "run", &native]);
+
+    let (run, push) = (["plugin", "run", &misnamed], ["plugin", "push", &misnamed, "-name=x", "-key", &site.key]);
+    for words in [&run[..], &push] {
+        let output = Command::new(Binary::Lictor.path()).args(words).output().expect("the binary runs");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("does not end in .cwasm"), "{output:?}");
+    }
+    let block = format!("-hcl=plugin \"trivial\" {{ path = {misnamed:?} }}");
+    Agent::start(Binary::Lictor, &["-dev", &block]).wait_for_line("does not end in .cwasm");
+}

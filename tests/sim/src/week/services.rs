@@ -67,7 +67,7 @@ pub fn definitions(services: &Services) -> Definitions {
             weights: Weights::default(),
             ..Service::default()
         };
-        ServiceSpec { service, checks: vec![check], token: String::new() }
+        ServiceSpec::new(service, vec![check])
     };
     Definitions { services: services.all().iter().map(|(name, _)| service(name)).collect(), checks: Vec::new() }
 }

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use agent_core::acl::enforcement::bootstrap_closed_at;
 use agent_core::acl::{Default as DefaultPolicy, Permissions};
 use agent_core::fleet::report::{
     NodeMessage, NodeState, NodeStatuses, Pacer, Report, ReportUpdate, SiteFacts, Step, build,
@@ -139,7 +140,13 @@ impl Fleet {
         // The revision numbers of one hub mean nothing to another.
         let is_provider = self.desired_state_hub().as_deref() == Some(hub);
         let definitions = LazyCell::new(|| state.node_definitions().definitions);
+        let acl = &self.deps.access.settings;
+        let is_open = acl.enabled
+            && acl.first_secret.0.is_empty()
+            && acl.primary.is_empty()
+            && bootstrap_closed_at(&state).is_none();
         let facts = SiteFacts {
+            open_to_bootstrap: is_open.then(|| self.deps.access.node()),
             applied: state.applied().filter(|applied| applied.hub == hub).map_or(0, |applied| applied.revision),
             rejected: self.rejected_revision().borrow().clone().filter(|_| is_provider),
             nodes: &nodes,
@@ -185,7 +192,13 @@ async fn send_reports(
     mut requests: watch::Receiver<u64>,
 ) -> io::Result<Infallible> {
     let (fleet, gossip) = (&links.deps.fleet, &links.deps.gossip);
-    let topics = [Topic::Checks, Topic::Services, Topic::Nodes, Topic::documents(Collection::Applied)];
+    let topics = [
+        Topic::Checks,
+        Topic::Services,
+        Topic::Nodes,
+        Topic::documents(Collection::Applied),
+        Topic::documents(Collection::AclToken),
+    ];
     let (mut changed, mut statuses) = (fleet.deps.store.watch(&topics), fleet.statuses.changed.subscribe());
     let mut rejected = fleet.rejected_revision();
     let (mut pacer, mut answered, complete_by) = (Pacer::default(), 0, fleet.env.now() + SiteFacts::STATUS_DELAY);

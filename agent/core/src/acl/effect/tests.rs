@@ -119,7 +119,7 @@ fn each_operation_of_a_transaction_is_authorized_against_the_result_of_the_earli
 #[test]
 fn a_change_at_an_agent_requires_the_old_and_the_new_owner() {
     let add_service = |service, checks| Input::AddService {
-        spec: Box::new(ServiceSpec { service, checks, token: String::new() }),
+        spec: Box::new(ServiceSpec::new(service, checks)),
         source: Source::Api,
         replace_existing_checks: false,
     };
@@ -237,7 +237,7 @@ fn local_view() -> LocalView {
     let mut view = LocalView::default();
     let services = [service("web-1", "web"), service("db-1", "db"), service("cache-1", "cache")];
     for service in services.into_iter().chain([proxy("web-1", "web"), proxy("cache-1", "db")]) {
-        let local = LocalService { service, token: String::new(), source: Source::Api };
+        let local = LocalService { service, token: String::new(), source: Source::Api, origin: Default::default() };
         view.services.insert(local.service.id.clone(), Arc::new(local));
     }
     for check in [check("disk", ""), check("db-check", "db-1")] {

@@ -1,5 +1,6 @@
 //! Validates a bundle against the site's own configuration.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
@@ -11,6 +12,7 @@ use crate::acl::rules::{Notation, Rule, validate};
 use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Bundle, ItemKind, Items, PolicyItem};
+use crate::plugin::release;
 use crate::plugin::signature::{self, PublicKey, Signature, SignatureError};
 use crate::state::State;
 use crate::state::plugin::key as plugin_key;
@@ -78,6 +80,8 @@ pub struct SiteLimits {
     pub plugin_trust: Vec<PublicKey>,
     /// `limits.kv_max_value_size`.
     pub kv_value_bytes_max: u64,
+    /// `fleet.replaceable_plugins`.
+    pub replaceable_plugins: BTreeSet<String>,
     /// The rest of the `fleet` block.
     pub definitions: DefinitionValidator,
 }
@@ -88,6 +92,12 @@ pub fn is_validated(kind: ItemKind) -> bool {
 }
 
 impl SiteLimits {
+    /// Whether the hub may publish or select a version under this name in the site's plugin store. The version would
+    /// run with the grants of the site's own `plugin` block.
+    pub fn may_replace_plugin(&self, name: &str) -> bool {
+        self.replaceable_plugins.iter().any(|listed| listed == name || release::store_name(listed) == name)
+    }
+
     /// Validates every item.
     ///
     /// # Errors

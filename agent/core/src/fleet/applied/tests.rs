@@ -32,6 +32,7 @@ fn bundle(revision: u64, contents: &Contents<'_>) -> Bundle {
 fn limits(hub_policy: Option<&str>) -> SiteLimits {
     let rules = hub_policy.map(|text| parse(text, Notation::Current).unwrap());
     SiteLimits {
+        replaceable_plugins: Default::default(),
         hub: None,
         permissions: HubPermissions::new(rules.as_deref()),
         plugin_trust: Vec::new(),

@@ -25,6 +25,8 @@ pub struct SiteFacts<'a> {
     pub has_definitions: &'a dyn Fn(&str) -> bool,
     /// The site's `wan.hub_policy`. The report counts, but does not list, what the hub may not read.
     pub hub_policy: Option<&'a Permissions>,
+    /// The leader's node, if any caller can get a management token with `acl bootstrap`.
+    pub open_to_bootstrap: Option<&'a str>,
 }
 
 impl SiteFacts<'_> {
@@ -186,6 +188,12 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     }
     for (folded, node) in &state.nodes {
         found.add_catalog_node(state, facts, folded, &node.name);
+    }
+    if let Some(node) = facts.open_to_bootstrap {
+        let detail = "ACLs are not bootstrapped, so any caller at the site can get a management token: create a token \
+            for the site from the hub, or run `lictor acl bootstrap` there";
+        let problem = node_problem(ProblemKind::Check, node, detail.to_owned());
+        found.problems.push(Problem { name: "acl:bootstrap".to_owned(), ..problem });
     }
     let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     let (problem_count, service_count) = (count(found.problems.len()), count(found.services.len()));

@@ -41,7 +41,14 @@ fn built(trial: &Trial, applied: u64, nodes: &[NodeState], hub_policy: Option<&P
     let nodes = (1..).zip(nodes).map(|(number, node)| (format!("n{number}"), node.clone())).collect();
     build(
         &trial.state,
-        &SiteFacts { applied, rejected: None, nodes: &nodes, has_definitions: &|_| applied > 0, hub_policy },
+        &SiteFacts {
+            applied,
+            rejected: None,
+            nodes: &nodes,
+            has_definitions: &|_| applied > 0,
+            hub_policy,
+            open_to_bootstrap: None,
+        },
     )
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::*;
 
 fn from_hub(checks: Vec<CheckSpec>) -> Arc<Definitions> {
-    let till = ServiceSpec { service: service("till", &["hub"]), checks, token: String::new() };
+    let till = ServiceSpec::new(service("till", &["hub"]), checks);
     Arc::new(Definitions { services: vec![till], checks: Vec::new() })
 }
 

@@ -62,7 +62,7 @@ fn refusals_read_as_consuls() {
 
 #[test]
 fn local_scripts_may_come_from_files_only() {
-    let mut world = World::with(|s| s.scripts = ScriptPolicy { from_config: true, from_api: false });
+    let mut world = World::with(|s| Arc::make_mut(&mut s.policy).scripts.from_config = true);
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
     let from = |source| Input::AddCheck { spec: Box::new(script.clone()), source };
     assert_eq!(world.step(from(Source::Config)), Some(Ok(())));
@@ -88,7 +88,7 @@ fn checks_that_are_left_out_go_only_when_asked_for() {
     world.step(Input::ServiceMaintenance { id: "web".into(), enable: true, reason: String::new() });
     world.add_service("web", vec![ttl("b", 10)]);
     assert!(world.local.view().checks.contains_key("a"));
-    let spec = Box::new(ServiceSpec { service: service("web", &[]), checks: vec![ttl("b", 10)], token: String::new() });
+    let spec = Box::new(ServiceSpec::new(service("web", &[]), vec![ttl("b", 10)]));
     world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: true });
     let left: Vec<_> = world.local.view().checks.keys().cloned().collect();
     assert_eq!(left, ["_service_maintenance:web", "b"]);
@@ -98,7 +98,7 @@ fn checks_that_are_left_out_go_only_when_asked_for() {
 #[test]
 fn files_win_over_what_was_persisted_and_ttl_states_survive() {
     let mut world = World::new();
-    let spec = |id: &str, tag: &str| ServiceSpec { service: service(id, &[tag]), checks: vec![], token: String::new() };
+    let spec = |id: &str, tag: &str| ServiceSpec::new(service(id, &[tag]), vec![]);
     let of = |service_id: &str, check: CheckSpec| CheckSpec { service_id: service_id.into(), ..check };
     let config = Definitions { services: vec![spec("web", "file")], checks: vec![of("web", ttl("w", 100))] };
     let state = TtlState { status: Passing, output: "kept".into() };
@@ -125,7 +125,7 @@ fn files_win_over_what_was_persisted_and_ttl_states_survive() {
 fn a_refused_definition_is_named_and_what_cannot_be_restored_is_only_logged() {
     let orphan = || CheckSpec { service_id: "nope".into(), name: "orphan".into(), ..ttl("o", 100) };
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
-    let service = ServiceSpec { service: service("web", &[]), checks: vec![script.clone()], token: String::new() };
+    let service = ServiceSpec::new(service("web", &[]), vec![script.clone()]);
     let from_files = |services, checks| Input::Load {
         config: Definitions { services, checks },
         persisted: PersistedState { checks: vec![script.clone()], ..PersistedState::default() },
@@ -142,7 +142,7 @@ fn a_refused_definition_is_named_and_what_cannot_be_restored_is_only_logged() {
 #[test]
 fn a_reload_replaces_what_files_defined_and_keeps_the_rest() {
     let mut world = World::new();
-    let spec = |id: &str, checks| ServiceSpec { service: service(id, &[]), checks, token: String::new() };
+    let spec = |id: &str, checks| ServiceSpec::new(service(id, &[]), checks);
     let before = Definitions {
         services: vec![spec("old", vec![ttl("o", 100)]), spec("web", vec![ttl("w1", 100), ttl("w2", 100)])],
         checks: vec![ttl("node", 100)],
@@ -183,7 +183,7 @@ fn proxies_without_a_port_leave_the_ports_of_those_that_are_kept() {
     let proxy = |id: &str, port: u16| {
         let kind = crate::local::sidecar::PROXY.to_owned();
         let service = Service { id: id.to_owned(), name: id.to_owned(), port, kind, ..Service::default() };
-        ServiceSpec { service, checks: Vec::new(), token: String::new() }
+        ServiceSpec::new(service, Vec::new())
     };
     let mut world = World::new();
     let config = Definitions { services: vec![proxy("new", 0), proxy("web", 0)], ..Definitions::default() };

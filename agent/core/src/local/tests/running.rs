@@ -1,6 +1,7 @@
 //! How checks get their status: time to live, schedules, output, maintenance, and what mirrors others.
 
 use super::*;
+use crate::origin::Policy;
 
 #[test]
 fn a_ttl_check_speaks_until_it_is_silent_for_too_long() {
@@ -156,9 +157,14 @@ fn maintenance_is_a_critical_check_with_a_reason() {
     assert_eq!((world.local.view().checks.len(), world.catalog.checks.len()), (0, 0));
 }
 
+/// With ACLs, an alias copies the other check's output only for an administrator.
+fn without_acls() -> World {
+    World::with(|settings| settings.policy = Policy { is_api_open: true, ..Policy::default() }.into())
+}
+
 #[test]
 fn an_alias_follows_what_it_mirrors_even_through_another_alias() {
-    let mut world = World::new();
+    let mut world = without_acls();
     world.add_service("web", vec![ttl("w", 1000)]);
     world.add_service("side", vec![alias("s", "", "web")]);
     world.add_service("car", vec![alias("a", "", "side")]);
@@ -185,7 +191,7 @@ fn aliases_that_face_each_other_come_to_rest() {
 
 #[test]
 fn an_alias_of_another_node_waits_for_the_catalog() {
-    let mut world = World::new();
+    let mut world = without_acls();
     world.add_check(alias("a", "n2", "db"));
     assert_eq!(world.watched, ["n2"]);
     assert_eq!(world.check("a"), (Critical, String::new()));

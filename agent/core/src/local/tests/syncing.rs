@@ -48,7 +48,12 @@ fn a_check_is_synced_with_the_token_of_its_service() {
     let mut world = World::new();
     let spec = |id: &str, token: &str| CheckSpec { token: token.into(), ..ttl(id, 10_000) };
     let checks = vec![spec("plain", ""), spec("own", "of the check")];
-    let service = ServiceSpec { service: service("web", &[]), checks, token: "of the service".into() };
+    let service = ServiceSpec {
+        service: service("web", &[]),
+        checks,
+        token: "of the service".into(),
+        origin: Default::default(),
+    };
     world.step(Input::AddService { spec: Box::new(service), source: Source::Api, replace_existing_checks: false });
     let mut tokens_after = |input: Input| {
         let outputs = world.local.step(world.now, input);
@@ -105,7 +110,7 @@ fn the_catalog_decides_the_tags_where_it_may() {
     for (enable_tag_override, expected) in [(true, "theirs"), (false, "ours")] {
         let mut world = World::new();
         let ours = Service { enable_tag_override, ..service("web", &["ours"]) };
-        let spec = Box::new(ServiceSpec { service: ours.clone(), checks: vec![], token: String::new() });
+        let spec = Box::new(ServiceSpec::new(ours.clone(), vec![]));
         world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: false });
         let node = Node { name: "n1".into(), ..Node::default() };
         let theirs = Some(Service { tags: vec!["theirs".to_owned()].into(), ..ours });
@@ -266,7 +271,7 @@ fn a_restart_keeps_a_passing_check_in_the_catalog_until_its_first_probe() {
         let mut world = World { catalog, ..World::new() };
         let check =
             CheckSpec { service_id: "web".into(), interval_ms: 600_000, failures_before_critical: 3, ..tcp("c") };
-        let web = ServiceSpec { service: service("web", &[]), checks: vec![check], token: String::new() };
+        let web = ServiceSpec::new(service("web", &[]), vec![check]);
         let config = Definitions { services: vec![web], checks: Vec::new() };
         world.step(Input::Load { config, persisted: PersistedState::default() });
         world

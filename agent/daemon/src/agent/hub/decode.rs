@@ -62,7 +62,7 @@ fn forbid(is_set: bool, field: &str) -> Result<(), String> {
 
 fn plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<PluginSettings, String> {
     // `plugin_memory_max` bounds the limits of all plugins together.
-    let PluginSettings { origin, grants, limits: _, trials: _ } = &settings;
+    let PluginSettings { origin, grants, limits: _, trials: _, usable_by: _ } = &settings;
     forbid(matches!(origin, Origin::File(_)), "path")?;
     match grants.exceeds(&limits.plugin_allow) {
         Some(key) => Err(format!("allow.{key} exceeds the site's fleet.plugin_allow")),
@@ -71,7 +71,7 @@ fn plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<PluginSettin
 }
 
 fn service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermissions) -> Result<ServiceSpec, String> {
-    let ServiceSpec { service, checks, token } = spec;
+    let ServiceSpec { service, checks, token, origin } = spec;
     forbid(!token.is_empty(), "token")?;
     restrictions::check_service_id(&service.id)?;
     if !service.kind.is_empty() && !limits.allow_proxies {
@@ -81,7 +81,7 @@ fn service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermissions) -> Res
         hub.require(Access::Write, Resource::Service(&name), &format!("write on the service {name:?}"))?;
     }
     let checks = checks.into_iter().map(|spec| check(spec, limits)).collect::<Result<_, _>>()?;
-    Ok(ServiceSpec { service, checks, token })
+    Ok(ServiceSpec { service, checks, token, origin })
 }
 
 fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String> {
@@ -90,7 +90,9 @@ fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String>
         kind,
         token,
         deregister_critical_service_after_ms,
-        without_agent_tls,
+        // The local state sets the origin, and decides what it may cause (`agent_core::origin`).
+        origin: _,
+        permit: _,
         name: _,
         notes: _,
         service_id: _,
@@ -106,7 +108,6 @@ fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String>
     forbid(!token.is_empty(), "token")?;
     // The service would disappear from the site's report instead of failing.
     forbid(*deregister_critical_service_after_ms > 0, "deregister_critical_service_after")?;
-    *without_agent_tls = true;
     match kind {
         CheckKind::Http { method, url: _, header: _, body: _, disable_redirects: _, tls: _ } => {
             if !["", "GET", "HEAD"].contains(&method.as_str()) && !limits.http_methods.contains(method) {
@@ -170,6 +171,8 @@ fn template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<Temp
     }
     forbid(perms.is_some_and(|mode| mode > 0o777), "a setuid, setgid or sticky bit in perms")?;
     (options.sandbox, *is_confined) = (directory_of(destination, &limits.template_directories)?, true);
+    // Errors go into the site's report, whose readers need no permission for the template or its keys.
+    options.hides_values = true;
     options.denied.extend(DENIED_FUNCTIONS.map(str::to_owned));
     if renderer.is_empty() {
         restrictions::check_template(destination, contents, delimiters)?;

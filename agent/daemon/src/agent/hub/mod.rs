@@ -21,6 +21,7 @@ use agent_cluster::acl::AccessControl;
 use agent_core::fleet::applied::NodeDefinitions;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
 use agent_core::local::Input;
+use agent_core::origin::Policy;
 use agent_endpoints::Api;
 use agent_local::plugin::Plugins;
 use tokio::sync::{Mutex, watch};
@@ -48,12 +49,13 @@ impl Restored {
             name: settings.identity.node_name.clone(),
             meta: settings.adjustable.meta.clone(),
             limits: settings.fleet.clone(),
+            policy: Policy::clone(&settings.local.policy),
             plugins: slots.iter().map(|(name, slot)| (name.clone(), slot.settings.clone())).collect(),
             template_destinations: settings.template_destinations.clone(),
         };
         let received = source::load(settings.data_dir.as_deref()).await;
         let plan = Plan::new(&config, &received, access);
-        settings.local.hub = Arc::clone(&plan.definitions);
+        (settings.local.hub, settings.local.policy) = (Arc::clone(&plan.definitions), Arc::clone(&plan.policy));
         if let Some(plugins) = plugins.filter(|_| plan.plugins != config.plugins) {
             plugins.declare(plan.plugins.clone());
             settings.local.plugins = plugins.known();
@@ -132,7 +134,10 @@ impl HubDefinitions {
         }
         let plugins =
             self.api.plugins.as_ref().zip(self.plugin_updates.as_ref()).filter(|_| old.plugins != new.plugins);
-        // Sending fails only while the agent shuts down.
+        // Sending fails only while the agent shuts down. The policy goes first, so that it covers each new grant.
+        if old.policy != new.policy {
+            let _ = self.api.local.send(Input::Policy(Arc::clone(&new.policy))).await;
+        }
         if let Some((plugins, _)) = plugins {
             inputs.plugin_loops.shutdown().await;
             plugins.declare(new.plugins.clone());
@@ -157,6 +162,7 @@ fn set_site_limits(api: &Api, config: &NodeConfig) {
         hub: limits.hub.clone(),
         permissions: HubPermissions::new(server.fleet.settings().hub_policy.as_deref()),
         plugin_trust: api.limits.plugin_trust.clone(),
+        replaceable_plugins: limits.replaceable_plugins.clone(),
         kv_value_bytes_max: api.limits.kv_value_bytes_max as u64,
         definitions: Arc::new(move |named, permissions| decode::decode(named, &limits, permissions).map(drop)),
     });

@@ -11,6 +11,7 @@ use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::selects;
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::Definitions;
+use agent_core::origin::{self, Author, Effect, Policy};
 use agent_local::plugin::PluginDeclarations;
 use agent_local::plugin::settings::{Origin, PluginSettings};
 use agent_template::settings::TemplateSettings;
@@ -19,12 +20,16 @@ use super::decode::{Block, decode};
 use crate::agent::give_token;
 use crate::config::FleetLimits;
 
+const HUB: Author<'static> = Author { origin: origin::Origin::Hub, service: "" };
+
 /// The parts of the node's own configuration that affect the hub's definitions.
 #[derive(Clone, Default)]
 pub(in crate::agent) struct NodeConfig {
     pub name: String,
     pub meta: BTreeMap<String, String>,
     pub limits: FleetLimits,
+    /// The policy without its plugins and its `fleet` settings.
+    pub policy: Policy,
     pub plugins: PluginDeclarations,
     pub template_destinations: Vec<PathBuf>,
 }
@@ -37,6 +42,8 @@ pub(super) struct Plan {
     pub plugins: PluginDeclarations,
     /// The plugins whose version the hub chooses.
     pub hub_plugins: BTreeSet<String>,
+    /// What the definitions of every origin may cause.
+    pub policy: Arc<Policy>,
     pub definitions: Arc<Definitions>,
     pub templates: Vec<TemplateSettings>,
     /// The definitions that select this node but cannot run, by name, each with the reason.
@@ -51,7 +58,9 @@ impl Plan {
     }
 
     pub(super) fn without_tokens(config: &NodeConfig, received: &NodeDefinitions) -> Plan {
-        let mut plan = Plan { revision: received.revision, plugins: config.plugins.clone(), ..Plan::default() };
+        let policy = Arc::new(Policy { hub_may_call_api: config.limits.allow_agent_api, ..config.policy.clone() });
+        let mut plan = Plan { revision: received.revision, policy, ..Plan::default() };
+        config.plugins.iter().for_each(|(name, settings)| plan.declare(config, name, settings.clone()));
         for named in &received.definitions {
             if selects(&named.definition.nodes, &config.name, &config.meta)
                 && let Err(reason) = plan.add(config, received, named)
@@ -73,11 +82,11 @@ impl Plan {
         match decode(named, &config.limits, &HubPermissions::default())? {
             Block::Plugin(settings) => self.add_plugin(config, received, &named.name, settings)?,
             Block::Services(services) => {
-                services.iter().flat_map(|spec| &spec.checks).try_for_each(|check| self.admit_check(config, check))?;
+                services.iter().flat_map(|spec| &spec.checks).try_for_each(|check| self.admit_check(check))?;
                 Arc::make_mut(&mut self.definitions).services.extend(services);
             }
             Block::Check(check) => {
-                self.admit_check(config, &check)?;
+                self.admit_check(&check)?;
                 Arc::make_mut(&mut self.definitions).checks.push(check);
             }
             Block::Template(template) => {
@@ -85,7 +94,7 @@ impl Plan {
                     return Err("this node has its own template with this destination, which takes precedence".into());
                 }
                 if !template.renderer.is_empty() {
-                    self.admit_use(config, &template.renderer)?;
+                    self.admit_use(&template.renderer)?;
                 }
                 self.templates.push(*template);
             }
@@ -111,28 +120,37 @@ impl Plan {
             }
             settings = PluginSettings { origin: settings.origin, ..own.clone() };
         }
-        self.plugins.insert(name.to_owned(), settings);
+        // The hub chooses the code, whichever check runs it.
+        let is_closed = |port: &u16| !self.policy.allows(HUB, Effect::ConnectToApi(*port));
+        settings.grants.closed_ports = self.policy.api_ports.iter().copied().filter(is_closed).collect();
+        self.declare(config, name, settings);
         self.hub_plugins.insert(name.to_owned());
         Ok(())
     }
 
-    fn admit_check(&self, config: &NodeConfig, check: &CheckSpec) -> Result<(), String> {
+    fn declare(&mut self, NodeConfig { limits, .. }: &NodeConfig, name: &str, settings: PluginSettings) {
+        let is_listed = limits.usable_plugins.contains(name) || limits.replaceable_plugins.contains(name);
+        let access = settings.access(is_listed || settings.grants.exceeds(&limits.plugin_allow).is_none());
+        Arc::make_mut(&mut self.policy).plugins.insert(name.to_owned(), access);
+        self.plugins.insert(name.to_owned(), settings);
+    }
+
+    fn admit_check(&self, check: &CheckSpec) -> Result<(), String> {
         match &check.kind {
-            CheckKind::Plugin { plugin, .. } => self.admit_use(config, plugin),
+            CheckKind::Plugin { plugin, .. } => self.admit_use(plugin),
             _ => Ok(()),
         }
     }
 
     /// The hub chooses the plugin's config, and with it what the plugin does with its grants.
-    fn admit_use(&self, NodeConfig { limits, .. }: &NodeConfig, plugin: &str) -> Result<(), String> {
-        let declared =
-            self.plugins.get(plugin).ok_or_else(|| format!("plugin {plugin:?} is not declared on this node"))?;
-        let is_listed = limits.usable_plugins.contains(plugin) || limits.replaceable_plugins.contains(plugin);
-        match is_listed || declared.grants.exceeds(&limits.plugin_allow).is_none() {
-            true => Ok(()),
-            false => Err(format!(
-                "this node's plugin {plugin:?} has grants beyond fleet.plugin_allow: add it to fleet.usable_plugins"
-            )),
+    fn admit_use(&self, plugin: &str) -> Result<(), String> {
+        if !self.plugins.contains_key(plugin) {
+            return Err(format!("plugin {plugin:?} is not declared on this node"));
         }
+        self.policy.authorize(HUB, Effect::UsePlugin(plugin)).map_err(|_| {
+            format!(
+                "this node's plugin {plugin:?} has grants beyond fleet.plugin_allow: add it to fleet.usable_plugins"
+            )
+        })
     }
 }

@@ -107,10 +107,7 @@ fn a_name_becomes_the_command_of_the_site() {
     assert_eq!(template.check.unwrap(), r"'tillctl' 'it'\''s {{.src}}'");
     assert_eq!(template.exec.unwrap().command, limits().commands["test"]);
     let Ok(Block::Check(check)) = decoded(Check, json!({"args": ["test"]})) else { panic!() };
-    assert_eq!(
-        (check.kind, check.without_agent_tls),
-        (CheckKind::Script { args: limits().commands["test"].clone() }, true)
-    );
+    assert_eq!(check.kind, CheckKind::Script { args: limits().commands["test"].clone() });
 }
 
 #[test]

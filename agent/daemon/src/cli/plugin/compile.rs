@@ -28,6 +28,11 @@ pub fn compile(run: &mut Invocation) -> Result<(), Failure> {
         Some(out) => out.to_owned(),
         None => format!("{}.{wanted}.cwasm", path.strip_suffix(".wasm").unwrap_or(&path)),
     };
+    if out.to_ascii_lowercase().ends_with(".wasm") {
+        return Err(Failure::new(format!(
+            "-out {out}: a precompiled plugin loads only from a file whose name ends in .cwasm"
+        )));
+    }
     let component = super::read(&path, COMPONENT_BYTES_MAX)?;
     let compiled = Host::compile(&component, target).map_err(|error| Failure::new(format!("{path}: {error}")))?;
     std::fs::write(&out, &compiled)

@@ -50,13 +50,18 @@ fn read_plugin(path: &str) -> Result<Vec<u8>, Failure> {
     if bytes.is_empty() {
         return Err(Failure::new(format!("{path} is empty")));
     }
+    check_file_name(path, bytes)
+}
+
+fn check_file_name(path: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    Host::check_file_name(Path::new(path), &bytes).map_err(|error| Failure::new(format!("{path}: {error}")))?;
     Ok(bytes)
 }
 
 /// Reads the file `word`. If there is no such file and `word` is a plugin name, reads the bundled plugin of that name.
 fn read_file_or_bundled(run: &Invocation, word: &str) -> Result<Vec<u8>, Failure> {
     if Path::new(word).is_file() || check_name(word).is_err() {
-        return read(word, COMPILED_BYTES_MAX);
+        return check_file_name(word, read(word, COMPILED_BYTES_MAX)?);
     }
     let directory = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_DIRECTORY));
     match bundled::find(directory, word, &PLATFORM).map_err(|error| Failure::new(error.to_string()))? {
@@ -94,7 +99,7 @@ fn read(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
 /// Memory that a command gives to one run at most, in bytes.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
 
-/// Loads a plugin in this process. Whoever names a file to a command wants it run, also when it was compiled ahead.
+/// Loads a plugin in this process. Native code is trusted, so the caller must have checked the file's name.
 async fn load(component: Vec<u8>) -> Result<Plugin, String> {
     let settings = HostSettings {
         cache: None,
@@ -112,6 +117,6 @@ struct StandardError;
 
 impl PluginLog for StandardError {
     fn line(&self, line: &LogLine<'_>) {
-        eprintln!("{:?}: {}", line.level, line.message);
+        eprintln!("{:?}: {}", line.level, agent_cli::terminal::text(line.message));
     }
 }

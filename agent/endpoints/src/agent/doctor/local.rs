@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_core::acl::Default as DefaultPolicy;
-use agent_core::acl::enforcement::is_bootstrapped;
+use agent_core::acl::enforcement::bootstrap_closed_at;
 use agent_core::doctor::{
     AclState, Backup, Certificate, CertificateSource, ConfigSummary, Disk, Facts, Failure, Plugin, WaitingTemplate,
 };
@@ -95,7 +95,8 @@ fn acl(api: &Api) -> AclState {
     // Without a leader, this server may not have received the bootstrap record yet.
     if let Api::Server(server) = api
         && server.consensus.known_leader().is_some()
-        && (!api.access.holds(&server.store) || settings.primary.is_empty() && !server.store.read(is_bootstrapped))
+        && (!api.access.holds(&server.store)
+            || settings.primary.is_empty() && server.store.read(bootstrap_closed_at).is_none())
     {
         return AclState::NotBootstrapped;
     }

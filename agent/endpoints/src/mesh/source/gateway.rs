@@ -23,6 +23,10 @@ impl GatewaySource for AgentSource {
         })
     }
 
+    fn is_port_closed(&self, service: &str, port: u16) -> bool {
+        self.api.local.view().is_closed_to_catalog(service, port)
+    }
+
     fn shedding_level(&self) -> Option<watch::Receiver<Level>> {
         self.api.shedding.subscribe()
     }

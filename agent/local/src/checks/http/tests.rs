@@ -142,10 +142,10 @@ async fn a_redirect_to_another_host_does_not_take_secrets_along() {
         }
     })
     .await;
-    let header = [("Authorization", "Bearer secret"), ("cookie", "secret"), ("X-Key", "k")];
+    let header = [("Authorization", "Bearer secret"), ("cookie", "secret"), ("X-Key", "secret"), ("X-Zone", "a")];
     let outcome = check(&device.url(&format!("/{}", device.port)), &header).await;
     assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
-    let told = device.heads().iter().map(|head| (head.contains("secret"), head.contains("X-Key"))).collect::<Vec<_>>();
+    let told = device.heads().iter().map(|head| (head.contains("secret"), head.contains("X-Zone"))).collect::<Vec<_>>();
     assert_eq!(told, [(true, true), (false, true)]);
 }
 

@@ -129,3 +129,17 @@ fn an_open_connection_sends_no_plaintext_request_after_the_link_requires_tls() {
     assert!(open.request("GET", "/secret", b"").ok().is_none_or(|response| response.status == 503));
     assert_eq!(backend.count("GET /secret"), 0);
 }
+
+#[test]
+fn a_linked_service_cannot_be_the_api_of_the_gateways_agent() {
+    let mut mesh = Mesh::with_gateways("");
+    register_external(&mesh, "billing", (mesh.agent.address, 8500).into());
+    mesh.gateway("terminating-gateway", TLS);
+    mesh.config(&terminating(json!([{"Name": "billing"}])));
+    mesh.caller(&[mesh.upstream("billing", HTTP)]);
+
+    until(PATIENCE, "a denied connection", || {
+        assert!(!mesh.get_host(HTTP, "any", "/v1/agent/self").is_ok_and(|response| response.status == 200));
+        mesh.agent.said().iter().any(|line| line.contains("belongs to the agent's API")).then_some(())
+    });
+}

@@ -48,6 +48,11 @@ impl Fleet {
         self.delivery.limits.send_replace(Some(Arc::new(limits)));
     }
 
+    /// See [`SiteLimits::may_replace_plugin`].
+    pub fn hub_may_replace_plugin(&self, name: &str) -> bool {
+        self.delivery.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))
+    }
+
     /// On a site's leader: the hub's current target, if the site has rejected it.
     pub fn rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
         self.delivery.rejected.subscribe()

@@ -222,6 +222,7 @@ impl<'a> Draft<'a> {
         let signature = signature.transpose()?.map(|text| format!("{}\n", text.trim()).into_bytes());
         content::check_plugin_file(&file, signature.as_deref(), component.map(|blob| blob.digest), &[])
             .map_err(|reason| format!("{path}: {reason}"))?;
+        Host::check_file_name(path.as_ref(), &file).map_err(|error| format!("{path}: {error}"))?;
         // Compiling would take seconds. Reading the sections is enough to find a truncated file.
         if component.is_none() && !Host::is_compiled(&file) {
             let damage = wasmparser::Parser::new(0).parse_all(&file).find_map(Result::err);

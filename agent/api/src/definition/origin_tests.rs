@@ -1,0 +1,165 @@
+//! Every effect of a service, check or proxy definition, with every origin. A new field must be added to a row or to
+//! [`WITHOUT_EFFECT`]. The manual has the same table in `docs/security.md`.
+
+use std::sync::Arc;
+
+use agent_core::Instant;
+use agent_core::health::spec::ServiceSpec;
+use agent_core::local::{Definitions, Input, Local, LocalView, Settings, Source as Storage};
+use agent_core::origin::{ApiAccess, Author, Effect, Origin, Permit, PluginAccess, Policy, SecretFile, Users};
+use agent_core::state::tables::{Node, Status};
+use serde_json::{Value, json};
+
+use super::{Defaults, check, decode_services, proxy, service};
+
+/// The fields that use no permission of the agent.
+const WITHOUT_EFFECT: &str = "
+    ID Name Kind Tags Address TaggedAddresses Meta Ports SocketPath Weights EnableTagOverride Locality Checks Token
+    Notes Status TTL Timeout SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical OutputMaxSize
+    DeregisterCriticalServiceAfter Shell OSService ProxyHTTP ProxyGRPC DestinationServiceName DestinationServiceID
+    MeshGateway Mode TransparentProxy MutualTLSMode EnvoyExtensions AccessLogs LocalServiceSocketPath DestinationType
+    DestinationNamespace Datacenter DestinationPeer DestinationPartition LocalBindSocketPath LocalBindSocketMode";
+
+/// An effect, a definition that requests it, how to observe it, and the origins that get it: the initials of
+/// [`Origin::ALL`], with a dash for each that does not.
+type Row = (&'static str, Value, fn(&LocalView) -> bool, &'static str);
+
+fn permit(view: &LocalView) -> Option<Permit> {
+    Some(view.runnable(view.checks.get("service:web")?).ok()?.permit.clone())
+}
+
+fn runs(view: &LocalView) -> bool {
+    permit(view).is_some()
+}
+
+fn has_proxy(view: &LocalView) -> bool {
+    view.services.contains_key("web-sidecar-proxy")
+}
+
+fn check_rows() -> Vec<Row> {
+    let of = |mut check: Value| {
+        check["Interval"] = "1s".into();
+        json!({"Check": check})
+    };
+    let http = || of(json!({"HTTP": "http://h/", "Method": "PUT", "DisableRedirects": true}));
+    let plugin = |name: &str| of(json!({"Plugin": name}));
+    let presents: fn(&LocalView) -> bool = |view| permit(view).is_some_and(|it| !it.withholds_certificate);
+    let copies: fn(&LocalView) -> bool = |view| view.checks["service:web"].check.output.contains("private");
+    vec![
+        ("connect", of(json!({"UDP": "h:1"})), runs, "FATHDC"),
+        ("certificate", of(json!({"TCP": "h:1", "TCPUseTLS": true, "TLSServerName": "h"})), presents, "FAT-DC"),
+        ("certificate", of(json!({"GRPC": "h:1", "GRPCUseTLS": true, "TLSSkipVerify": true})), presents, "FAT-DC"),
+        ("certificate", of(json!({"H2PING": "h:1", "H2PingUseTLS": true})), presents, "FAT-DC"),
+        ("default token", http(), |view| permit(view).unwrap().api == ApiAccess::Full, "F-----"),
+        ("agent API", http(), |view| permit(view).unwrap().api != ApiAccess::StatusOnly, "FAT---"),
+        ("port behind a proxy", http(), |view| permit(view).unwrap().closed_ports != [9191, 5432], "FA-H--"),
+        // The agent replaces the arguments of a hub's check with a command of its `fleet` block.
+        ("script", of(json!({"Args": ["x"]})), runs, "F--H--"),
+        ("script", of(json!({"ScriptArgs": ["x"], "DockerContainerID": "c"})), runs, "F--H--"),
+        ("plugin without grants", plugin("plain"), runs, "FATHDC"),
+        ("plugin with grants", plugin("granted"), runs, "FA--D-"),
+        ("plugin for this service", plugin("for-web"), runs, "FAT-D-"),
+        ("plugin for another service", plugin("for-db"), runs, "F---D-"),
+        ("API through a plugin", plugin("plain"), |view| permit(view).unwrap().closed_ports.is_empty(), "F-----"),
+        ("secret", of(json!({"HTTP": "http://h/?${secret:own}"})), runs, "F-----"),
+        ("secret", of(json!({"HTTP": "http://h/", "Header": {"A": ["${secret:own}"]}})), runs, "F-----"),
+        ("secret", of(json!({"HTTP": "http://h/", "Body": "${secret:own}"})), runs, "F-----"),
+        ("secret", of(json!({"Plugin": "plain", "Config": {"a": ["${secret:own}"]}})), runs, "F-----"),
+        ("shared secret", of(json!({"HTTP": "${secret:shared}"})), runs, "FATHD-"),
+        ("unknown secret", of(json!({"HTTP": "${secret:other}"})), runs, "------"),
+        ("output of other checks", json!({"Check": {"AliasService": "db", "AliasNode": ""}}), copies, "FA----"),
+    ]
+}
+
+fn proxy_rows() -> Vec<Row> {
+    let of = |proxy: Value| json!({"Port": 80, "Connect": {"SidecarService": {"Proxy": proxy}}});
+    let upstream = json!({"DestinationName": "db", "LocalBindAddress": "::", "LocalBindPort": 1, "Config": {}});
+    let upstreams = json!([{"DestinationName": "db", "LocalBindPort": 5432}]);
+    let decoy = json!({"LocalServicePort": 5432, "LocalServiceAddress": "10.0.0.1", "Upstreams": upstreams});
+    let exposes: fn(&LocalView) -> bool = |view| {
+        let author = Author { origin: view.services["web-sidecar-proxy"].origin, service: "web" };
+        view.policy.allows(author, Effect::ExposePort(9102))
+    };
+    vec![
+        ("listen", of(json!({"Upstreams": [upstream]})), has_proxy, "FATHDC"),
+        ("API through a proxy", of(json!({"LocalServicePort": 8500})), has_proxy, "F-----"),
+        ("port behind a proxy", of(json!({"LocalServicePort": 5432})), has_proxy, "FA----"),
+        (
+            "port behind a proxy",
+            of(json!({"LocalServicePort": 5432, "LocalServiceAddress": "db"})),
+            has_proxy,
+            "FA----",
+        ),
+        ("upstream of another service", of(json!({"LocalServicePort": 9191})), has_proxy, "FA----"),
+        ("catalog address after a decoy", of(decoy), |view| !view.is_closed_to_catalog("web", 5432), "------"),
+        ("another host", of(json!({"LocalServicePort": 5432, "LocalServiceAddress": "10.0.0.1"})), has_proxy, "FATHDC"),
+        ("exposed port", of(json!({"Expose": {"Paths": [{"LocalPathPort": 9102}]}})), exposes, "FA----"),
+    ]
+}
+
+fn policy() -> Policy {
+    let users = |entries: &[&str]| Users::of_secret(entries.iter().map(|entry| (*entry).to_owned()).collect()).unwrap();
+    let plugin = |has_grants, usable_by| PluginAccess { has_grants, usable_by, is_usable_by_hub: false };
+    let secret = |usable_by| SecretFile { path: "/secret".into(), usable_by };
+    let plugins = [
+        ("plain", plugin(false, None)),
+        ("granted", plugin(true, None)),
+        ("for-web", plugin(true, Some(users(&["service:web"])))),
+        ("for-db", plugin(true, Some(users(&["service:db"])))),
+    ];
+    let secrets = [("own", secret(users(&[]))), ("shared", secret(users(&["api", "hub", "discover"])))];
+    let mut policy = Policy { api_ports: vec![8500], runs_proxies: true, ..Policy::default() };
+    policy.scripts.from_config = true;
+    policy.plugins.extend(plugins.map(|(name, access)| (name.to_owned(), access)));
+    policy.secrets.extend(secrets.map(|(name, file)| (name.to_owned(), file)));
+    policy
+}
+
+/// An agent with the meshed service `db`, after `origin` has defined the service `web`.
+fn after(origin: Origin, mut definition: Value) -> Local {
+    let policy = Arc::new(policy());
+    let plugins = policy.plugins.keys().map(|name| (name.clone(), None)).collect();
+    let mut local = Local::new(Settings { policy, plugins, ..Settings::new(Node::default(), 1) });
+    let add = |local: &mut Local, spec: ServiceSpec, source| {
+        local.step(Instant::START, Input::AddService { spec: Box::new(spec), source, replace_existing_checks: false })
+    };
+    let sidecar = json!({"Proxy": {"Upstreams": [{"DestinationName": "vault", "LocalBindPort": 9191}]}});
+    let db = json!({"Name": "db", "Port": 5432, "Check": {"TTL": "1h"}, "Connect": {"SidecarService": sidecar}});
+    for spec in decode_services(&db, &Defaults::http()).unwrap() {
+        add(&mut local, spec, Storage::Config);
+    }
+    local.step(
+        Instant::START,
+        Input::TtlUpdate { id: "service:db".into(), status: Status::Critical, output: "private".into() },
+    );
+    definition["Name"] = "web".into();
+    let services = decode_services(&definition, &Defaults::http()).unwrap();
+    match origin {
+        Origin::Hub => {
+            _ = local.step(Instant::START, Input::Hub(Arc::new(Definitions { services, checks: Vec::new() })))
+        }
+        Origin::File => services.into_iter().for_each(|spec| _ = add(&mut local, spec, Storage::Config)),
+        _ => services.into_iter().for_each(|spec| _ = add(&mut local, ServiceSpec { origin, ..spec }, Storage::Api)),
+    }
+    local
+}
+
+#[test]
+fn each_origin_gets_only_its_own_effects() {
+    for (effect, definition, is_granted, expected) in check_rows().into_iter().chain(proxy_rows()) {
+        let initial = |origin: Origin| match is_granted(after(origin, definition.clone()).view()) {
+            true => format!("{origin:?}")[..1].to_owned(),
+            false => "-".to_owned(),
+        };
+        assert_eq!(Origin::ALL.map(initial).concat(), expected, "{effect}: {definition}");
+    }
+}
+
+#[test]
+fn every_field_is_in_the_table() {
+    let rows: String = check_rows().into_iter().chain(proxy_rows()).map(|row| row.1.to_string()).collect();
+    for field in [service::FIELDS, check::FIELDS, proxy::FIELDS, proxy::UPSTREAM_FIELDS].concat() {
+        let is_listed = WITHOUT_EFFECT.split_whitespace().any(|listed| listed == field);
+        assert!(is_listed != rows.contains(&format!("{field:?}:")), "{field} must be in a row or in WITHOUT_EFFECT");
+    }
+}

@@ -1,0 +1,205 @@
+//! Derives the effects of checks and proxies, and authorizes them with the node's [`crate::origin::Policy`].
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::Deserialize;
+
+use super::sidecar::PROXY;
+use super::view::{LocalCheck, LocalView};
+use crate::health::spec::{CheckKind, CheckSpec};
+use crate::origin::{ApiAccess, Author, Denial, Effect, Origin, Permit};
+use crate::secret::reference;
+use crate::state::tables::Service;
+
+/// An address that a proxy forwards to or listens on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct Address {
+    #[serde(rename = "LocalServiceAddress", alias = "LocalBindAddress")]
+    host: String,
+    #[serde(rename = "LocalServicePort", alias = "LocalBindPort")]
+    port: i64,
+}
+
+impl Address {
+    fn port(&self) -> Option<u16> {
+        u16::try_from(self.port).ok().filter(|port| *port > 0)
+    }
+
+    /// The IP address, unless it is a loopback address or a name that may resolve to one.
+    fn remote(&self) -> Option<IpAddr> {
+        let address = self.host.parse::<IpAddr>().ok()?.to_canonical();
+        (!address.is_loopback() && !address.is_unspecified()).then_some(address)
+    }
+
+    /// Whether connections to both may reach the same socket.
+    fn overlaps(&self, other: &Address) -> bool {
+        let is_name = |address: &Address| !address.host.is_empty() && address.host.parse::<IpAddr>().is_err();
+        self.port == other.port && (is_name(self) || is_name(other) || self.remote() == other.remote())
+    }
+}
+
+/// The addresses at which a connection needs no intention: the service behind a proxy, and the proxy's upstreams.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ProxyAddresses {
+    #[serde(rename = "DestinationServiceName")]
+    service: String,
+    #[serde(flatten)]
+    target: Address,
+    #[serde(rename = "Upstreams")]
+    upstreams: Vec<Address>,
+    #[serde(skip)]
+    origin: Origin,
+}
+
+impl ProxyAddresses {
+    /// The addresses of a service, if it is a proxy.
+    pub(super) fn of(service: &Service, origin: Origin) -> Option<ProxyAddresses> {
+        let read = (service.kind == PROXY).then(|| serde_json::from_str(&service.proxy_json).unwrap_or_default())?;
+        Some(ProxyAddresses { origin, ..read })
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Address> {
+        self.upstreams.iter().chain([&self.target])
+    }
+
+    /// Whether this proxy forwards to an address of another service's proxy.
+    fn reaches(&self, other: &ProxyAddresses) -> bool {
+        !self.service.eq_ignore_ascii_case(&other.service) && other.all().any(|address| address.overlaps(&self.target))
+    }
+}
+
+impl LocalView {
+    /// Authorizes a check of `service`, and returns the limits of its runs.
+    ///
+    /// # Errors
+    /// The first effect that its origin may not cause.
+    pub fn authorize_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<Permit, Denial> {
+        let (policy, name) = (&self.policy, service.map_or("", |service| &service.name));
+        let author = Author { origin: spec.origin, service: name };
+        let withholds_certificate = !policy.allows(author, Effect::PresentCertificate);
+        let mut permit = Permit { withholds_certificate, ..Permit::default() };
+        match &spec.kind {
+            CheckKind::Http { url: _, method: _, header: _, body: _, disable_redirects: _, tls: _ } => {
+                permit.api = match [Effect::UseDefaultToken, Effect::CallApi].map(|effect| policy.allows(author, effect)) {
+                    [true, _] => ApiAccess::Full,
+                    [false, true] => ApiAccess::OwnToken,
+                    [false, false] => ApiAccess::StatusOnly,
+                };
+                // A hub monitors the site's own services too.
+                if spec.origin != Origin::Hub {
+                    let proxied = service.and_then(|service| self.proxies.get(&service.id));
+                    let service = proxied.map_or(name, |target| &target.service);
+                    permit.closed_ports = self.proxied_ports(Author { service, ..author }).collect();
+                }
+            }
+            CheckKind::Plugin { plugin, config: _ } => {
+                policy.authorize(author, Effect::UsePlugin(plugin))?;
+                permit.closed_ports = self.api_ports(author).collect();
+            }
+            CheckKind::Script { args: _ } | CheckKind::Docker { container: _, args: _ } => {
+                policy.authorize(author, Effect::RunCommand)?;
+            }
+            // These send no data of their author, and reveal only whether the address responds.
+            CheckKind::Tcp { address: _, use_tls: _, tls: _ }
+            | CheckKind::Udp { address: _ }
+            | CheckKind::Grpc { target: _, use_tls: _, tls: _ }
+            | CheckKind::H2ping { address: _, use_tls: _, tls: _ }
+            // `mirror` decides whether an alias copies the output.
+            | CheckKind::Alias { node: _, service: _ }
+            | CheckKind::Ttl { ttl_ms: _ }
+            | CheckKind::Fixed => {}
+        }
+        let names = reference::names(&spec.kind);
+        if names.len() > reference::REFERENCES_MAX {
+            return Err(Denial::TooManyReferences);
+        }
+        for name in names {
+            policy.authorize(author, Effect::ReadSecret(&name))?;
+            permit.secrets.extend(policy.secrets.get(&name).map(|secret| (name, secret.path.clone())));
+        }
+        Ok(permit)
+    }
+
+    /// A registered check with the limits of its next run.
+    ///
+    /// # Errors
+    /// The check must not run.
+    pub fn runnable(&self, LocalCheck { spec, .. }: &LocalCheck) -> Result<Arc<CheckSpec>, Denial> {
+        let permit = self.authorize_check(spec, self.services.get(&spec.service_id).map(|local| &local.service))?;
+        Ok(if permit == spec.permit {
+            Arc::clone(spec)
+        } else {
+            Arc::new(CheckSpec { permit, ..CheckSpec::clone(spec) })
+        })
+    }
+
+    /// Authorizes the registration of a service, without its checks. An address belongs to the service whose proxy was
+    /// registered first.
+    ///
+    /// # Errors
+    /// The service is a proxy for the agent's API, or for an address of another service.
+    pub fn authorize_service(&self, service: &Service, origin: Origin) -> Result<(), Denial> {
+        let Some(proxy) = ProxyAddresses::of(service, origin).filter(|_| self.policy.runs_proxies) else {
+            return Ok(());
+        };
+        let is_new = self
+            .proxies
+            .get(&service.id)
+            .is_none_or(|known| (&known.service, &known.target) != (&proxy.service, &proxy.target));
+        self.authorize_proxy(&service.id, &proxy, is_new)
+    }
+
+    /// Authorizes a registered proxy to forward to its local address.
+    ///
+    /// # Errors
+    /// The address is that of the agent's API, or belongs to a proxy that the operator has defined.
+    pub fn authorize_target(&self, id: &str) -> Result<(), Denial> {
+        self.proxies.get(id).map_or(Ok(()), |proxy| self.authorize_proxy(id, proxy, false))
+    }
+
+    fn authorize_proxy(&self, id: &str, proxy: &ProxyAddresses, is_new: bool) -> Result<(), Denial> {
+        let Some(port) = proxy.target.port() else { return Ok(()) };
+        let author = Author { origin: proxy.origin, service: &proxy.service };
+        if self.policy.api_ports.contains(&port) {
+            self.policy.authorize(author, Effect::ConnectToApi(port))?;
+        }
+        let Err(denial) = self.policy.authorize(author, Effect::BypassProxy(port)) else { return Ok(()) };
+        let has_precedence =
+            |other: &ProxyAddresses| is_new || matches!(other.origin, Origin::File | Origin::Administrator);
+        match self.proxies.iter().any(|(known, other)| known != id && has_precedence(other) && proxy.reaches(other)) {
+            true => Err(denial),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether a port of this host is closed to a gateway or tunnel for `service`. Those take their addresses from the
+    /// catalog, which does not record its authors.
+    pub fn is_closed_to_catalog(&self, service: &str, port: u16) -> bool {
+        // Like a container, a catalog record is never trusted for its origin.
+        let author = Author { origin: Origin::Container, service };
+        self.api_ports(author).chain(self.proxied_ports(author)).any(|closed| closed == port)
+    }
+
+    fn api_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
+        self.policy
+            .api_ports
+            .iter()
+            .copied()
+            .filter(move |port| !self.policy.allows(author, Effect::ConnectToApi(*port)))
+    }
+
+    /// The loopback ports of the proxies of other services, as far as they are closed to `author`.
+    fn proxied_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
+        let local_port = |address: &Address| address.port().filter(|_| address.remote().is_none());
+        let is_own = move |proxy: &ProxyAddresses| proxy.service.eq_ignore_ascii_case(author.service);
+        let own = self.proxies.iter().filter(|(id, proxy)| is_own(proxy) && self.authorize_target(id).is_ok());
+        let own: Vec<u16> = own.filter_map(|(_, proxy)| local_port(&proxy.target)).collect();
+        let others = self.proxies.values().filter(move |proxy| !is_own(proxy)).flat_map(ProxyAddresses::all);
+        others
+            .filter_map(local_port)
+            .filter(move |port| !own.contains(port) && !self.policy.allows(author, Effect::BypassProxy(*port)))
+    }
+}

@@ -1,0 +1,295 @@
+//! Decides what a definition may make the agent do.
+//!
+//! The agent runs checks and proxies with its own credentials, plugin grants and network position. Each definition
+//! therefore records its [`Origin`], and [`Policy::authorize`] decides whether that origin may cause an [`Effect`].
+//! `local::permits` derives the effects of a definition. It does so at registration, and again before each run, because a
+//! reload can withdraw a permission.
+
+mod ports;
+mod users;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::secret::reference::REFERENCES_MAX;
+
+pub use ports::PortRanges;
+pub use users::Users;
+
+/// The header with which an HTTP check tells any agent that it runs on behalf of another party.
+pub const HEADER: &str = "X-Lictor-Origin";
+
+/// The author of a definition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Origin {
+    /// A configuration file of this node.
+    File,
+    /// An API caller whose token has `agent:write` on this node.
+    Administrator,
+    /// Any other API caller. Registrations that an earlier version has stored count as this.
+    #[default]
+    Token,
+    /// The desired state from a hub.
+    Hub,
+    /// A `discover` block. The operator writes its checks, but a device chooses their address.
+    Discoverer,
+    /// The labels and environment of a container.
+    Container,
+}
+
+impl Origin {
+    /// All origins.
+    pub const ALL: [Origin; 6] =
+        [Origin::File, Origin::Administrator, Origin::Token, Origin::Hub, Origin::Discoverer, Origin::Container];
+}
+
+/// The author of a definition, and the service that the definition belongs to.
+#[derive(Clone, Copy, Debug)]
+pub struct Author<'a> {
+    /// Where the definition comes from.
+    pub origin: Origin,
+    /// The name of the service; empty for a check of the node.
+    pub service: &'a str,
+}
+
+/// An action that uses a permission of the agent. Connecting to an ordinary address is none: every origin may do that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect<'a> {
+    /// Runs a program on the host or in a container.
+    RunCommand,
+    /// Runs a plugin with its grants and the author's config.
+    UsePlugin(&'a str),
+    /// Sends the value of a `secret` block.
+    ReadSecret(&'a str),
+    /// Presents the agent's certificate, if `enable_agent_tls_for_checks` is set.
+    PresentCertificate,
+    /// Copies the output of other checks.
+    CopyCheckOutput,
+    /// Sends HTTP requests to an agent's API.
+    CallApi,
+    /// Gets an agent's default token for those requests.
+    UseDefaultToken,
+    /// Connects to a port of this agent's API with a protocol that cannot carry [`HEADER`].
+    ConnectToApi(u16),
+    /// Connects to the local port behind another service's proxy, or to one of its upstreams. Both bypass intentions.
+    BypassProxy(u16),
+    /// Publishes a local port other than the service's own, without mTLS.
+    ExposePort(u16),
+}
+
+/// The sources from which script checks are accepted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScriptPolicy {
+    /// Configuration files (`enable_local_script_checks` or `enable_script_checks`).
+    pub from_config: bool,
+    /// The HTTP API and containers (`enable_script_checks`).
+    pub from_api: bool,
+}
+
+/// Who may use a declared plugin.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PluginAccess {
+    /// Whether its config can reach anything outside the sandbox.
+    pub has_grants: bool,
+    /// The API callers that may use it. The default is the administrators, or every caller if it has no grants.
+    pub usable_by: Option<Users>,
+    /// Whether the `fleet` block lets the hub use its grants.
+    pub is_usable_by_hub: bool,
+}
+
+/// A `secret` block.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SecretFile {
+    /// The file that contains the value.
+    pub path: PathBuf,
+    /// The authors that may refer to it, in addition to configuration files.
+    pub usable_by: Users,
+}
+
+/// The settings of a node that limit definitions. The default permits the least.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Policy {
+    /// The sources of script checks.
+    pub scripts: ScriptPolicy,
+    /// Whether ACLs are disabled, so that every API caller is an administrator.
+    pub is_api_open: bool,
+    /// The ports of this agent's HTTP and HTTPS listeners.
+    pub api_ports: Vec<u16>,
+    /// `fleet.allow_agent_api`.
+    pub hub_may_call_api: bool,
+    /// Whether this agent runs the proxies that are registered with it.
+    pub runs_proxies: bool,
+    /// `shared_ports`.
+    pub shared_ports: PortRanges,
+    /// The `secret` blocks, by name.
+    pub secrets: BTreeMap<String, SecretFile>,
+    /// The declared plugins, by name.
+    pub plugins: BTreeMap<String, PluginAccess>,
+}
+
+/// Why a definition may not cause an effect.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Denial {
+    /// See [`Effect::RunCommand`].
+    #[error("Scripts are disabled on this agent")]
+    Command,
+    /// See [`Effect::UsePlugin`].
+    #[error(
+        "Permission denied: this check may not use the plugin {plugin:?}: define the check in a \
+         configuration file, or add {remedy}"
+    )]
+    Plugin {
+        /// The plugin.
+        plugin: String,
+        /// The setting that would permit it.
+        remedy: String,
+    },
+    /// See [`Effect::ReadSecret`].
+    #[error("Permission denied: this check may not use the secret {secret:?}: {remedy}")]
+    Secret {
+        /// The name in the reference.
+        secret: String,
+        /// What would permit it.
+        remedy: String,
+    },
+    /// See [`Effect::ConnectToApi`].
+    #[error(
+        "Permission denied: port {0} belongs to the agent's API: define the service in a configuration file, or add \
+         the port to shared_ports"
+    )]
+    ApiPort(u16),
+    /// See [`Effect::BypassProxy`].
+    #[error(
+        "Permission denied: port {0} belongs to another service of the mesh: deregister that service, or add the \
+         port to shared_ports"
+    )]
+    ProxiedPort(u16),
+    /// See [`Effect::ExposePort`].
+    #[error(
+        "LocalPathPort {0} is not the service's own port: add it to shared_ports, or to -shared-port of `connect proxy`"
+    )]
+    ExposedPort(u16),
+    /// A check has too many references.
+    #[error("a check can have at most {REFERENCES_MAX} references to secrets")]
+    TooManyReferences,
+    /// The definition runs without this effect.
+    #[error("Permission denied")]
+    Withheld,
+}
+
+impl Policy {
+    /// Decides whether a definition may cause an effect.
+    ///
+    /// # Errors
+    /// It may not. The message names the setting that would permit it.
+    pub fn authorize(&self, author: Author<'_>, effect: Effect<'_>) -> Result<(), Denial> {
+        use Origin::{Administrator, Container, Discoverer, File, Hub, Token};
+        let origin = if author.origin == Token && self.is_api_open { Administrator } else { author.origin };
+        let is_operator = matches!(origin, File | Administrator);
+        let is_shared = |port| self.shared_ports.contains(port);
+        let is_allowed = match effect {
+            Effect::RunCommand => match origin {
+                File => self.scripts.from_config || self.scripts.from_api,
+                Administrator | Token | Container => self.scripts.from_api,
+                // A hub can only name a command of the node's `fleet` block.
+                Hub => true,
+                Discoverer => false,
+            },
+            Effect::UsePlugin(name) => self.plugins.get(name).is_none_or(|plugin| match (origin, &plugin.usable_by) {
+                (File | Discoverer, _) | (Administrator, None) => true,
+                (Hub, _) => plugin.is_usable_by_hub || !plugin.has_grants,
+                (_, Some(users)) => users.include(author),
+                (_, None) => !plugin.has_grants,
+            }),
+            Effect::ReadSecret(name) => {
+                self.secrets.get(name).is_some_and(|secret| origin == File || secret.usable_by.include(author))
+            }
+            Effect::PresentCertificate => origin != Hub,
+            Effect::CopyCheckOutput => is_operator,
+            Effect::CallApi => is_operator || origin == Token || origin == Hub && self.hub_may_call_api,
+            Effect::UseDefaultToken => origin == File,
+            Effect::ConnectToApi(port) => {
+                origin == File || is_shared(port) || self.is_api_open && self.allows(author, Effect::CallApi)
+            }
+            Effect::BypassProxy(port) | Effect::ExposePort(port) => is_operator || is_shared(port),
+        };
+        if is_allowed { Ok(()) } else { Err(self.denial(author, effect)) }
+    }
+
+    /// As [`Policy::authorize`], without the reason.
+    pub fn allows(&self, author: Author<'_>, effect: Effect<'_>) -> bool {
+        self.authorize(author, effect).is_ok()
+    }
+
+    fn denial(&self, author: Author<'_>, effect: Effect<'_>) -> Denial {
+        match effect {
+            Effect::RunCommand => Denial::Command,
+            Effect::UsePlugin(name) => {
+                let remedy = match author.origin {
+                    Origin::Hub => "the plugin to fleet.usable_plugins".to_owned(),
+                    _ => format!("{:?} to usable_by in the plugin block", Users::entry_for(author).unwrap_or_default()),
+                };
+                Denial::Plugin { plugin: name.to_owned(), remedy }
+            }
+            Effect::ReadSecret(name) => {
+                let remedy = match Users::entry_for(author) {
+                    _ if !self.secrets.contains_key(name) => "this agent has no secret block with that name".to_owned(),
+                    Some(entry) => format!("add {entry:?} to usable_by in the secret block"),
+                    None => "define the check in a configuration file".to_owned(),
+                };
+                Denial::Secret { secret: name.to_owned(), remedy }
+            }
+            Effect::ConnectToApi(port) => Denial::ApiPort(port),
+            Effect::BypassProxy(port) => Denial::ProxiedPort(port),
+            Effect::ExposePort(port) => Denial::ExposedPort(port),
+            Effect::PresentCertificate | Effect::CopyCheckOutput | Effect::CallApi | Effect::UseDefaultToken => {
+                Denial::Withheld
+            }
+        }
+    }
+}
+
+/// What an agent's API grants to a request of an HTTP check, from the most to the least.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ApiAccess {
+    /// As to any other request.
+    #[default]
+    Full,
+    /// Only the permissions of the request's own token, or else of the anonymous token.
+    OwnToken,
+    /// Only `/v1/status/`.
+    StatusOnly,
+}
+
+impl ApiAccess {
+    /// The value of [`HEADER`].
+    pub fn header(self) -> Option<&'static str> {
+        match self {
+            ApiAccess::Full => None,
+            ApiAccess::OwnToken => Some("api"),
+            ApiAccess::StatusOnly => Some("external"),
+        }
+    }
+
+    /// Reads the values of [`HEADER`]. The strictest applies, because a check can add headers of its own.
+    pub fn of_headers<'a>(values: impl Iterator<Item = &'a [u8]>) -> ApiAccess {
+        let access = |value: &[u8]| if value == b"api" { ApiAccess::OwnToken } else { ApiAccess::StatusOnly };
+        values.map(access).max().unwrap_or_default()
+    }
+}
+
+/// The limits of one run of a check. The default is that of a configuration file without secrets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Permit {
+    /// Whether the check must not present the agent's certificate.
+    pub withholds_certificate: bool,
+    /// What an agent's API grants to its HTTP requests.
+    pub api: ApiAccess,
+    /// The ports of this host to which it must not connect.
+    pub closed_ports: Vec<u16>,
+    /// The files of the secrets that it refers to, by name.
+    pub secrets: BTreeMap<String, PathBuf>,
+}

@@ -1,0 +1,68 @@
+//! The `usable_by` setting of plugins and secrets.
+
+use std::collections::BTreeSet;
+
+use super::{Author, Origin};
+
+/// Every API caller.
+const API: &str = "api";
+
+/// Followed by a name: the API callers that register checks for that service.
+const SERVICE: &str = "service:";
+
+const HUB: &str = "hub";
+
+/// The checks of `discover` blocks.
+const DISCOVER: &str = "discover";
+
+/// The authors that may use a plugin or a secret.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Users(BTreeSet<String>);
+
+impl Users {
+    /// Reads the setting of a `plugin` block.
+    ///
+    /// # Errors
+    /// Names the first invalid entry.
+    pub fn of_plugin(entries: Vec<String>) -> Result<Users, String> {
+        Users::parse(entries, &[API])
+    }
+
+    /// Reads the setting of a `secret` block.
+    ///
+    /// # Errors
+    /// Names the first invalid entry.
+    pub fn of_secret(entries: Vec<String>) -> Result<Users, String> {
+        Users::parse(entries, &[API, HUB, DISCOVER])
+    }
+
+    fn parse(entries: Vec<String>, words: &[&str]) -> Result<Users, String> {
+        let is_service =
+            |entry: &str| entry.strip_prefix(SERVICE).is_some_and(|name| !name.is_empty() && !name.contains('*'));
+        match entries.iter().find(|entry| !words.contains(&entry.as_str()) && !is_service(entry)) {
+            None => Ok(Users(entries.into_iter().collect())),
+            Some(entry) if entry == HUB => {
+                Err("usable_by cannot list the hub for a plugin: use fleet.usable_plugins".to_owned())
+            }
+            Some(entry) => {
+                Err(format!("usable_by: {entry:?} must be service:NAME with an exact name, or {}", words.join(", ")))
+            }
+        }
+    }
+
+    /// The narrowest entry that includes an author. No entry includes a container, which chooses its own service name.
+    pub(super) fn entry_for(author: Author<'_>) -> Option<String> {
+        match author.origin {
+            Origin::Administrator | Origin::Token if author.service.is_empty() => Some(API.to_owned()),
+            Origin::Administrator | Origin::Token => Some(format!("{SERVICE}{}", author.service)),
+            Origin::Hub => Some(HUB.to_owned()),
+            Origin::Discoverer => Some(DISCOVER.to_owned()),
+            Origin::File | Origin::Container => None,
+        }
+    }
+
+    pub(super) fn include(&self, author: Author<'_>) -> bool {
+        matches!(author.origin, Origin::Administrator | Origin::Token) && self.0.contains(API)
+            || Users::entry_for(author).is_some_and(|entry| self.0.contains(&entry))
+    }
+}

@@ -1,0 +1,21 @@
+//! Secret values: a type that cannot be printed, references to secret files, and the removal of secrets from output.
+
+mod redactor;
+pub mod reference;
+
+use std::fmt;
+
+pub use redactor::{Redactor, has_credentials, is_credential_name, url_origin, url_without_credentials};
+
+/// Replaces a secret in a message.
+pub const HIDDEN: &str = "<hidden>";
+
+/// A secret. It implements neither `Display` nor `Serialize`, and `Debug` does not show it.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.0.is_empty() { "none" } else { "hidden" })
+    }
+}

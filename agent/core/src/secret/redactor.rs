@@ -1,0 +1,309 @@
+//! Finds the secrets in a definition, and removes them from output.
+//!
+//! A target or a plugin may quote any part of a request, so the output is searched for the values themselves. Only the
+//! name and the shape of a value tell whether it is secret. A value from a `secret` block always is.
+
+use std::cmp::Reverse;
+
+use agent_compat::go::{escape_query, unescape_path};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+
+use super::{HIDDEN, Secret};
+use crate::health::spec::CheckKind;
+
+/// A shorter value occurs in ordinary text, so it is hidden only together with its name.
+const BYTES_MIN: usize = 4;
+
+/// The most strings that one redactor searches for.
+const REPLACEMENTS_MAX: usize = 512;
+
+/// A name that contains one of these is that of a credential.
+const NAME_PARTS: [&str; 7] = ["passw", "passphrase", "secret", "token", "credential", "authorization", "cookie"];
+
+/// So is a name that ends with one of these.
+const NAME_ENDINGS: [&str; 8] = ["key", "pass", "pwd", "pw", "auth", "community", "signature", "sig"];
+
+/// The headers whose values are long, but never secret.
+const PUBLIC_HEADERS: [&str; 5] = ["accept", "content-type", "host", "origin", "user-agent"];
+
+/// Whether the name of a field, header, parameter or variable says that its value is a credential.
+pub fn is_credential_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let is_location = ["_env", "_file", "_path"].iter().any(|ending| name.ends_with(ending));
+    !is_location
+        && (NAME_PARTS.iter().any(|part| name.contains(part)) || NAME_ENDINGS.iter().any(|end| name.ends_with(end)))
+}
+
+/// Whether a value has the shape of a generated key.
+fn looks_generated(value: &str) -> bool {
+    let has_digit = value.contains(|one: char| one.is_ascii_digit());
+    let has_letter = value.contains(|one: char| one.is_ascii_alphabetic());
+    !value.contains(' ') && (value.len() >= 16 || value.len() >= 8 && has_digit && has_letter)
+}
+
+/// The parts of a URL that may be secret. Parsing is lenient, because an invalid URL is quoted in its error.
+struct Url<'a> {
+    scheme: &'a str,
+    user: Option<&'a str>,
+    host: &'a str,
+    path: &'a str,
+    query: &'a str,
+}
+
+impl<'a> Url<'a> {
+    fn parse(text: &'a str) -> Url<'a> {
+        let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
+        let authority = |text: &'a str| &text[..text.find(['/', '?', '#']).unwrap_or(text.len())];
+        // A password with a slash makes its own beginning look like a port.
+        let has_bad_port = authority(rest).rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
+        let user_end = authority(rest).rfind('@').or_else(|| rest.rfind('@').filter(|_| has_bad_port));
+        let (user, rest) = user_end.map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
+        let host = authority(rest);
+        let (path, query) = rest[host.len()..].split_once('?').unwrap_or((&rest[host.len()..], ""));
+        Url { scheme, user, host, path, query }
+    }
+
+    fn parameters(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        self.query.split(['&', ';', '#']).map(|pair| pair.split_once('=').unwrap_or(("", pair)))
+    }
+}
+
+/// The scheme and host of a URL, which are safe to log.
+pub fn url_origin(url: &str) -> String {
+    let Url { scheme, host, .. } = Url::parse(url);
+    if scheme.is_empty() { host.to_owned() } else { format!("{scheme}://{host}") }
+}
+
+/// A URL or a relative reference without its user information and query.
+pub fn url_without_credentials(url: &str) -> String {
+    let Url { user, query, path, .. } = Url::parse(url);
+    if user.is_none() && query.is_empty() { url.to_owned() } else { url_origin(url) + path }
+}
+
+/// Whether a value is a URL or connection string with a password or key.
+pub fn has_credentials(value: &str) -> bool {
+    let mut pairs = value.split([' ', ';', '&', '?']).filter_map(|pair| pair.split_once('='));
+    Url::parse(value).user.is_some_and(|user| value.contains("://") || user.contains(':'))
+        || pairs.any(|(name, _)| is_credential_name(name))
+}
+
+/// Replaces known secrets in text.
+#[derive(Clone, Debug, Default)]
+pub struct Redactor {
+    /// Each secret with its replacement, the longest first, because one may contain another.
+    replacements: Vec<(Secret, String)>,
+}
+
+impl Redactor {
+    /// Replaces every known secret.
+    pub fn apply(&self, text: String) -> String {
+        if self.replacements.len() >= REPLACEMENTS_MAX {
+            return "the output is hidden because the definition contains too many possible credentials".to_owned();
+        }
+        let replace = |text: String, (secret, shown): &(Secret, String)| match text.contains(&secret.0) {
+            true => text.replace(&secret.0, shown),
+            false => text,
+        };
+        self.replacements.iter().fold(text, replace)
+    }
+
+    /// For text that was truncated to `bytes_max`: hides the part of a secret that the cut may have left at either end.
+    pub fn without_fragments(&self, mut text: String, bytes_max: usize) -> String {
+        if text.len() + BYTES_MIN < bytes_max {
+            return text;
+        }
+        for (Secret(secret), _) in &self.replacements {
+            let cuts = || secret.char_indices().skip(1).take(bytes_max).map(|(at, _)| secret.split_at(at));
+            if let Some((_, end)) = cuts().find(|(_, end)| end.len() >= BYTES_MIN && text.starts_with(end)) {
+                text.replace_range(..end.len(), HIDDEN);
+            }
+            if let Some((start, _)) =
+                cuts().filter(|(start, _)| start.len() >= BYTES_MIN && text.ends_with(start)).last()
+            {
+                text.replace_range(text.len() - start.len().., HIDDEN);
+            }
+        }
+        text
+    }
+
+    /// Adds a secret as it is, and as it appears in a URL or between quotation marks.
+    fn replace(&mut self, secret: &str, shown: &str) {
+        if self.replacements.len() >= REPLACEMENTS_MAX {
+            return;
+        }
+        let quoted = Value::from(secret).to_string();
+        let encoded = escape_query(secret);
+        let decoded = unescape_path(secret).unwrap_or_default();
+        for form in [secret, &quoted[1..quoted.len() - 1], &encoded, &encoded.replace('+', "%20"), &decoded] {
+            if !form.is_empty() && self.replacements.iter().all(|(known, _)| known.0 != form) {
+                self.replacements.push((Secret(form.to_owned()), shown.to_owned()));
+            }
+        }
+        self.replacements.sort_by_key(|(secret, _)| Reverse(secret.0.len()));
+    }
+
+    /// Adds a value that is known to be secret.
+    pub fn add(&mut self, value: &str) {
+        if value.len() >= BYTES_MIN {
+            self.replace(value, HIDDEN);
+        }
+    }
+
+    /// Adds the value of a `secret` block, however short it is. It may be a whole URL or header.
+    pub fn add_value(&mut self, Secret(value): &Secret) {
+        self.replace(value, HIDDEN);
+        self.add_named("secret", value);
+    }
+
+    /// Adds the user information of a URL, and the query parameters that may be keys.
+    pub fn add_url(&mut self, url: &str) {
+        let url = Url::parse(url);
+        if let Some(user) = url.user.filter(|user| !user.is_empty()) {
+            self.replace(&format!("{user}@"), &format!("{HIDDEN}@"));
+            // A user name without a password is a token.
+            let password = user.split_once(':').map_or(user, |(_, password)| password);
+            password.split(['/', '?', '#']).chain([password]).for_each(|part| self.add(part));
+            self.add(&STANDARD.encode(unescape_path(user).as_deref().unwrap_or(user)));
+        }
+        self.add_parameters(url.parameters());
+    }
+
+    /// As [`Redactor::add_url`], for a URL whose path is secret too, such as that of a webhook.
+    pub fn add_whole_url(&mut self, url: &str) {
+        self.add_url(url);
+        self.add(Url::parse(url).path.trim_start_matches('/'));
+    }
+
+    fn add_parameters<'a>(&mut self, parameters: impl Iterator<Item = (&'a str, &'a str)>) {
+        for (name, value) in parameters.filter(|(_, value)| !value.is_empty()) {
+            let is_secret = is_credential_name(name) || looks_generated(value);
+            let is_word = value.bytes().all(|byte| byte.is_ascii_lowercase() || b"_-,".contains(&byte));
+            if !name.is_empty() && (is_secret || value.len() >= 8 && !is_word) {
+                self.replace(&format!("{name}={value}"), &format!("{name}={HIDDEN}"));
+            }
+            if is_secret {
+                self.add(value);
+            }
+        }
+    }
+
+    /// Adds the value of a header or an environment variable, if it may be a credential.
+    pub fn add_named(&mut self, name: &str, value: &str) {
+        if value.contains("://") {
+            self.add_whole_url(value);
+        } else if is_credential_name(name) {
+            // The value may follow a scheme such as `Bearer`, or be one of several cookies.
+            let last_word = value.rsplit(' ').next().unwrap_or_default();
+            let cookies = value.split(';').filter_map(|pair| Some(pair.split_once('=')?.1));
+            cookies.chain([value, last_word]).for_each(|part| self.add(part));
+        } else if looks_generated(value) && !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
+            self.add(value);
+        }
+    }
+
+    /// Adds the credentials in a JSON document or form, such as a plugin's config or the body of a request.
+    pub fn add_document(&mut self, text: &str) {
+        match serde_json::from_str(text) {
+            Ok(document) => self.add_field("", &document, false),
+            Err(_) => self.add_parameters(text.split('&').filter_map(|pair| pair.split_once('='))),
+        }
+    }
+
+    fn add_field(&mut self, name: &str, value: &Value, is_header: bool) {
+        match value {
+            Value::String(text) if name == "body" => self.add_document(text),
+            // In a config, `key` usually names a record.
+            Value::String(text) if is_header || name != "key" && is_credential_name(name) => self.add_named(name, text),
+            Value::String(text) if text.contains("://") || has_credentials(text) => {
+                self.add_url(text);
+                let pairs = text.split([' ', ';']).filter_map(|pair| pair.split_once('='));
+                pairs.filter(|(name, _)| is_credential_name(name)).for_each(|(_, value)| self.add(value));
+            }
+            Value::Number(number) if is_credential_name(name) => self.add(&number.to_string()),
+            Value::Array(items) => items.iter().for_each(|item| self.add_field(name, item, is_header)),
+            Value::Object(fields) => {
+                let is_header = name.to_ascii_lowercase().starts_with("header");
+                fields.iter().for_each(|(name, field)| self.add_field(name, field, is_header));
+            }
+            Value::String(_) | Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+    }
+
+    /// Adds the credentials in the definition of a check.
+    pub fn add_check(&mut self, kind: &CheckKind) {
+        match kind {
+            CheckKind::Http { url, header, body, .. } => {
+                self.add_url(url);
+                header.iter().for_each(|(name, values)| values.iter().for_each(|value| self.add_named(name, value)));
+                self.add_document(body);
+            }
+            CheckKind::Plugin { config, .. } => self.add_document(config),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_lose_their_credentials_and_keep_the_rest() {
+        for (url, shown) in [
+            ("http://h/health?full=1&check=readiness", "http://h/health?full=1&check=readiness"),
+            ("http://h:80/a@b", "http://h:80/a@b"),
+            ("http://u:p@h/", "http://<hidden>@h/"),
+            ("http://admin:pa/ss#1@h/", "http://<hidden>@h/"),
+            ("admin:hunter@h:80/", "<hidden>@h:80/"),
+            ("http://h/?key=1&appid=QUERYSECRET&x=y", "http://h/?key=<hidden>&appid=<hidden>&x=y"),
+            ("http://h/?0123abcd", "http://h/?<hidden>"),
+        ] {
+            let mut redactor = Redactor::default();
+            redactor.add_url(url);
+            assert_eq!(redactor.apply(url.to_owned()), shown);
+        }
+        assert_eq!(url_origin("https://u:p@hooks.example:443/T1/x?y"), "https://hooks.example:443");
+    }
+
+    #[test]
+    fn a_quoted_request_loses_its_credentials_in_every_encoding() {
+        let mut redactor = Redactor::default();
+        redactor.add_document(
+            r#"{"url": "http://u:p%40ss@h/", "password": "a\"b c", "password_env": "PGPASSWORD", "key": "queue",
+            "headers": {"Authorization": "Bearer abcd", "X-Code": "12345678z", "Accept": "application/openmetrics"},
+            "body": "user=till&pwd=wxyz"}"#,
+        );
+        let output = r#"p@ss dTpwQHNz a"b c a\"b c a%22b+c abcd 12345678z wxyz"#;
+        assert_eq!(redactor.apply(output.to_owned()), [HIDDEN; 8].join(" "));
+        let harmless = "PGPASSWORD queue application/openmetrics user=till Bearer";
+        assert_eq!(redactor.apply(harmless.to_owned()), harmless);
+        assert!(!format!("{redactor:?}").contains("abcd"));
+    }
+
+    #[test]
+    fn a_truncated_secret_is_hidden() {
+        let mut redactor = Redactor::default();
+        redactor.add("hunter22hunter");
+        assert_eq!(redactor.without_fragments("r22hunter, hunter2".into(), 18), "<hidden>, <hidden>");
+        assert_eq!(redactor.without_fragments("hunt".into(), 4096), "hunt");
+    }
+
+    #[test]
+    fn a_definition_with_too_many_candidates_hides_its_whole_output() {
+        let mut redactor = Redactor::default();
+        redactor.add_url(&(0..100_000).fold("http://h/?".to_owned(), |url, number| url + &format!("key={number:08}&")));
+        assert!(redactor.apply("00099999".into()).starts_with("the output is hidden"));
+    }
+
+    #[test]
+    fn connection_strings_with_passwords_are_recognized() {
+        let secret = ["postgres://u:p@db/x", "u:p@tcp(db)/x", "host=db password=x", "https://h/?token=x"];
+        assert!(secret.into_iter().all(has_credentials));
+        let mut redactor = Redactor::default();
+        redactor.add_document(r#"{"a": "host=db password=abcd", "b": "u:efgh@tcp(db)/x", "password": 1234}"#);
+        assert_eq!(redactor.apply("db abcd efgh 1234".into()), "db <hidden> <hidden> <hidden>");
+        assert!(!["eu", "team@example.com", "https://h/docs?page=2"].into_iter().any(has_credentials));
+    }
+}

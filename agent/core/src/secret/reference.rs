@@ -1,0 +1,135 @@
+//! `${secret:NAME}` in the URL, headers and body of an HTTP check, and in the strings of a plugin check's config.
+//!
+//! A definition is stored and replicated with its references. They are resolved on the node, for each run.
+
+use std::collections::BTreeMap;
+
+use agent_compat::go::escape_query;
+use serde_json::Value;
+
+use super::Secret;
+use crate::health::spec::CheckKind;
+
+const START: &str = "${secret:";
+
+/// The most references in one check, which bounds its size once they are resolved.
+pub const REFERENCES_MAX: usize = 32;
+
+/// The values of secrets, by name.
+pub type Values = BTreeMap<String, Secret>;
+
+/// A part of a string.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part<'a> {
+    /// Ordinary text.
+    Text(&'a str),
+    /// The name in a reference.
+    Reference(&'a str),
+}
+
+/// Splits a string at its references.
+pub fn parts(mut text: &str) -> Vec<Part<'_>> {
+    let mut parts = Vec::new();
+    while let Some((before, (name, after))) =
+        text.split_once(START).and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
+    {
+        parts.extend([Part::Text(before), Part::Reference(name)]);
+        text = after;
+    }
+    parts.push(Part::Text(text));
+    parts
+}
+
+/// The text of a reference.
+pub fn to(name: &str) -> String {
+    format!("{START}{name}}}")
+}
+
+/// The names of the secrets that a check refers to, once for each reference.
+pub fn names(kind: &CheckKind) -> Vec<String> {
+    let texts: Vec<&String> = match kind {
+        CheckKind::Http { url, header, body, .. } => header.values().flatten().chain([url, body]).collect(),
+        CheckKind::Plugin { config, .. } => vec![config],
+        _ => Vec::new(),
+    };
+    let name = |part| if let Part::Reference(name) = part { Some(name.to_owned()) } else { None };
+    texts.into_iter().flat_map(|text| parts(text)).filter_map(name).collect()
+}
+
+/// A check with the values in place of its references.
+pub fn resolve(kind: &CheckKind, values: &Values) -> CheckKind {
+    let mut kind = kind.clone();
+    match &mut kind {
+        CheckKind::Http { url, header, body, .. } => {
+            header.values_mut().flatten().chain([url, body]).for_each(|text| *text = resolve_text(text, values));
+        }
+        CheckKind::Plugin { config, .. } => *config = resolve_config(config, values),
+        _ => {}
+    }
+    kind
+}
+
+/// A plugin's config with the values in place of its references.
+pub fn resolve_config(config: &str, values: &Values) -> String {
+    fn walk(value: &mut Value, values: &Values) {
+        match value {
+            Value::String(text) => *text = resolve_text(text, values),
+            Value::Array(items) => items.iter_mut().for_each(|item| walk(item, values)),
+            Value::Object(fields) => fields.values_mut().for_each(|field| walk(field, values)),
+            Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+    }
+    let Ok(mut parsed) = serde_json::from_str(config) else { return config.to_owned() };
+    walk(&mut parsed, values);
+    parsed.to_string()
+}
+
+/// In the user information and the query of a URL, a value is percent-encoded, so that it cannot end that part.
+fn resolve_text(text: &str, values: &Values) -> String {
+    let is_url = text
+        .split_once("://")
+        .is_some_and(|(scheme, _)| scheme.trim().bytes().all(|byte| byte.is_ascii_alphanumeric()));
+    let (mut resolved, mut rest) = (String::new(), text);
+    for part in parts(text) {
+        match part {
+            Part::Text(plain) => {
+                resolved.push_str(plain);
+                rest = &rest[plain.len()..];
+            }
+            Part::Reference(name) => {
+                let (before, reference) = (&text[..text.len() - rest.len()], to(name));
+                rest = &rest[reference.len()..];
+                let is_user = rest.split('/').next().is_some_and(|authority| authority.contains('@'));
+                match values.get(name) {
+                    Some(value) if is_url && (is_user || before.contains('?')) => {
+                        resolved.push_str(&escape_query(&value.0).replace('+', "%20"));
+                    }
+                    Some(value) => resolved.push_str(&value.0),
+                    None => resolved.push_str(&reference),
+                }
+            }
+        }
+    }
+    resolved
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_encoded_for_their_position() {
+        let values = [("a", "p@ss w&\"d/"), ("url", "https://h/T1/x?y")];
+        let values = values.map(|(name, value)| (name.to_owned(), Secret(value.to_owned()))).into();
+        for (text, expected) in [
+            ("Bearer ${secret:a}", "Bearer p@ss w&\"d/"),
+            ("http://u:${secret:a}@h/?k=${secret:a}", "http://u:p%40ss%20w%26%22d%2F@h/?k=p%40ss%20w%26%22d%2F"),
+            ("http://h/${secret:a}", "http://h/p@ss w&\"d/"),
+            ("${secret:url}", "https://h/T1/x?y"),
+            ("${other} ${secret:a", "${other} ${secret:a"),
+        ] {
+            assert_eq!(resolve_text(text, &values), expected);
+        }
+        assert_eq!(resolve_config(r#"{"a":["${secret:a}",1]}"#, &values), r#"{"a":["p@ss w&\"d/",1]}"#);
+    }
+}

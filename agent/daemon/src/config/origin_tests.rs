@@ -1,0 +1,47 @@
+//! The origins of every kind of definition. `agent-api` has the table of their fields and effects.
+
+use agent_core::fleet::desired::ItemKind;
+use agent_endpoints::routes;
+
+use super::schema::{self, Kind, Tier};
+
+/// Each block of the configuration, whether a hub can assign it, and the route that registers it. A block with
+/// neither comes only from the node's files, so it may use all permissions of the agent.
+const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 13] = [
+    ("service services", Some(ItemKind::Service), Some("/v1/agent/service/register")),
+    ("check checks", Some(ItemKind::Check), Some("/v1/agent/check/register")),
+    ("plugin plugins", Some(ItemKind::Plugin), None),
+    ("template templates", Some(ItemKind::Template), None),
+    ("config_entries.bootstrap", None, Some("/v1/config")),
+    ("connect.ca_config", None, Some("/v1/connect/ca/configuration")),
+    ("secret", None, None),
+    ("notify", None, None),
+    ("watches", None, None),
+    ("replicate", None, None),
+    ("discover", None, None),
+    ("fleet.commands", None, None),
+    ("fleet.plugin_allow", None, None),
+];
+
+#[test]
+fn every_kind_of_definition_has_its_origins_listed() {
+    let mut listed: Vec<&str> = BLOCKS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
+    listed.sort_unstable();
+    let blocks = schema::all().filter(|(_, key)| key.kind == Kind::Any && key.tier == Tier::Used);
+    assert_eq!(blocks.map(|(path, _)| path).collect::<Vec<_>>(), listed);
+
+    let assigned: Vec<ItemKind> = BLOCKS.iter().filter_map(|(_, kind, _)| *kind).collect();
+    // The first variant index that does not decode ends the list, so a new kind appears in it.
+    for kind in (0..).map_while(|index: u8| postcard::from_bytes::<ItemKind>(&[index]).ok()) {
+        use ItemKind::{Key, PluginFile, PluginSignature, Policy, Prefix};
+        let is_data = [Prefix, Key, Policy, PluginFile, PluginSignature].contains(&kind);
+        assert!(is_data != assigned.contains(&kind), "{kind:?}");
+    }
+
+    let registering = routes::names().iter().filter(|name| name.contains("agent") && name.ends_with("/register"));
+    let registering: Vec<_> = registering.collect();
+    assert_eq!(
+        registering.len(),
+        BLOCKS.iter().filter_map(|(.., route)| *route).filter(|route| route.contains("agent")).count()
+    );
+}

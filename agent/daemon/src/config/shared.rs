@@ -1,0 +1,61 @@
+//! The `secret` blocks and `shared_ports`: the parts of [`agent_core::origin::Policy`] that have no other setting.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use agent_api::definition::{Fields, Source};
+use agent_core::fleet::is_name;
+use agent_core::origin::{PortRanges, SecretFile, Users};
+use serde_json::Value;
+
+use super::build::Reader;
+
+/// What this node offers to definitions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SharedResources {
+    /// The `secret` blocks, by name.
+    pub secrets: BTreeMap<String, SecretFile>,
+    /// The local ports that every definition may reach.
+    pub ports: PortRanges,
+}
+
+pub(super) fn config(reader: &mut Reader<'_>) -> SharedResources {
+    let document = reader.document;
+    let ports = PortRanges::parse(&document.list("shared_ports")).map_err(|error| format!("shared_ports: {error}"));
+    let secrets = secrets(&document.definitions("secret"));
+    reader.mistakes.extend([ports.clone().err(), secrets.clone().err()].into_iter().flatten());
+    SharedResources { secrets: secrets.unwrap_or_default(), ports: ports.unwrap_or_default() }
+}
+
+fn secrets(blocks: &[Value]) -> Result<BTreeMap<String, SecretFile>, String> {
+    const UNNAMED: &str = "a secret block needs a name, such as secret \"db\" { file = \"/etc/lictor/db.password\" }";
+    let mut secrets = BTreeMap::new();
+    for block in blocks {
+        for (name, fields) in block.as_object().ok_or(UNNAMED)? {
+            if !fields.is_object() && !fields.is_array() {
+                return Err(UNNAMED.to_owned());
+            }
+            let secret = secret(name, fields).map_err(|error| format!("secret {name:?}: {error}"))?;
+            if secrets.insert(name.clone(), secret).is_some() {
+                return Err(format!("secret {name:?} is declared twice"));
+            }
+        }
+    }
+    Ok(secrets)
+}
+
+fn secret(name: &str, block: &Value) -> Result<SecretFile, String> {
+    if !is_name(name) {
+        return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
+    }
+    let decode = || {
+        let fields = Fields::open(block, &["file", "usable_by"], Source::File, "object")?;
+        Ok((PathBuf::from(fields.string("file")?), fields.strings("usable_by")?))
+    };
+    let (path, usable_by) = decode()
+        .map_err(|error: agent_api::definition::DecodeError| format!("{error}; the keys are file and usable_by"))?;
+    if !path.is_absolute() {
+        return Err("file must be the absolute path of the file that contains the secret".to_owned());
+    }
+    Ok(SecretFile { path, usable_by: Users::of_secret(usable_by)? })
+}

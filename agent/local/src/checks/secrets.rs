@@ -1,0 +1,69 @@
+//! Reads the secret files that a check refers to. They are read for each run, so a new value needs no reload.
+
+use std::io;
+use std::path::Path;
+
+use agent_core::origin::Permit;
+use agent_core::secret::reference::Values;
+use agent_core::secret::{Redactor, Secret};
+use tokio::io::AsyncReadExt;
+
+use super::dial::os_text;
+
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// The values of a check's secrets, and a redactor that knows them.
+///
+/// # Errors
+/// The output of the check: a file cannot be read.
+pub(crate) async fn read(permit: &Permit) -> Result<(Values, Redactor), String> {
+    let (mut values, mut redactor) = (Values::new(), Redactor::default());
+    for (name, path) in &permit.secrets {
+        let value = read_value(path).await.map_err(|error| {
+            format!("could not read the secret {name:?} from {}: {}", path.display(), os_text(&error))
+        })?;
+        redactor.add_value(&value);
+        values.insert(name.clone(), value);
+    }
+    Ok((values, redactor))
+}
+
+/// The text of a file without its final line break.
+async fn read_value(path: &Path) -> io::Result<Secret> {
+    // Opening a pipe would block a thread for good.
+    if !tokio::fs::metadata(path).await?.is_file() {
+        return Err(io::Error::other("the path is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    if tokio::fs::File::open(path).await?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).await? as u64
+        > FILE_BYTES_MAX
+    {
+        return Err(io::Error::other(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
+    }
+    let text = agent_compat::text::decode(&bytes).map_err(|_| io::Error::other("the file is not text"))?;
+    match text.trim_end_matches(['\r', '\n']) {
+        "" => Err(io::Error::other("the file is empty")),
+        value => Ok(Secret(value.to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_secret_is_read_however_its_file_was_saved() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("secret");
+        let utf16: Vec<u8> = "\u{feff}pä ss\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in ["pä ss".as_bytes(), "pä ss\n".as_bytes(), "\u{feff}pä ss\r\n".as_bytes(), &utf16] {
+            std::fs::write(&path, bytes).unwrap();
+            assert_eq!(read_value(&path).await.unwrap().0, "pä ss");
+        }
+        for bytes in [vec![b'\n'], vec![b'x'; 1 << 17]] {
+            std::fs::write(&path, bytes).unwrap();
+            assert!(read_value(&path).await.is_err());
+        }
+        assert!(read_value(directory.path()).await.is_err());
+    }
+}

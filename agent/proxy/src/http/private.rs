@@ -1,0 +1,47 @@
+//! Connections that belong to one client.
+//!
+//! NTLM and Negotiate authenticate a connection, not a request. Once a client has used either, its requests use only
+//! connections that no other client gets, and those close with the client's own connection.
+
+use std::sync::{Arc, Mutex};
+
+use hyper::header::{AUTHORIZATION, HeaderMap};
+
+use super::Pool;
+use crate::lock;
+
+/// The most addresses to which one client has private connections.
+const POOLS_MAX: usize = 16;
+
+/// Whether a request starts or continues the authentication of its connection.
+pub(super) fn authenticates_connection(headers: &HeaderMap) -> bool {
+    let schemes = headers.get_all(AUTHORIZATION).iter().map(|value| value.as_bytes().trim_ascii_start());
+    let mut schemes = schemes.filter_map(|value| value.split(u8::is_ascii_whitespace).next());
+    schemes
+        .any(|scheme| [&b"ntlm"[..], b"negotiate", b"kerberos"].iter().any(|known| scheme.eq_ignore_ascii_case(known)))
+}
+
+/// The pools of one client connection, each with the shared pool that it replaces. Its requests carry it as an extension.
+#[derive(Clone, Default)]
+pub(crate) struct PrivatePools(Arc<Mutex<Vec<(super::pool::PoolId, Arc<Pool>)>>>);
+
+impl PrivatePools {
+    /// Whether the client has used the address of this pool.
+    pub fn has_used(&self, shared: &Pool) -> bool {
+        lock(&self.0).iter().any(|(id, _)| id.is(shared))
+    }
+
+    /// The client's replacement for a shared pool.
+    pub(super) fn instead_of(&self, shared: &Pool) -> Arc<Pool> {
+        let mut pools = lock(&self.0);
+        if let Some((_, pool)) = pools.iter().find(|(id, _)| id.is(shared)) {
+            return Arc::clone(pool);
+        }
+        if pools.len() == POOLS_MAX {
+            pools.remove(0);
+        }
+        let pool = Arc::new(Pool::private());
+        pools.push((shared.id(), Arc::clone(&pool)));
+        pool
+    }
+}

@@ -1,0 +1,52 @@
+//! A connection that fails as soon as its destination is no longer trusted.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use agent_runtime::env::{BoxFuture, Stream};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+pub(super) struct Revocable {
+    stream: Box<dyn Stream>,
+    /// `None` once it has resolved.
+    revoked: Option<BoxFuture<'static, ()>>,
+}
+
+impl Revocable {
+    pub fn new(stream: Box<dyn Stream>, revoked: impl Future<Output = ()> + Send + 'static) -> Revocable {
+        Revocable { stream, revoked: Some(Box::pin(revoked)) }
+    }
+
+    fn stream(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Box<dyn Stream>>> {
+        self.revoked.take_if(|revoked| revoked.as_mut().poll(context).is_ready());
+        match self.revoked {
+            Some(_) => Ok(Pin::new(&mut self.stream)),
+            None => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the datacenter was removed")),
+        }
+    }
+}
+
+impl AsyncRead for Revocable {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.stream(context)?.poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Revocable {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.stream(context)?.poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream(context)?.poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream(context)?.poll_shutdown(context)
+    }
+}

@@ -1,0 +1,151 @@
+//! A token for one service cannot make the agent use its own token, grants or local ports.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::guests::{guest, write};
+use real::http::Connection;
+use real::plugins::component;
+use real::pool::until;
+use real::servers::ours;
+use serde_json::{Value, json};
+
+use super::api::{Api, eventually, server, text};
+
+const WEB: &str = r#"service "web" { policy = "write" } service "web-sidecar-proxy" { policy = "write" }"#;
+
+/// A server that sends this response to every request.
+fn responding(status: &str, headers: &str, body: &str) -> SocketAddr {
+    let response =
+        format!("HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
+    ours(move |mut stream| {
+        BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+        let _ = stream.write_all(response.as_bytes());
+    })
+}
+
+/// Registers `web` with a check, and returns the check's first output.
+fn output(caller: &Api, id: &str, mut check: Value) -> String {
+    (check["CheckID"], check["Interval"]) = (id.into(), "1s".into());
+    caller.ok(&format!("PUT agent/service/register {}", json!({"Name": "web", "Check": check})));
+    until(PATIENCE, id, || {
+        Some(text(&caller.ok("GET agent/checks")[id]["Output"]).to_owned()).filter(|it| !it.is_empty())
+    })
+}
+
+fn reload(directory: &std::path::Path, root: &Api, config: &str) {
+    config_file(directory, "agent.hcl", config);
+    root.ok("PUT agent/reload");
+}
+
+fn start(directory: &std::path::Path, config: &str) -> (Agent, Api) {
+    server(Binary::Lictor, &["-config-file", &config_file(directory, "agent.hcl", config)])
+}
+
+#[test]
+fn a_check_never_gets_the_default_token() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = format!(
+        r#"plugin "http-json" {{ path = {:?} usable_by = ["api"] limits {{ cpu = "2s" }}
+            allow {{ urls = ["http://localhost:8500/"] network = ["127.0.0.0/8:*"] }} }}"#,
+        component("http_json")
+    );
+    let (mut agent, root) = start(directory.path(), &config);
+    root.ok("PUT kv/pin 4711");
+    let reader = root.token("reader", r#"key "pin" { policy = "read" }"#);
+    root.set_agent_token("default", &reader);
+    let (web, url) = (root.token("web", WEB), format!("http://{}:8500/v1/kv/pin?raw", agent.address));
+    assert_eq!(Api::of(&agent, "").call("GET kv/pin?raw").text(), "4711");
+
+    let redirect = format!("http://{}/", responding("302 Found", &format!("Location: {url}\r\n"), ""));
+    let forged = json!({"HTTP": url, "Header": {"X-Lictor-Origin": ["file"], "X-Consul-Token": [""]}});
+    for (id, check) in [("direct", json!({"HTTP": url})), ("redirect", json!({"HTTP": redirect})), ("forged", forged)] {
+        let output = output(&web, id, check);
+        assert!(output.contains("403 Forbidden"), "{output}");
+    }
+    let (tx, head) = std::sync::mpsc::channel();
+    let proxy = ours(move |stream| {
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let _ = tx.send(lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>());
+    });
+    output(&web, "proxy", json!({"HTTP": format!("http://{proxy}/"), "Header": {"Connection": ["X-Lictor-Origin"]}}));
+    let marks: Vec<_> = head.recv().unwrap().into_iter().filter(|line| line.contains("X-Lictor-Origin")).collect();
+    assert_eq!(marks, ["X-Lictor-Origin: api"]);
+    let own_token = json!({"HTTP": url, "Header": {"X-Consul-Token": [reader.secret]}});
+    assert!(output(&web, "token", own_token).ends_with("Output: 4711"));
+
+    agent.wait_for_line("activated a plugin version");
+    let output =
+        output(&web, "plugin", json!({"Plugin": "http-json", "Config": {"url": "http://localhost:8500/v1/kv/pin"}}));
+    assert!(output.contains("the agent's own API"), "{output}");
+
+    // The operator's own check has the default token, but not at an address that its target chooses.
+    let check =
+        |id: &str, url: &str| format!("check {{ id = {id:?} name = {id:?} http = {url:?} interval = \"1s\" }}\n");
+    reload(directory.path(), &root, &format!("{config}\n{}{}", check("own", &url), check("moved", &redirect)));
+    for (id, expected) in [("own", "Output: 4711"), ("moved", "403 Forbidden")] {
+        eventually(id, || text(&root.ok("GET agent/checks")[id]["Output"]).contains(expected));
+    }
+}
+
+#[test]
+fn a_plugin_with_grants_is_usable_only_by_the_listed_services() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = write(directory.path(), "trivial.wasm", &guest("trivial"));
+    let config =
+        |more: &str| format!(r#"plugin "db" {{ path = {file:?} allow {{ environment = ["PGPASSWORD"] }} {more} }}"#);
+    let (mut agent, root) = start(directory.path(), &config(""));
+    agent.wait_for_line("activated a plugin version");
+    let web = root.token("web", WEB);
+    let register = r#"PUT agent/service/register {"Name": "web", "Check": {"Plugin": "db", "Interval": "1s"}}"#;
+
+    let response = web.call(register);
+    assert!(
+        response.status == 403 && response.text().contains(r#"add "service:web" to usable_by"#),
+        "{}",
+        response.text()
+    );
+    assert_eq!(root.ok("GET agent/services"), json!({}));
+
+    reload(directory.path(), &root, &config(r#"usable_by = ["service:web"]"#));
+    assert_eq!(output(&web, "query", json!({"Plugin": "db"})), "ok");
+
+    reload(directory.path(), &root, &config("usable_by = []"));
+    eventually("a denied run", || text(&web.ok("GET agent/checks")["query"]["Output"]).contains("Permission denied"));
+    assert_eq!(root.status(register), 403);
+}
+
+#[test]
+fn the_local_ports_of_others_cannot_be_published() {
+    let directory = tempfile::tempdir().unwrap();
+    let (db, app, metrics) =
+        (responding("200 OK", "", "rows"), responding("200 OK", "", "app"), responding("200 OK", "", "up"));
+    let config = "connect { sidecars = true }\n";
+    let (mut agent, root) = start(directory.path(), config);
+    let web = root.token("web", WEB);
+    let register = |caller: &Api, name: &str, local: SocketAddr| {
+        let proxy = json!({"LocalServiceAddress": local.ip(), "LocalServicePort": local.port()});
+        let service = json!({"Name": name, "Address": agent.address, "Connect": {"SidecarService": {"Proxy": proxy}}});
+        caller.status(&format!("PUT agent/service/register {service}"))
+    };
+    assert_eq!(register(&root, "db", db), 200);
+    assert_eq!([db, (agent.address, 8500).into(), app].map(|local| register(&web, "web", local)), [403, 403, 200]);
+    let check = output(&web, "peek", json!({"HTTP": format!("http://{db}/")}));
+    assert!(check.contains("another service of the mesh"), "{check}");
+
+    let path = |(listener, local): (u16, u16)| json!({"Path": "/", "ListenerPort": listener, "LocalPathPort": local});
+    let paths = [(22001, db.port()), (22002, 8500), (22003, metrics.port()), (22004, app.port())].map(path);
+    web.ok(&format!("PUT config {}", json!({"Kind": "service-defaults", "Name": "web", "Expose": {"Paths": paths}})));
+    agent.wait_for_line("is not the service's own port: add it to shared_ports");
+    let address = agent.address;
+    let is_open = |port: u16| TcpStream::connect((address, port)).is_ok();
+    eventually("the service's own port", || is_open(22004));
+    let mut connection = Connection::over(TcpStream::connect((address, 22004)).unwrap()).unwrap();
+    assert_eq!(connection.request("GET", "/", b"").unwrap().text(), "app");
+    assert_eq!([22001, 22002, 22003].map(is_open), [false; 3]);
+
+    reload(directory.path(), &root, &format!("{config}shared_ports = [{}]", metrics.port()));
+    eventually("the shared port", || is_open(22003));
+    assert_eq!([22001, 22002].map(is_open), [false; 2]);
+}

@@ -1,0 +1,168 @@
+//! Plants a distinct marker in every field that can hold a secret, provokes failures, and searches all output for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::SocketAddr;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use real::agent::Binary;
+use real::plugins::component;
+use real::servers::ours;
+
+use super::*;
+
+/// Every marker is this and a name in lowercase.
+const MARK: &str = "MARK7";
+
+/// The markers that the target must receive, which shows that their definitions have run.
+const SENT: &str = "query header body fileurl fileheader filebody pluginquery pluginheader pluginfile apiquery hubquery \
+    hubfile watch hook hookenv";
+
+/// `$TARGET` fails every request and quotes it. `$ALERTS` accepts every request.
+const SITE: &str = r#"
+log_level = "trace"
+acl { enabled = true default_policy = "deny" tokens {
+  initial_management = "MARK7root" agent = "MARK7root" default = "MARK7root" dns = "MARK7dns"
+  agent_recovery = "MARK7recovery" replication = "MARK7replication" } }
+encrypt = "MARK7gossipMARK7gossipMARK7gossipMARK7gossA="
+fleet { template_directories = ["$LAB/out"] }
+secret "url" { file = "$LAB/fileurl" }
+secret "header" { file = "$LAB/fileheader" }
+secret "body" { file = "$LAB/filebody" }
+secret "plugin" { file = "$LAB/pluginfile" }
+secret "hub" { file = "$LAB/hubfile" usable_by = ["hub"] }
+plugin "http-json" { path = "$HTTP_JSON" allow { urls = ["http://$TARGET/"] } limits { cpu = "2s" } }
+plugin "webhook" {
+  path = "$WEBHOOK" allow { urls = ["http://$TARGET/", "http://$ALERTS/"] environment = ["HOOK"] } limits { cpu = "2s" }
+}
+notify "good" { plugin = "webhook" for = "0s" config = { url = "http://$ALERTS/" } }
+notify "bad" { plugin = "webhook" for = "0s" config = { url = "http://$TARGET/MARK7hook" token_env = "HOOK" } }
+watches = [{
+  type = "nodes" token = "MARK7root" handler_type = "http" http_handler_config { path = "http://$TARGET/MARK7watch" }
+}]
+service { name = "denied" token = "MARK7service" check { ttl = "1h" status = "passing" token = "MARK7check" } }
+service {
+  name = "meter"
+  checks = [
+    { id = "http" status = "passing" interval = "1s" method = "POST" http = "http://user:MARK7password@$TARGET/?appid=MARK7query"
+      header { X-Api-Key = ["MARK7header"] } body = "{\"password\": \"MARK7body\"}" },
+    { id = "refused" interval = "1s" http = "http://user:MARK7refused@$CLOSED/?key=MARK7refused" },
+    { id = "invalid" interval = "1s" http = "http://user:MARK7invalid/x@host/" },
+    { id = "file" status = "passing" interval = "1s" method = "POST" http = "http://$TARGET/${secret:url}"
+      header { X-Code = ["${secret:header}"] } body = "${secret:body}" },
+    { id = "plugin" status = "passing" interval = "1s" plugin = "http-json" config = {
+      url = "http://$TARGET/${secret:plugin}?key=MARK7pluginquery" headers = { authorization = "Bearer MARK7pluginheader" } } },
+  ]
+}
+"#;
+
+const FLEET: &str = r#"assignment "all" {
+  keys "config/" { values = { pin = "MARK7key" } sensitive = true }
+  check { id = "hub" name = "hub" interval = "1s" http = "http://$TARGET/${secret:hub}?token=MARK7hubquery" }
+  template { contents = "{{ key \"config/pin\" | parseInt }}" destination = "$LAB/out/a" sensitive = true }
+  template { contents = "{{ parseInt \"MARK7template\" }}" destination = "$LAB/out/b" sensitive = true }
+}"#;
+
+const CHECKS: [&str; 7] = ["http", "refused", "invalid", "file", "plugin", "api", "hub"];
+
+/// The API of both agents. The web UI reads the same routes.
+const ROUTES: &str = "agent/self agent/checks agent/services agent/service/meter agent/health/service/name/meter \
+    agent/plugins agent/templates agent/metrics agent/metrics?format=prometheus agent/members agent/doctor agent/host \
+    health/state/any health/service/meter catalog/node/site notify/status internal/ui/nodes internal/ui/services \
+    internal/ui/node/site sites site/shop site/shop/agent/templates site/shop/agent/metrics site/shop/agent/plugins";
+
+type Requests = Arc<Mutex<String>>;
+
+/// A server that records every request, and quotes it in a response with this status.
+fn server(status: u16) -> (SocketAddr, Requests) {
+    let requests = Requests::default();
+    let recorded = Arc::clone(&requests);
+    let address = ours(move |mut stream| {
+        let mut reader = BufReader::new(&stream);
+        let head: Vec<String> =
+            (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+        let length = head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
+        let mut text = head.join("\n") + "\n";
+        let _ = reader.take(length.unwrap_or(0)).read_to_string(&mut text);
+        recorded.lock().expect("no thread panics").push_str(&text);
+        let _ =
+            write!(stream, "HTTP/1.1 {status} X\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{text}", text.len());
+    });
+    (address, requests)
+}
+
+fn markers(text: &str) -> BTreeSet<String> {
+    text.split(MARK).skip(1).map(|rest| rest.chars().take_while(char::is_ascii_lowercase).collect()).collect()
+}
+
+fn unpacked(archive: &PathBuf) -> String {
+    let output = Command::new("tar").arg("-xzOf").arg(archive).output().expect("tar is installed");
+    assert!(output.status.success() && !output.stdout.is_empty());
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+fn a_secret_appears_only_where_a_token_may_read_it() {
+    let (lab, (target, received), (alerts, alerted)) = (Lab::new(), server(500), server(200));
+    let fill = |text: &str| {
+        let files = [("$HTTP_JSON", "http_json"), ("$WEBHOOK", "webhook")];
+        let text = files
+            .iter()
+            .fold(text.to_owned(), |text, (name, file)| text.replace(name, component(file).to_str().unwrap()));
+        let closed = real::servers::free_address().to_string();
+        text.replace("$TARGET", &target.to_string()).replace("$ALERTS", &alerts.to_string()).replace("$CLOSED", &closed)
+    };
+    for name in ["fileurl", "fileheader", "filebody", "pluginfile", "hubfile"] {
+        lab.write(name, &format!("{MARK}{name}\n"));
+    }
+    let mut hub = lab.hub("hub", "log_level = \"trace\"");
+    let invitation = run(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
+    let rules = ["key", "node", "service", "agent"]
+        .map(|kind| format!("{kind}_prefix \"\" {{ policy = \"write\" }}"))
+        .join(" ");
+    let config = lab.write("site.hcl", &format!("wan {{ hub_policy = {rules:?} }} {}", fill(SITE)));
+    let (data, join) =
+        (format!("-data-dir={}", lab.path("site").display()), format!("-retry-join-wan=\"{invitation}\""));
+    let flags = ["-server", "-bootstrap", "-node=site", "-datacenter=shop", &data, &join, "-config-file", &config];
+    let mut site = Agent::start_with(Binary::Lictor, &[("HOOK", format!("{MARK}hookenv"))], &flags);
+    site.wait_for_leadership();
+    lab.apply(&hub, &fill(FLEET));
+    let check = fill(r#"{"Name": "api", "HTTP": "http://$TARGET/?key=MARK7apiquery", "Interval": "1s"}"#);
+    let register = || request(site.address, "PUT", "/v1/agent/check/register?token=MARK7root", check.as_bytes());
+    until(PATIENCE, "a registration", || (register().status == 200).then_some(()));
+    assert_eq!(request(site.address, "GET", "/v1/kv/x?token=MARK7unknown", b"").status, 403);
+
+    let sent: BTreeSet<String> = SENT.split_whitespace().map(str::to_owned).collect();
+    until(PATIENCE, "every request", || sent.is_subset(&markers(&received.lock().unwrap())).then_some(()));
+    until(PATIENCE, "an alert", || alerted.lock().unwrap().contains("<hidden>").then_some(()));
+    until_json(&site, "/v1/agent/checks", |checks| CHECKS.iter().all(|id| checks[id]["Output"].as_str() > Some("")));
+    until_json(&site, "/v1/notify/status", |status| status.to_string().contains("500"));
+    until_json(&hub, "/v1/site/shop", |site| site.to_string().matches("error calling parseInt").count() == 2);
+
+    let mut places = BTreeMap::from([("alerts".to_owned(), alerted.lock().unwrap().clone())]);
+    for route in ROUTES.split_whitespace() {
+        let responses = [&site, &hub].map(|agent| request(agent.address, "GET", &format!("/v1/{route}"), b""));
+        assert!(
+            responses.iter().any(|response| [200, 503].contains(&response.status)),
+            "{route}: {}",
+            responses[0].text()
+        );
+        places.insert(route.to_owned(), responses.map(|response| response.text()).concat());
+    }
+    let (debug, snapshot) = (lab.path("debug"), lab.path("site.snap"));
+    run(&site, &["debug", "-duration=2s", "-interval=1s", "-output", debug.to_str().unwrap()]);
+    places.insert("debug archive".to_owned(), unpacked(&debug.with_extension("tar.gz")));
+    places.insert("doctor".to_owned(), site.command(&["doctor"]).1);
+    places.insert("site read".to_owned(), run(&hub, &["site", "read", "shop"]));
+    places.insert("logs".to_owned(), site.said().join("\n") + &hub.said().join("\n"));
+    for (place, text) in &places {
+        let lines: Vec<&str> = text.lines().filter(|line| line.contains(MARK)).take(3).collect();
+        assert!(lines.is_empty(), "{place} has {:?}: {lines:#?}", markers(text));
+        assert!(!text.contains(&invitation[invitation.len() - 30..]), "{place} has the invitation");
+    }
+
+    // A snapshot needs `acl = "write"`. It has the tokens and the desired state, but nothing from the node's files.
+    run(&site, &["snapshot", "save", snapshot.to_str().unwrap()]);
+    assert_eq!(Vec::from_iter(markers(&unpacked(&snapshot))), ["hubquery", "key", "root", "template"]);
+}

@@ -1,0 +1,65 @@
+//! A connection is not reused for another user, and not kept for a removed site.
+
+use std::io::{BufRead, BufReader, Write};
+
+use real::servers::ours;
+
+use super::*;
+
+/// A service that remembers a login for its connection, and responds with its name and the user.
+fn with_connection_login(name: &'static str) -> u16 {
+    let serve = move |mut stream: TcpStream| {
+        let mut user = "nobody".to_owned();
+        for line in BufReader::new(stream.try_clone().expect("an open socket")).lines().map_while(Result::ok) {
+            if let Some(credentials) = line.strip_prefix("Authorization: ") {
+                user = credentials.to_owned();
+            } else if line.is_empty() {
+                let _ = write!(
+                    stream,
+                    "HTTP/1.1 200 OK\r\nX-Instance: {name}\r\nContent-Length: {}\r\n\r\n{user}",
+                    user.len()
+                );
+            }
+        }
+    };
+    ours(move |stream| drop(std::thread::spawn(move || serve(stream)))).port()
+}
+
+#[test]
+fn a_connection_that_a_client_has_authenticated_stays_with_that_client() {
+    let mesh = Mesh::start();
+    for id in ["a", "b"] {
+        let mut service = definition(&mesh.agent, "api", id, with_connection_login(id), json!({}));
+        service["Connect"]["SidecarService"]["Proxy"]["LocalServiceAddress"] = "127.0.0.1".into();
+        mesh.write("PUT", "/v1/agent/service/register", &service);
+        mesh.wait_for_instance("GET /", id);
+    }
+    for credentials in ["NTLM alice", "negotiate bob"] {
+        let mut client = mesh.open(UPSTREAM).unwrap();
+        client.send(format!("GET / HTTP/1.1\r\nHost: api\r\nAuthorization: {credentials}\r\n\r\n").as_bytes()).unwrap();
+        assert_eq!(client.response().unwrap().text(), credentials);
+        for _ in 0..5 {
+            assert_eq!(mesh.send("GET /", "").text(), "nobody");
+            assert_eq!(client.request("POST", "/", b"").unwrap().text(), credentials);
+        }
+    }
+    assert!((0..10).all(|_| mesh.send("GET /", "").text() == "nobody"));
+}
+
+#[test]
+fn a_removed_site_is_not_reached_over_a_direct_route() {
+    let hub = Mesh::start_with(&["-datacenter=hub"]);
+    let invitation = hub.agent.command(&["invite", "-site"]).1.lines().next().unwrap().to_owned();
+    let site = Mesh::start_with(&["-datacenter=shop", "-retry-join-wan", &invitation]);
+    let camera = site.add("api", "camera");
+    let mut upstream = hub.upstream("api", UPSTREAM);
+    upstream["Datacenter"] = "shop".into();
+    hub.caller(&[upstream]);
+    hub.wait_for_instance("GET /", "camera");
+
+    assert!(hub.agent.command(&["site", "remove", "shop"]).0);
+
+    hub.wait_for("GET /", "", |response| response.status == 503 && response.text().contains("no instance"));
+    real::pool::throughout(std::time::Duration::from_secs(2), || assert_eq!(hub.send("GET /removed", "").status, 503));
+    assert_eq!(camera.count("GET /removed"), 0);
+}
