@@ -79,7 +79,7 @@ fn a_directory_is_planned_and_applied_for_a_site() {
     expect(fleet(&["apply"]), 0, &["No changes"]);
 
     describe("2\\x1b", "hunter2");
-    let plan = expect(fleet(&["apply", "-store-only"]), 0, &["    - 1\n    + 2\\u{1b}\n", "~ key private/pin"]);
+    let plan = expect(fleet(&["apply", "-store-only"]), 0, &["    - 1\n    + 2\\u001b\n", "~ key private/pin"]);
     assert!(!plan.contains("hunter"), "{plan}");
     expect(fleet(&["apply", "-base=0"]), 1, &["The stable revision is 1, not 0"]);
     let list: Value = serde_json::from_str(&run(&["fleet", "revisions", "-format=json"]).1).unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use agent_core::Instant;
 use agent_core::health::spec::ServiceSpec;
 use agent_core::local::{Definitions, Input, Local, LocalView, Settings, Source as Storage};
-use agent_core::origin::{ApiAccess, Author, Effect, Origin, Permit, PluginAccess, Policy, SecretFile, Users};
+use agent_core::origin::{ApiAccess, Origin, Permit, PluginAccess, Policy, SecretFile, Users};
 use agent_core::state::tables::{Node, Status};
 use serde_json::{Value, json};
 
@@ -76,10 +76,7 @@ fn proxy_rows() -> Vec<Row> {
     let upstream = json!({"DestinationName": "db", "LocalBindAddress": "::", "LocalBindPort": 1, "Config": {}});
     let upstreams = json!([{"DestinationName": "db", "LocalBindPort": 5432}]);
     let decoy = json!({"LocalServicePort": 5432, "LocalServiceAddress": "10.0.0.1", "Upstreams": upstreams});
-    let exposes: fn(&LocalView) -> bool = |view| {
-        let author = Author { origin: view.services["web-sidecar-proxy"].origin, service: "web" };
-        view.policy.allows(author, Effect::ExposePort(9102))
-    };
+    let exposed = json!({"Path": "/", "ListenerPort": 2, "LocalPathPort": 9102});
     vec![
         ("listen", of(json!({"Upstreams": [upstream]})), has_proxy, "FATHDC"),
         ("API through a proxy", of(json!({"LocalServicePort": 8500})), has_proxy, "F-----"),
@@ -93,7 +90,7 @@ fn proxy_rows() -> Vec<Row> {
         ("upstream of another service", of(json!({"LocalServicePort": 9191})), has_proxy, "FA----"),
         ("catalog address after a decoy", of(decoy), |view| !view.is_closed_to_catalog("web", 5432), "------"),
         ("another host", of(json!({"LocalServicePort": 5432, "LocalServiceAddress": "10.0.0.1"})), has_proxy, "FATHDC"),
-        ("exposed port", of(json!({"Expose": {"Paths": [{"LocalPathPort": 9102}]}})), exposes, "FA----"),
+        ("exposed port", of(json!({"Expose": {"Paths": [exposed]}})), has_proxy, "FA----"),
     ]
 }
 

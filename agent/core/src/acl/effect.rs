@@ -133,6 +133,7 @@ impl<'a> Writer<'a> {
             | Input::Adjust { .. }
             | Input::Plugins(_)
             | Input::Policy(_)
+            | Input::Promote(_)
             | Input::ClusterSize(_)
             | Input::ServersChanged
             | Input::RemoteView(_)

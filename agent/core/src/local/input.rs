@@ -15,6 +15,7 @@ use crate::acl::effect::MissingPermission;
 use crate::health::spec::{CheckSpec, Outcome, ServiceSpec};
 use crate::origin::{Denial, Policy};
 use crate::plugin::Schema;
+use crate::secret::Secret;
 use crate::state::Command;
 use crate::state::tables::{CheckId, NodeName, ServiceId, Status};
 
@@ -167,6 +168,8 @@ pub enum Input {
     Plugins(Plugins),
     /// Replaces the policy. Registered checks that it denies become critical at their next run. *Replies.*
     Policy(Arc<Policy>),
+    /// This token has `agent:write`, so its stored registrations are an administrator's. *Replies.*
+    Promote(Secret),
     /// The number of members of the cluster: spaces full syncs out.
     ClusterSize(usize),
     /// A leader became known or servers changed: compare with the catalog soon.

@@ -232,6 +232,10 @@ impl Local {
                 self.changed();
                 self.reply(Ok(()));
             }
+            Input::Promote(token) => {
+                self.promote(now, &token.0);
+                self.reply(Ok(()));
+            }
             Input::Adjust { node_meta, discard_check_output } => {
                 self.settings.discard_check_output = discard_check_output;
                 self.set_node_meta(node_meta);

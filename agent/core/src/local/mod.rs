@@ -16,6 +16,7 @@ mod input;
 mod machine;
 mod mirror;
 mod permits;
+mod promotion;
 mod register;
 mod results;
 mod resume;

@@ -4,12 +4,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::sidecar::PROXY;
 use super::view::{LocalCheck, LocalView};
 use crate::health::spec::{CheckKind, CheckSpec};
+use crate::mesh::routing::ExposedPath;
 use crate::origin::{ApiAccess, Author, Denial, Effect, Origin, Permit};
-use crate::secret::reference;
+use crate::secret::{reference, url_origin};
 use crate::state::tables::Service;
 
 /// An address that a proxy forwards to or listens on.
@@ -136,11 +138,35 @@ impl LocalView {
         })
     }
 
-    /// Authorizes the registration of a service, without its checks. An address belongs to the service whose proxy was
-    /// registered first.
+    /// Authorizes the registration of a check of `service`.
     ///
     /// # Errors
-    /// The service is a proxy for the agent's API, or for an address of another service.
+    /// As [`LocalView::authorize_check`], or every run would fail because the port of its URL is closed.
+    pub(super) fn authorize_new_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<(), Denial> {
+        let closed = self.authorize_check(spec, service)?.closed_ports;
+        self.checked_port(spec)
+            .filter(|port| closed.contains(port))
+            .map_or(Ok(()), |port| Err(Denial::ProxiedPort(port)))
+    }
+
+    /// The port of an HTTP check whose URL names this host.
+    fn checked_port(&self, spec: &CheckSpec) -> Option<u16> {
+        let CheckKind::Http { url, .. } = &spec.kind else { return None };
+        let origin = url_origin(url).to_ascii_lowercase();
+        let (scheme, authority) = origin.split_once("://")?;
+        let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().ok()?),
+            None => (authority, if scheme == "https" { 443 } else { 80 }),
+        };
+        let is_own = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || self.policy.own_address == Some(ip);
+        (host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(is_own)).then_some(port)
+    }
+
+    /// Authorizes the registration of a service, without its checks. A port belongs to the service whose proxy or HTTP
+    /// check was registered first.
+    ///
+    /// # Errors
+    /// The service is a proxy for the agent's API or for a port of another service, or it exposes a port that it may not.
     pub fn authorize_service(&self, service: &Service, origin: Origin) -> Result<(), Denial> {
         let Some(proxy) = ProxyAddresses::of(service, origin).filter(|_| self.policy.runs_proxies) else {
             return Ok(());
@@ -149,7 +175,35 @@ impl LocalView {
             .proxies
             .get(&service.id)
             .is_none_or(|known| (&known.service, &known.target) != (&proxy.service, &proxy.target));
-        self.authorize_proxy(&service.id, &proxy, is_new)
+        self.authorize_proxy(&service.id, &proxy, is_new)?;
+        let author = Author { origin, service: &proxy.service };
+        let document: Value = serde_json::from_str(&service.proxy_json).unwrap_or_default();
+        let exposed = ExposedPath::read_all(&document["Expose"]).into_iter().map(|path| path.local_port);
+        for port in exposed.filter(|port| proxy.target.port() != Some(*port)) {
+            self.policy.authorize(author, Effect::ExposePort(port))?;
+        }
+        self.port_taken_from_check(&service.id, &proxy).map_or(Ok(()), |port| Err(Denial::CheckedPort(port)))
+    }
+
+    /// A port that this proxy would close to a registered check. Only the operator's proxies may do that.
+    fn port_taken_from_check(&self, id: &str, proxy: &ProxyAddresses) -> Option<u16> {
+        let author = Author { origin: proxy.origin, service: &proxy.service };
+        let mut after = self.clone();
+        after.proxies.insert(id.to_owned(), proxy.clone());
+        let is_taken = |spec: &CheckSpec, port: u16| {
+            proxy.all().any(|address| address.port() == Some(port))
+                && !self.policy.allows(author, Effect::BypassProxy(port))
+                && after.closes(spec, port)
+                && !self.closes(spec, port)
+        };
+        self.checks
+            .values()
+            .find_map(|check| self.checked_port(&check.spec).filter(|port| is_taken(&check.spec, *port)))
+    }
+
+    fn closes(&self, spec: &CheckSpec, port: u16) -> bool {
+        let service = self.services.get(&spec.service_id).map(|local| &local.service);
+        self.authorize_check(spec, service).is_ok_and(|permit| permit.closed_ports.contains(&port))
     }
 
     /// Authorizes a registered proxy to forward to its local address.

@@ -191,7 +191,7 @@ impl Local {
     }
 
     fn admit_check(&self, spec: &CheckSpec, service: Option<&Service>, source: Source) -> Result<(), Refusal> {
-        self.view.authorize_check(spec, service).map_err(|denial| match denial {
+        self.view.authorize_new_check(spec, service).map_err(|denial| match denial {
             Denial::Command => Refusal::ScriptsDisabled(source),
             denial => Refusal::NotPermitted(denial),
         })?;
@@ -214,7 +214,11 @@ impl Local {
         schema.check(&config).map_err(wrong)
     }
 
-    fn put_service(&mut self, ServiceSpec { service, token, origin, checks: _ }: ServiceSpec, source: Source) {
+    pub(super) fn put_service(
+        &mut self,
+        ServiceSpec { service, token, origin, checks: _ }: ServiceSpec,
+        source: Source,
+    ) {
         let service = Service { node: self.settings.node.name.clone(), create_index: 0, modify_index: 0, ..service };
         let id = service.id.clone();
         match source {
@@ -255,7 +259,7 @@ impl Local {
         }
     }
 
-    fn put_check(&mut self, now: Instant, mut spec: CheckSpec, source: Source) {
+    pub(super) fn put_check(&mut self, now: Instant, mut spec: CheckSpec, source: Source) {
         self.fill_in(&mut spec);
         let id = spec.id.clone();
         let previous = self.view.checks.get(&id).cloned();

@@ -9,6 +9,7 @@ mod ports;
 mod users;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,7 @@ pub enum Origin {
     File,
     /// An API caller whose token has `agent:write` on this node.
     Administrator,
-    /// Any other API caller. Registrations that an earlier version has stored count as this.
+    /// Any other API caller. A registration that 0.7 has stored counts as this until its token has been resolved.
     #[default]
     Token,
     /// The desired state from a hub.
@@ -118,6 +119,8 @@ pub struct Policy {
     pub is_api_open: bool,
     /// The ports of this agent's HTTP and HTTPS listeners.
     pub api_ports: Vec<u16>,
+    /// The address that this agent advertises.
+    pub own_address: Option<IpAddr>,
     /// `fleet.allow_agent_api`.
     pub hub_may_call_api: bool,
     /// Whether this agent runs the proxies that are registered with it.
@@ -155,6 +158,9 @@ pub enum Denial {
         /// What would permit it.
         remedy: String,
     },
+    /// A reference names no `secret` block.
+    #[error("this agent has no secret block named {0:?}: add the block, or correct the reference")]
+    UnknownSecret(String),
     /// See [`Effect::ConnectToApi`].
     #[error(
         "Permission denied: port {0} belongs to the agent's API: define the service in a configuration file, or add \
@@ -167,6 +173,12 @@ pub enum Denial {
          port to shared_ports"
     )]
     ProxiedPort(u16),
+    /// A new proxy would close a port that the check of another service uses.
+    #[error(
+        "Permission denied: an HTTP check of another service uses port {0}: deregister that check, or add the port to \
+         shared_ports"
+    )]
+    CheckedPort(u16),
     /// See [`Effect::ExposePort`].
     #[error(
         "LocalPathPort {0} is not the service's own port: add it to shared_ports, or to -shared-port of `connect proxy`"
@@ -234,9 +246,9 @@ impl Policy {
                 };
                 Denial::Plugin { plugin: name.to_owned(), remedy }
             }
+            Effect::ReadSecret(name) if !self.secrets.contains_key(name) => Denial::UnknownSecret(name.to_owned()),
             Effect::ReadSecret(name) => {
                 let remedy = match Users::entry_for(author) {
-                    _ if !self.secrets.contains_key(name) => "this agent has no secret block with that name".to_owned(),
                     Some(entry) => format!("add {entry:?} to usable_by in the secret block"),
                     None => "define the check in a configuration file".to_owned(),
                 };

@@ -1,5 +1,6 @@
 //! Secret values: a type that cannot be printed, references to secret files, and the removal of secrets from output.
 
+mod escapes;
 mod redactor;
 pub mod reference;
 

@@ -5,11 +5,12 @@
 
 use std::cmp::Reverse;
 
-use agent_compat::go::{escape_query, unescape_path};
+use agent_compat::go::unescape_path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
+use super::escapes::escaped_forms;
 use super::{HIDDEN, Secret};
 use crate::health::spec::CheckKind;
 
@@ -128,17 +129,14 @@ impl Redactor {
         text
     }
 
-    /// Adds a secret as it is, and as it appears in a URL or between quotation marks.
+    /// Adds a secret as it is, and as it appears in a URL, in JSON and in HTML.
     fn replace(&mut self, secret: &str, shown: &str) {
         if self.replacements.len() >= REPLACEMENTS_MAX {
             return;
         }
-        let quoted = Value::from(secret).to_string();
-        let encoded = escape_query(secret);
-        let decoded = unescape_path(secret).unwrap_or_default();
-        for form in [secret, &quoted[1..quoted.len() - 1], &encoded, &encoded.replace('+', "%20"), &decoded] {
+        for form in escaped_forms(secret) {
             if !form.is_empty() && self.replacements.iter().all(|(known, _)| known.0 != form) {
-                self.replacements.push((Secret(form.to_owned()), shown.to_owned()));
+                self.replacements.push((Secret(form), shown.to_owned()));
             }
         }
         self.replacements.sort_by_key(|(secret, _)| Reverse(secret.0.len()));
@@ -154,6 +152,7 @@ impl Redactor {
     /// Adds the value of a `secret` block, however short it is. It may be a whole URL or header.
     pub fn add_value(&mut self, Secret(value): &Secret) {
         self.replace(value, HIDDEN);
+        self.add(&STANDARD.encode(value));
         self.add_named("secret", value);
     }
 
@@ -183,7 +182,9 @@ impl Redactor {
             if !name.is_empty() && (is_secret || value.len() >= 8 && !is_word) {
                 self.replace(&format!("{name}={value}"), &format!("{name}={HIDDEN}"));
             }
-            if is_secret {
+            // `auth=true` and `key=default` are too common to hide their values everywhere.
+            let is_common = is_word && ["auth", "key"].contains(&name) && !looks_generated(value);
+            if is_secret && !is_common {
                 self.add(value);
             }
         }
@@ -280,6 +281,30 @@ mod tests {
         let harmless = "PGPASSWORD queue application/openmetrics user=till Bearer";
         assert_eq!(redactor.apply(harmless.to_owned()), harmless);
         assert!(!format!("{redactor:?}").contains("abcd"));
+    }
+
+    #[test]
+    fn a_secret_is_hidden_as_common_libraries_escape_it() {
+        let mut redactor = Redactor::default();
+        redactor.add_value(&Secret("ä/\"<'&x".into()));
+        for form in [
+            r#"\u00e4/\"<'&x"#,
+            r#"\u00e4\/\"<'&x"#,
+            r#"ä/\"\u003c'\u0026x"#,
+            "ä/&quot;&lt;&#x27;&amp;x",
+            "ä/&#34;&lt;&#39;&amp;x",
+            "%C3%A4/%22%3C%27%26x",
+            "w6QvIjwnJng=",
+        ] {
+            assert_eq!(redactor.apply(form.to_owned()), HIDDEN, "{form}");
+        }
+    }
+
+    #[test]
+    fn common_words_in_a_query_stay_in_the_response() {
+        let mut redactor = Redactor::default();
+        redactor.add_url("http://h/?auth=true&key=default");
+        assert_eq!(redactor.apply("key=default: default pool true".into()), "key=<hidden>: default pool true");
     }
 
     #[test]

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use agent_compat::go::escape_query;
 use serde_json::Value;
 
 use super::Secret;
+use super::escapes::{in_json, in_path, in_query};
 use crate::health::spec::CheckKind;
 
 const START: &str = "${secret:";
@@ -61,7 +61,10 @@ pub fn resolve(kind: &CheckKind, values: &Values) -> CheckKind {
     let mut kind = kind.clone();
     match &mut kind {
         CheckKind::Http { url, header, body, .. } => {
-            header.values_mut().flatten().chain([url, body]).for_each(|text| *text = resolve_text(text, values));
+            let content_type = header.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
+            let is_form = content_type.is_some_and(|(_, types)| types.concat().contains("x-www-form-urlencoded"));
+            *body = resolve_body(body, is_form, values);
+            header.values_mut().flatten().chain([url]).for_each(|text| *text = resolve_text(text, values));
         }
         CheckKind::Plugin { config, .. } => *config = resolve_config(config, values),
         _ => {}
@@ -84,11 +87,35 @@ pub fn resolve_config(config: &str, values: &Values) -> String {
     parsed.to_string()
 }
 
-/// In the user information and the query of a URL, a value is percent-encoded, so that it cannot end that part.
+/// In a form and in JSON, a value is escaped, so that it cannot end its field.
+fn resolve_body(body: &str, is_form: bool, values: &Values) -> String {
+    let is_json = serde_json::from_str::<Value>(body).is_ok();
+    substitute(body, values, |value, before, _| {
+        if is_json {
+            in_json(value)
+        } else if is_form && before.ends_with('=') {
+            in_query(value)
+        } else {
+            value.to_owned()
+        }
+    })
+}
+
+/// In the user information, the path and the query of a URL, a value is percent-encoded, so that it cannot end that part.
 fn resolve_text(text: &str, values: &Values) -> String {
-    let is_url = text
-        .split_once("://")
-        .is_some_and(|(scheme, _)| scheme.trim().bytes().all(|byte| byte.is_ascii_alphanumeric()));
+    let is_scheme = |scheme: &str| scheme.trim().bytes().all(|byte| byte.is_ascii_alphanumeric());
+    substitute(text, values, |value, before, after| {
+        let is_user = after.split('/').next().is_some_and(|authority| authority.contains('@'));
+        match before.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) {
+            Some((_, rest)) if is_user || rest.contains('?') => in_query(value),
+            Some((_, rest)) if rest.contains('/') => in_path(value),
+            _ => value.to_owned(),
+        }
+    })
+}
+
+/// Replaces each known reference. `encode` gets its value, and the text before and after the reference.
+fn substitute(text: &str, values: &Values, encode: impl Fn(&str, &str, &str) -> String) -> String {
     let (mut resolved, mut rest) = (String::new(), text);
     for part in parts(text) {
         match part {
@@ -99,14 +126,7 @@ fn resolve_text(text: &str, values: &Values) -> String {
             Part::Reference(name) => {
                 let (before, reference) = (&text[..text.len() - rest.len()], to(name));
                 rest = &rest[reference.len()..];
-                let is_user = rest.split('/').next().is_some_and(|authority| authority.contains('@'));
-                match values.get(name) {
-                    Some(value) if is_url && (is_user || before.contains('?')) => {
-                        resolved.push_str(&escape_query(&value.0).replace('+', "%20"));
-                    }
-                    Some(value) => resolved.push_str(&value.0),
-                    None => resolved.push_str(&reference),
-                }
+                resolved.push_str(&values.get(name).map_or(reference, |value| encode(&value.0, before, rest)));
             }
         }
     }
@@ -124,12 +144,14 @@ mod tests {
         for (text, expected) in [
             ("Bearer ${secret:a}", "Bearer p@ss w&\"d/"),
             ("http://u:${secret:a}@h/?k=${secret:a}", "http://u:p%40ss%20w%26%22d%2F@h/?k=p%40ss%20w%26%22d%2F"),
-            ("http://h/${secret:a}", "http://h/p@ss w&\"d/"),
+            ("http://h/${secret:a}", "http://h/p%40ss%20w%26%22d/"),
             ("${secret:url}", "https://h/T1/x?y"),
             ("${other} ${secret:a", "${other} ${secret:a"),
         ] {
             assert_eq!(resolve_text(text, &values), expected);
         }
+        assert_eq!(resolve_body(r#"{"p": "${secret:a}"}"#, false, &values), r#"{"p": "p@ss w&\"d/"}"#);
+        assert_eq!(resolve_body("u=x&p=${secret:a}", true, &values), "u=x&p=p%40ss%20w%26%22d%2F");
         assert_eq!(resolve_config(r#"{"a":["${secret:a}",1]}"#, &values), r#"{"a":["p@ss w&\"d/",1]}"#);
     }
 }

@@ -21,6 +21,7 @@ mod server;
 pub mod settings;
 mod shortages;
 pub mod sidecars;
+mod stored_origins;
 pub mod template_source;
 mod templates;
 #[cfg(test)]

@@ -13,7 +13,7 @@ use agent_runtime::telemetry::collector::Collector;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::{Settings, gateways, shortages, sidecars};
+use super::{Settings, gateways, shortages, sidecars, stored_origins};
 use crate::config::checked::Containers;
 use crate::memory;
 
@@ -44,6 +44,7 @@ impl Running {
     pub fn run_configured(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
         self.enforce_limit(settings.memory_bytes_max, api, dns);
         self.spawn_until_stopped(shortages::follow(Arc::clone(api)));
+        self.spawn_until_stopped(stored_origins::resolve(Arc::clone(api)));
         self.send_metrics(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
         self.follow_containers(&settings.containers, &api.local);

@@ -335,6 +335,7 @@ fn policy(config: &Config) -> Policy {
         },
         is_api_open: !config.access.enabled,
         api_ports: [ports.http, ports.https].into_iter().flatten().collect(),
+        own_address: Some(config.network.advertise),
         runs_proxies: config.runs_sidecars,
         shared_ports: config.shared.ports.clone(),
         secrets: config.shared.secrets.clone(),

@@ -78,7 +78,8 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls)).map_err(invalid)?,
     );
-    let errors = super::plugin::check_configs::errors(&config, &definitions, &mut warnings);
+    let mut errors = super::plugin::check_configs::errors(&config, &definitions, &mut warnings);
+    errors.extend(config.shared.reference_errors(&definitions));
     for warning in warnings {
         invocation.eprint_line(&warning);
     }

@@ -96,6 +96,7 @@ pub(super) fn config(
     reader.duration("telemetry.prometheus_retention_time", 0);
     network.http_extra_loopback = network.http_extra_loopback.filter(|address| may_write(&http, address));
     reader.finish()?;
+    warnings.extend(shared.api_warning([network.ports.http, network.ports.https]));
     let data_dir = path(document, "data_dir");
     if data_dir.is_none() && !dev {
         return Err(ConfigError::new("data_dir cannot be empty"));

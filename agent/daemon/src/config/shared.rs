@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use agent_api::definition::{Fields, Source};
 use agent_core::fleet::is_name;
-use agent_core::origin::{PortRanges, SecretFile, Users};
+use agent_core::health::spec::CheckSpec;
+use agent_core::local::{Definitions, LocalView};
+use agent_core::origin::{Denial, Origin, Policy, PortRanges, SecretFile, Users};
 use serde_json::Value;
 
 use super::build::Reader;
@@ -17,6 +20,33 @@ pub struct SharedResources {
     pub secrets: BTreeMap<String, SecretFile>,
     /// The local ports that every definition may reach.
     pub ports: PortRanges,
+}
+
+impl SharedResources {
+    /// One error for each reference to a secret with which the agent would not start.
+    pub fn reference_errors(&self, definitions: &Definitions) -> Vec<String> {
+        let policy = Arc::new(Policy { secrets: self.secrets.clone(), ..Policy::default() });
+        let view = LocalView { policy, ..LocalView::default() };
+        let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
+        let error = |check: &CheckSpec| match view
+            .authorize_check(&CheckSpec { origin: Origin::File, ..check.clone() }, None)
+        {
+            Err(error @ (Denial::UnknownSecret(_) | Denial::TooManyReferences)) => {
+                Some(format!("check {:?}: {error}", check.id))
+            }
+            _ => None,
+        };
+        checks.filter_map(error).collect()
+    }
+
+    /// A warning if `shared_ports` opens the agent's API.
+    pub(super) fn api_warning(&self, api_ports: [Option<u16>; 2]) -> Option<String> {
+        let port = api_ports.into_iter().flatten().find(|port| self.ports.contains(*port))?;
+        Some(format!(
+            "shared_ports includes the agent's API port {port}, so any service's proxy can use the default token: \
+             remove the port"
+        ))
+    }
 }
 
 pub(super) fn config(reader: &mut Reader<'_>) -> SharedResources {

@@ -2,7 +2,9 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
 
+use real::address::own_address;
 use real::agent::{Agent, Binary, PATIENCE, config_file};
 use real::guests::{guest, write};
 use real::http::Connection;
@@ -11,7 +13,7 @@ use real::pool::until;
 use real::servers::ours;
 use serde_json::{Value, json};
 
-use super::api::{Api, eventually, server, text};
+use super::api::{Api, ROOT, deny, eventually, root_token, server, text};
 
 const WEB: &str = r#"service "web" { policy = "write" } service "web-sidecar-proxy" { policy = "write" }"#;
 
@@ -131,7 +133,10 @@ fn the_local_ports_of_others_cannot_be_published() {
     };
     assert_eq!(register(&root, "db", db), 200);
     assert_eq!([db, (agent.address, 8500).into(), app].map(|local| register(&web, "web", local)), [403, 403, 200]);
-    let check = output(&web, "peek", json!({"HTTP": format!("http://{db}/")}));
+    let peek = json!({"Name": "web", "Check": {"HTTP": format!("http://{db}/"), "Interval": "1s"}});
+    assert_eq!(web.status(&format!("PUT agent/service/register {peek}")), 403);
+    let redirect = responding("302 Found", &format!("Location: http://{db}/\r\n"), "");
+    let check = output(&web, "peek", json!({"HTTP": format!("http://{redirect}/")}));
     assert!(check.contains("another service of the mesh"), "{check}");
 
     let path = |(listener, local): (u16, u16)| json!({"Path": "/", "ListenerPort": listener, "LocalPathPort": local});
@@ -148,4 +153,67 @@ fn the_local_ports_of_others_cannot_be_published() {
     reload(directory.path(), &root, &format!("{config}shared_ports = [{}]", metrics.port()));
     eventually("the shared port", || is_open(22003));
     assert_eq!([22001, 22002].map(is_open), [false; 2]);
+}
+
+#[test]
+fn a_later_proxy_cannot_fail_the_check_of_another_service() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_agent, root) = start(directory.path(), "connect { sidecars = true }");
+    let (web, shop) = (root.token("web", WEB), root.token("shop", &WEB.replace("web", "shop")));
+    let app = responding("200 OK", "", "app");
+    assert!(output(&web, "app", json!({"HTTP": format!("http://{app}/")})).contains("200 OK"));
+
+    let upstream = json!({"DestinationName": "db", "LocalBindPort": app.port()});
+    for proxy in [json!({"LocalServicePort": app.port()}), json!({"Upstreams": [upstream]})] {
+        let service = json!({"Name": "shop", "Port": 1, "Connect": {"SidecarService": {"Proxy": proxy}}});
+        let response = shop.call(&format!("PUT agent/service/register {service}"));
+        assert!(response.status == 403 && response.text().contains("check of another service"), "{}", response.text());
+    }
+    let own = json!({"Name": "web", "Port": app.port(), "Connect": {"SidecarService": {}}});
+    web.ok(&format!("PUT agent/service/register {own}"));
+}
+
+/// 0.7 stored no origin, so its registrations are read like those of a token without `agent:write`.
+#[test]
+fn a_stored_registration_gets_the_permissions_of_its_token() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = write(directory.path(), "trivial.wasm", &guest("trivial"));
+    let address = own_address();
+    let start = |more: &str| {
+        let config = format!(
+            r#"data_dir = {:?} plugin "db" {{ path = {file:?} allow {{ environment = ["PGPASSWORD"] }} {more} }}"#,
+            directory.path().join("data")
+        );
+        let config = config_file(directory.path(), "agent.hcl", &config);
+        let flags = ["-server", "-bootstrap", "-node=agent", &deny(""), &root_token(), "-config-file", &config];
+        let mut agent = Agent::start_at(address, Binary::Lictor, &flags);
+        agent.wait_for_line("activated a plugin version");
+        let root = Api::of(&agent, ROOT);
+        eventually("management token", || root.status("PUT acl/token {}") == 200);
+        (agent, root)
+    };
+    let (agent, root) = start(r#"usable_by = ["api"]"#);
+    for name in ["admin", "web"] {
+        let service = json!({"Name": "web", "ID": name, "Check": {"Plugin": "db", "Interval": "1s"}});
+        root.token(name, WEB).ok(&format!("PUT agent/service/register {service}"));
+    }
+    root.set_rules("admin", &format!(r#"{WEB} agent "agent" {{ policy = "write" }}"#));
+    agent.kill();
+
+    let (_agent, root) = start("");
+    let output = |id: &str| text(&root.ok("GET agent/checks")[id]["Output"]).to_owned();
+    eventually("a run of the administrator's check", || output("service:admin") == "ok");
+    eventually("a denied run", || output("service:web").contains("Permission denied"));
+}
+
+#[test]
+fn validate_rejects_an_unknown_secret_and_warns_about_a_shared_api_port() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = r#"data_dir = "/data" bind_addr = "127.0.0.1" shared_ports = ["8000-9000"]
+        check { name = "meter" http = "http://h/?k=${secret:typo}" interval = "5s" }"#;
+    let file = config_file(directory.path(), "agent.hcl", config);
+    let output = Command::new(Binary::Lictor.path()).args(["validate", &file]).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && errors.contains(r#"no secret block named "typo""#), "{errors}");
+    assert!(errors.contains("shared_ports includes the agent's API port 8500"), "{errors}");
 }

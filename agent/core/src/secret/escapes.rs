@@ -1,0 +1,51 @@
+//! The forms in which a value appears in a request, or in a response that quotes it.
+
+use agent_compat::go::{escape_query, unescape_path};
+use serde_json::Value;
+
+/// A value for the user information or the query of a URL, or for a form.
+pub(super) fn in_query(value: &str) -> String {
+    escape_query(value).replace('+', "%20")
+}
+
+/// A value for the path of a URL, where it may have several segments.
+pub(super) fn in_path(value: &str) -> String {
+    in_query(value).replace("%2F", "/")
+}
+
+/// A value for a JSON string, without the quotation marks.
+pub(super) fn in_json(value: &str) -> String {
+    let quoted = Value::from(value).to_string();
+    quoted[1..quoted.len() - 1].to_owned()
+}
+
+/// The value itself, and the value as the common libraries for URLs, JSON and HTML escape it.
+pub(super) fn escaped_forms(value: &str) -> [String; 13] {
+    let json = in_json(value);
+    let ascii = with_unicode_escapes(&json, |one| !one.is_ascii());
+    let html = value.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let with_quotes = |double: &str, single: &str| html.replace('"', double).replace('\'', single);
+    [
+        value.to_owned(),
+        escape_query(value),
+        in_query(value),
+        in_path(value),
+        unescape_path(value).unwrap_or_default(),
+        with_unicode_escapes(&json, |one| "<>&".contains(one)),
+        ascii.replace('/', "\\/"),
+        ascii,
+        json,
+        with_quotes("&quot;", "&#x27;"),
+        with_quotes("&quot;", "&#39;"),
+        with_quotes("&#34;", "&#39;"),
+        html,
+    ]
+}
+
+fn with_unicode_escapes(text: &str, is_escaped: impl Fn(char) -> bool) -> String {
+    let escape = |one: char| match is_escaped(one) {
+        true => one.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")).collect(),
+        false => one.to_string(),
+    };
+    text.chars().map(escape).collect()
+}

@@ -1,0 +1,47 @@
+//! Finds the administrators among the authors of stored registrations.
+//!
+//! 0.7 stored the token of a registration, but not its origin. Without this task, an upgrade would withdraw permissions
+//! that the token still has, and so fail checks and stop mesh traffic.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::local::Input;
+use agent_core::secret::Secret;
+use agent_endpoints::Api;
+use agent_http::message::authorize::{Access, Resource};
+use tokio::time::sleep;
+
+const RETRY_MIN: Duration = Duration::from_millis(250);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// Returns when every token has been resolved, or has no registrations left.
+pub(super) async fn resolve(api: Arc<Api>) {
+    if !api.access.settings.enabled {
+        return;
+    }
+    let mut pending: Vec<String> = api.local.view().unprivileged_tokens().into_iter().map(str::to_owned).collect();
+    let mut delay = RETRY_MIN;
+    while !pending.is_empty() {
+        for token in std::mem::take(&mut pending) {
+            match is_administrator(&api, &token).await {
+                // If the origin cannot be saved, the next start resolves it again.
+                Some(true) => _ = api.local.send(Input::Promote(Secret(token))).await,
+                None if api.local.view().unprivileged_tokens().contains(token.as_str()) => pending.push(token),
+                Some(false) | None => {}
+            }
+        }
+        sleep(delay).await;
+        delay = (delay * 2).min(RETRY_MAX);
+    }
+}
+
+/// `None` if the token is unknown, or if no server has confirmed its permissions.
+async fn is_administrator(api: &Api, secret: &str) -> Option<bool> {
+    let permissions = match api {
+        Api::Server(server) => server.access.resolve(&server.store, secret).await,
+        Api::Client(client) => client.permissions(secret).await,
+    };
+    let token = permissions.ok()?.filter(|token| !token.is_by_down_policy())?;
+    Some(token.rights.allows(Access::Write, Resource::Agent(&api.identity.node_name)))
+}
