@@ -5,41 +5,40 @@
 
 use std::borrow::Cow;
 
-/// Why bytes are not text that can be read. Displays with the way out.
+/// A decoding error. Its message includes the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// A byte that UTF-8 has not in this place.
+    /// An invalid UTF-8 byte.
     #[error("line {line}, column {column}: byte 0x{byte:02X} is not UTF-8; save the text as UTF-8")]
     NotUtf8 {
-        /// The line, from 1.
+        /// The line, starting at 1.
         line: usize,
-        /// The column in characters, from 1.
+        /// The column in characters, starting at 1.
         column: usize,
-        /// The byte.
+        /// The invalid byte.
         byte: u8,
     },
-    /// Half a character of UTF-16.
+    /// An incomplete UTF-16 character.
     #[error("line {line}, column {column}: incomplete UTF-16 character; save the text as UTF-8")]
     NotUtf16 {
-        /// The line, from 1.
+        /// The line, starting at 1.
         line: usize,
-        /// The column in characters, from 1.
+        /// The column in characters, starting at 1.
         column: usize,
     },
-    /// UTF-32, which no program for configuration files writes.
+    /// UTF-32, which is unsupported because no tool writes configuration files in it.
     #[error("UTF-32 text is not supported; save it as UTF-8")]
     Utf32,
 }
 
-/// The text that `bytes` hold, without its byte order mark.
+/// Decodes `bytes` and strips the byte order mark.
 ///
-/// UTF-16 without a mark is known by the zero that its first character has: a
-/// notation begins with an ASCII character, and has no zero characters. Where
-/// lines end in a carriage return and nothing else, they end in a new line
-/// afterwards, since notations take only that for the end of a comment.
+/// UTF-16 without a mark is detected by the zero byte in its first character: every supported format starts with an
+/// ASCII character and contains no NUL characters. If lines end in a bare carriage return, it is converted to a
+/// newline, because only a newline ends a comment.
 ///
 /// # Errors
-/// When the bytes are in another encoding, or damaged.
+/// The bytes are in another encoding, or are corrupt.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] | [1..=255, 0, 0, 0, ..] | [0, 0, 0, 1..=255, ..] => {
@@ -83,7 +82,7 @@ fn half_a_character(before: &str) -> DecodeError {
     DecodeError::NotUtf16 { line, column }
 }
 
-/// Line and column of what follows `text`, both from 1. A line ends in `\n`, `\r\n` or `\r`.
+/// Returns the line and column just after `text`, both starting at 1. A line ends in `\n`, `\r\n` or `\r`.
 fn end_of(text: &str) -> (usize, usize) {
     let ends = |text: &str| text.matches('\n').count() + text.matches('\r').count() - text.matches("\r\n").count();
     let last = text.rsplit(['\n', '\r']).next().unwrap_or_default();
@@ -102,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_windows_saves_is_the_text_without_its_mark() {
+    fn decodes_utf8_and_utf16_with_or_without_a_byte_order_mark() {
         let marked = format!("\u{feff}{TEXT}");
         for bytes in [
             TEXT.as_bytes().to_vec(),
@@ -124,13 +123,13 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_end_in_a_carriage_return_end_in_a_new_line() {
+    fn bare_carriage_returns_become_newlines() {
         assert_eq!(decode(b"# a\rb = 1\r").as_deref(), Ok("# a\nb = 1\n"));
         assert_eq!(decode(b"# a\r\nb = \"\r\"\n").as_deref(), Ok("# a\r\nb = \"\r\"\n"), "some end in a new line");
     }
 
     #[test]
-    fn other_encodings_are_refused_with_the_place_and_the_way_out() {
+    fn other_encodings_are_rejected_with_a_position_and_a_remedy() {
         let half_a_pair = utf16("a\nbc", u16::to_le_bytes).into_iter().chain([0x3c, 0xd8]).collect();
         let cut_short = utf16("ab", u16::to_le_bytes).into_iter().chain([b'c']).collect();
         let utf32 = |text: &str| text.chars().flat_map(|letter| u32::from(letter).to_le_bytes()).collect();
@@ -156,7 +155,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let _ = decode(&bytes).map_err(|error| error.to_string());
         }
     }

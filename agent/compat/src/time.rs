@@ -5,25 +5,25 @@
 use std::ops::Add;
 use std::time::Duration;
 
-/// A moment, counted from the start of the agent.
+/// A point in time, measured from agent startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instant(Duration);
 
 impl Instant {
-    /// The moment the agent started.
+    /// The instant at which the agent started.
     pub const START: Instant = Instant(Duration::ZERO);
 
-    /// The moment `since_start` after the agent started.
+    /// Returns the instant `since_start` after agent startup.
     pub const fn from_start(since_start: Duration) -> Self {
         Instant(since_start)
     }
 
-    /// The time between the start of the agent and this moment.
+    /// Returns the time from agent startup to this instant.
     pub const fn since_start(self) -> Duration {
         self.0
     }
 
-    /// The time from `earlier` to this moment; zero when `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub fn saturating_since(self, earlier: Instant) -> Duration {
         self.0.saturating_sub(earlier.0)
     }

@@ -12,66 +12,66 @@ use serde_json::{Map, Value, json};
 use crate::local::ExternalSource;
 use crate::secret::{has_credentials, is_credential_name};
 
-/// How many digits of a container's id are shown.
+/// The length of a short container ID.
 const SHOWN_DIGITS: usize = 12;
 
-/// The time between two runs of a check that does not say.
+/// The default check interval.
 const INTERVAL: &str = "10s";
 
 /// A container as described by the Engine API. Omitted fields are empty.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Container {
-    /// Its id.
+    /// The container ID.
     pub id: String,
-    /// Its name, with a slash in front.
+    /// The container name, with a leading slash.
     pub name: String,
-    /// Whether it runs.
+    /// The run state.
     pub state: State,
-    /// How it was made.
+    /// The configuration.
     pub config: Config,
-    /// Where it is reached.
+    /// The addresses and ports.
     pub network_settings: Network,
 }
 
-/// Whether a container runs.
+/// A container's run state.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct State {
-    /// It does, or is about to be started again.
+    /// Whether the container is running or about to restart.
     pub running: bool,
-    /// It has ended, and is about to be started again.
+    /// Whether the container has exited and is about to restart.
     pub restarting: bool,
 }
 
-/// How a container was made.
+/// The configuration that a container was created with.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Config {
-    /// Its image.
+    /// The image name.
     pub image: String,
-    /// Its environment, `NAME=value` each.
+    /// The environment variables, each as `NAME=value`.
     pub env: Option<Vec<String>>,
-    /// Its labels.
+    /// The labels.
     pub labels: Option<BTreeMap<String, String>>,
-    /// The ports that its image or its command line names, such as `80/tcp`.
+    /// The ports exposed by the image or the command line, such as `80/tcp`.
     pub exposed_ports: Option<BTreeMap<String, Value>>,
 }
 
-/// Where a container is reached.
+/// A container's network settings.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Network {
-    /// Its address in the default network.
+    /// The address in the default network.
     #[serde(rename = "IPAddress")]
     pub address: String,
-    /// Its ports, and where the host publishes them.
+    /// The container's ports and their host bindings.
     pub ports: Option<BTreeMap<String, Option<Vec<PortBinding>>>>,
-    /// The networks that it is in. `host` is the host's own.
+    /// The attached networks. `host` is the host's network.
     pub networks: Option<BTreeMap<String, NetworkAttachment>>,
 }
 
-/// Where the host publishes a port.
+/// The host address and port on which a container port is published.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PortBinding {
@@ -81,11 +81,11 @@ pub struct PortBinding {
     pub host_port: String,
 }
 
-/// A network that a container is in.
+/// A container's attachment to a network.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkAttachment {
-    /// Its address there.
+    /// The container's address in that network.
     #[serde(rename = "IPAddress")]
     pub address: String,
 }
@@ -93,19 +93,19 @@ pub struct NetworkAttachment {
 /// Registration settings for all containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// The host's name, with which the ids of services begin.
+    /// The host name, which prefixes service IDs.
     pub host: String,
-    /// The address of every service, instead of where its port is published.
+    /// An address that overrides the published address of every service.
     pub address: String,
-    /// Services are where containers reach each other, published or not.
+    /// Whether to register container-internal addresses and ports, including unpublished ones.
     pub internal: bool,
-    /// Only those with a name of their own are registered.
+    /// Whether to register only services with an explicit name.
     pub explicit: bool,
-    /// Tags that all of them have.
+    /// Tags added to every service.
     pub tags: Vec<String>,
 }
 
-/// A port of a container, and where others reach it.
+/// A container port and the address at which it is reachable.
 struct Port<'a> {
     number: &'a str,
     is_udp: bool,
@@ -114,12 +114,12 @@ struct Port<'a> {
 }
 
 impl Container {
-    /// The digits of its id that are shown.
+    /// Returns the short container ID.
     pub fn mark(&self) -> &str {
         mark(&self.id)
     }
 
-    /// The registrations of its services; none unless it runs.
+    /// Returns the container's service registrations; empty unless it is running.
     pub fn services(&self, rules: &Rules) -> Vec<Value> {
         let ports = if self.state.running && !self.state.restarting { self.ports(rules) } else { Vec::new() };
         ports.iter().filter_map(|port| self.service(rules, port, ports.len() > 1)).collect()
@@ -145,7 +145,7 @@ impl Container {
                 _ if shares_host => ("", number),
                 _ => return None,
             };
-            // All addresses of the host: the node's is one of them.
+            // A wildcard bind includes the node's address, so that is used.
             let address = if matches!(address, "0.0.0.0" | "::") { "" } else { address };
             let address = if rules.address.is_empty() { address } else { &rules.address };
             Some(Port { number, is_udp: protocol == "udp", address: address.to_owned(), port: port.parse().ok()? })
@@ -183,7 +183,8 @@ impl Container {
         Some(service)
     }
 
-    /// What labels and environment say about a port, by their names without `SERVICE_`; and whether its name is meant for it alone.
+    /// Returns a port's attributes from labels and environment variables, keyed without the `SERVICE_` prefix, and
+    /// whether the service name is specific to that port.
     fn said(&self, port: &str) -> (BTreeMap<String, String>, bool) {
         let env = self.config.env.iter().flatten().filter_map(|pair| pair.split_once('='));
         // An application may have its own variables with this prefix, such as SERVICE_PASSWORD.
@@ -262,12 +263,12 @@ fn is_setting(variable: &str) -> bool {
     ["name", "id", "tags", "ignore"].contains(&name.as_str()) || name.starts_with("check_")
 }
 
-/// The digits of a container's id that are shown.
+/// Shortens a container ID for display.
 pub fn mark(id: &str) -> &str {
     id.get(..SHOWN_DIGITS).unwrap_or(id)
 }
 
-/// The parts of a list whose commas may be escaped: `a,b\,c` is `a` and `b,c`.
+/// Splits a list on unescaped commas: `a,b\,c` becomes `a` and `b,c`.
 fn split(text: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut rest = text.chars().peekable();
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_published_port_is_a_service_called_after_the_image() {
+    fn a_published_port_becomes_a_service_named_after_the_image() {
         let found =
             container(&[], json!(null), json!({"80/tcp": published("8080"), "443/tcp": null})).services(&rules());
         let meta = json!({"docker-container": "0123456789ab", "external-source": "docker"});
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_and_environment_name_and_check_each_port() {
+    fn labels_and_environment_variables_set_names_and_checks_per_port() {
         let ports = json!({"80/tcp": published("8080"), "53/udp": published("53"), "9/tcp": published("9")});
         let labels = json!({
             "SERVICE_80_CHECK_HTTP": "/health", "SERVICE_80_CHECK_INTERVAL": "15s", "SERVICE_9_IGNORE": "yes",
@@ -348,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_in_the_hosts_network_have_the_ports_they_name() {
+    fn host_network_containers_register_their_exposed_ports() {
         let mut host = container(&[], json!({"SERVICE_NAME": "ssh"}), json!({}));
         assert_eq!(host.services(&rules()), Vec::<Value>::new(), "it is not published");
         let internal = Rules { internal: true, ..rules() };
@@ -368,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_to_check_is_understood() {
+    fn every_check_type_is_supported() {
         let check = |label: &str, value: &str| {
             let labels = json!({ format!("SERVICE_CHECK_{label}"): value });
             container(&[], labels, json!({"80/tcp": [{"HostIp": "10.0.0.7", "HostPort": "8080"}]})).services(&rules())

@@ -10,45 +10,45 @@ use std::time::Duration;
 use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 
-/// Dimensions of the map, the height not counted.
+/// The number of dimensions, excluding the height.
 pub const DIMENSIONS: usize = 8;
 
-/// How wrong a member that knows nothing thinks it is.
+/// The initial and maximum error estimate.
 const ERROR_MAX: f64 = 1.5;
 
-/// How fast the estimate of one's own error moves (`ce` in the paper).
+/// The gain of the error estimate (`ce` in the paper).
 const ERROR_STEP: f64 = 0.25;
 
-/// How fast a place moves (`cc` in the paper).
+/// The gain of the coordinate update (`cc` in the paper).
 const PLACE_STEP: f64 = 0.25;
 
-/// Samples the adjustment is averaged over.
+/// The number of samples over which the adjustment is averaged.
 const ADJUSTMENT_WINDOW: usize = 20;
 
-/// The least height, in seconds: the way from the host to its network is never free.
+/// The minimum height in seconds. A host's access link always has some latency.
 const HEIGHT_MIN: f64 = 10.0e-6;
 
-/// Samples of one peer the median is taken of.
+/// The number of samples per peer in the median filter.
 const LATENCY_SAMPLES: usize = 3;
 
-/// How weak gravity is: at this many seconds from the origin the pull is one second.
+/// The gravity scale: at this many seconds from the origin, the pull is one second.
 const GRAVITY_RHO: f64 = 150.0;
 
-/// Anything shorter is taken for nothing, in seconds.
+/// The threshold, in seconds, below which a distance is treated as zero.
 const ZERO: f64 = 1.0e-6;
 
-/// The longest round trip that is believed.
+/// The longest round-trip time that is accepted.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
 
-/// The most peers whose samples are kept.
+/// The maximum number of peers whose samples are stored.
 const PEERS_MAX: usize = 32 * 1024;
 
-/// How many places all members together tell the servers a second, and how seldom one does at least
-/// (Consul's page "Network Coordinates").
+/// The target rate of coordinate updates from all members to the servers, and each member's minimum update interval
+/// (see Consul's "Network Coordinates" page).
 const TOLD_PER_SECOND: f64 = 64.0;
 const TOLD_EVERY_MIN: Duration = Duration::from_secs(15);
 
-/// How often a member of a pool of `members` tells the servers its place.
+/// Returns how often each member of a pool of size `members` sends its coordinate to the servers.
 pub fn coordinate_update_interval(members: usize) -> Duration {
     Duration::from_secs_f64(members as f64 / TOLD_PER_SECOND).max(TOLD_EVERY_MIN)
 }
@@ -56,31 +56,31 @@ pub fn coordinate_update_interval(members: usize) -> Duration {
 /// A network coordinate. All values are in seconds, except `error`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Coordinate {
-    /// The place in eight dimensions.
+    /// The position in 8 dimensions.
     pub vector: [f64; DIMENSIONS],
-    /// How sure the place is: 0 is certain, 1.5 knows nothing.
+    /// The error estimate, from 0 (certain) to 1.5 (unknown).
     pub error: f64,
-    /// What the model gets wrong on average, to be added to distances.
+    /// The model's average error, which is added to distances.
     pub adjustment: f64,
-    /// The way from the host to its network.
+    /// The latency of the host's access link.
     pub height: f64,
 }
 
 impl Default for Coordinate {
-    /// The origin, where everybody starts.
+    /// The origin, where every member starts.
     fn default() -> Coordinate {
         Coordinate { vector: [0.0; DIMENSIONS], error: ERROR_MAX, adjustment: 0.0, height: HEIGHT_MIN }
     }
 }
 
 impl Coordinate {
-    /// Whether every number is one. Anything else is refused where it comes in.
+    /// Whether all components are finite. Invalid coordinates are rejected on receipt.
     pub fn is_valid(&self) -> bool {
         let rest = [self.error, self.adjustment, self.height];
         self.vector.iter().chain(&rest).all(|number| number.is_finite())
     }
 
-    /// The estimated round trip between two places.
+    /// Returns the estimated round-trip time between two coordinates.
     pub fn distance(&self, other: &Coordinate) -> Duration {
         Duration::try_from_secs_f64(self.seconds_to(other)).unwrap_or(Duration::ZERO)
     }
@@ -95,7 +95,7 @@ impl Coordinate {
         length(&difference(&self.vector, &other.vector)) + self.height + other.height
     }
 
-    /// Moves away from `other` by `force` seconds; towards it when negative.
+    /// Moves away from `other` by `force` seconds, or toward it if `force` is negative.
     fn push(&mut self, force: f64, other: &Coordinate, rng: &mut impl Rng) {
         let (unit, distance) = direction(&self.vector, &other.vector, rng);
         for (place, component) in self.vector.iter_mut().zip(unit) {
@@ -126,18 +126,18 @@ struct Latency {
 }
 
 impl CoordinateTracker {
-    /// Where we are.
+    /// Returns the local coordinate.
     pub fn place(&self) -> &Coordinate {
         &self.place
     }
 
-    /// How often the place had to be given up because a number overflowed.
+    /// Returns how many times the coordinate was reset after an overflow.
     pub fn resets(&self) -> u64 {
         self.resets
     }
 
-    /// Moves by one measured round trip to `peer`, which says it is at `theirs`.
-    /// Impossible measurements and places are ignored.
+    /// Updates the coordinate from one round trip to `peer`, whose reported coordinate is `theirs`. Invalid
+    /// measurements and coordinates are ignored.
     pub fn measure(&mut self, peer: u32, theirs: &Coordinate, round_trip: Duration, rng: &mut impl Rng) {
         if !theirs.is_valid() || round_trip > ROUND_TRIP_MAX {
             return;
@@ -152,12 +152,13 @@ impl CoordinateTracker {
         }
     }
 
-    /// Forgets the samples of a peer that is gone.
+    /// Drops the samples of a departed peer.
     pub fn forget(&mut self, peer: u32) {
         self.samples.remove(&peer);
     }
 
-    /// One lost packet must not move us: the median of the last samples does.
+    /// Records a sample and returns the median of the peer's recent samples, so that one outlier cannot move the
+    /// coordinate.
     fn median_with(&mut self, peer: u32, seconds: f64) -> f64 {
         if self.samples.len() >= PEERS_MAX && !self.samples.contains_key(&peer) {
             return seconds;
@@ -172,7 +173,7 @@ impl CoordinateTracker {
         sorted[count / 2]
     }
 
-    /// The step of the paper: a spring between the two places, stiffer the surer the other is.
+    /// The Vivaldi update: a spring between the two coordinates, which is stiffer when the peer's error is lower.
     fn attract(&mut self, theirs: &Coordinate, seconds: f64, rng: &mut impl Rng) {
         let distance = self.place.seconds_to(theirs);
         let seconds = seconds.max(ZERO);
@@ -190,7 +191,7 @@ impl CoordinateTracker {
         self.place.adjustment = self.errors.iter().sum::<f64>() / (2.0 * ADJUSTMENT_WINDOW as f64);
     }
 
-    /// Without gravity the whole map drifts away from the origin.
+    /// Applies gravity, without which all coordinates drift away from the origin.
     fn fall(&mut self, rng: &mut impl Rng) {
         let origin = Coordinate::default();
         let distance = origin.seconds_to(&self.place);
@@ -207,7 +208,7 @@ fn length(vector: &[f64; DIMENSIONS]) -> f64 {
     vector.iter().map(|component| component * component).sum::<f64>().sqrt()
 }
 
-/// The unit vector from `from` to `to` and their distance; a random one for two members at the same place.
+/// Returns the unit vector from `from` to `to`, and their distance. The vector is random if they coincide.
 fn direction(to: &[f64; DIMENSIONS], from: &[f64; DIMENSIONS], rng: &mut impl Rng) -> ([f64; DIMENSIONS], f64) {
     let apart = difference(to, from);
     let distance = length(&apart);
@@ -241,12 +242,12 @@ mod tests {
     }
 
     #[test]
-    fn large_pools_tell_their_places_less_often() {
+    fn large_pools_send_coordinate_updates_less_often() {
         assert_eq!([1, 960, 6400].map(|members| coordinate_update_interval(members).as_secs()), [15, 15, 100]);
     }
 
     #[test]
-    fn distance_counts_heights_and_adjustments() {
+    fn distance_includes_heights_and_adjustments() {
         let near = at([0.0; DIMENSIONS], 0.001, 0.0);
         let far = at([0.003, 0.004, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], 0.002, 0.002);
         assert_eq!(near.distance(&far).as_micros(), 10_000);
@@ -254,9 +255,9 @@ mod tests {
         assert_eq!(near.distance(&over_adjusted).as_micros(), 8_000);
     }
 
-    /// Members on a grid, probing at random, find distances close to the true ones.
+    /// Members on a grid that probe at random converge to nearly the true distances.
     #[test]
-    fn a_grid_is_found() {
+    fn coordinates_converge_on_a_grid() {
         let mut rng = StdRng::seed_from_u64(7);
         let side = 5;
         let true_time = |a: usize, b: usize| {
@@ -309,7 +310,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_place_stays_a_place(numbers in prop::array::uniform8(any::<f64>()), error in any::<f64>(),
+        fn a_coordinate_stays_valid_for_any_peer_coordinate(numbers in prop::array::uniform8(any::<f64>()), error in any::<f64>(),
                                  height in any::<f64>(), adjustment in any::<f64>(), micros in 0u64..10_000_000) {
             let mut rng = StdRng::seed_from_u64(3);
             let mut member = CoordinateTracker::default();

@@ -9,29 +9,29 @@ use imbl::OrdMap;
 
 use crate::state::tables::{Check, CheckId, NodeName, Status, UnixMs, fold};
 
-/// How many changes of a check are kept, the latest.
+/// The number of most recent changes retained per check.
 const CHANGES_MAX: usize = 16;
 
-/// How many checks are kept. With one more, the record begins anew.
+/// The maximum number of checks tracked. Exceeding it resets the history.
 const CHECKS_MAX: usize = 10_000;
 
-/// From when on a check had a status; none while it was not there.
+/// The time at which a check entered a status. `None` means that the check did not exist.
 pub type Change = (UnixMs, Option<Status>);
 
-/// A check that came, changed its status or went.
+/// The creation, status change or deletion of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transition {
-    /// Its node, folded.
+    /// The lowercase node name.
     pub node: NodeName,
-    /// Its id.
+    /// The check ID.
     pub check: CheckId,
-    /// What it was.
+    /// The previous status.
     pub before: Option<Status>,
-    /// What it is.
+    /// The new status.
     pub after: Option<Status>,
 }
 
-/// The latest changes of checks. A clone copies nothing.
+/// The recent status changes of checks. Cloning is O(1).
 #[derive(Clone, Debug, Default)]
 pub struct History {
     since_ms: UnixMs,
@@ -40,7 +40,7 @@ pub struct History {
 }
 
 impl History {
-    /// Notes what changed at a time.
+    /// Records the transitions that occurred at `now_ms`.
     pub fn note(&mut self, now_ms: UnixMs, turns: Vec<Transition>) {
         if self.since_ms == 0 {
             self.since_ms = now_ms;
@@ -59,7 +59,7 @@ impl History {
             if changes.is_empty() {
                 changes.push((self.since_ms, before));
             }
-            // Clocks of two proposers differ.
+            // Proposers' clocks may differ, so keep the timestamps monotonic.
             let at = changes.last().map_or(now_ms, |(last, _)| now_ms.max(*last));
             changes.push((at, after));
             if changes.len() > CHANGES_MAX {
@@ -68,19 +68,19 @@ impl History {
         }
     }
 
-    /// Since when there is a record; zero while there is none.
+    /// Returns the start time of the history; zero if nothing has been recorded.
     #[must_use]
     pub fn since_ms(&self) -> UnixMs {
         self.since_ms
     }
 
-    /// When it was last added to.
+    /// Returns the time of the latest update.
     #[must_use]
     pub fn latest_ms(&self) -> UnixMs {
         self.latest_ms
     }
 
-    /// What a check was, from the first that is known on; the last change is what it is now.
+    /// Returns a check's status changes, oldest first. The last is its current status.
     #[must_use]
     pub fn of(&self, check: &Check) -> Vec<Change> {
         match self.changes(check) {
@@ -89,7 +89,7 @@ impl History {
         }
     }
 
-    /// Since when a check has its status, if that is recorded.
+    /// Returns the time of a check's last status change, if it is recorded.
     #[must_use]
     pub fn status_changed_ms(&self, check: &Check) -> Option<UnixMs> {
         self.changes(check)?.last().map(|(at, _)| *at)
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_is_known_from_the_first_record_on() {
+    fn a_timeline_starts_at_the_beginning_of_the_history() {
         let mut history = History::default();
         history.note(10, Vec::new());
         history.note(20, turn("a", Some(Passing), Some(Critical)));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_changes_are_kept_and_their_times_never_go_back() {
+    fn only_the_latest_changes_are_kept_and_timestamps_are_monotonic() {
         let mut history = History::default();
         for at in 0..100 {
             let (before, after) = if at % 2 == 0 { (Passing, Critical) } else { (Critical, Passing) };
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn many_checks_take_no_more_than_their_room() {
+    fn exceeding_the_check_limit_resets_the_history() {
         let mut history = History::default();
         for number in 0..=CHECKS_MAX {
             history.note(number as u64 + 1, turn(&number.to_string(), None, Some(Passing)));

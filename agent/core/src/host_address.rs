@@ -4,28 +4,28 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// An address that a host has.
+/// An address of the local host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostAddress {
     /// The address.
     pub address: IpAddr,
     /// Whether the default route leaves through its interface.
     pub default_route: bool,
-    /// Whether only guests of this host are behind its interface, as behind the bridge of a container engine.
+    /// Whether its interface reaches only this host's containers or VMs, as a container engine's bridge does.
     pub only_guests: bool,
 }
 
-/// The address to tell others.
+/// The chosen advertise address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Choice {
     /// The address.
     pub address: IpAddr,
-    /// Whether it will do only until the host has one that others reach.
+    /// Whether this is a fallback, used only until the host has an externally reachable address.
     pub is_fallback: bool,
 }
 
-/// Chooses among the addresses of one family: a private one, else one that is routable; of several one with the default
-/// route. A host without a network still serves its own programs, and has its link-local or its loopback address for that.
+/// Chooses an address of one family: a private one if possible, otherwise a routable one, preferring the default
+/// route's interface. A host without a network still serves local processes, on its link-local or loopback address.
 #[must_use]
 pub fn choose(host: &[HostAddress], ipv4: bool) -> Choice {
     let mut candidates: Vec<&HostAddress> = host.iter().filter(|found| found.address.is_ipv4() == ipv4).collect();
@@ -38,18 +38,18 @@ pub fn choose(host: &[HostAddress], ipv4: bool) -> Choice {
         return Choice { address, is_fallback: false };
     }
     let loopback = if ipv4 { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
-    // A link-local address of IPv6 means nothing without its interface.
+    // An IPv6 link-local address is unusable without its interface.
     let link_local = first(|address| matches!(address, IpAddr::V4(v4) if v4.is_link_local()), false);
     Choice { address: link_local.or_else(|| first(is_private, true)).unwrap_or(loopback), is_fallback: true }
 }
 
-/// Whether a host has no address that others reach, of either family.
+/// Whether a host has no externally reachable address in either family.
 #[must_use]
 pub fn is_offline(host: &[HostAddress]) -> bool {
     choose(host, true).is_fallback && choose(host, false).is_fallback
 }
 
-/// Whether an address is of the kind that Consul calls private when it looks for one to advertise.
+/// Whether Consul considers an address private when it chooses one to advertise.
 #[must_use]
 pub fn is_private(address: IpAddr) -> bool {
     match address {
@@ -72,7 +72,7 @@ fn is_global(address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    /// Addresses as words: `route` has the default route behind it, `guests` only guests.
+    /// Parses a list of addresses. The suffix `route` sets `default_route`, and `guests` sets `only_guests`.
     fn host(text: &str) -> Vec<HostAddress> {
         text.split_terminator(", ")
             .map(|line| HostAddress {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_a_network_has_an_address_of_its_own() {
+    fn a_host_without_a_network_falls_back_to_a_local_address() {
         for (text, ipv4, expected) in [
             ("", true, "127.0.0.1"),
             ("127.0.0.1, ::1", true, "127.0.0.1"),
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_offline_until_others_reach_it() {
+    fn a_host_is_offline_without_an_externally_reachable_address() {
         for text in ["", "127.0.0.1, ::1, fe80::1", "127.0.0.1, 169.254.7.7", "127.0.0.1, 172.17.0.1 guests"] {
             assert!(is_offline(&host(text)), "{text}");
         }

@@ -1,28 +1,28 @@
 //! `${...}` interpolation for binding rules and prepared query templates.
 
-/// Why a text could not be filled in. Places are counted from 1, as Consul does.
+/// An interpolation error. Positions start at 1, as in Consul.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// A variable has no end.
+    /// A variable has no closing brace.
     #[error("1:{at}: expected \"}}\"")]
     Open {
-        /// Where it begins.
+        /// The variable's position.
         at: usize,
     },
-    /// There is no variable of this name.
+    /// A variable is not defined.
     #[error("1:{at}: unknown variable accessed: {variable}")]
     Unknown {
-        /// Where it begins.
+        /// The variable's position.
         at: usize,
-        /// Its name.
+        /// The variable's name.
         variable: String,
     },
 }
 
-/// A text with values in place of its variables.
+/// Substitutes values for the variables in `template`.
 ///
 /// # Errors
-/// A variable that has no value or no end.
+/// A variable is undefined or has no closing brace.
 pub fn fill<'a>(template: &str, value: impl Fn(&str) -> Option<&'a str>) -> Result<String, Fault> {
     let (mut filled, mut rest) = (String::new(), template);
     while let Some((before, behind)) = rest.split_once("${") {

@@ -13,49 +13,49 @@ use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp};
 use crate::state::{Command, State};
 
-/// A level. Agents that tell none have zero.
+/// A feature level. An agent that advertises none has level 0.
 pub type Level = u32;
 
-/// What this version understands.
+/// The highest level that this version supports.
 pub const LEVEL: Level = GATEWAYS;
 
-/// From here on agents speak TLS to each other where that is configured, and know of invitations.
+/// Adds TLS between agents, if it is configured, and invitations.
 pub const TLS: Level = 1;
 
-/// From here on agents know of tokens, policies and roles.
+/// Adds ACL tokens, policies and roles.
 pub const ACLS: Level = 2;
 
-/// From here on a saved state can be restored, and there are prepared queries.
+/// Adds snapshot restore and prepared queries.
 pub const SNAPSHOTS: Level = 3;
 
-/// From here on there are configuration entries, and the authority of the service mesh.
+/// Adds config entries and the service mesh CA.
 pub const MESH: Level = 4;
 
-/// From here on servers understand [`Command::Recover`]. Client agents never see it.
+/// Adds [`Command::Recover`] on servers. Client agents never see it.
 pub const RECOVERY: Level = 5;
 
-/// From here on servers understand the site registry and enforce removals. Client agents see neither.
+/// Adds the site registry and the enforcement of removals on servers. Client agents see neither.
 pub const FLEET: Level = 6;
 
-/// From here on servers understand the alerts and queues of notifiers. Client agents never see them.
+/// Adds the alerts and queues of notifiers on servers. Client agents never see them.
 pub const ALERTS: Level = 7;
 
-/// From here on servers understand the desired state of a fleet. Client agents never see its commands.
+/// Adds the desired state of a fleet on servers. Client agents never see its commands.
 pub const ROLLOUTS: Level = 8;
 
-/// From here on servers understand JWT providers and API gateways, and the proxies of client agents normalize requests.
+/// Adds JWT providers and API gateways on servers, and request normalization in the proxies of client agents.
 pub const GATEWAYS: Level = 9;
 
-/// The gossip tag with an agent's level. Not one of Consul's.
+/// The gossip tag that holds an agent's level. Consul has no such tag.
 pub const LEVEL_TAG: &str = "level";
 
-/// The gossip tag with the level that an agent waits for. Not one of Consul's.
+/// The gossip tag that holds the level that an agent requests. Consul has no such tag.
 pub const WANTS_TAG: &str = "wants_level";
 
-/// The document that has the level of the data centre.
+/// The ID of the document that stores the datacenter's level.
 pub const DOCUMENT_ID: &str = "level";
 
-/// The first release of a level.
+/// Returns the first release that supports a level.
 pub fn release(level: Level) -> &'static str {
     match level {
         0 => "0.1",
@@ -70,30 +70,31 @@ pub fn release(level: Level) -> &'static str {
 /// An agent of the datacenter, as reported by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Agent {
-    /// The node id.
+    /// The node ID.
     pub id: String,
     /// The node name.
     pub name: String,
-    /// Whether gossip hears it.
+    /// Whether gossip reports the agent as alive.
     pub is_alive: bool,
-    /// Its level.
+    /// The highest level that the agent supports.
     pub level: Level,
-    /// The level that it waits for; zero when it waits for none.
+    /// The level that the agent requests; zero for none.
     pub wants: Level,
 }
 
 /// The agents that must support a feature level before it is used.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
-    /// The agents that gossip knows.
+    /// The agents in the gossip pool.
     pub agents: Vec<Agent>,
-    /// The members of Raft, by id, with their names.
+    /// The IDs and names of the Raft members.
     pub servers: Vec<(String, String)>,
 }
 
 impl View {
-    /// The names of those who are older than `level`. Clients count while they are heard; servers always, for they come
-    /// back to the log. A server that gossip does not know yet may be an old one.
+    /// Returns the names of the agents that do not support `level`. Clients count only while they are alive. Servers
+    /// always count, because they must apply the log when they return. A server that gossip has not discovered yet is
+    /// assumed to be old.
     pub fn older_than(&self, level: Level) -> BTreeSet<&str> {
         let for_clients = if matches!(level, RECOVERY | FLEET | ALERTS | ROLLOUTS) { MESH } else { level };
         let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
@@ -102,7 +103,7 @@ impl View {
         heard.map(|agent| agent.name.as_str()).chain(servers.map(|(_, name)| name.as_str())).collect()
     }
 
-    /// The level to go to from `now`, if one is wanted that all understand.
+    /// Returns the level to raise `now` to, if a higher one is requested and all agents support it.
     pub fn due(&self, now: Level) -> Option<Level> {
         let wanted = self.agents.iter().filter(|agent| agent.is_alive).map(|agent| agent.wants).max()?;
         (now + 1..=wanted.min(LEVEL)).rev().find(|level| self.older_than(*level).is_empty())
@@ -115,16 +116,16 @@ struct Setting {
 }
 
 impl State {
-    /// The level of the data centre.
+    /// Returns the datacenter's feature level.
     pub fn level(&self) -> Level {
         let document = self.document(Collection::Setting, DOCUMENT_ID).value;
-        // That there is one proves the first level, whatever it says.
+        // The document's existence implies at least level 1, whatever its content.
         document.map_or(0, |document| setting(&document).known.level.max(1))
     }
 }
 
-/// The command that raises the level of the data centre, unless somebody has just written it. It is the one command that
-/// is proposed before its own level is reached, by a leader that knows [`View::due`].
+/// Returns the command that raises the datacenter's level, unless the level was written concurrently. This is the only
+/// command that is proposed before its own level is reached. The leader proposes it according to [`View::due`].
 pub fn raise(state: &State, level: Level) -> Command {
     let before = state.document(Collection::Setting, DOCUMENT_ID).value;
     let cas = before.as_ref().map_or(0, |before| before.modify_index);
@@ -152,7 +153,7 @@ mod tests {
         Agent { is_alive: false, ..agent(name, level, wants) }
     }
 
-    /// Servers have names with `s`.
+    /// Agents whose names start with `s` are servers.
     fn view(agents: &[Agent]) -> View {
         let servers = agents.iter().filter(|agent| agent.name.starts_with('s'));
         let servers = servers.map(|agent| (agent.id.clone(), agent.name.clone())).collect();
@@ -160,18 +161,18 @@ mod tests {
     }
 
     #[test]
-    fn the_level_rises_when_it_is_wanted_and_all_understand_it() {
+    fn the_level_rises_when_it_is_requested_and_all_agents_support_it() {
         let cases = [
             (vec![agent("s1", 1, 0), agent("c1", 1, 0)], None),
             (vec![agent("s1", 1, 0), agent("c1", 1, 1)], Some(1)),
             (vec![agent("s1", 1, 1), agent("c1", 0, 0)], None),
             (vec![agent("s1", 1, 1), agent("s2", 0, 0)], None),
-            // Clients may be gone for good, servers come back to the log.
+            // A failed client may never return, but a failed server must apply the log when it does.
             (vec![agent("s1", 1, 1), dead("c1", 0, 0)], Some(1)),
             (vec![agent("s1", 1, 1), dead("s2", 0, 0)], None),
             (vec![agent("s1", 1, 1), dead("s2", 1, 0)], Some(1)),
             (vec![agent("s1", 1, 0), dead("s2", 1, 1)], None),
-            // A later version wants more than this one knows.
+            // A later version requests a level above the one that this version supports.
             (vec![agent("s1", 1, 0), agent("s2", Level::MAX, Level::MAX)], Some(1)),
         ];
         for (agents, expected) in cases {
@@ -196,20 +197,20 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_gossip_does_not_know_may_be_old() {
+    fn a_server_unknown_to_gossip_is_assumed_to_be_old() {
         let mut view = view(&[agent("s1", 1, 1)]);
         view.servers.push(("another id".to_owned(), "s2".to_owned()));
         assert_eq!((view.due(0), view.older_than(1)), (None, BTreeSet::from(["s2"])));
     }
 
     #[test]
-    fn a_server_that_was_renamed_counts_as_it_is_now() {
+    fn a_renamed_server_counts_at_its_current_level() {
         let old = Agent { name: "old".to_owned(), ..dead("s1", 0, 0) };
         assert_eq!(view(&[old, agent("s1", 1, 1)]).due(0), Some(1));
     }
 
     #[test]
-    fn the_level_of_the_state_keeps_what_later_versions_wrote_beside_it() {
+    fn raising_the_level_preserves_fields_from_later_versions() {
         let mut state = State::default();
         let write = |state: &mut State, command| {
             let index = state.index + 1;

@@ -1,4 +1,4 @@
-//! Flag notation against what Go accepts and says.
+//! Tests that flag syntax and error messages match Go's.
 
 use proptest::prelude::*;
 
@@ -30,12 +30,12 @@ fn accepts_every_notation_of_a_boolean() {
 }
 
 #[test]
-fn a_boolean_does_not_eat_the_next_word() {
+fn a_boolean_flag_does_not_consume_the_next_argument() {
     assert_eq!(read("-b false").unwrap().positional, ["false"]);
 }
 
 #[test]
-fn stops_at_the_first_word_and_after_two_dashes() {
+fn stops_at_the_first_positional_argument_or_double_dash() {
     for (line, positional) in [
         ("-b key -name x", vec!["key", "-name", "x"]),
         ("-b -- -name x", vec!["-name", "x"]),
@@ -47,7 +47,7 @@ fn stops_at_the_first_word_and_after_two_dashes() {
 }
 
 #[test]
-fn keeps_every_value_of_a_repeatable_flag_only() {
+fn only_a_repeatable_flag_keeps_every_value() {
     let parsed = read("-tag a -tag=b -name c -name d").unwrap();
     assert_eq!((parsed.all("tag"), parsed.all("name")), (&["a".into(), "b".into()][..], &["d".into()][..]));
 }
@@ -60,7 +60,7 @@ fn a_value_may_look_like_a_flag_or_be_empty() {
 }
 
 #[test]
-fn mistakes_read_as_in_go() {
+fn error_messages_match_go() {
     for (line, text) in [
         ("-x", "flag provided but not defined: -x"),
         ("--x=1", "flag provided but not defined: -x"),
@@ -85,7 +85,7 @@ fn help_is_sorted_and_wrapped() {
 }
 
 #[test]
-fn usage_after_a_mistake_has_go_s_layout() {
+fn usage_after_an_error_uses_the_go_layout() {
     assert_eq!(
         usage_after_error(TABLE),
         "Usage:\n  -b\tOn or off.\n  -flags uint\n    \tA number.\n  -name string\n    \tA name.\n  -tag value\n    \tA tag. May be given several times.\n"
@@ -102,7 +102,7 @@ proptest! {
     }
 
     #[test]
-    fn a_quoted_value_survives_with_either_notation(value in "\\PC*") {
+    fn any_value_is_preserved_inline_or_as_a_separate_argument(value in "\\PC*") {
         let inline = parse(TABLE, &[format!("-name={value}")]).unwrap();
         let apart = parse(TABLE, &["-name".to_owned(), value.clone()]).unwrap();
         prop_assert_eq!(inline.last("name"), Some(value.as_str()));

@@ -6,7 +6,7 @@ use serde_json::Number;
 
 use super::ParseError;
 
-/// A piece of the language.
+/// A lexical token.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Token {
     Identifier(String),
@@ -23,7 +23,7 @@ pub(super) enum Token {
 }
 
 impl Token {
-    /// How messages call the token.
+    /// Returns the token's name for error messages.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Token::Identifier(_) => "IDENT",
@@ -41,7 +41,7 @@ impl Token {
     }
 }
 
-/// A place in the text, both from 1.
+/// A position in the input. Lines and columns start at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Position {
     pub line: usize,
@@ -49,13 +49,13 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// An error at this place.
+    /// Returns an error at this position.
     pub(super) fn error(self, message: impl Into<String>) -> ParseError {
         ParseError { line: self.line, column: self.column, message: message.into() }
     }
 }
 
-/// Walks the text once.
+/// A single-pass lexer.
 pub(super) struct Lexer<'a> {
     rest: &'a str,
     place: Position,
@@ -66,7 +66,7 @@ impl<'a> Lexer<'a> {
         Lexer { rest: text, place: Position { line: 1, column: 1 } }
     }
 
-    /// The next token and where it starts.
+    /// Returns the next token and its start position.
     pub(super) fn next(&mut self) -> Result<(Token, Position), ParseError> {
         self.skip_blank()?;
         let place = self.place;
@@ -115,7 +115,7 @@ impl<'a> Lexer<'a> {
         token
     }
 
-    /// White space and the three kinds of comments.
+    /// Skips whitespace and all three kinds of comments.
     fn skip_blank(&mut self) -> Result<(), ParseError> {
         loop {
             self.bump_while(is_blank);
@@ -142,7 +142,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Decimal, hexadecimal (`0x`), octal (leading zero) and floating point.
+    /// Reads a decimal, hexadecimal (`0x`), octal (leading zero) or floating-point number.
     fn number(&mut self, place: Position) -> Result<Number, ParseError> {
         let text = self.bump_while(|next| matches!(next, '-' | '+' | '.') || next.is_ascii_alphanumeric());
         let malformed = || place.error(format!("malformed number {text:?}"));
@@ -152,7 +152,7 @@ impl<'a> Lexer<'a> {
         };
         let hex = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X"));
         let digits = hex.unwrap_or(digits);
-        // Rust's parsers take another sign here.
+        // Rust's number parsers would accept a second sign.
         if digits.starts_with(['-', '+']) {
             return Err(malformed());
         }
@@ -169,7 +169,7 @@ impl<'a> Lexer<'a> {
         i64::try_from(value).map(Number::from).map_err(|_| malformed())
     }
 
-    /// A string in quotes. What stands in `${` and `}` is kept as written, quotes and all.
+    /// Reads a quoted string. Text between `${` and `}` is kept verbatim, including quotes.
     fn quoted(&mut self, start: Position) -> Result<String, ParseError> {
         self.bump();
         let mut text = String::new();
@@ -201,7 +201,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// What follows a backslash.
+    /// Reads the escape sequence after a backslash.
     fn escape(&mut self, place: Position) -> Result<char, ParseError> {
         let illegal = || place.error("illegal escape in a string");
         let kind = self.bump().ok_or_else(illegal)?;
@@ -228,7 +228,7 @@ impl<'a> Lexer<'a> {
         char::from_u32(code).ok_or_else(illegal)
     }
 
-    /// `<<EOF` and `<<-EOF`: whole lines up to the marker, each with its line end.
+    /// Reads a `<<EOF` or `<<-EOF` heredoc: the lines up to the marker, each with its newline.
     fn heredoc(&mut self, start: Position) -> Result<String, ParseError> {
         if !self.rest.starts_with("<<") {
             return Err(illegal('<', start));
@@ -251,7 +251,7 @@ impl<'a> Lexer<'a> {
             }
             let line = self.bump_while(|next| next != '\n');
             let trimmed = line.trim_matches([' ', '\t', '\r']);
-            // The line end after the marker stays: nothing depends on it.
+            // The newline after the marker is not consumed; nothing depends on it.
             if trimmed == marker {
                 let indent = &line[..line.len() - line.trim_start_matches([' ', '\t']).len()];
                 return Ok(join_lines(&lines, if indented { indent } else { "" }));
@@ -262,13 +262,13 @@ impl<'a> Lexer<'a> {
     }
 }
 
-/// White space, also what pages and word processors put in place of a space, and the byte order mark that stays inside
-/// where files are joined: none of them can be seen, and outside of texts none can mean anything else.
+/// Returns whether the character is whitespace, a Unicode space from a web page or word processor, or a byte order mark
+/// left by concatenating files. These are all invisible and have no other meaning outside strings.
 fn is_blank(character: char) -> bool {
     character.is_whitespace() || matches!(character, '\u{feff}' | '\u{200b}')
 }
 
-/// The error about a character that begins nothing. It is shown, by its number if it can't be seen.
+/// Returns the error for a character that cannot start a token. An invisible character is shown by its code.
 fn illegal(character: char, place: Position) -> ParseError {
     let cure = match character {
         '\'' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => ": enclose strings in straight double quotes",
@@ -277,7 +277,7 @@ fn illegal(character: char, place: Position) -> ParseError {
     place.error(format!("illegal char {character:?}{cure}"))
 }
 
-/// The lines of a heredoc. An indent is removed only when every line has it, as HCL 1 does.
+/// Joins the lines of a heredoc. As in HCL 1, the indent is removed only if every line has it.
 fn join_lines(lines: &[&str], indent: &str) -> String {
     let cut = if lines.iter().all(|line| line.starts_with(indent)) { indent.len() } else { 0 };
     lines.iter().fold(String::new(), |mut text, line| {

@@ -14,21 +14,21 @@ mod repeats;
 
 use serde_json::Value;
 
-/// The longest document in bytes.
+/// The maximum document size in bytes.
 pub const SIZE_BYTES_MAX: usize = 8 << 20;
 
-/// How deep objects, labels and arrays may nest.
+/// The maximum nesting depth of objects, labels and arrays.
 pub const DEPTH_MAX: usize = 64;
 
-/// Where and why a document cannot be read.
+/// A parse error and its position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}{message}", position_prefix(*.line, *.column))]
 pub struct ParseError {
-    /// The line, from 1; 0 when no place can be named.
+    /// The line, starting at 1, or 0 if the error has no position.
     pub line: usize,
-    /// The column in characters, from 1.
+    /// The column in characters, starting at 1.
     pub column: usize,
-    /// What is wrong there.
+    /// The error message.
     pub message: String,
 }
 
@@ -36,10 +36,10 @@ fn position_prefix(line: usize, column: usize) -> String {
     if line == 0 { String::new() } else { format!("At {line}:{column}: ") }
 }
 
-/// Reads a document that is HCL, or JSON when its first character is `{`. An empty document is an empty object.
+/// Parses a document as HCL, or as JSON if its first character is `{`. An empty document is an empty object.
 ///
 /// # Errors
-/// The first thing that is wrong, with its place.
+/// Returns the first error, with its position.
 pub fn parse(text: &str) -> Result<Value, ParseError> {
     if text.trim_start().starts_with('{') {
         return parse_json(text);
@@ -67,10 +67,10 @@ pub fn quote(text: &str) -> String {
     crate::go::quote(text).replace("${", "\\u0024{")
 }
 
-/// Reads a JSON document, which must be an object. An empty document is an empty object.
+/// Parses a JSON document, which must be an object. An empty document is an empty object.
 ///
 /// # Errors
-/// The first thing that is wrong, with its place.
+/// Returns the first error, with its position.
 pub fn parse_json(text: &str) -> Result<Value, ParseError> {
     check_size(text)?;
     if text.trim().is_empty() {
@@ -101,7 +101,7 @@ fn without_place(message: String) -> ParseError {
     ParseError { line: 0, column: 0, message }
 }
 
-/// Levels of nesting; bounded because `serde_json` refuses more than 128.
+/// Returns the nesting depth. The recursion is bounded because `serde_json` rejects more than 128 levels.
 fn depth(value: &Value) -> usize {
     match value {
         Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),

@@ -8,7 +8,7 @@ use super::lexer::{Lexer, Position, Token};
 use super::outline::{Content, Node};
 use super::{DEPTH_MAX, ParseError};
 
-/// Reads a whole document.
+/// Parses a whole document.
 pub(super) fn document(text: &str) -> Result<Node, ParseError> {
     let mut lexer = Lexer::new(text);
     let (token, place) = lexer.next()?;
@@ -25,14 +25,14 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    /// Takes the current token and moves on.
+    /// Consumes and returns the current token.
     fn advance(&mut self) -> Result<Token, ParseError> {
         let (token, place) = self.lexer.next()?;
         self.place = place;
         Ok(std::mem::replace(&mut self.token, token))
     }
 
-    /// Members of an object until `end`, which stays the current token. Commas between members are optional.
+    /// Parses an object's fields up to `end`, which is not consumed. Commas between fields are optional.
     fn members(&mut self, end: &Token, depth: usize) -> Result<Vec<(String, Node)>, ParseError> {
         self.check_depth(depth)?;
         let mut members = Vec::new();
@@ -45,7 +45,7 @@ impl Parser<'_> {
         Ok(members)
     }
 
-    /// `key = value`, `key { ... }` or `key "label" ... { ... }`.
+    /// Parses `key = value`, `key { ... }` or `key "label" ... { ... }`.
     fn member(&mut self, depth: usize) -> Result<(String, Node), ParseError> {
         let place = self.place;
         let key = match self.advance()? {
@@ -85,7 +85,7 @@ impl Parser<'_> {
         Ok((key, node(labeled)))
     }
 
-    /// `{ ... }`, with the opening brace as the current token.
+    /// Parses `{ ... }`. The current token must be the opening brace.
     fn object(&mut self, depth: usize) -> Result<Content, ParseError> {
         self.advance()?;
         let members = self.members(&Token::BraceClose, depth + 1)?;
@@ -112,7 +112,7 @@ impl Parser<'_> {
         }
     }
 
-    /// `[ ... ]`: commas are required between items, one more may follow the last.
+    /// Parses `[ ... ]`. Commas are required between items, and a trailing comma is allowed.
     fn list(&mut self, depth: usize) -> Result<Content, ParseError> {
         self.check_depth(depth)?;
         self.advance()?;
@@ -138,7 +138,7 @@ impl Parser<'_> {
     }
 }
 
-/// Adds a member; a key that is there already grows to an array when both values are objects or arrays.
+/// Inserts a field. A repeated key becomes an array if both values are objects or arrays.
 pub(super) fn insert(members: &mut Map<String, Value>, key: String, value: Value) {
     let Some(present) = members.get_mut(&key) else {
         members.insert(key, value);

@@ -1,4 +1,4 @@
-//! What the language accepts, told as pairs of a text and its JSON.
+//! Parser tests, written as pairs of HCL input and equivalent JSON.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ fn refused(text: &str) -> String {
 }
 
 #[test]
-fn documents_that_consul_accepts() {
+fn parses_documents_that_consul_accepts() {
     for (text, expected) in [
         ("", json!({})),
         ("# only a comment", json!({})),
@@ -40,7 +40,7 @@ fn documents_that_consul_accepts() {
 }
 
 #[test]
-fn repeated_keys_fold_as_in_hcl_1() {
+fn repeated_keys_are_merged_as_in_hcl_1() {
     for (text, expected) in [
         ("a {b=1} a {b=2} a {b=3}", json!({"a": [{"b": 1}, {"b": 2}, {"b": 3}]})),
         ("a = [{b=1}] a {b=2}", json!({"a": [{"b": 1}, {"b": 2}]})),
@@ -66,12 +66,12 @@ fn heredocs_keep_their_lines() {
 }
 
 #[test]
-fn what_cannot_be_seen_between_words_is_blank() {
+fn invisible_characters_between_tokens_are_whitespace() {
     assert_eq!(accepted("a\u{a0}= 1\n\u{feff}b\u{3000}= \"\u{a0}\"\u{200b}\n"), json!({"a": 1, "b": "\u{a0}"}));
 }
 
 #[test]
-fn errors_name_the_place() {
+fn errors_include_the_position() {
     for (text, expected) in [
         ("a = [\"a\" \"b\"]", "At 1:10: error parsing list, expected comma or list end, got: STRING"),
         ("\na = foo", "At 2:5: Unknown token: 2:5 IDENT foo"),
@@ -120,7 +120,7 @@ fn json_must_be_an_object() {
 
 proptest! {
     #[test]
-    fn no_text_panics(text in r#"([a-c"{}\[\]=,<\-0xX9.\\u$\n #/*é]|EOF|<<E\n){0,40}"#) {
+    fn arbitrary_input_never_panics(text in r#"([a-c"{}\[\]=,<\-0xX9.\\u$\n #/*é]|EOF|<<E\n){0,40}"#) {
         let _ = parse(&text);
     }
 

@@ -11,13 +11,13 @@ use super::key_set::{KeySet, PublicKey};
 use super::login::Identity;
 use crate::state::tables::UnixMs;
 
-/// The longest that is read, in bytes.
+/// The maximum token size in bytes.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// How long a token counts that says only when it begins, or only when it ends, in seconds.
+/// The default lifetime, in seconds, of a token that has only a start time or only an expiration time.
 const USUAL_LIFE_S: u64 = 150;
 
-/// How far the clock of whoever made it may be off, in seconds.
+/// The default tolerance for the issuer's clock skew, in seconds.
 const USUAL_SKEW_S: u64 = 60;
 
 /// The settings of an auth method of type `jwt`.
@@ -71,7 +71,7 @@ const DISCOVERY: [&str; 2] = ["OIDCDiscoveryURL", "OIDCDiscoveryCACert"];
 /// Validates the settings of an auth method, and returns the origin of its keys.
 ///
 /// # Errors
-/// The invalid setting, in Consul's words.
+/// A setting is invalid. The message matches Consul's.
 pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, String> {
     reject_unknown(settings, &SETTINGS)?;
     check_types(settings)?;
@@ -99,7 +99,7 @@ pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, String> {
     }
 }
 
-/// Rejects a setting that is not in `known`, in Consul's words.
+/// Rejects a setting that is not in `known`, with Consul's error message.
 pub(super) fn reject_unknown(settings: &Map<String, Value>, known: &[&str]) -> Result<(), String> {
     match settings.keys().find(|name| !known.contains(&name.as_str())) {
         Some(name) => Err(format!("error decoding config: 1 error(s) decoding:\n\n* '' has invalid keys: {name}")),
@@ -149,7 +149,7 @@ fn items(value: Option<&Value>) -> &[Value] {
     }
 }
 
-/// One text, or a list of them.
+/// Converts a single value or a list to strings.
 fn texts(value: Option<&Value>) -> Vec<String> {
     items(value).iter().filter_map(text).collect()
 }
@@ -207,7 +207,7 @@ impl<'a> Jwt<'a> {
         })
     }
 
-    /// Whether one of `keys` made the signature.
+    /// Whether the token was signed by one of `keys`.
     #[must_use]
     pub fn is_signed_by(&self, keys: &KeySet) -> bool {
         keys.verifies(&self.algorithm, self.key_id.as_deref(), self.message.as_bytes(), &self.signature)
@@ -216,7 +216,7 @@ impl<'a> Jwt<'a> {
     /// Verifies the token with an auth method's keys and settings, and returns the mapped claims.
     ///
     /// # Errors
-    /// Why the token is rejected.
+    /// The reason the token is rejected.
     pub fn verify(&self, keys: &KeySet, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, String> {
         // Earlier versions stored auth methods without this check.
         check_types(settings)?;
@@ -238,7 +238,7 @@ impl<'a> Jwt<'a> {
 /// Verifies a token with the keys in `JWTValidationPubKeys`.
 ///
 /// # Errors
-/// Why the token is rejected.
+/// The reason the token is rejected.
 pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, String> {
     let keys = texts(settings.get("JWTValidationPubKeys")).iter().filter_map(|pem| PublicKey::from_pem(pem)).collect();
     Jwt::parse(token)?.verify(&keys, settings, now_ms)
@@ -271,7 +271,7 @@ fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_
     check_times(claims, settings, now_s).or_else(|why| invalid(&why))
 }
 
-/// Whether a token counts now. One that does not say when it ends does so soon after its beginning, and the other way round.
+/// Checks that a token is currently valid. A missing expiration time is derived from the start time, and vice versa.
 fn check_times(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s: u64) -> Result<(), String> {
     let time = |name: &str| claims.get(name).and_then(Value::as_f64).map_or(0, |seconds| seconds as u64);
     let (issued, from, until) = (time("iat"), time("nbf"), time("exp"));
@@ -298,8 +298,8 @@ fn check_times(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s
     Err(format!("square/go-jose/jwt: validation failed, {fault}"))
 }
 
-/// A setting in seconds: the usual for none or zero, and nothing for less than that, as in Consul. It is written in nanoseconds, or as
-/// a duration.
+/// Reads a leeway setting, written in nanoseconds or as a duration, and returns it in seconds. As in Consul, a missing
+/// or zero value selects the default, and a negative value means no leeway.
 fn leeway_s(settings: &Map<String, Value>, name: &str, usual_s: u64) -> Result<u64, String> {
     let ns = match settings.get(name) {
         None | Some(Value::Null) => Some(0),
@@ -348,7 +348,7 @@ mod tests {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// The key as PEM, with the identifiers of its algorithm.
+    /// Encodes a key and its algorithm identifiers as PEM.
     fn pem(names: &[u8], key: &[u8]) -> String {
         let wrapped = |tag: u8, content: &[u8]| [&[tag, u8::try_from(content.len()).expect("short")], content].concat();
         let bits = wrapped(3, &[&[0], key].concat());
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_proves_who_its_signer_says() {
+    fn verification_checks_the_signature_and_claims_and_maps_the_identity() {
         let random = SystemRandom::new();
         let document = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).unwrap();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, document.as_ref(), &random).unwrap();
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_could_not_work_are_refused() {
+    fn invalid_settings_are_rejected() {
         let check = |settings: Value| key_source(settings.as_object().expect("an object")).expect_err("it is wrong");
         assert!(check(json!({})).starts_with("exactly one of"));
         assert!(check(json!({"JWTValidationPubKeys": ["x"]})).contains("JWTValidationPubKeys[0]"));
@@ -447,9 +447,9 @@ mod tests {
         assert!(check(json!({"JWKSURL": "https://x", "JWKSCACert": ["x"]})).contains("JWKSCACert must be a string"));
     }
 
-    /// As Consul 1.8.7 judges them.
+    /// Matches the behavior of Consul 1.8.7.
     #[test]
-    fn a_token_counts_for_a_while_around_the_times_that_it_names() {
+    fn time_claims_are_checked_with_leeway() {
         let usual = json!({});
         let lenient = json!({"ClockSkewLeeway": 600_000_000_000_i64});
         let strict = json!({"ClockSkewLeeway": "-1ns", "ExpirationLeeway": "10s"});

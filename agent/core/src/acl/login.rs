@@ -15,11 +15,11 @@ use crate::state::tables::Collection;
 /// The attributes of a credential that an auth method has verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// `value.` in selectors and names.
+    /// The `value.` variables of selectors and bind names.
     pub values: BTreeMap<String, String>,
-    /// `list.` in selectors.
+    /// The `list.` variables of selectors.
     pub lists: BTreeMap<String, Vec<String>>,
-    /// `serviceaccount.` in selectors and names. Only a `kubernetes` auth method sets it.
+    /// The `serviceaccount.` variables of selectors and bind names. Only a `kubernetes` auth method sets them.
     pub service_account: Option<ServiceAccount>,
 }
 
@@ -54,24 +54,24 @@ impl Selectable for Identity {
     }
 }
 
-/// A name with the values of an identity in place of `${value.NAME}` and `${serviceaccount.NAME}`.
+/// Substitutes an identity's values for `${value.NAME}` and `${serviceaccount.NAME}` in a bind name.
 ///
 /// # Errors
-/// A value that the identity does not have, in Consul's words.
+/// The identity lacks a referenced value. The message matches Consul's.
 pub fn fill(template: &str, identity: &Identity) -> Result<String, Fault> {
     interpolation::fill(template, |variable| identity.variable(variable))
 }
 
-/// Whether a name may stand for a service, node or role.
+/// Whether `name` is a valid service, node or role name.
 #[must_use]
 pub fn is_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
-/// The kind of binding rules that give a templated policy.
+/// The `BindType` of binding rules that grant a templated policy.
 pub const TEMPLATED: &str = "templated-policy";
 
-/// A templated policy as tokens and roles have it.
+/// Returns a templated policy in the form that tokens and roles store.
 #[must_use]
 pub fn templated(template: &str, name: &str) -> Value {
     match Template::named(template).is_some_and(Template::needs_name) {
@@ -80,7 +80,7 @@ pub fn templated(template: &str, name: &str) -> Value {
     }
 }
 
-/// The members of the token that an identity gets by the rules of a method; none for an identity that no rule is about.
+/// Returns the token fields that an auth method's binding rules grant to an identity; empty if no rule matches.
 #[must_use]
 pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str) -> Map<String, Value> {
     let mut granted: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
@@ -92,7 +92,7 @@ pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str
         }
         let kind = rule.text("BindType");
         let name = match kind {
-            // A template without a place for a name goes without one.
+            // The name is ignored for a template that takes none.
             TEMPLATED => rule.members.get("BindVars").and_then(|all| all["Name"].as_str()).unwrap_or("-"),
             _ => rule.text("BindName"),
         };
@@ -125,7 +125,7 @@ mod tests {
     use crate::state::{Command, Proposal, apply};
 
     #[test]
-    fn rules_decide_what_an_identity_gets() {
+    fn matching_binding_rules_grant_roles_and_identities() {
         let mut state = State::default();
         let mut put = |record: &Record| {
             let index = state.index + 1;

@@ -34,11 +34,11 @@ pub trait Authorize: Sync {
 /// The requested access level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// See it.
+    /// Read access.
     Read,
-    /// See everything below it (keys).
+    /// Permission to list the keys under a prefix.
     List,
-    /// Change it.
+    /// Write access.
     Write,
 }
 
@@ -49,21 +49,21 @@ pub enum Resource<'a> {
     Acl,
     /// The agent of a node.
     Agent(&'a str),
-    /// User events of a name.
+    /// The user events with this name.
     Event(&'a str),
     /// A key.
     Key(&'a str),
-    /// Every key below a prefix.
+    /// Every key under a prefix.
     KeyPrefix(&'a str),
-    /// Who may talk to a service; `*` is about all services.
+    /// The intentions of a destination service; `*` means all services.
     Intention(&'a str),
-    /// The keys of gossip.
+    /// The gossip keys.
     Keyring,
     /// Mesh-wide configuration. Without a `mesh` rule, the `operator` rule applies.
     Mesh,
     /// A node.
     Node(&'a str),
-    /// The cluster itself.
+    /// Cluster operations.
     Operator,
     /// Cluster peerings. Without a `peering` rule, the `operator` rule applies.
     Peering,
@@ -76,7 +76,7 @@ pub enum Resource<'a> {
 }
 
 impl<'a> Resource<'a> {
-    /// The kind of rule that applies to it, and its name, which is empty for a kind without names.
+    /// Returns the applicable rule kind and the resource name, which is empty for a kind without names.
     fn parts(self) -> (Kind, &'a str) {
         match self {
             Resource::Acl => (Kind::Acl, ""),

@@ -9,19 +9,19 @@ use serde_json::{Map, Value};
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-/// The policy that allows everything. It can't be removed, and its rules can't be changed.
+/// The built-in policy that allows everything. It cannot be deleted, and its rules cannot be changed.
 pub const MANAGEMENT_ID: &str = "00000000-0000-0000-0000-000000000001";
 
 /// The built-in policy that allows every read. It cannot be deleted, and its rules cannot be changed.
 pub const READ_ONLY_ID: &str = "00000000-0000-0000-0000-000000000002";
 
-/// The token of whoever has none. It can't be removed.
+/// The anonymous token, used for requests without a token. It cannot be deleted.
 pub const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
 
-/// Its secret, which nobody has to know.
+/// The anonymous token's secret, which clients need not send.
 pub const ANONYMOUS_SECRET: &str = "anonymous";
 
-/// What the built-in policy says, for people to read.
+/// The rules of the management policy, for display only.
 const MANAGEMENT_RULES: &str = r#"
 acl = "write"
 agent_prefix "" {
@@ -115,7 +115,7 @@ pub fn built_in_policy_id(name: &str) -> Option<&'static str> {
     BuiltIn::of(Collection::AclPolicy).find(|policy| policy.name == name).map(|policy| policy.id)
 }
 
-/// The members that Consul's API has of a record, in its order.
+/// Returns the fields of a record in Consul's API, in Consul's order.
 #[must_use]
 pub const fn members(collection: Collection) -> &'static [&'static str] {
     match collection {
@@ -190,34 +190,34 @@ pub const fn members(collection: Collection) -> &'static [&'static str] {
     }
 }
 
-/// A document of access control. It has no `Debug`: the name of a token is its secret.
+/// An ACL record. It does not implement `Debug`, because a token's name is its secret.
 #[derive(Clone, PartialEq)]
 pub struct Record {
-    /// What it is.
+    /// The record type.
     pub collection: Collection,
-    /// Its id: of a token the accessor, of an auth method the name.
+    /// The ID: a token's accessor ID, or an auth method's name.
     pub id: String,
-    /// What else it is found by: the name, of a token the secret. Empty for binding rules.
+    /// The secondary lookup key: the name, or a token's secret. Empty for binding rules.
     pub name: String,
-    /// The rest, by the names of Consul's API. Those of later versions stay in it.
+    /// The remaining fields, named as in Consul's API. Fields added by later versions are preserved.
     pub members: Map<String, Value>,
-    /// From when on it counts as gone; zero for never.
+    /// The expiration time; zero if the record never expires.
     pub expires_ms: UnixMs,
-    /// When it appeared; zero for what is built in and was never changed.
+    /// The index at creation; zero for an unmodified built-in record.
     pub create_index: Index,
-    /// When it last changed.
+    /// The index of the last change.
     pub modify_index: Index,
 }
 
 impl Record {
-    /// One without members.
+    /// Creates a record with no fields.
     #[must_use]
     pub fn new(collection: Collection, id: &str, name: &str) -> Record {
         let (id, name) = (id.to_owned(), name.to_owned());
         Record { collection, id, name, members: Map::new(), expires_ms: 0, create_index: 0, modify_index: 0 }
     }
 
-    /// What a document says. A text that can't be read counts as empty: it grants nothing.
+    /// Decodes a document. Unparsable content is treated as empty, so it grants nothing.
     #[must_use]
     pub fn of(document: &Document) -> Record {
         let Document { collection, id, names, text, expires_ms, create_index, modify_index } = document;
@@ -230,7 +230,7 @@ impl Record {
         }
     }
 
-    /// The document to write.
+    /// Encodes the record as a document.
     #[must_use]
     pub fn document(&self) -> Document {
         let text = Value::Object(self.members.clone()).to_string();
@@ -238,13 +238,13 @@ impl Record {
         Document { names, expires_ms: self.expires_ms, ..Document::new(self.collection, &self.id, text.into()) }
     }
 
-    /// Writes it, unless it has changed since it was read.
+    /// Returns a check-and-set write, which fails if the record has changed since it was read.
     #[must_use]
     pub fn put(&self) -> DocumentOp {
         DocumentOp::Put { document: Box::new(self.document()), cas: Some(self.modify_index) }
     }
 
-    /// The record with an id.
+    /// Looks up a record by ID.
     #[must_use]
     pub fn by_id(state: &State, collection: Collection, id: &str) -> Option<Record> {
         let document = state.document(collection, id).value;
@@ -252,11 +252,11 @@ impl Record {
         document.as_deref().map(Record::of).or_else(built_in)
     }
 
-    /// The record with a name, or a token with a secret.
+    /// Looks up a record by name, or a token by secret.
     #[must_use]
     pub fn named(state: &State, collection: Collection, name: &str) -> Option<Record> {
         let document = state.document_named(collection, name).value;
-        // Once it was changed it may have another name.
+        // A modified built-in record may have been renamed.
         let built_in = || {
             let record = BuiltIn::of(collection).find(|built_in| built_in.name == name)?.record();
             state.document(collection, &record.id).value.is_none().then_some(record)
@@ -264,7 +264,7 @@ impl Record {
         document.as_deref().map(Record::of).or_else(built_in)
     }
 
-    /// All records of a collection, by id.
+    /// Returns all records of a collection, sorted by ID.
     #[must_use]
     pub fn all(state: &State, collection: Collection) -> Vec<Record> {
         let mut all: Vec<Record> =
@@ -277,30 +277,30 @@ impl Record {
         all
     }
 
-    /// Whether it is there at a time.
+    /// Whether the record has not expired at `now_ms`.
     #[must_use]
     pub fn is_live(&self, now_ms: UnixMs) -> bool {
         self.expires_ms == 0 || now_ms < self.expires_ms
     }
 
-    /// A member that is a text; empty when it is missing.
+    /// Returns a string field; empty if it is missing.
     #[must_use]
     pub fn text(&self, member: &str) -> &str {
         self.members.get(member).and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// A member that is a list; empty when it is missing.
+    /// Returns a list field; empty if it is missing.
     #[must_use]
     pub fn list(&self, member: &str) -> &[Value] {
         self.members.get(member).and_then(Value::as_array).map_or(&[], Vec::as_slice)
     }
 
-    /// A member that is a list of texts.
+    /// Returns the strings in a list field.
     pub fn texts<'a>(&'a self, member: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         self.list(member).iter().filter_map(Value::as_str)
     }
 
-    /// Gives a member another value; an empty one takes it away.
+    /// Sets a field. Null or an empty list removes it.
     pub fn set(&mut self, member: &str, value: Value) {
         let is_empty = match &value {
             Value::Null => true,
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_its_document_and_keeps_what_later_versions_added() {
+    fn a_record_round_trips_through_a_document_with_unknown_fields() {
         let mut record = Record::new(Collection::AclToken, "a", "secret");
         record.members = json!({"Since": "2031", "Description": "d"}).as_object().expect("an object").clone();
         record.set("Policies", json!(["p"]));

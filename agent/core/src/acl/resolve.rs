@@ -17,22 +17,22 @@ use crate::watch::Topic;
 /// The datacenter context in which a token is resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenScope {
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
-    /// What holds where no rule says anything.
+    /// The default policy, which applies if no rule matches.
     pub default: Default,
 }
 
 /// A resolved token and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResolvedToken {
-    /// Its rights.
+    /// The token's permissions.
     pub rights: Permissions,
-    /// The same for all that have the same rights, and for nobody else.
+    /// A fingerprint of the permissions. Two tokens share it only if their permissions are identical.
     pub mark: Digest,
-    /// The accessor, which may be told.
+    /// The accessor ID, which is not secret.
     pub accessor: String,
-    /// When the token ends; zero for never.
+    /// The expiration time; zero if the token never expires.
     pub expires_ms: UnixMs,
     /// The last change of the token, its roles or its policies. Not sent: an index has no meaning in another cluster.
     #[serde(skip)]
@@ -40,7 +40,7 @@ pub struct ResolvedToken {
 }
 
 impl ResolvedToken {
-    /// What a token has that never ends.
+    /// Creates a resolved token that never expires.
     #[must_use]
     pub fn new(rules: Vec<Rule>, default: Default, accessor: &str) -> ResolvedToken {
         let rights = Permissions::new(rules, default);
@@ -73,7 +73,7 @@ impl ResolvedToken {
     }
 }
 
-/// The last change of anything that rights depend on.
+/// Returns the index of the last change to anything that permissions depend on.
 #[must_use]
 pub fn version(state: &State) -> Index {
     state.permissions_index()
@@ -86,7 +86,8 @@ pub fn topics(accessor: Option<&str>) -> [Topic; 3] {
     [token, Topic::documents(Collection::AclRole), Topic::documents(Collection::AclPolicy)]
 }
 
-/// What the token with a secret may do; an empty one is the anonymous token's. `None`: there is no such token.
+/// Resolves a secret to its token's permissions, or `None` if there is no such token. An empty secret selects the
+/// anonymous token.
 #[must_use]
 pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenScope) -> Option<ResolvedToken> {
     let secret = if secret.is_empty() { ANONYMOUS_SECRET } else { secret };
@@ -154,7 +155,7 @@ fn holds_in(named: &[Value], datacenter: &str) -> bool {
     named.is_empty() || named.iter().any(|named| named == datacenter)
 }
 
-/// The rules that allow everything.
+/// Returns the rules that allow everything.
 fn rules_of_management() -> Vec<Rule> {
     let whole = [Kind::Acl, Kind::Keyring, Kind::Operator, Kind::Mesh, Kind::Peering]
         .map(|kind| Rule::exact(kind, "", Grant::Write));
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_token_has_what_the_anonymous_one_has() {
+    fn an_empty_secret_resolves_to_the_anonymous_token() {
         let mut state = State::default();
         for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
             let resolved = resolve(&state, "", 1, &place(default)).expect("it is built in");
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn management_may_do_everything_and_legacy_rules_are_about_prefixes() {
+    fn management_tokens_allow_everything_and_legacy_rules_match_prefixes() {
         let rights = Permissions::new(rules_of_management(), Default::Deny);
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_ID).expect("it is built in");
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_of_a_token_follows_only_its_own_roles_and_policies() {
+    fn a_token_index_tracks_only_its_own_roles_and_policies() {
         let mut state = State::default();
         let index = |state: &State| resolve(state, "secret", 1, &place(Default::Deny)).unwrap().modify_index;
         put(&mut state, Collection::AclToken, "t", "secret", json!({"Roles": ["r"]}));

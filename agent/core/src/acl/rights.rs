@@ -12,7 +12,7 @@ use crate::state::tables::fold;
 pub enum Default {
     /// Nothing is allowed.
     Deny,
-    /// Everything but what concerns access control itself.
+    /// Everything is allowed except access to the ACL system.
     Allow,
 }
 
@@ -24,7 +24,7 @@ pub enum Default {
 #[serde(from = "RuleTable")]
 pub struct Permissions {
     written: RuleTable,
-    /// The rules with names in lower case, if that changes any.
+    /// The rules with lowercase names, if any name differs from its lowercase form.
     #[serde(skip)]
     folded: Option<Box<RuleTable>>,
     /// See [`Permissions::intersection`].
@@ -51,8 +51,8 @@ impl Permissions {
         RuleTable::new(rules, default, Grant::max).into()
     }
 
-    /// Allows what each of `limits` allows. The result has no rules of its own, so it grants nothing if it is
-    /// serialized.
+    /// Returns permissions that allow only the requests that all `limits` allow. The result has no rules of its own, so
+    /// it grants nothing if it is serialized.
     #[must_use]
     pub fn intersection(limits: Vec<Permissions>) -> Permissions {
         Permissions { all_of: Some(limits.into()), ..Permissions::new([], Default::Deny) }
@@ -64,7 +64,7 @@ impl Permissions {
         self.all_of.is_some()
     }
 
-    /// Whether they allow it.
+    /// Whether `access` to `resource` is allowed.
     #[must_use]
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
         if let Some(limits) = &self.all_of {
@@ -79,7 +79,7 @@ impl Permissions {
             && (!case_matters || self.folded.as_deref().unwrap_or(&self.written).allows(access, kind, &fold(name)))
     }
 
-    /// The same without the kinds of rules that older agents cannot decode.
+    /// Returns a copy without the rule kinds that older agents cannot decode.
     #[must_use]
     pub fn for_older_agents(&self) -> Permissions {
         Permissions::new(self.rules().filter(|rule| rule.kind <= Kind::Session), self.default())
@@ -91,13 +91,13 @@ impl Permissions {
         self.written.default
     }
 
-    /// Whether they allow nothing at all.
+    /// Whether every request is denied.
     #[must_use]
     pub fn are_none(&self) -> bool {
         self.default() == Default::Deny && self.written.entries().all(|(_, _, grant)| *grant == Grant::Deny)
     }
 
-    /// Whether they allow no write.
+    /// Whether every write is denied.
     #[must_use]
     pub fn are_read_only(&self) -> bool {
         self.default() == Default::Deny && self.written.entries().all(|(_, _, grant)| *grant != Grant::Write)
@@ -132,8 +132,8 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_rule_counts() {
-        // What Consul 1.8.7 answered to a token with these rules.
+    fn the_most_specific_rule_applies() {
+        // The expected results were recorded from Consul 1.8.7.
         let rights = rights(
             r#"key_prefix "a/" { policy = "write" }
             key "a/b" { policy = "deny" }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn intentions_follow_the_rule_of_their_service() {
+    fn intention_permissions_come_from_the_service_rule() {
         let rights = rights(
             r#"service "web" { policy = "write" }
             service_prefix "db" { policy = "read" intentions = "write" }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn without_rules_the_default_counts_but_never_for_access_control() {
+    fn the_default_policy_applies_without_a_rule_but_never_grants_acl_access() {
         for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
             let rights = rights("node \"x\" { policy = \"deny\" }", default);
             assert_eq!(rights.allows(Access::Write, Resource::Operator), expected);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restriction_applies_to_every_spelling_and_a_grant_to_its_own() {
+    fn restrictions_ignore_case_but_grants_do_not() {
         let text = r#"service_prefix "" { policy = "write" intentions = "write" }
             service "db" { policy = "deny" }
             service_prefix "Pay" { policy = "read" }
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_is_writable_unless_a_key_rule_inside_it_is_narrower() {
+    fn a_key_prefix_is_writable_unless_a_rule_under_it_is_stricter() {
         for (narrower, expected) in [
             (r#"key "a/" { policy = "read" }"#, false),
             (r#"key "a/b" { policy = "read" }"#, false),
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_are_empty_or_read_only_only_if_the_rules_and_the_default_policy_are() {
+    fn empty_and_read_only_checks_consider_the_rules_and_the_default_policy() {
         for (policy, default, expected) in [
             ("deny", Default::Deny, [true, true]),
             ("list", Default::Deny, [false, true]),
@@ -301,7 +301,7 @@ mod tests {
         }
     }
 
-    /// All rules read one after the other, as one would by hand.
+    /// A reference implementation that scans all rules.
     fn naively(rules: &[Rule], access: Access, name: &str) -> bool {
         let matches = |rule: &&Rule| if rule.is_prefix { name.starts_with(&rule.name) } else { name == rule.name };
         let best = rules.iter().filter(matches).max_by_key(|rule| (!rule.is_prefix, rule.name.len(), rule.grant));
@@ -310,7 +310,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn they_say_what_a_naive_reading_says(
+        fn lookups_match_a_naive_reference_implementation(
             rules in prop::collection::vec(("[ab]{0,4}", any::<bool>(), 0..4_usize), 0..12),
             names in prop::collection::vec("[abc]{0,5}", 1..8),
         ) {

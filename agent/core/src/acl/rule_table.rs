@@ -10,9 +10,9 @@ use super::{Access, Default};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RuleTable {
     pub(super) default: Default,
-    /// By kind and name.
+    /// The exact-match rules, sorted by kind and name.
     exact: Vec<Entry>,
-    /// By kind and prefix.
+    /// The prefix rules, sorted by kind and prefix.
     prefixes: Vec<Entry>,
 }
 
@@ -55,7 +55,7 @@ impl RuleTable {
         }
     }
 
-    /// The closest service rule decides about the intentions of a service.
+    /// Authorizes access to a service's intentions by the most specific service rule.
     fn allows_intention(&self, access: Access, service: &str) -> bool {
         if service == "*" {
             return self.allows_wildcard_intention(access);
@@ -65,7 +65,8 @@ impl RuleTable {
         grant.map_or(self.default == Default::Allow, |grant| suffices(grant, access))
     }
 
-    /// Reading a wildcard intention requires read access for any service, writing it write access for all.
+    /// Reading a wildcard intention requires read access for at least one service. Writing it requires write access for
+    /// all services.
     fn allows_wildcard_intention(&self, access: Access) -> bool {
         let unmatched = self.prefix(Kind::Service, "").is_none().then_some(self.default == Default::Allow);
         let grants = [&self.exact, &self.prefixes].into_iter().flat_map(|table| {
@@ -79,7 +80,7 @@ impl RuleTable {
         }
     }
 
-    /// Whether every key below a prefix may be changed, those too that are not there yet.
+    /// Whether every key under a prefix is writable, including keys that do not exist yet.
     pub(super) fn allows_writing_below(&self, prefix: &str) -> bool {
         let above = match self.prefix(Kind::Key, prefix) {
             Some(grant) => grant == Grant::Write,
@@ -98,7 +99,7 @@ impl RuleTable {
         find(&self.exact, kind, name)
     }
 
-    /// What the longest prefix of a name says.
+    /// Returns the grant of the longest prefix rule that matches `name`.
     fn prefix(&self, kind: Kind, name: &str) -> Option<Grant> {
         self.longest_prefix(kind, name).map(|(_, grant)| grant)
     }
@@ -114,7 +115,7 @@ impl RuleTable {
             if name.starts_with(&**found) {
                 return Some((found, *grant));
             }
-            // A shorter prefix of the name sorts before this one, and so is one of this one too.
+            // Any prefix rule that matches `name` sorts before `found`, so it is also a prefix of `found`.
             let common = name.bytes().zip(found.bytes()).take_while(|(one, other)| one == other).count();
             longest = &name.as_bytes()[..common];
         }

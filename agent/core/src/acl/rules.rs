@@ -12,11 +12,11 @@ use serde_json::{Map, Value};
 pub enum Kind {
     /// Tokens, policies and roles.
     Acl,
-    /// The keys of gossip.
+    /// The gossip keys.
     Keyring,
-    /// The cluster itself.
+    /// Cluster operations.
     Operator,
-    /// Agents, by their nodes.
+    /// Agents, by node name.
     Agent,
     /// User events.
     Event,
@@ -28,9 +28,9 @@ pub enum Kind {
     Query,
     /// Services.
     Service,
-    /// Sessions, by their nodes.
+    /// Sessions, by node name.
     Session,
-    /// Who may talk to services, by their names. It stands in the rules of services.
+    /// Intentions, by destination service name. Written inside service rules.
     Intention,
     /// Mesh-wide configuration.
     Mesh,
@@ -50,20 +50,20 @@ impl Kind {
         matches!(self, Kind::Agent | Kind::Node | Kind::Query | Kind::Service | Kind::Session | Kind::Intention)
     }
 
-    /// The kind that rules call so.
+    /// Parses a resource keyword.
     #[must_use]
     pub fn parse(word: &str) -> Option<Kind> {
         KINDS.iter().find(|(known, _)| *known == word).map(|(_, kind)| *kind)
     }
 
-    /// What rules call it.
+    /// Returns the resource keyword.
     #[must_use]
     pub fn word(self) -> &'static str {
         KINDS.iter().find(|(_, known)| *known == self).map_or("", |(word, _)| word)
     }
 }
 
-/// The kinds, as rules call them.
+/// The keyword of each kind.
 const KINDS: [(&str, Kind); 13] = [
     ("acl", Kind::Acl),
     ("keyring", Kind::Keyring),
@@ -83,23 +83,23 @@ const KINDS: [(&str, Kind); 13] = [
 /// The policy of a rule. Among rules for the same resource, the greatest value wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Grant {
-    /// It may be seen.
+    /// Allows reads.
     Read,
-    /// What is below may be listed too (keys).
+    /// Allows reads and listing the keys under a prefix.
     List,
-    /// It may be changed, and all of the above.
+    /// Allows reads, listing and writes.
     Write,
-    /// Nothing.
+    /// Denies all access.
     Deny,
 }
 
 impl Grant {
-    /// The one of two that allows less.
+    /// Returns the more restrictive of two grants.
     pub(super) fn stricter(self, other: Grant) -> Grant {
         if self == Grant::Deny || other == Grant::Deny { Grant::Deny } else { self.min(other) }
     }
 
-    /// What rules call it.
+    /// Returns the policy keyword.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -114,13 +114,13 @@ impl Grant {
 /// A rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
-    /// What it is about.
+    /// The resource type.
     pub kind: Kind,
-    /// The name; empty where there are none.
+    /// The resource name; empty for a kind without names.
     pub name: String,
-    /// Whether it is about all names that begin like this.
+    /// Whether `name` is matched as a prefix.
     pub is_prefix: bool,
-    /// What it says.
+    /// The rule's policy.
     pub grant: Grant,
 }
 
@@ -138,19 +138,19 @@ impl Rule {
     }
 }
 
-/// How rules are meant.
+/// The rule syntax version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notation {
-    /// `key` is about one name, `key_prefix` about many.
+    /// `key` matches an exact name, and `key_prefix` matches a prefix.
     Current,
-    /// Of Consul before 1.4: `key` is about all names that begin like that.
+    /// The syntax before Consul 1.4, in which `key` matches a prefix.
     Legacy,
 }
 
-/// Reads rules.
+/// Parses rules.
 ///
 /// # Errors
-/// What is wrong with them, in words that name the resource.
+/// The rules are invalid. The message names the resource.
 pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, String> {
     rules_of(&document(text)?, notation)
 }
@@ -248,7 +248,7 @@ fn rules_of(document: &Map<String, Value>, notation: Notation) -> Result<Vec<Rul
     Ok(rules)
 }
 
-/// The values of a field under all its spellings.
+/// Returns the values of a field, matching its name case-insensitively.
 fn fields<'a>(block: &'a Map<String, Value>, name: &str) -> impl Iterator<Item = &'a Value> {
     block.iter().filter(move |(written, _)| written.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
@@ -263,7 +263,8 @@ fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result
     Ok(strictest)
 }
 
-/// The blocks of a resource with their names. One without a name is about the empty one, which as a prefix means all.
+/// Returns a resource's blocks with their names. An unnamed block gets the empty name, which as a prefix matches
+/// everything.
 fn named<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<String, Value>)>, String> {
     let wrong =
         || format!("Failed to parse ACL rules: {word} needs a block, such as {word} \"name\" {{ policy = \"read\" }}");
@@ -283,7 +284,7 @@ fn named<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<Strin
     Ok(found)
 }
 
-/// A value, or what is in a list: that is how repeated blocks are read.
+/// Returns the items of a list, or a single value as a list of one. Repeated blocks are parsed as a list.
 fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }
@@ -298,7 +299,7 @@ fn grant(said: &str, kind: Kind) -> Option<Grant> {
     }
 }
 
-/// Rules as people write them.
+/// Formats rules as HCL.
 #[must_use]
 pub fn write(rules: &[Rule]) -> String {
     let (mut rules, mut written) = (rules.iter().peekable(), Vec::new());
@@ -316,7 +317,7 @@ pub fn write(rules: &[Rule]) -> String {
     written.join("\n")
 }
 
-/// Rules of Consul before 1.4 as they are written now.
+/// Translates legacy rules (before Consul 1.4) to the current syntax.
 ///
 /// # Errors
 /// As [`parse`].
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_resource() {
+    fn errors_name_the_resource() {
         for (text, part) in [
             ("key \"a\" { policy = ", "Failed to parse ACL rules: At 1:"),
             ("key \"a\" { policy = \"foo\" }", "Invalid key policy: \"foo\" for \"a\": use \"read\", \"list\""),
@@ -403,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn legacy_rules_are_about_prefixes() {
+    fn legacy_rules_match_prefixes() {
         let text = "key \"a\" { policy = \"read\" }\noperator = \"write\"";
         let translated = translate(text).expect("they are right");
         assert_eq!(translated, "key_prefix \"a\" {\n  policy = \"read\"\n}\noperator = \"write\"");

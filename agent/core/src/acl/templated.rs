@@ -3,18 +3,18 @@
 use super::rules::{Grant, Kind, Rule, write};
 use Grant::{Read, Write};
 
-/// The place for the name, as Consul's templates have it.
+/// The name placeholder, as in Consul's templates.
 const PLACE: &str = "{{.Name}}";
 
-/// Everything of a kind.
+/// Matches every name of a kind.
 const ALL: &str = "";
 
 /// A built-in template.
 #[derive(Debug)]
 pub struct Template {
-    /// How tokens, roles and binding rules call it.
+    /// The name by which tokens, roles and binding rules refer to the template.
     pub name: &'static str,
-    /// For whom it is.
+    /// A description of its purpose.
     pub about: &'static str,
     rules: &'static [(Kind, &'static str, Grant)],
 }
@@ -25,7 +25,7 @@ pub const SERVICE: &str = "builtin/service";
 /// The template of node identities.
 pub const NODE: &str = "builtin/node";
 
-/// All templates, by name.
+/// All templates, sorted by name.
 pub const TEMPLATES: [Template; 6] = [
     Template {
         name: "builtin/api-gateway",
@@ -75,13 +75,13 @@ pub const TEMPLATES: [Template; 6] = [
 ];
 
 impl Template {
-    /// The template with a name.
+    /// Looks up a template by name.
     #[must_use]
     pub fn named(name: &str) -> Option<&'static Template> {
         TEMPLATES.iter().find(|template| template.name == name)
     }
 
-    /// Whether it has a place for a name.
+    /// Whether the template has a name placeholder.
     #[must_use]
     pub fn needs_name(&self) -> bool {
         self.rules.iter().any(|(_, about, _)| about.contains(PLACE))
@@ -95,20 +95,20 @@ impl Template {
         self.rules.iter().map(rule).collect()
     }
 
-    /// Its rules for a name, as people write them.
+    /// Renders the rules for `name` as HCL.
     #[must_use]
     pub fn fill(&self, name: &str) -> String {
         write(&self.rules(name))
     }
 
-    /// The same with the place for the name.
+    /// Renders the rules as HCL, keeping the name placeholder.
     #[must_use]
     pub fn text(&self) -> String {
         self.fill(PLACE)
     }
 }
 
-/// The rules that a template has for a name. One that only later versions have allows nothing.
+/// Returns a template's rules for `name`. An unknown template, such as one from a later version, grants nothing.
 #[must_use]
 pub fn rules_of(template: &str, name: &str) -> Vec<Rule> {
     Template::named(template).map(|template| template.rules(name)).unwrap_or_default()
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_template_says_what_it_does() {
+    fn rendered_templates_match_their_enforced_rules() {
         for template in &TEMPLATES {
             let rights = |rules| Permissions::new(rules, Default::Deny);
             let shown = parse(&template.fill("web"), Notation::Current).expect(template.name);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_writes_itself_and_reads_services() {
+    fn the_node_template_grants_node_write_and_service_read() {
         let expected = vec![Rule::exact(Kind::Node, "n1", Write), Rule::all(Kind::Service, Read)];
         assert_eq!(rules_of(NODE, "n1"), expected);
         assert_eq!(rules_of("builtin/later", "n1"), Vec::new());

@@ -23,39 +23,39 @@ use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-/// The id of the authority that signs. There is one; others would be those before it.
+/// The document ID of the signing CA. There is only one; any other ID would be a previous CA.
 pub const AUTHORITY_ID: &str = "current";
 
-/// How the ids of other data centres' authorities begin.
+/// The ID prefix of other datacenters' CAs.
 const SITE_PREFIX: &str = "site/";
 
-/// How long an invitation is remembered after its end, so that whoever comes late learns why it is refused.
+/// How long an expired invitation is retained, so that a late agent learns why it is rejected.
 pub(crate) const REMEMBERED_MS: u64 = 7 * 24 * 3600 * 1000;
 
-/// An authority and its key, both as PEM.
+/// The CA's certificate and private key, both in PEM format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AgentCa {
     /// The certificate that all agents trust.
     pub certificate: String,
-    /// Whoever has it can make certificates. It is where the servers' state is.
+    /// The private key, which can issue certificates. It is stored in the servers' state.
     pub private_key: String,
 }
 
-/// What the servers know of an invitation.
+/// The servers' record of an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct StoredInvitation {
-    /// Of the secret in it.
+    /// The digest of the invitation's secret.
     pub secret: Digest,
-    /// Whether it makes a server.
+    /// Whether the invitation is for a server.
     pub server: bool,
-    /// Whether it is for another data centre, and makes no member of this one.
+    /// Whether the invitation is for another datacenter rather than a member of this one.
     #[serde(default)]
     pub site: bool,
-    /// Until when it is good.
+    /// The expiration time.
     pub until_ms: UnixMs,
-    /// The key of the agent that has used it. That one may ask again, for it may not have heard the answer.
+    /// The key of the agent that redeemed the invitation. That agent may retry, in case the response was lost.
     #[serde(default)]
     pub used_by: Option<Digest>,
     /// The node that it was used for. A repeated request must name the same one.
@@ -63,27 +63,27 @@ pub struct StoredInvitation {
     pub used_for: Option<String>,
 }
 
-/// Why there is no certificate.
+/// The reason a certificate request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Nobody was invited by it, or that is long ago.
+    /// The invitation was never issued, or expired long ago.
     Unknown,
-    /// The secret is another one.
+    /// The secret does not match.
     WrongSecret,
-    /// Another agent came with it.
+    /// Another agent has used the invitation.
     Used,
-    /// It came too late.
+    /// The invitation has expired.
     Late,
-    /// It is for a server, and a client came with it; or the other way round.
+    /// A client agent presented a server's invitation, or vice versa.
     Role {
-        /// Whether it is for a server.
+        /// Whether the invitation is for a server.
         server: bool,
     },
-    /// The node may not come back by itself.
+    /// The node was revoked and needs a new invitation.
     Revoked,
-    /// It is for another data centre, and an agent came with it; or the other way round.
+    /// An agent presented a datacenter's invitation, or vice versa.
     Guest {
-        /// Whether it is for a data centre.
+        /// Whether the invitation is for a datacenter.
         site: bool,
     },
 }
@@ -115,10 +115,10 @@ impl fmt::Display for Refusal {
 }
 
 impl StoredInvitation {
-    /// Looks whether an agent with this key may come, and what is known of the invitation then. `None`: nothing new.
+    /// Redeems the invitation for the agent with this key. Returns the updated record, or `None` if it is unchanged.
     ///
     /// # Errors
-    /// Why it may not.
+    /// The reason the agent is rejected.
     pub fn redeem(
         &self,
         secret: &[u8],
@@ -139,10 +139,10 @@ impl StoredInvitation {
         }
     }
 
-    /// The same for a data centre with this authority. All of its servers may come with the invitation.
+    /// Redeems the invitation for the datacenter with this CA. All of that datacenter's servers may present it.
     ///
     /// # Errors
-    /// Why it may not.
+    /// The reason the datacenter is rejected.
     pub fn redeem_for_datacenter(
         &self,
         secret: &[u8],
@@ -168,23 +168,23 @@ impl StoredInvitation {
     }
 }
 
-/// A typed record with the index to change it at.
+/// A typed record and its modify index.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record<T> {
-    /// What it says, with what later versions added.
+    /// The content, including fields added by later versions.
     pub content: Content<T>,
-    /// For a change that nothing else gets between.
+    /// The modify index, for check-and-set updates.
     pub index: Index,
 }
 
 impl State {
-    /// The authority of this data centre, once one was needed.
+    /// Returns this datacenter's CA, if it has been created.
     pub fn authority(&self) -> Option<AgentCa> {
         let document = self.document(Collection::Authority, AUTHORITY_ID).value?;
         Content::parse(&document.text).ok().map(|content| content.known)
     }
 
-    /// An invitation.
+    /// Looks up an invitation by ID.
     pub fn invitation(&self, id: u64) -> Option<Record<StoredInvitation>> {
         let document = self.document(Collection::Invitation, &invitation_id(id)).value?;
         Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
@@ -196,7 +196,7 @@ impl State {
         documents.filter_map(|(id, document)| Some((id, Content::parse(&document.text).ok()?.known)))
     }
 
-    /// The authorities of other data centres, by the name of each, as DER in base 64.
+    /// Returns the CAs of other datacenters as base64 DER, keyed by datacenter name.
     pub fn datacenter_cas(&self) -> BTreeMap<String, String> {
         let of_wan_server = |document: &Arc<Document>| {
             let datacenter = document.id.strip_prefix(SITE_PREFIX)?.to_owned();
@@ -206,7 +206,7 @@ impl State {
         self.document_list(Collection::Authority).value.iter().filter_map(of_wan_server).collect()
     }
 
-    /// Whether there are other data centres or peers, or such that were invited and may still come.
+    /// Whether there are other datacenters or peers, or unexpired invitations for them.
     pub fn has_remote_clusters(&self, now_ms: UnixMs) -> bool {
         let is_for_site = |document: &Arc<Document>| {
             Content::<StoredInvitation>::parse(&document.text)
@@ -220,7 +220,7 @@ impl State {
             || self.document_list(Collection::Invitation).value.iter().any(is_for_site)
     }
 
-    /// Whether a node gets no certificate before it is invited again.
+    /// Whether a node is denied certificates until it is invited again.
     pub fn is_revoked(&self, node: &str) -> bool {
         self.document(Collection::Revocation, &node.to_lowercase()).value.is_some()
     }
@@ -234,7 +234,7 @@ fn text<T: Serialize>(content: &Content<T>) -> Arc<str> {
     content.text().expect("a struct is an object")
 }
 
-/// Makes this the authority, unless there is one.
+/// Stores the CA, unless one already exists.
 pub fn found(authority: AgentCa) -> DocumentOp {
     let document = Document::new(Collection::Authority, AUTHORITY_ID, text(&Content::new(authority)));
     DocumentOp::Put { document: Box::new(document), cas: Some(0) }
@@ -245,20 +245,20 @@ pub fn distrust_datacenter(datacenter: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Authority, id: format!("{SITE_PREFIX}{datacenter}"), cas: None }
 }
 
-/// Writes an invitation down; one that is changed has the index it was read at.
+/// Stores an invitation. For an update, `index` is the index at which it was read.
 pub fn invite(id: u64, invited: &Content<StoredInvitation>, index: Index) -> DocumentOp {
     let mut document = Document::new(Collection::Invitation, &invitation_id(id), text(invited));
     document.expires_ms = invited.known.until_ms.saturating_add(REMEMBERED_MS);
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 
-/// Gives a node no certificate any more.
+/// Blocks certificate renewal for a node.
 pub fn revoke(node: &str) -> DocumentOp {
     let document = Document::new(Collection::Revocation, &node.to_lowercase(), "{}".into());
     DocumentOp::Put { document: Box::new(document), cas: None }
 }
 
-/// Forgets that it was revoked.
+/// Removes a node's revocation.
 pub fn readmit(node: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Revocation, id: node.to_lowercase(), cas: None }
 }
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invitation_is_good_for_one_agent_and_for_a_while() {
+    fn an_invitation_is_valid_for_one_agent_until_it_expires() {
         let (ours, other) = (("n1", Digest::of(b"our key")), ("n1", Digest::of(b"another key")));
         let used = invited().redeem(SECRET, ours, false, 1000).unwrap().expect("it is used now");
         assert_eq!(invited().redeem(b"another", ours, false, 1000), Err(Refusal::WrongSecret));
@@ -289,12 +289,12 @@ mod tests {
         assert_eq!(invited().redeem(SECRET, ours, true, 1000), Err(Refusal::Role { server: false }));
         assert_eq!(used.redeem(SECRET, other, false, 1000), Err(Refusal::Used));
         assert_eq!(used.redeem(SECRET, ("n2", ours.1), false, 1000), Err(Refusal::Used));
-        // Whoever did not hear the answer asks again, and may be slow.
+        // An agent that missed the response may retry, even after the invitation expires.
         assert_eq!(used.redeem(SECRET, ours, false, 9000), Ok(None));
     }
 
     #[test]
-    fn an_invitation_for_a_data_centre_is_good_for_all_of_its_servers_and_no_agent() {
+    fn a_datacenter_invitation_is_valid_for_all_its_servers_but_not_for_an_agent() {
         let (theirs, other) = (Digest::of(b"their authority"), Digest::of(b"another authority"));
         let for_site = StoredInvitation { site: true, ..invited() };
         let used = for_site.redeem_for_datacenter(SECRET, theirs, 1000).unwrap().expect("it is used now");

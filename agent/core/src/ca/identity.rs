@@ -13,14 +13,14 @@ const LOOKUP_LABELS: [&str; 8] = ["service", "node", "query", "connect", "virtua
 /// A name that a certificate is valid for (a "subject alternative name").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Name<'a> {
-    /// `server.dc1.consul`, `client.dc1.consul`, or one of them behind a node's name: `n1.server.dc1.consul`.
+    /// `server.dc1.consul` or `client.dc1.consul`, optionally prefixed with a node name: `n1.server.dc1.consul`.
     Dns(&'a str),
     /// `spiffe://consul/agent/client/dc/dc1/id/n1`, or the same with `server`.
     Uri(&'a str),
 }
 
 impl<'a> From<&'a str> for Name<'a> {
-    /// A DNS name has no colon.
+    /// Treats a string with a colon as a URI, since a DNS name has none.
     fn from(text: &'a str) -> Name<'a> {
         if text.contains(':') { Name::Uri(text) } else { Name::Dns(text) }
     }
@@ -29,21 +29,21 @@ impl<'a> From<&'a str> for Name<'a> {
 /// The identity in a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Principal {
-    /// No certificate, or none that names an agent.
+    /// No certificate, or one that names no agent.
     #[default]
     Anonymous,
     /// A client agent.
     Client {
-        /// Its data centre, in lower case.
+        /// The datacenter, in lowercase.
         datacenter: String,
-        /// Its node, if the certificate is for one node alone.
+        /// The node name, if the certificate is for a single node.
         node: Option<String>,
     },
     /// A server.
     Server {
-        /// Its data centre, in lower case.
+        /// The datacenter, in lowercase.
         datacenter: String,
-        /// Its node, if the certificate is for one node alone.
+        /// The node name, if the certificate is for a single node.
         node: Option<String>,
     },
 }
@@ -53,12 +53,12 @@ pub enum Principal {
 pub enum RpcOperation<'a> {
     /// An HTTP request or a DNS query.
     Query,
-    /// A change of what the catalog has about this node.
+    /// An update of a node's catalog records.
     Records {
         /// The node's name.
         node: &'a str,
     },
-    /// A message of Raft.
+    /// A Raft message.
     Raft,
 }
 
@@ -75,10 +75,10 @@ impl fmt::Display for Principal {
 }
 
 impl Principal {
-    /// Who a certificate with these names stands for where the DNS domain is `domain`.
+    /// Returns the identity of a certificate with these names under the DNS domain `domain`.
     ///
-    /// One certificate may be for several data centres, or for a server and a client: what counts most in
-    /// `our_datacenter` is taken. If it names several nodes the first one counts, so that no name adds rights.
+    /// A certificate may name several datacenters, or both a server and a client: the identity that ranks highest in
+    /// `our_datacenter` is used. If it names several nodes, the first is used, so that extra names add no permissions.
     pub fn of<'a>(names: impl IntoIterator<Item = Name<'a>>, domain: &str, our_datacenter: &str) -> Principal {
         let mut found = Principal::Anonymous;
         for name in names {
@@ -112,7 +112,7 @@ impl Principal {
         }
     }
 
-    /// The URI of a certificate for one node alone. `None` for [`Principal::Anonymous`] and without a node.
+    /// Returns the URI of a single-node certificate; `None` for [`Principal::Anonymous`] or if there is no node name.
     pub fn uri(&self, domain: &str) -> Option<String> {
         let (role, datacenter, node) = match self {
             Principal::Anonymous => return None,
@@ -122,7 +122,7 @@ impl Principal {
         Some(format!("spiffe://{domain}/agent/{role}/dc/{datacenter}/id/{}", escape_path(node)))
     }
 
-    /// How much it counts in a data centre: whoever belongs there before all others, servers before clients.
+    /// Ranks identities: members of `our_datacenter` above all others, then servers above clients.
     fn rank(&self, our_datacenter: &str) -> (bool, u8) {
         match self {
             Principal::Anonymous => (false, 0),
@@ -131,7 +131,7 @@ impl Principal {
         }
     }
 
-    /// Takes the node's name from `other` if that is the same without one.
+    /// Fills in a missing node name from `other` if the role and datacenter match.
     fn learn_node(&mut self, other: Principal) {
         if let (Principal::Client { datacenter, node }, Principal::Client { datacenter: at, node: known })
         | (Principal::Server { datacenter, node }, Principal::Server { datacenter: at, node: known }) = (self, other)
@@ -143,7 +143,7 @@ impl Principal {
     }
 }
 
-/// Whether `who` may ask this of a server in `our_datacenter` that demands certificates.
+/// Whether `who` is authorized for an operation on a server in `our_datacenter` that requires certificates.
 pub fn may(who: &Principal, asks: RpcOperation<'_>, our_datacenter: &str) -> bool {
     match (who, asks) {
         (Principal::Anonymous, RpcOperation::Query | RpcOperation::Records { .. } | RpcOperation::Raft) => false,
@@ -159,8 +159,8 @@ pub fn may(who: &Principal, asks: RpcOperation<'_>, our_datacenter: &str) -> boo
     }
 }
 
-/// Whether a certificate was issued to a client agent or a mesh service. Those are available with few permissions, so
-/// they never pass for a server's, even without `verify_server_hostname`.
+/// Whether a certificate was issued to a client agent or a mesh service. Obtaining one takes few permissions, so it is
+/// never accepted as a server's, even without `verify_server_hostname`.
 pub fn is_never_server<'a>(names: impl IntoIterator<Item = Name<'a>>) -> bool {
     names.into_iter().any(|name| {
         let Name::Uri(uri) = name else { return false };
@@ -188,7 +188,7 @@ fn of_dns_name(name: &str, domain: &str) -> Option<Principal> {
 
 fn of_uri(uri: &str, domain: &str) -> Option<Principal> {
     let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
-    // Consul's own authority puts the id of its cluster before the domain.
+    // Consul's built-in CA prefixes the domain with its cluster ID.
     if !same(trust_domain, domain.trim_end_matches('.')) && below(trust_domain, domain).is_none() {
         return None;
     }
@@ -197,7 +197,7 @@ fn of_uri(uri: &str, domain: &str) -> Option<Principal> {
     principal(role, &unescape_path(datacenter)?, Some(&unescape_path(node)?))
 }
 
-/// What stands before `.domain` in a name.
+/// Returns the part of `name` before `.domain`.
 fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     let (name, domain) = (name.trim_end_matches('.'), domain.trim_matches('.'));
     let (below, end) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;

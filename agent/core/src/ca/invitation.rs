@@ -11,37 +11,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::plugin::digest::Digest;
 
-/// How every invitation begins.
+/// The prefix of every invitation.
 pub const PREFIX: &str = "lictor-invitation:";
 
 /// The newest format, which is the first byte after the prefix. Format 2 appends `is_site` and `addresses`. It is
 /// written only if they are set, because 0.6 reads only format 1.
 const VERSION: u8 = 2;
 
-/// The most addresses of a hub.
+/// The maximum number of hub addresses.
 pub const ADDRESSES_MAX: usize = 8;
 
-/// How much of a digest shows that the line is whole, in bytes.
+/// The length in bytes of the checksum, a truncated digest that shows the line is intact.
 const CHECK_BYTES: usize = 4;
 
-/// Servers that are named at most: a new agent needs one that answers.
+/// The maximum number of servers listed. A new agent needs only one that responds.
 pub const SERVERS_MAX: usize = 5;
 
 /// Whether a join address is meant as an invitation, even a damaged one. Such text must never be logged.
 pub fn is_meant(text: &str) -> bool {
-    // A host name that ends this way is followed by a port.
+    // A host name ending in "invitation" is followed by a port, not a secret.
     let is_secret = |(_, rest): (&str, &str)| rest.trim().parse::<u16>().is_err();
     text.to_ascii_lowercase().split_once("invitation:").is_some_and(is_secret)
 }
 
-/// Where one server is.
+/// A server's address and ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerEndpoint {
-    /// Its address.
+    /// The IP address.
     pub address: IpAddr,
-    /// The port on which it answers agents.
+    /// The RPC port for agents.
     pub server_port: u16,
-    /// The port on which it gossips.
+    /// The gossip port.
     pub gossip_port: u16,
 }
 
@@ -98,18 +98,18 @@ pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> R
     }
 }
 
-/// What the line says.
+/// A decoded invitation.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
-    /// Its servers, or some of them.
+    /// Some or all of the datacenter's servers.
     pub servers: Vec<ServerEndpoint>,
-    /// The certificate of the authority that proves them.
+    /// The fingerprint of the CA certificate that authenticates the servers.
     pub authority: Digest,
-    /// Which invitation it is.
+    /// The invitation ID.
     pub id: u64,
-    /// What proves that whoever comes was invited.
+    /// The secret that authenticates the invitee.
     pub secret: [u8; 16],
     /// Whether the invitation is for a site.
     #[serde(skip)]
@@ -120,7 +120,7 @@ pub struct Invitation {
 }
 
 impl fmt::Debug for Invitation {
-    /// Without the secret.
+    /// Omits the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Invitation { datacenter, servers, authority, id, .. } = self;
         write!(f, "invitation {id:x} to datacenter {datacenter} (servers {servers:?}, CA fingerprint {authority:?})")
@@ -128,7 +128,7 @@ impl fmt::Debug for Invitation {
 }
 
 impl fmt::Display for Invitation {
-    /// The line.
+    /// Encodes the invitation as one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (version, body) = match self.is_site || !self.addresses.is_empty() {
             true => (2, postcard::to_allocvec(&(self, self.is_site, &self.addresses))),
@@ -158,7 +158,7 @@ impl Invitation {
     /// Parses a line. Whitespace and quotation marks are ignored, because terminals and pasting add them.
     ///
     /// # Errors
-    /// What is wrong with it, and what to do.
+    /// The line is not a valid invitation. The message includes the remedy.
     pub fn parse(line: &str) -> Result<Invitation, String> {
         let line: String =
             line.chars().filter(|letter| !letter.is_whitespace() && !"\"'`“”‘’".contains(*letter)).collect();
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_one_word_that_a_shell_leaves_alone() {
+    fn an_invitation_is_a_single_shell_safe_word() {
         let line = invitation().to_string();
         assert!(line.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_:".contains(&byte)), "{line}");
         assert!(line.len() < 180, "{line}");
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn line_breaks_of_a_terminal_do_no_harm_and_missing_ends_are_noticed() {
+    fn line_breaks_are_ignored_and_truncation_is_detected() {
         let line = invitation().to_string();
         let (first, second) = line.split_at(80);
         assert_eq!(Invitation::parse(&format!("{first}\r\n   {second}\n")), Ok(invitation()));
@@ -241,14 +241,14 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_named() {
+    fn a_newer_format_is_reported_as_such() {
         let line = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([VERSION + 1, 1, 2, 3]));
         assert!(Invitation::parse(&line).unwrap_err().contains("newer lictor"));
     }
 
     proptest! {
         #[test]
-        fn whatever_is_changed_is_noticed(at in 0..100_usize, letter in "[a-zA-Z0-9_-]") {
+        fn any_changed_character_is_detected(at in 0..100_usize, letter in "[a-zA-Z0-9_-]") {
             let line = invitation().to_string();
             let at = PREFIX.len() + at;
             let changed = format!("{}{letter}{}", &line[..at], &line[at + 1..]);

@@ -12,7 +12,7 @@ use crate::Instant;
 pub struct StaleCache<V> {
     bytes_max: usize,
     bytes: usize,
-    /// Counts uses; the smallest was used longest ago.
+    /// A use counter. The entry with the smallest value is the least recently used.
     clock: u64,
     answers: BTreeMap<Box<[u8]>, Kept<V>>,
     by_use: BTreeMap<u64, Box<[u8]>>,
@@ -28,11 +28,11 @@ struct Kept<V> {
     since: Instant,
 }
 
-/// What an answer costs beside its own bytes: the entries in both maps.
+/// The per-entry overhead of the two maps.
 const OVERHEAD_BYTES: usize = 192;
 
 impl<V: Clone> StaleCache<V> {
-    /// Keeps at most `bytes_max` bytes.
+    /// Creates a cache that holds at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         StaleCache {
             bytes_max,
@@ -44,8 +44,8 @@ impl<V: Clone> StaleCache<V> {
         }
     }
 
-    /// Remembers an answer of `size` bytes, in place of an older one to the same question. One that alone would take
-    /// a quarter of the room is not kept, and neither is what it would have replaced.
+    /// Caches a response of `size` bytes, replacing any older response to the same request. An entry larger than a
+    /// quarter of the capacity is not cached, but still evicts the older one.
     pub fn keep(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
         self.forget(question);
         let bytes = size.saturating_add(2 * question.len()).saturating_add(OVERHEAD_BYTES);
@@ -63,13 +63,13 @@ impl<V: Clone> StaleCache<V> {
         self.answers.insert(question.into(), Kept { value, bytes, used: self.clock, since: now });
     }
 
-    /// As [`StaleCache::keep`], for an answer which says that the requested data does not exist.
+    /// As [`StaleCache::keep`], for a response that reports that the requested data does not exist.
     pub fn keep_negative(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
         self.keep(now, question, value, size);
         self.negative.extend(self.answers.get(question).map(|kept| kept.used));
     }
 
-    /// The answer to a question, and since when it is known.
+    /// Returns the cached response to a request and the time it was inserted.
     pub fn find(&mut self, question: &[u8]) -> Option<(V, Instant)> {
         let kept = self.answers.get_mut(question)?;
         self.clock += 1;
@@ -97,18 +97,18 @@ impl<V: Clone> StaleCache<V> {
         self.bytes
     }
 
-    /// Forgets everything.
+    /// Evicts all entries.
     pub fn clear(&mut self) {
         *self = StaleCache::new(self.bytes_max);
     }
 
-    /// Evicts the answers to all questions that end with `suffix`.
+    /// Evicts all entries whose keys end with `suffix`.
     pub fn evict_by_suffix(&mut self, suffix: &[u8]) {
         let evicted: Vec<_> = self.answers.keys().filter(|question| question.ends_with(suffix)).cloned().collect();
         evicted.iter().for_each(|question| self.forget(question));
     }
 
-    /// Evicts one answer.
+    /// Evicts one entry.
     pub fn forget(&mut self, question: &[u8]) {
         if let Some(kept) = self.answers.remove(question) {
             self.by_use.remove(&kept.used);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_answer_is_found_with_its_age() {
+    fn a_lookup_returns_the_latest_response_and_its_insertion_time() {
         let mut seen = StaleCache::new(10_000);
         let later = Instant::START + Duration::from_secs(5);
         seen.keep(Instant::START, b"q", 1, 10);
@@ -146,11 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_for_longest_ago_makes_room() {
+    fn the_least_recently_used_entry_is_evicted() {
         let mut seen = StaleCache::new(10_000);
         for number in 0..20_u8 {
             seen.keep(Instant::START, &[number], number, 1_000);
-            // Asked for all the time, so it stays.
+            // This entry is used constantly, so it is never evicted.
             assert!(seen.find(&[0]).is_some(), "{number}");
             assert!(seen.bytes() <= 10_000);
         }
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_too_large_leaves_no_older_one_behind() {
+    fn an_oversized_response_evicts_the_entry_it_would_replace() {
         let mut seen = StaleCache::new(10_000);
         seen.keep(Instant::START, b"q", 1, 10);
         seen.keep(Instant::START, b"q", 2, 5_000);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_of_what_was_forgotten() {
+    fn eviction_removes_entries_from_both_maps() {
         let mut seen = StaleCache::new(4_000);
         for number in 0..1_000_u16 {
             seen.keep(Instant::START, &number.to_be_bytes(), number, 300);

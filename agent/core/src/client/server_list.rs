@@ -11,16 +11,16 @@ use crate::leader::autopilot::Candidate;
 use crate::leader::reconcile::Presence;
 use crate::split_mix::mixed;
 
-/// How long a server that did not answer stays at the end, and how often clients spread again over servers that came
-/// back (Consul rebalances every two minutes or more).
+/// How long an unresponsive server stays at the end of the list, and so how often clients rebalance onto recovered
+/// servers. Consul rebalances every two minutes or more.
 pub const REBALANCE_EVERY: Duration = Duration::from_secs(120);
 
 /// An event that affects the server list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// The servers of our data centre that gossip knows.
+    /// The servers of the local datacenter, as known to gossip.
     Servers(Vec<Candidate>),
-    /// This one could not be reached, or could not answer.
+    /// This server was unreachable or could not handle a request.
     Failed(SocketAddr),
     /// Time has passed.
     Tick,
@@ -29,9 +29,9 @@ pub enum Input {
 /// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// There is a server now that was not there before: what this agent registered may be new to it.
+    /// A server became available. It may not have this agent's registrations yet.
     Appeared(SocketAddr),
-    /// This server is gone: nothing is to be expected from it any more.
+    /// This server failed or left, so no more responses will arrive from it.
     Gone(SocketAddr),
 }
 
@@ -39,7 +39,7 @@ pub enum Output {
 #[derive(Clone, Debug)]
 pub struct ServerList {
     seed: u64,
-    /// The first one is asked first.
+    /// The servers in the order in which they are tried.
     order: Vec<Entry>,
     rebalance_at: Option<Instant>,
 }
@@ -47,17 +47,17 @@ pub struct ServerList {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     address: SocketAddr,
-    /// Gossip hears it.
+    /// Whether gossip reports the server as alive.
     is_alive: bool,
-    /// It is a member of the cluster that most servers are members of, so it can answer.
+    /// Whether the server belongs to the same cluster as most servers, and so can handle requests.
     is_member: bool,
     has_failed: bool,
-    /// Its place in this client's order.
+    /// The server's sort key in this client's order.
     place: u64,
 }
 
 impl Entry {
-    /// Whom gossip hears comes first, of those the members of the cluster, of those whoever did not fail.
+    /// The sort key: alive servers first, then cluster members, then servers that have not failed.
     fn rank(&self) -> (bool, bool, bool, u64, SocketAddr) {
         let Entry { address, is_alive, is_member, has_failed, place } = self;
         (!is_alive, !is_member, *has_failed, *place, *address)
@@ -65,12 +65,12 @@ impl Entry {
 }
 
 impl ServerList {
-    /// A list of nobody. `seed` makes its order another one than that of other clients.
+    /// Creates an empty list. `seed` makes its order differ from that of other clients.
     pub fn new(seed: u64) -> ServerList {
         ServerList { seed, order: Vec::new(), rebalance_at: None }
     }
 
-    /// Takes in one input.
+    /// Handles one input.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         match input {
             Input::Servers(candidates) => self.replace(&candidates),
@@ -89,22 +89,22 @@ impl ServerList {
         }
     }
 
-    /// When to step again, and why.
+    /// Returns the time of the next step and the reason for it.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         self.rebalance_at.map(|at| (at, "waiting to retry the servers that failed"))
     }
 
-    /// The servers, the one to ask first in front. Those that gossip does not hear are the last resort.
+    /// Returns the servers in the order to try them. Servers that gossip does not report as alive come last.
     pub fn order(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.order.iter().map(|entry| entry.address)
     }
 
-    /// Whether gossip hears of this server.
+    /// Whether gossip reports this server as alive.
     pub fn is_alive(&self, address: SocketAddr) -> bool {
         self.order.iter().any(|entry| entry.address == address && entry.is_alive)
     }
 
-    /// How many servers gossip hears of.
+    /// Returns the number of servers that gossip reports as alive.
     pub fn alive(&self) -> usize {
         self.order.iter().filter(|entry| entry.is_alive).count()
     }
@@ -142,7 +142,8 @@ impl ServerList {
             entry.has_failed = true;
             self.rebalance_at.get_or_insert(now + REBALANCE_EVERY);
         }
-        // Where all have failed, that says nothing about any of them; whoever failed last still goes last.
+        // If every server has failed, the failures carry no information. Only the latest one is kept, so that server
+        // stays last.
         if self.order.iter().all(|entry| entry.has_failed) {
             self.order.iter_mut().for_each(|entry| entry.has_failed = entry.address == address);
         }
@@ -154,14 +155,14 @@ impl ServerList {
     }
 }
 
-/// The cluster that most of the servers say they are members of. Two in one pool are a mistake that is being mended.
+/// Returns the cluster that most servers report. Two clusters in one pool are a temporary fault.
 fn cluster_of_most(candidates: &[Candidate]) -> Option<u128> {
     let count = |cluster: u128| candidates.iter().filter(|candidate| candidate.cluster == Some(cluster)).count();
     candidates.iter().filter_map(|candidate| candidate.cluster).max_by_key(|cluster| (count(*cluster), *cluster))
 }
 
-/// A server's place in the order of the client with this seed: spread evenly, and the same whatever other servers
-/// there are (rendezvous hashing, with FNV-1a and the finalizer of SplitMix64).
+/// Returns a server's sort key for the client with this seed. Keys are evenly distributed and independent of the other
+/// servers (rendezvous hashing with FNV-1a and the SplitMix64 finalizer).
 fn place(seed: u64, id: &str) -> u64 {
     let fnv = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     mixed(id.bytes().fold(seed ^ 0xcbf2_9ce4_8422_2325, fnv))
@@ -203,14 +204,14 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_failed_is_asked_last_until_the_list_is_balanced_again() {
+    fn a_failed_server_is_tried_last_until_the_next_rebalance() {
         let mut list = ServerList::new(1);
         list.step(Instant::START, Input::Servers(three()));
         let before = order(&list);
 
         list.step(Instant::START, Input::Failed(before[0]));
         assert_eq!(order(&list), [before[1], before[2], before[0]]);
-        // News of gossip forgive nothing.
+        // A gossip update does not clear the failure.
         list.step(Instant::START, Input::Servers(three()));
         assert_eq!(order(&list), [before[1], before[2], before[0]]);
 
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn where_all_have_failed_whoever_failed_last_is_asked_last() {
+    fn if_all_servers_fail_the_latest_to_fail_is_tried_last() {
         let mut list = ServerList::new(1);
         list.step(Instant::START, Input::Servers(three()));
         let before = order(&list);
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_gossip_does_not_hear_are_the_last_resort_and_those_that_left_none() {
+    fn servers_failed_in_gossip_are_tried_last_and_departed_ones_are_removed() {
         let mut list = ServerList::new(1);
         list.step(Instant::START, Input::Servers(three()));
         let first = order(&list)[0];

@@ -13,30 +13,30 @@ use serde_json::{Map, Value, json};
 use crate::acl::record::built_in_policy;
 use msgpack::{Item, Reader};
 
-/// What Consul's servers call themselves in their catalog.
+/// The service name of Consul's servers in the catalog.
 const CONSUL: &str = "consul";
 
-/// The check by which Consul's own pool says that an agent is alive.
+/// The check that reports an agent's liveness in Consul's gossip pool.
 const MEMBER_CHECK: &str = "serfHealth";
 
-/// The ids of what every cluster has begin so.
+/// The ID prefix of built-in records.
 const BUILT_IN: &str = "00000000-0000-0000-0000-";
 
-/// A key.
+/// A KV entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Key {
-    /// Its name.
+    /// The key.
     pub key: String,
-    /// Its value.
+    /// The value.
     pub value: Vec<u8>,
-    /// Its flags.
+    /// The flags.
     pub flags: u64,
 }
 
 /// The contents of a Consul snapshot, in record order.
 #[derive(Clone, Default, PartialEq)]
 pub struct ConsulState {
-    /// Keys.
+    /// KV entries.
     pub keys: Vec<Key>,
     /// Nodes, and each of their services and checks, as registrations.
     pub registrations: Vec<Value>,
@@ -46,15 +46,15 @@ pub struct ConsulState {
     pub roles: Vec<Value>,
     /// ACL tokens, with their secrets.
     pub tokens: Vec<Value>,
-    /// Ways to log in.
+    /// ACL auth methods.
     pub auth_methods: Vec<Value>,
-    /// Who gets what by logging in.
+    /// ACL binding rules.
     pub binding_rules: Vec<Value>,
     /// Prepared queries.
     pub queries: Vec<Value>,
-    /// Configuration entries of the service mesh.
+    /// Service mesh config entries.
     pub entries: Vec<Value>,
-    /// Who may talk to whom.
+    /// Intentions.
     pub intentions: Vec<Value>,
     /// The mesh CA, if the snapshot has its private key.
     pub mesh_ca: Option<MeshCa>,
@@ -95,10 +95,10 @@ mod kind {
     pub const PEERING: [u8; 3] = [35, 38, 40];
 }
 
-/// Reads the state out of a snapshot.
+/// Parses the state in a snapshot.
 ///
 /// # Errors
-/// It is damaged, and where.
+/// The snapshot is corrupt. The message names the location.
 pub fn read(state: &[u8]) -> Result<ConsulState, String> {
     let mut reader = Reader::new(state);
     let head = reader.item().filter(|head| head.get("LastIndex").is_some());
@@ -223,7 +223,7 @@ fn key(record: &Item) -> Key {
     Key { key: record.text("Key"), value, flags: number("Flags") }
 }
 
-/// A configuration entry: its kind and the request that wrote it are packed once more.
+/// Decodes a config entry, whose kind and write request are nested in a second layer of MessagePack.
 fn entry(record: &Item) -> Option<Value> {
     let Item::Bytes(packed) = record else { return None };
     let mut reader = Reader::new(packed);
@@ -264,14 +264,15 @@ fn remove_nulls(value: &mut Value) {
     }
 }
 
-/// Whether a token has no rights of its own.
+/// Whether a token links to no policies, roles or identities.
 fn no_links(token: &Item) -> bool {
     let links = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];
     links.iter().all(|name| !matches!(token.get(name), Some(Item::List(links)) if !links.is_empty()))
 }
 
-/// A node, or one service or check of it. The servers' own service, and the checks by which their pool knew its members, say nothing
-/// of other servers. Nodes come without their ids: the agent that has the name next brings its own.
+/// Converts a node, or one of its services or checks. The `consul` service and the `serfHealth` checks are dropped,
+/// because they describe the old cluster's members. Node IDs are omitted: the next agent with that name supplies its
+/// own.
 fn registration(record: &Item) -> Option<Value> {
     let mut wanted = json!({"Node": record.text("Node"), "Address": record.text("Address")});
     for name in ["TaggedAddresses", "NodeMeta"] {
@@ -297,7 +298,8 @@ fn registration(record: &Item) -> Option<Value> {
     Some(wanted)
 }
 
-/// The fields that say something, also of those `within`; indexes say nothing elsewhere.
+/// Returns the fields with non-default values, recursing into those named in `within`. Indexes are dropped, because
+/// they have no meaning in another cluster.
 fn said(record: &Item, within: &[&str]) -> Value {
     let Item::Map(fields) = record else { return record.json() };
     let fields = fields.iter().filter(|(name, _)| !matches!(name.as_str(), "CreateIndex" | "ModifyIndex"));
@@ -315,7 +317,7 @@ fn said(record: &Item, within: &[&str]) -> Value {
     fields.filter(|(_, value)| says(value)).collect::<Map<_, _>>().into()
 }
 
-/// A record without some of its fields and its indexes.
+/// Converts a record, omitting its indexes and the `left_out` fields.
 fn without(record: &Item, left_out: &[&str]) -> Value {
     let mut record = said(record, &[]);
     if let Value::Object(fields) = &mut record {
@@ -331,7 +333,7 @@ mod tests {
     const SMALL: &[u8] = include_bytes!("../../../../tests/fuzz/seeds/consul_snapshot/small");
 
     #[test]
-    fn a_state_of_consul_is_read_whole_or_not_at_all() {
+    fn a_consul_snapshot_is_parsed_and_a_truncated_one_is_rejected() {
         let saved = read(SMALL).expect("Consul 1.8.7 has written it");
         assert_eq!(saved.keys, [Key { key: "a/b".to_owned(), value: b"hello".to_vec(), flags: 0 }]);
         assert_eq!((saved.queries.len(), saved.skipped["sessions"].len()), (1, 1));
@@ -357,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_with_rules_of_its_own_is_not_brought_without_them() {
+    fn a_legacy_token_with_inline_rules_is_skipped() {
         let text = |text: &str| Item::Bytes(text.as_bytes().to_vec());
         let fields = [("SecretID", text("s")), ("Rules", text("key \"\" { policy = \"read\" }"))];
         let mut saved = ConsulState::default();

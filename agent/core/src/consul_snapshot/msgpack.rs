@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 /// The maximum nesting depth.
 const DEPTH_MAX: usize = 64;
 
-/// A value.
+/// A MessagePack value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Item {
     /// Null.
@@ -26,7 +26,7 @@ pub enum Item {
     Bytes(Vec<u8>),
     /// A list.
     List(Vec<Item>),
-    /// Fields by their names.
+    /// A map of fields, keyed by name.
     Map(BTreeMap<String, Item>),
 }
 
@@ -61,7 +61,7 @@ impl Item {
         }
     }
 
-    /// A text field; empty when it is absent.
+    /// Returns a string field; empty if it is absent.
     pub fn text(&self, name: &str) -> String {
         match self.get(name) {
             Some(Item::Bytes(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
@@ -97,7 +97,7 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader at the beginning.
+    /// Creates a reader at the start of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
         Reader { bytes }
     }
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_is_read() {
+    fn every_value_type_is_decoded() {
         let cases: [(&[u8], Value); 16] = [
             (b"\xa1\xff", json!("/w==")),
             (b"\xcf\xff\xff\xff\xff\xff\xff\xff\xff", json!(u64::MAX)),

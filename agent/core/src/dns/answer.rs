@@ -16,10 +16,10 @@ use crate::acl::{Access, Permissions, Resource};
 use crate::state::State;
 use crate::state::tables::Node;
 
-/// How many names an answer may go through inside the domain.
+/// The maximum number of in-domain names that an answer follows.
 const CHASE_DEPTH_MAX: usize = 3;
 
-/// At most so many name servers are listed.
+/// The maximum number of name servers listed.
 const NAME_SERVERS_MAX: usize = 3;
 
 /// The inputs of an answer, other than the question.
@@ -29,55 +29,55 @@ pub struct View<'a> {
     pub state: &'a State,
     /// The operator's policy.
     pub config: &'a DnsConfig,
-    /// The data centre of the catalog.
+    /// The catalog's datacenter.
     pub datacenter: &'a str,
     /// Seconds since the Unix epoch: the serial number of the SOA record.
     pub unix_s: u32,
-    /// Decides the order of instances.
+    /// The seed for shuffling instances.
     pub seed: u64,
-    /// What recursors said about names outside the domain, lower case.
+    /// The recursors' records for names outside the domain, keyed by lowercase name.
     pub resolved: &'a BTreeMap<String, Vec<Record>>,
-    /// What may be told; `None` for everything.
+    /// The permissions that filter results; `None` allows everything.
     pub rights: Option<&'a Permissions>,
 }
 
 impl View<'_> {
-    /// Whether a node or service may be told.
+    /// Whether the client is authorized to read a node or service.
     pub(super) fn shows(&self, resource: Resource<'_>) -> bool {
         self.rights.is_none_or(|rights| rights.allows(Access::Read, resource))
     }
 }
 
-/// The extent of one lookup.
+/// The parameters and limits of one lookup.
 #[derive(Clone, Copy)]
 pub(super) struct Scope {
-    /// The type of the records.
+    /// The requested record type.
     pub kind: Kind,
     /// The number of names that were followed to get here.
     pub depth: usize,
-    /// The most records of a service that are needed.
+    /// The maximum number of service records needed.
     pub answers_max: usize,
 }
 
 /// The decision on how to handle a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Give this answer.
+    /// Respond with this answer.
     Answer(Answer),
-    /// Ask the recursors; without any, refuse.
+    /// Forward to the recursors, or refuse if there are none.
     Recurse,
-    /// An address that nobody here has: ask the recursors; without any, fail.
+    /// A reverse lookup with no local match. Forward to the recursors, or fail if there are none.
     RecurseReverse,
-    /// Ask this data centre.
+    /// Forward to another datacenter.
     Remote {
-        /// Its name.
+        /// The datacenter name.
         datacenter: String,
-        /// The answer if it is not known.
+        /// The answer to use if the datacenter is unknown.
         otherwise: Answer,
     },
 }
 
-/// Answers the question for `name` (lower case, without the final dot).
+/// Answers the question for `name`, which must be lowercase and have no trailing dot.
 pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Decision {
     answer_within(view, name, kind, SizeLimit::tcp())
 }
@@ -115,8 +115,8 @@ pub fn answer_within(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) 
     Decision::Answer(answer)
 }
 
-/// What an answer says of the main domain, it says of the second one instead if `name` is in that: resolvers take no
-/// answer that speaks for another domain.
+/// Renames records owned by the main domain to the alternate domain if `name` is in it. Resolvers reject records for a
+/// different domain.
 pub(super) fn speak_of_asked_domain(config: &DnsConfig, name: &str, answer: &mut Answer) {
     let (main, second) = (&config.domain, &config.alt_domain);
     if strip_domain(name, main).is_some() || strip_domain(name, second).is_none() {
@@ -163,17 +163,17 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
     }
 }
 
-/// Whether a question is about this data centre.
+/// Whether a question is for the local datacenter.
 pub(super) fn is_here(view: &View<'_>, datacenter: Option<&str>) -> bool {
     datacenter.is_none_or(|named| named.eq_ignore_ascii_case(view.datacenter))
 }
 
-/// A record of the name that was asked for.
+/// Returns a record owned by the queried name.
 pub(super) fn asked(ttl_s: u32, data: Data) -> Record {
     Record { owner: Owner::Question, ttl_s, data }
 }
 
-/// No such name.
+/// Returns an NXDOMAIN answer.
 pub(super) fn missing(view: &View<'_>) -> Answer {
     let mut answer = Answer::empty(Code::NxDomain);
     answer.authorities.push(soa(view));
@@ -255,7 +255,7 @@ fn node(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
     answer
 }
 
-/// A node's metadata as TXT records. RFC 1464 keeps the first `=` for itself.
+/// Returns a node's metadata as TXT records. RFC 1464 reserves the first `=` as the separator.
 pub(super) fn metadata(node: &Node, owner: &Owner, ttl_s: u32) -> impl Iterator<Item = Record> {
     node.meta.iter().map(move |(key, value)| {
         let text = if key.to_ascii_lowercase().starts_with("rfc1035-") {
@@ -271,7 +271,8 @@ pub(super) fn without_dot(name: &str) -> &str {
     name.strip_suffix('.').unwrap_or(name)
 }
 
-/// What is behind a host name that an answer points to: looked up here if it is ours, else what recursors said.
+/// Resolves a host name that an answer points to: locally if it is in a served domain, otherwise from the recursors'
+/// records.
 pub(super) fn chase(view: &View<'_>, target: &str, depth: usize, unresolved: &mut Vec<String>) -> Vec<Record> {
     let target = without_dot(target);
     let folded = target.to_ascii_lowercase();
@@ -305,7 +306,7 @@ fn note(unresolved: &mut Vec<String>, name: String) {
     }
 }
 
-/// Seen from the outer answer, the inner question is just another name.
+/// Makes the owner of a nested lookup's record explicit, since it is not the outer question's name.
 fn renamed(record: Record, asked: &str) -> Record {
     match record.owner {
         Owner::Question => Record { owner: Owner::Name(asked.to_owned()), ..record },
@@ -313,7 +314,7 @@ fn renamed(record: Record, asked: &str) -> Record {
     }
 }
 
-/// The first node with this address by name, else the first service.
+/// Answers a reverse lookup with the first node, by name, that has this address, or else the first such service.
 fn reverse(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Option<Answer> {
     let ip = ip?;
     let same = |address: &str| address.parse::<IpAddr>() == Ok(ip);

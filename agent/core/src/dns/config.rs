@@ -4,45 +4,45 @@ use std::collections::BTreeMap;
 
 use super::recursor::Recursor;
 
-/// The DNS policy. `Default` is Consul's.
+/// The DNS settings. The defaults match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsConfig {
-    /// The domain answered for, lower case, without dots at its ends.
+    /// The served domain, in lowercase, without leading or trailing dots.
     pub domain: String,
-    /// A second domain answered for; empty for none. Answers point into `domain`.
+    /// An alternate served domain; empty for none. Answers point into `domain`.
     pub alt_domain: String,
-    /// Leave out instances with warnings, too.
+    /// Whether to also exclude instances with warnings.
     pub only_passing: bool,
     /// TTL of node answers, in seconds.
     pub node_ttl_s: u32,
-    /// TTL of service answers in seconds, by service name, by prefix followed by `*`, or `*`; lower case.
+    /// TTL of service answers in seconds, keyed by lowercase service name, by a prefix followed by `*`, or by `*`.
     pub service_ttl_s: BTreeMap<String, u32>,
-    /// The most addresses in an answer; zero for no limit.
+    /// The maximum number of addresses in an answer; zero for no limit.
     pub a_record_limit: usize,
-    /// The most answers over UDP without EDNS. Never more than [`super::trim::UDP_ANSWERS_MAX`].
+    /// The maximum number of answers over UDP without EDNS. Capped at [`super::trim::UDP_ANSWERS_MAX`].
     pub udp_answer_limit: usize,
-    /// Say so in the header when answers were left out.
+    /// Whether to set the truncated flag when answers are omitted.
     pub enable_truncate: bool,
-    /// Write every name in full.
+    /// Whether to disable name compression.
     pub disable_compression: bool,
-    /// Add node metadata as TXT records to answers that were not asked for TXT.
+    /// Whether to add node metadata as TXT records when the question is not for TXT.
     pub node_meta_txt: bool,
-    /// Give the addresses that are tagged `wan`, which another data centre may want.
+    /// Whether to return the addresses tagged `wan`, for clients in another datacenter.
     pub wan_addresses: bool,
     /// Timers of the SOA record.
     pub soa: SoaConfig,
-    /// Who is asked for names outside the domains.
+    /// The upstream servers for names outside the served domains.
     pub recursors: Vec<Recursor>,
-    /// In which order recursors are asked.
+    /// The order in which recursors are queried.
     pub recursor_strategy: RecursorStrategy,
-    /// How long one recursor is waited for, in milliseconds.
+    /// The timeout for each recursor, in milliseconds.
     pub recursor_timeout_ms: u64,
 }
 
 /// The order in which recursors are queried.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecursorStrategy {
-    /// As written.
+    /// In the configured order.
     #[default]
     Sequential,
     /// Shuffled for every question.
@@ -52,13 +52,13 @@ pub enum RecursorStrategy {
 /// Timers of the SOA record, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SoaConfig {
-    /// How often secondaries look.
+    /// The refresh interval of secondary servers.
     pub refresh_s: u32,
-    /// How soon they retry.
+    /// The retry interval after a failed refresh.
     pub retry_s: u32,
-    /// When they give up.
+    /// The time after which a secondary that cannot refresh discards the zone.
     pub expire_s: u32,
-    /// How long a negative answer may be kept; the TTL of the record, too.
+    /// How long a negative answer may be cached; also the TTL of the SOA record.
     pub min_ttl_s: u32,
 }
 
@@ -85,7 +85,7 @@ impl Default for DnsConfig {
 }
 
 impl DnsConfig {
-    /// The TTL of a service's answers: its own, else that of the longest prefix, in seconds.
+    /// Returns the TTL of a service's answers in seconds: the exact match, or else the longest matching prefix.
     pub fn service_ttl_s(&self, service: &str) -> u32 {
         if self.service_ttl_s.is_empty() {
             return 0;

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! question -> name::parse -> Question -> answer::answer(View) -> Answer -> trim -> packet
-//!                              foreign or unknown reverse name -> Verdict::Recurse -> recursors
+//!                              foreign or unknown reverse name -> Decision::Recurse -> recursors
 //! ```
 
 pub mod answer;
@@ -30,5 +30,5 @@ pub use share::{Share, Shares, Unshared, shares};
 /// The largest DNS message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 65_535;
 
-/// The bytes of a header.
+/// The size of the message header, in bytes.
 pub const HEADER_BYTES: usize = 12;

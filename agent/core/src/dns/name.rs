@@ -20,27 +20,27 @@ use super::record::Kind;
 pub enum Question<'n> {
     /// A node.
     Node {
-        /// Its name.
+        /// The node name.
         name: &'n str,
-        /// The data centre, if one was named.
+        /// The datacenter, if one was named.
         datacenter: Option<&'n str>,
     },
     /// The healthy instances of a service.
     Service {
-        /// Its name.
+        /// The service name.
         name: &'n str,
-        /// Only those with this tag.
+        /// The tag to filter by.
         tag: Option<&'n str>,
-        /// Only those with a port of this name, which SRV records then contain.
+        /// The port name to filter by. SRV records then contain that port.
         port: Option<&'n str>,
-        /// The data centre, if one was named.
+        /// The datacenter, if one was named.
         datacenter: Option<&'n str>,
     },
-    /// The healthy instances that speak the mesh protocol for a service.
+    /// The healthy mesh-capable instances of a service.
     Connect {
-        /// Its name.
+        /// The service name.
         name: &'n str,
-        /// The data centre, if one was named.
+        /// The datacenter, if one was named.
         datacenter: Option<&'n str>,
     },
     /// The healthy ingress gateways of a service.
@@ -50,11 +50,11 @@ pub enum Question<'n> {
         /// The datacenter, if one was named.
         datacenter: Option<&'n str>,
     },
-    /// What a prepared query finds.
+    /// The results of a prepared query.
     Query {
-        /// Its name.
+        /// The query name.
         name: &'n str,
-        /// The data centre, if one was named.
+        /// The datacenter, if one was named.
         datacenter: Option<&'n str>,
     },
     /// The healthy instances of a service that a peer exports.
@@ -63,24 +63,24 @@ pub enum Question<'n> {
         peer: &'n str,
         /// The service.
         name: &'n str,
-        /// Only those with this tag.
+        /// The tag to filter by.
         tag: Option<&'n str>,
-        /// Whether those are wanted that speak the mesh protocol for it.
+        /// Whether to return the mesh-capable instances.
         connect: bool,
     },
-    /// An address written as a name.
+    /// An IP address encoded in the name.
     Address(IpAddr),
-    /// Written like an address, but neither 8 nor 32 digits: the name exists and has no records.
+    /// An `addr` name with neither 8 nor 32 digits. The name exists but has no records.
     NoAddress,
-    /// Which name has this address; `None` if the reversed name is not a whole address.
+    /// A reverse lookup; `None` if the reversed name is not a complete address.
     Reverse(Option<IpAddr>),
-    /// In our domain, but no form that exists.
+    /// A name in a served domain that matches no lookup form.
     Unknown,
-    /// Outside our domains.
+    /// A name outside the served domains.
     Foreign,
 }
 
-/// Reads `name`: lower case, without the final dot.
+/// Parses `name`, which must be lowercase and have no trailing dot.
 pub fn parse<'n>(name: &'n str, kind: Kind, config: &DnsConfig) -> Question<'n> {
     if let Some(reversed) = strip_domain(name, "in-addr.arpa") {
         return Question::Reverse(reversed_v4(reversed));
@@ -95,7 +95,7 @@ pub fn parse<'n>(name: &'n str, kind: Kind, config: &DnsConfig) -> Question<'n> 
     }
 }
 
-/// What stands in front of `domain`, or `None` if the name is not in it.
+/// Returns the part of `name` before `domain`, or `None` if the name is not in that domain.
 pub(super) fn strip_domain<'n>(name: &'n str, domain: &str) -> Option<&'n str> {
     if domain.is_empty() {
         return None;
@@ -105,7 +105,7 @@ pub(super) fn strip_domain<'n>(name: &'n str, domain: &str) -> Option<&'n str> {
 }
 
 fn parse_inside(inside: &str, kind: Kind) -> Question<'_> {
-    // The last label that names a form decides, so node names and tags may contain such words.
+    // The last keyword label selects the lookup type, so node names and tags may contain keywords.
     let mut end = inside.len();
     loop {
         let start = inside[..end].rfind('.').map_or(0, |dot| dot + 1);
@@ -139,7 +139,7 @@ fn with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
     with_datacenter(back, |datacenter| service(front, port, datacenter))
 }
 
-/// `dc` or, as later versions write it, `dc.dc`; or a peer's name before `peer`.
+/// Parses the location suffix: `dc`, `dc.dc` as in later versions, or a peer name followed by `peer`.
 fn with_datacenter<'n>(back: &'n str, form: impl FnOnce(Option<&'n str>) -> Question<'n>) -> Question<'n> {
     if back.is_empty() {
         return form(None);
@@ -160,7 +160,7 @@ fn node<'n>(name: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
     if name.is_empty() { Question::Unknown } else { Question::Node { name, datacenter } }
 }
 
-/// Tags say nothing there.
+/// Parses a `connect` lookup. Tags are ignored.
 fn connect<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
     let name = front.rsplit('.').next().unwrap_or_default();
     if name.is_empty() { Question::Unknown } else { Question::Connect { name, datacenter } }
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_say_what_they_ask_for() {
+    fn names_are_parsed_into_lookups() {
         let config = DnsConfig { alt_domain: "alt.example".to_owned(), ..DnsConfig::default() };
         let node = |name, datacenter| Question::Node { name, datacenter };
         let service = |name, tag, datacenter| Question::Service { name, tag, port: None, datacenter };

@@ -13,9 +13,9 @@ pub enum Kind {
     A,
     /// IPv6 addresses.
     Aaaa,
-    /// Whatever there is.
+    /// All record types.
     Any,
-    /// Ports with names.
+    /// Service ports and targets.
     Srv,
     /// Metadata.
     Txt,
@@ -25,42 +25,42 @@ pub enum Kind {
     Soa,
     /// A zone transfer, which is not served.
     Axfr,
-    /// Any other type, which no name here has.
+    /// Any other type. No name has records of such a type.
     Other,
 }
 
-/// The result in the header.
+/// The response code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     /// The name exists, with or without a record of the type.
     NoError,
     /// The name does not exist.
     NxDomain,
-    /// Could not find out.
+    /// The lookup failed.
     ServFail,
-    /// Not ours, and nobody to ask.
+    /// The name is outside the served domains, and there are no recursors.
     Refused,
     /// Not implemented.
     NotImp,
 }
 
-/// Whose record it is.
+/// The owner name of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// The name of the question, in its letter case.
+    /// The name in the question, with its original case.
     Question,
     /// Another name.
     Name(String),
 }
 
-/// A record.
+/// A resource record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Whose it is.
+    /// The owner name.
     pub owner: Owner,
-    /// How long it may be kept, in seconds.
+    /// The TTL in seconds.
     pub ttl_s: u32,
-    /// What it says.
+    /// The record data.
     pub data: Data,
 }
 
@@ -71,18 +71,18 @@ pub enum Data {
     A(Ipv4Addr),
     /// An IPv6 address.
     Aaaa(Ipv6Addr),
-    /// Another name for it.
+    /// The canonical name.
     Cname(String),
-    /// A port at a name. The priority is always one.
+    /// A service's port and target. The priority is always 1.
     Srv {
-        /// Share among instances of the same priority.
+        /// The relative weight among instances of the same priority.
         weight: u16,
         /// Port.
         port: u16,
-        /// Where.
+        /// The target host name.
         target: String,
     },
-    /// Text, at most 255 bytes each on the wire.
+    /// Text, encoded as strings of at most 255 bytes each.
     Txt(String),
     /// A name server.
     Ns(String),
@@ -97,12 +97,12 @@ pub enum Data {
         /// Refresh, retry, expire and minimum TTL in seconds.
         timers_s: [u32; 4],
     },
-    /// A name for an address.
+    /// The name for a reverse lookup.
     Ptr(String),
 }
 
 impl Data {
-    /// An address.
+    /// Returns A or AAAA data for an address.
     pub fn address(ip: IpAddr) -> Data {
         match ip {
             IpAddr::V4(ip) => Data::A(ip),
@@ -114,13 +114,13 @@ impl Data {
 /// An answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// The result.
+    /// The response code.
     pub code: Code,
-    /// Whether it comes from the catalog.
+    /// Whether the answer comes from the catalog.
     pub authoritative: bool,
-    /// Answers were left out.
+    /// Whether answers were omitted.
     pub truncated: bool,
-    /// Whether [`super::trim`] applies: answers with many instances, not those about one node.
+    /// Whether [`super::trim`] applies. It applies to service answers, but not to node answers.
     pub trims: bool,
     /// The answer section.
     pub answers: Vec<Record>,
@@ -130,7 +130,7 @@ pub struct Answer {
     pub additionals: Vec<Record>,
     /// Names outside the domain that answers point to and that only a recursor can resolve.
     pub unresolved: Vec<String>,
-    /// The prepared query that was asked, if it has found nothing here and names other data centres.
+    /// The requested prepared query, if it has no local results and has failover targets.
     pub failover: Option<Box<Query>>,
 }
 

@@ -8,25 +8,25 @@ use std::time::Duration;
 
 use crate::Instant;
 
-/// How long the addresses of a recursor that answers are used before its name is looked up again.
+/// How long a responsive recursor's addresses are used before its name is resolved again.
 const FRESH: Duration = Duration::from_secs(30);
 
-/// How soon a name is looked up again whose recursor does not answer, or has no address.
+/// The delay before resolving again the name of a recursor that is unresponsive or has no address.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The most addresses of one recursor that are used.
+/// The maximum number of addresses used per recursor.
 pub const ADDRESSES_MAX: usize = 4;
 
 /// An upstream DNS server for names outside the agent's domains.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Recursor {
-    /// At this address.
+    /// A fixed address.
     Address(SocketAddr),
-    /// At whatever address the host's resolver has for this name.
+    /// A host name, resolved by the system resolver.
     Name {
-        /// The name.
+        /// The host name.
         host: String,
-        /// Its port.
+        /// The port.
         port: u16,
     },
 }
@@ -47,8 +47,8 @@ impl fmt::Display for Recursor {
 }
 
 impl Recursor {
-    /// Whether a question for `name` (lower case, without the final dot) may be part of looking this recursor up. The
-    /// host's resolver may ask with a search domain behind the name.
+    /// Whether a question for `name` (lowercase, no trailing dot) could come from resolving this recursor's own name.
+    /// The system resolver may append a search domain.
     pub fn is_looked_up_by(&self, name: &str) -> bool {
         let Recursor::Name { host, .. } = self else { return false };
         let host = host.trim_end_matches('.').to_ascii_lowercase();
@@ -56,34 +56,34 @@ impl Recursor {
     }
 }
 
-/// Where a recursor was found.
+/// A recursor's resolved addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownAddresses {
     addresses: Vec<SocketAddr>,
     looked_up: Option<Instant>,
-    /// It did not answer, or nobody could say where it is.
+    /// Whether the recursor did not respond, or its name could not be resolved.
     in_doubt: bool,
 }
 
 impl KnownAddresses {
-    /// Its addresses, the one that answered last in front.
+    /// Returns the addresses, starting with the one that responded most recently.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Whether it is time to look it up.
+    /// Whether the name should be resolved again.
     pub fn is_due(&self, now: Instant) -> bool {
         let lasts = if self.is_reliable() { FRESH } else { RETRY };
         self.looked_up.is_none_or(|at| now >= at + lasts)
     }
 
-    /// Whether its addresses are good enough to go on with while it is looked up. There may be none that can be used.
+    /// Whether the current addresses, which may be empty, can still be used while the name is resolved again.
     pub fn is_reliable(&self) -> bool {
         self.looked_up.is_some() && !self.in_doubt
     }
 
-    /// How much of `limit` a question waits for the lookup under way: nothing where the addresses are good, and little
-    /// where the last lookup did not help. The host's resolver may hang, and others could answer.
+    /// Returns how much of `limit` a query waits for the lookup in flight: zero if the addresses are reliable, and a
+    /// fraction if the last lookup did not help. The system resolver may hang while other recursors could answer.
     pub fn lookup_timeout(&self, limit: Duration) -> Duration {
         match self.looked_up {
             None => limit,
@@ -92,7 +92,7 @@ impl KnownAddresses {
         }
     }
 
-    /// It was looked up, with this result. `None` if nobody could say: then it is where it was.
+    /// Records the result of a lookup. `None` means that it failed, and keeps the previous addresses.
     pub fn found(&mut self, now: Instant, addresses: Option<Vec<SocketAddr>>) {
         self.looked_up = Some(now);
         let Some(mut addresses) = addresses else {
@@ -107,7 +107,7 @@ impl KnownAddresses {
         self.addresses = addresses;
     }
 
-    /// It answered at this address.
+    /// Records a response from this address.
     pub fn answered(&mut self, address: SocketAddr) {
         self.in_doubt = false;
         if let Some(place) = self.addresses.iter().position(|known| *known == address) {
@@ -115,20 +115,20 @@ impl KnownAddresses {
         }
     }
 
-    /// It did not answer at any address.
+    /// Records that no address responded.
     pub fn record_no_response(&mut self) {
         self.in_doubt = true;
     }
 }
 
-/// Whether what is sent to `address` arrives at one of `listeners`, on a host with the addresses of `host`.
+/// Whether packets sent to `address` reach one of `listeners` on a host whose addresses are `host`.
 pub fn reaches_listener(address: SocketAddr, listeners: &[SocketAddr], host: &[IpAddr]) -> bool {
     let ip = address.ip().to_canonical();
-    // Sent to no address in particular, it goes to this host.
+    // Packets sent to the unspecified address reach this host.
     let is_here = || ip.is_loopback() || ip.is_unspecified() || host.contains(&ip);
     listeners.iter().filter(|listener| listener.port() == address.port()).any(|listener| match listener.ip() {
         IpAddr::V4(own) if own.is_unspecified() => ip.is_ipv4() && is_here(),
-        // It takes IPv4 as well.
+        // A dual-stack listener also accepts IPv4.
         IpAddr::V6(own) if own.is_unspecified() => is_here(),
         own => own.to_canonical() == ip || ip.is_unspecified() && own.is_loopback(),
     })
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recursor_is_looked_up_at_first_then_rarely_and_soon_when_it_is_silent() {
+    fn a_recursor_is_resolved_periodically_and_sooner_when_unresponsive() {
         let mut place = KnownAddresses::default();
         assert!(place.is_due(after(0)));
 
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_wait_for_the_first_lookup_and_not_for_long_after_one_that_failed() {
+    fn queries_wait_for_the_first_lookup_but_only_briefly_after_a_failure() {
         let limit = Duration::from_secs(8);
         let mut place = KnownAddresses::default();
         assert_eq!(place.lookup_timeout(limit), limit);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_recursor_that_is_where_it_was_stays_in_doubt_until_it_answers() {
+    fn an_unresponsive_recursor_at_the_same_address_is_unreliable_until_it_responds() {
         let mut place = KnownAddresses::default();
         place.found(after(0), Some(vec![address("10.0.0.1:53")]));
         place.record_no_response();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_can_say_changes_nothing() {
+    fn a_failed_lookup_keeps_the_previous_addresses() {
         let mut place = KnownAddresses::default();
         place.found(after(0), None);
         assert_eq!((place.addresses(), place.is_due(after(0)), place.is_due(after(1))), (&[][..], false, true));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_that_answered_last_is_asked_first() {
+    fn the_address_that_responded_last_is_tried_first() {
         let all: Vec<SocketAddr> = (1..=9).map(|last| SocketAddr::from(([10, 0, 0, last], 53))).collect();
         let mut place = KnownAddresses::default();
         place.found(after(0), Some(all.clone()));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_of_a_lookup_are_told_from_others() {
+    fn questions_for_the_recursors_own_name_are_recognized() {
         let recursor = Recursor::Name { host: "Dns.example.".to_owned(), port: 53 };
         for (name, expected) in [
             ("dns.example", true),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_lead_back_are_known() {
+    fn addresses_that_loop_back_to_a_listener_are_detected() {
         let host = ["192.0.2.1", "2001:db8::1"].map(|text| text.parse().expect("an address"));
         for (listener, to, expected) in [
             ("127.0.0.1:53", "127.0.0.1:53", true),

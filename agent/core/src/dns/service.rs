@@ -31,17 +31,17 @@ pub(super) fn of_named_port(view: &View<'_>, name: &str, tag: Option<&str>, port
     of_instances(view, instances, view.config.service_ttl_s(name), scope)
 }
 
-/// Where a service is reached through the mesh.
+/// Answers with a service's mesh-capable instances.
 pub(super) fn connect(view: &View<'_>, name: &str, scope: Scope) -> Answer {
     on_behalf_of(view, name, view.state.mesh_instances(name), scope)
 }
 
-/// Where a service is reached from outside the mesh.
+/// Answers with a service's ingress gateways.
 pub(super) fn ingress(view: &View<'_>, name: &str, scope: Scope) -> Answer {
     on_behalf_of(view, name, view.state.ingress_instances(name), scope)
 }
 
-/// The answer with the proxies or gateways of a service.
+/// Answers with the given proxies or gateways of a service.
 fn on_behalf_of(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>, scope: Scope) -> Answer {
     if !view.shows(Resource::Service(name)) {
         return missing(view);
@@ -50,7 +50,7 @@ fn on_behalf_of(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>,
     of_instances(view, visible(view, instances), view.config.service_ttl_s(name), scope)
 }
 
-/// The answer of a prepared query.
+/// Answers a prepared query.
 pub(super) fn of_query(view: &View<'_>, name: &str, scope: Scope) -> Answer {
     let Ok(Some(query)) = Query::find(view.state, name) else { return missing(view) };
     let Some(rights) = rights_of_query(view, &query.token) else { return missing(view) };
@@ -63,7 +63,8 @@ pub(super) fn of_query(view: &View<'_>, name: &str, scope: Scope) -> Answer {
     answer
 }
 
-/// Nothing is known here of a peer's services: it is asked as other data centres are for a prepared query.
+/// Answers for a peer's service. Its instances are not stored locally, so the lookup is forwarded like a prepared
+/// query's failover.
 pub(super) fn of_peer(view: &View<'_>, peer: &str, (name, tag): (&str, Option<&str>), connect: bool) -> Answer {
     let mut answer = missing(view);
     if view.shows(Resource::Service(name)) {
@@ -80,7 +81,7 @@ pub(super) fn of_peer(view: &View<'_>, peer: &str, (name, tag): (&str, Option<&s
     answer
 }
 
-/// The answer of a prepared query with what another data centre has for it; `view` is of that one.
+/// Answers a prepared query with instances from another datacenter. `view` describes that datacenter.
 #[must_use]
 pub fn remote_query_answer(view: &View<'_>, query: &Query, kind: Kind, instances: Vec<HealthInstance>) -> Answer {
     of_instances(view, visible(view, instances), ttl_s(view, query), Scope { kind, depth: 0, answers_max: usize::MAX })
@@ -90,7 +91,8 @@ fn ttl_s(view: &View<'_>, query: &Query) -> u32 {
     query.ttl_s().unwrap_or_else(|| view.config.service_ttl_s(&query.service.service))
 }
 
-/// What the token of a query may tell, whoever asks; `Some(None)` without one, `None` for one that is not known.
+/// Returns the permissions of a prepared query's token, which override the client's. `Some(None)` means that the
+/// client's own permissions apply, and `None` that the token is unknown.
 fn rights_of_query(view: &View<'_>, token: &str) -> Option<Option<Permissions>> {
     let Some(asker) = view.rights.filter(|asker| !token.is_empty() && !asker.is_intersection()) else {
         return Some(None);
@@ -124,8 +126,8 @@ fn of_instances(
     answer
 }
 
-/// The instances that may be answered, in the order of the view's seed. Only those that the caller takes are
-/// examined.
+/// Returns the eligible instances, shuffled by the view's seed. Instances are examined only as the caller consumes
+/// them.
 pub(super) fn healthy<'a>(
     view: &'a View<'_>,
     name: &str,
@@ -151,7 +153,7 @@ fn is_visible(view: &View<'_>, instance: &HealthInstance) -> bool {
     view.shows(Resource::Node(&instance.node.name)) && view.shows(Resource::Service(&instance.service.name))
 }
 
-/// An instance with the addresses that the view asks for.
+/// Returns the instance with its WAN addresses if the view requires them.
 pub(super) fn as_addressed<'a>(view: &View<'_>, instance: &'a HealthInstance) -> Cow<'a, HealthInstance> {
     if !view.config.wan_addresses {
         return Cow::Borrowed(instance);
@@ -160,7 +162,7 @@ pub(super) fn as_addressed<'a>(view: &View<'_>, instance: &'a HealthInstance) ->
     Cow::Owned(HealthInstance { node, service, checks: instance.checks.clone() })
 }
 
-/// Those of some instances that may be told, in the order of the view's seed.
+/// Returns the instances that the client may read, shuffled by the view's seed.
 fn visible(view: &View<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthInstance> {
     instances.retain(|instance| is_visible(view, instance));
     if view.config.wan_addresses {
@@ -190,7 +192,7 @@ fn addresses(
                 answer.answers.push(asked(ttl_s, Data::address(ip)));
             }
             Ok(_) => continue,
-            // A name has one alias and nothing beside it, so it is only given when there are no addresses.
+            // A CNAME must be the only record of its name, so it is returned only if there are no addresses.
             Err(_) => {
                 alias.get_or_insert_with(|| address.to_owned());
                 continue;
@@ -204,12 +206,12 @@ fn addresses(
         answer.answers.push(asked(ttl_s, Data::Cname(without_dot(host).to_owned())));
         let behind = chase(view, host, depth, &mut answer.unresolved);
         answer.answers.extend(behind.into_iter().map(|record| Record { ttl_s, ..record }));
-        // Whoever follows the chain needs it in front, wherever a recursor put it.
+        // Clients need the CNAME chain first, whatever order the recursor used.
         answer.answers.sort_by_key(|record| !matches!(record.data, Data::Cname(_)));
     }
 }
 
-/// Whether a question of this kind gets this address. That TXT does is Consul's habit.
+/// Whether this address is returned for a question of this kind. As in Consul, TXT questions return addresses.
 pub(super) fn gives(kind: Kind, ip: IpAddr) -> bool {
     match kind {
         Kind::A => ip.is_ipv4(),
@@ -240,7 +242,7 @@ fn ports(
     }
 }
 
-/// The port of an instance, and what is known of the name it is at.
+/// Returns an instance's SRV record and the additional records for its target.
 pub(super) fn port(
     view: &View<'_>,
     instance: &HealthInstance,
@@ -268,7 +270,7 @@ pub(super) fn port(
     (asked(ttl_s, Data::Srv { weight, port: service.port, target }), behind)
 }
 
-/// An address as a name: its digits in hexadecimal.
+/// Returns the `addr` name that encodes an IP address in hexadecimal.
 fn address_name(view: &View<'_>, ip: IpAddr) -> String {
     let digits = match ip {
         IpAddr::V4(ip) => format!("{:08x}", ip.to_bits()),

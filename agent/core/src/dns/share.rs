@@ -17,13 +17,13 @@ use super::service::{as_addressed, gives, is_answered, port};
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Index, ServiceName, fold};
 
-/// The most shares of one answer.
+/// The maximum number of shares in one answer.
 const SHARES_MAX: usize = 128;
 
 /// A service answer that has no shares until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unshared {
-    /// The folded name of the service.
+    /// The lowercase service name.
     pub service: ServiceName,
     /// The index of the service.
     pub index: Index,
@@ -32,31 +32,31 @@ pub struct Unshared {
 /// The cacheable parts of an answer, valid until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// The folded name of the service.
+    /// The lowercase service name.
     pub service: ServiceName,
-    /// What [`crate::state::tables::State::service_index`] says of it as long as this holds.
+    /// The service's [`crate::state::tables::State::service_index`]. The shares are valid until it changes.
     pub index: Index,
-    /// One for each instance that has a record of the type.
+    /// One share for each instance that has a record of the requested type.
     pub list: Vec<Share>,
-    /// The answer without them.
+    /// The base answer, to which the shares are added.
     pub without: Answer,
-    /// The most records in the answer section; zero for no limit.
+    /// The maximum number of records in the answer section; zero for no limit.
     pub answers_max: usize,
 }
 
 /// The records that one instance adds to an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// Its record.
+    /// The record for the answer section.
     pub answer: Record,
-    /// Additional records; the first is about the name that the record points to.
+    /// The additional records. The first is for the answer record's target.
     pub behind: Vec<Record>,
-    /// Of shares with the same number a client sees only the first.
+    /// The deduplication key. A client sees only the first of the shares that have the same key.
     pub same: usize,
 }
 
-/// The shares of the question for `asked_name` (lower case, without the final dot); `None` unless it asks for the
-/// addresses or ports of a registered service.
+/// Returns the shares for `asked_name` (lowercase, no trailing dot); `None` unless this is an A, AAAA or SRV question
+/// for a registered service.
 pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Shares, Unshared>> {
     let Question::Service { name, tag, port: None, datacenter } = parse(asked_name, kind, view.config) else {
         return None;

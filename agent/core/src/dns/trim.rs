@@ -9,26 +9,26 @@ use std::collections::BTreeMap;
 use super::config::DnsConfig;
 use super::record::{Answer, Data, Owner, Record};
 
-/// However high `udp_answer_limit` is, no more answers go over UDP without EDNS.
+/// The cap on `udp_answer_limit`, the number of answers sent over UDP without EDNS.
 pub const UDP_ANSWERS_MAX: usize = 8;
 
 /// The largest UDP packet without EDNS, in bytes (RFC 1035).
 pub const UDP_BYTES: usize = 512;
 
-/// Pointer, type, class, TTL and length: no record takes fewer bytes.
+/// The minimum record size: a name pointer, type, class, TTL and length.
 pub const RECORD_BYTES_MIN: usize = 12;
 
 /// The client's response size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SizeLimit {
-    /// The largest packet, in bytes.
+    /// The maximum packet size in bytes.
     pub bytes_max: usize,
-    /// The most answers.
+    /// The maximum number of answers.
     pub answers_max: usize,
 }
 
 impl SizeLimit {
-    /// What a question over UDP leaves: `edns_bytes` is the payload size of its OPT record.
+    /// Returns the limit for a UDP query. `edns_bytes` is the payload size in its OPT record.
     pub fn udp(config: &DnsConfig, edns_bytes: Option<u16>) -> SizeLimit {
         let bytes_max = edns_bytes.map_or(UDP_BYTES, |bytes| usize::from(bytes).max(UDP_BYTES));
         // A datagram holds less than 64 KiB.
@@ -38,19 +38,19 @@ impl SizeLimit {
         SizeLimit { bytes_max, answers_max }
     }
 
-    /// The most answer records that can fit.
+    /// Returns the maximum number of answer records that can fit.
     pub fn records_max(self) -> usize {
         self.answers_max.min(self.bytes_max / RECORD_BYTES_MIN)
     }
 
-    /// What a question over TCP leaves.
+    /// Returns the limit for a TCP query.
     pub fn tcp() -> SizeLimit {
         SizeLimit { bytes_max: usize::from(u16::MAX), answers_max: usize::MAX }
     }
 }
 
-/// Leaves out what does not fit. `measure` is the size of the encoded packet in bytes; it is asked at most once for
-/// an answer that fits, and logarithmically often otherwise.
+/// Drops the records that do not fit. `measure` returns the encoded packet size in bytes. It is called at most once for
+/// an answer that fits, and O(log n) times otherwise.
 pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measure: impl FnMut(&Answer) -> usize) {
     if !answer.trims {
         return;
@@ -58,13 +58,13 @@ pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measur
     let had = answer.answers.len();
     let aliases = answer.answers.iter().take_while(|record| matches!(record.data, Data::Cname(_))).count();
     let allowed = had.min(room.answers_max.saturating_add(aliases));
-    // No record takes less than its fixed part, so what is surely too much is never encoded.
+    // Every record has a minimum size, so records that cannot possibly fit are never encoded.
     let mut count = allowed.min(room.bytes_max / RECORD_BYTES_MIN);
     if count < had {
         *answer = cut(answer, count);
     }
     if count > 1 && measure(answer) > room.bytes_max {
-        // At least one answer stays, whatever its size.
+        // At least one answer is kept, regardless of its size.
         let (mut fits, mut too_many) = (1, count);
         while fits + 1 < too_many {
             let middle = fits.midpoint(too_many);
@@ -80,9 +80,9 @@ pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measur
     answer.truncated = config.enable_truncate && count < had || aliases > 0 && count < allowed;
 }
 
-/// The first `count` answers with what they point to.
+/// Returns the first `count` answers and the additional records that they refer to.
 fn cut(answer: &Answer, count: usize) -> Answer {
-    // Recursors may write a name in other letters than the alias that points to it.
+    // A recursor may return a name in a different case than the CNAME that points to it.
     let mut behind: BTreeMap<String, &Record> = BTreeMap::new();
     for record in &answer.additionals {
         if let Owner::Name(name) = &record.owner {
@@ -92,7 +92,7 @@ fn cut(answer: &Answer, count: usize) -> Answer {
     let answers = answer.answers[..count].to_vec();
     let mut additionals = Vec::new();
     for mut record in &answer.answers[..count] {
-        // Taking what was pointed to out of the map ends every chain.
+        // Each target is removed from the map, so even a cyclic chain terminates.
         while let Some(next) = target(record).and_then(|name| behind.remove(&name.to_ascii_lowercase())) {
             additionals.push(next.clone());
             record = next;
@@ -134,14 +134,14 @@ mod tests {
         Record { owner: Owner::Name(owner.to_owned()), ttl_s: 0, data: Data::A([10, 0, 0, last].into()) }
     }
 
-    /// A service at an outside name, with three aliases up to its four addresses.
+    /// A service with an external name: a chain of 3 CNAMEs followed by 4 addresses.
     fn chain() -> Answer {
         let aliases = [alias("web", "a"), alias("a", "b"), alias("b", "c")];
         let answers = aliases.into_iter().chain((1..=4).map(|last| address("c", last))).collect();
         Answer { trims: true, answers, ..Answer::empty(Code::NoError) }
     }
 
-    /// How many answers stay, and whether the client is told, when every record takes [`SIZE_BYTES`].
+    /// Returns the number of answers kept and the truncated flag, if every record takes [`SIZE_BYTES`].
     fn trimmed(mut answer: Answer, room: SizeLimit, enable_truncate: bool) -> (usize, bool) {
         let config = DnsConfig { enable_truncate, ..DnsConfig::default() };
         trim(&mut answer, room, &config, |answer| SIZE_BYTES * answer.answers.len());
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_on_answers_counts_what_is_at_the_end_of_a_chain_of_aliases() {
+    fn the_answer_limit_does_not_count_leading_cnames() {
         let room = |answers_max| SizeLimit { bytes_max: UDP_BYTES, answers_max };
         for (answers_max, told, expected) in
             [(1, false, (4, false)), (3, false, (6, false)), (3, true, (6, true)), (4, true, (7, false))]
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_of_aliases_that_is_cut_by_size_is_said_to_be_cut() {
+    fn a_cname_chain_trimmed_by_size_sets_the_truncated_flag() {
         for (fitting, expected) in [(7, (7, false)), (5, (5, true)), (2, (2, true))] {
             let room = SizeLimit { bytes_max: SIZE_BYTES * fitting, answers_max: usize::MAX };
             assert_eq!(trimmed(chain(), room, false), expected, "{fitting}");
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_answer_points_to_is_found_in_other_letters() {
+    fn additional_records_are_matched_case_insensitively() {
         let srv = Data::Srv { weight: 1, port: 80, target: "www.News.test".to_owned() };
         let answers = vec![Record { owner: Owner::Question, ttl_s: 0, data: srv }; 2];
         let additionals = vec![alias("www.news.test", "edge.CDN.test"), address("Edge.cdn.test", 1)];

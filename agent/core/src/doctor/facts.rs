@@ -28,13 +28,13 @@ pub struct Facts {
     pub certificates: Vec<Certificate>,
     /// Whether HTTPS or encrypted DNS is enabled without a usable certificate.
     pub lacks_https_certificate: bool,
-    /// How far ACLs protect the API.
+    /// The extent to which ACLs protect the API.
     pub acl: AclState,
     /// Whether RPC peers are authenticated with TLS.
     pub verifies_rpc: bool,
     /// The file systems that the agent writes to.
     pub disks: Vec<Result<Disk, Failure>>,
-    /// The resources that are short.
+    /// The resources that are running low.
     pub shortages: Vec<Shortage>,
     /// The state of scheduled backups, if they are configured.
     pub backup: Option<Backup>,
@@ -69,7 +69,7 @@ pub struct ConfigSummary {
     pub has_remote_scripts: bool,
     /// Whether HTTPS or encrypted DNS is enabled.
     pub has_tls_port: bool,
-    /// Whether the certificate of those ports comes from a file.
+    /// Whether the certificate for HTTPS and encrypted DNS comes from a file.
     pub has_https_file: bool,
     /// The data directory and the backup directory.
     pub directories: Vec<PathBuf>,
@@ -128,10 +128,10 @@ pub struct Federation {
     pub pending_devices: usize,
 }
 
-/// Something that does not work.
+/// A failed component and the cause.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// Its name or address.
+    /// The component's name or address.
     pub subject: String,
     /// The reported cause.
     pub cause: String,
@@ -166,27 +166,27 @@ pub enum DataFault {
 pub struct Certificate {
     /// Its role, such as `HTTPS certificate`.
     pub name: &'static str,
-    /// The end of its validity.
+    /// The expiration time.
     pub until_ms: UnixMs,
-    /// Where its replacement comes from.
+    /// How the certificate is replaced.
     pub source: CertificateSource,
 }
 
-/// Where the replacement of a certificate comes from.
+/// How a certificate is replaced.
 #[derive(Clone, Copy, Debug)]
 pub enum CertificateSource {
     /// The operator replaces a file.
     File,
     /// The agent renews it halfway through its lifetime.
     BuiltInCa {
-        /// The length of its validity, including the backdating.
+        /// The validity period, including the backdating.
         validity_ms: u64,
     },
     /// The operator rotates the root of the mesh CA.
     MeshCa,
 }
 
-/// How far ACLs protect the API.
+/// The extent to which ACLs protect the API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AclState {
     /// `acl.enabled` is off.

@@ -29,26 +29,26 @@ use schema::Shape;
 /// The longest filter accepted, in bytes.
 pub const TEXT_BYTES_MAX: usize = 16 * 1024;
 
-/// How deep parentheses and `not` may nest.
+/// The maximum nesting depth of parentheses and `not`.
 pub const DEPTH_MAX: usize = 64;
 
 /// The largest compiled regular expression, in bytes.
 pub const REGEX_BYTES_MAX: usize = 1 << 20;
 
-/// Why a filter was refused. `Display` gives Consul's text.
+/// The reason a filter was rejected. `Display` gives Consul's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Failed to create boolean expression evaluator: {0}")]
 pub enum FilterError {
-    /// The text is no expression.
+    /// The string is not a valid expression.
     Malformed(String),
-    /// It is one, and does not fit the records: what most of Consul's endpoints say before they look at any, and
-    /// `/v1/agent/checks` when it looks at the first.
+    /// The expression does not match the record schema. Most of Consul's endpoints report this before they examine any
+    /// record, but `/v1/agent/checks` reports it at the first record.
     SchemaMismatch(String),
 }
 
 /// A record that can be filtered.
 pub trait Selectable {
-    /// What the selector `path` names in this record. The path is one the record's [`Family`] has.
+    /// Returns the value of the selector `path`, which must be valid for the record's [`Family`].
     fn select(&self, path: &[String]) -> Value<'_>;
 }
 
@@ -71,7 +71,7 @@ pub enum Value<'a> {
     AddressMap(&'a BTreeMap<String, ServiceAddress>),
     /// A list of records, of which only the length matters.
     Count(usize),
-    /// The same selector on each record of a list: any of them may match.
+    /// A selector's values for each record in a list. The filter passes if any of them matches.
     Each(Vec<Value<'a>>),
     /// A field that is not set: empty, zero or false.
     Unset,
@@ -85,7 +85,7 @@ impl<'a> From<&'a str> for Value<'a> {
     }
 }
 
-/// A filter that was checked against a family of records. The default matches everything.
+/// A filter validated against a record family. The default matches everything.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
     root: Option<Test>,
@@ -111,11 +111,11 @@ enum Operand {
 }
 
 impl Filter {
-    /// Reads `text` and checks it against `family`. An empty text matches everything.
+    /// Parses `text` and validates it against `family`. An empty string matches everything.
     ///
     /// # Errors
-    /// The text does not parse, names a selector the family does not have, uses an operator or a value that does not
-    /// fit the selector, or is larger than the limits of this module. The text of the error is Consul's.
+    /// The expression is malformed, uses a selector that the family lacks, uses an operator or value that the selector
+    /// does not support, or exceeds this module's limits. The error message matches Consul's.
     pub fn compile(family: Family, text: &str) -> Result<Filter, FilterError> {
         if text.is_empty() {
             return Ok(Filter { root: None });
@@ -130,7 +130,7 @@ impl Filter {
             .map_err(FilterError::SchemaMismatch)
     }
 
-    /// Whether there is nothing to check.
+    /// Whether the filter has no expression.
     pub fn is_empty(&self) -> bool {
         self.root.is_none()
     }
@@ -140,7 +140,7 @@ impl Filter {
         self.root.iter().flat_map(Test::fields).collect()
     }
 
-    /// Whether `record`, of the family the filter was compiled for, passes.
+    /// Whether `record` passes the filter. It must belong to the family that the filter was compiled for.
     pub fn matches(&self, record: &dyn Selectable) -> bool {
         self.root.as_ref().is_none_or(|test| test.passes(record))
     }

@@ -19,7 +19,7 @@ use agent_compat::go::unquote;
 
 use super::DEPTH_MAX;
 
-/// What a text says.
+/// A parsed expression.
 #[derive(Debug, PartialEq)]
 pub(super) enum Expression {
     Not(Box<Expression>),
@@ -37,7 +37,7 @@ pub(super) struct Match {
     pub value: String,
 }
 
-/// How a comparison compares. `contains` is `in` with the sides swapped.
+/// A comparison operator. `contains` is `in` with the operands swapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operator {
     Equal,
@@ -51,7 +51,7 @@ pub(super) enum Operator {
 }
 
 impl Operator {
-    /// Consul's name for it in error texts.
+    /// Returns the operator's name in Consul's error messages.
     pub(super) fn name(self) -> &'static str {
         match self {
             Operator::Equal => "Equal",
@@ -65,7 +65,7 @@ impl Operator {
         }
     }
 
-    /// Consul's answer when a map lacks the key. That `matches` then passes is its behaviour, not an oversight here.
+    /// Returns Consul's result for a missing map key. `matches` passes, deliberately, because it does in Consul.
     pub(super) fn holds_for_missing_key(self) -> bool {
         match self {
             Operator::Equal | Operator::In | Operator::IsNotEmpty => false,
@@ -74,10 +74,10 @@ impl Operator {
     }
 }
 
-/// Reads a whole text.
+/// Parses a complete expression.
 ///
 /// # Errors
-/// Consul's description of what is wrong and where.
+/// A syntax error and its position, worded as in Consul.
 pub(super) fn parse(text: &str) -> Result<Expression, String> {
     let mut parser = Parser { text, furthest: 0, expected: BTreeSet::new(), errors: Vec::new(), depth: 0 };
     let start = parser.optional_space(0);
@@ -95,10 +95,10 @@ const SPACE: &str = r"[ \t\r\n]";
 
 struct Parser<'t> {
     text: &'t str,
-    /// The position furthest right where a terminal did not match, and those terminals.
+    /// The furthest position at which a terminal failed to match. `expected` holds those terminals.
     furthest: usize,
     expected: BTreeSet<&'static str>,
-    /// What rules refused by themselves. They stand even if another branch would match.
+    /// Errors raised explicitly by rules. They are reported even if another branch matches.
     errors: Vec<String>,
     depth: usize,
 }
@@ -122,7 +122,7 @@ impl Parser<'_> {
         self.joined(at, r#""and""#, Self::not, Expression::All)
     }
 
-    /// One or more of what `rule` reads, with `word` between them.
+    /// Parses one or more matches of `rule`, separated by `word`.
     fn joined(
         &mut self,
         at: usize,
@@ -141,7 +141,7 @@ impl Parser<'_> {
     }
 
     fn not(&mut self, start: usize) -> Found<Expression> {
-        // Several `not` in a row are a loop, so that the stack does not depend on the text.
+        // Consecutive `not`s are parsed in a loop, so that stack depth does not depend on the input.
         let mut at = start;
         let mut starts = vec![start];
         while let Some(after) = self.literal(at, r#""not""#).and_then(|at| self.space(at)) {
@@ -152,7 +152,7 @@ impl Parser<'_> {
                 return None;
             }
         }
-        // `not` may also be a selector: give the words back one by one.
+        // `not` may also be a selector, so backtrack one word at a time.
         while let Some(start) = starts.pop() {
             if let Some((mut expression, after)) = self.group(start) {
                 for _ in &starts {
@@ -200,7 +200,7 @@ impl Parser<'_> {
         Some((matching(path, operator, value), end))
     }
 
-    /// An operator between a selector and a value.
+    /// Parses an operator between a selector and a value.
     fn infix(&mut self, at: usize) -> Found<Operator> {
         for (literal, operator) in [(r#""==""#, Operator::Equal), (r#""!=""#, Operator::NotEqual)] {
             let spaced = self.optional_space(at);
@@ -221,7 +221,7 @@ impl Parser<'_> {
         None
     }
 
-    /// An operator that needs no value.
+    /// Parses an operator that takes no value.
     fn suffix(&mut self, at: usize) -> Found<Operator> {
         if let Some(after) = self.words(at, &[r#""is""#, r#""empty""#], false) {
             return Some((Operator::IsEmpty, after));
@@ -229,7 +229,7 @@ impl Parser<'_> {
         self.words(at, &[r#""is""#, r#""not""#, r#""empty""#], false).map(|after| (Operator::IsNotEmpty, after))
     }
 
-    /// An operator between a value and a selector.
+    /// Parses an operator between a value and a selector.
     fn membership(&mut self, at: usize) -> Found<Operator> {
         if let Some(after) = self.words(at, &[r#""in""#], true) {
             return Some((Operator::In, after));
@@ -237,7 +237,7 @@ impl Parser<'_> {
         self.words(at, &[r#""not""#, r#""in""#], true).map(|after| (Operator::NotIn, after))
     }
 
-    /// Words with space before each, and after the last one if `trailing`.
+    /// Matches keywords with whitespace before each, and after the last one if `trailing`.
     fn words(&mut self, at: usize, words: &[&'static str], trailing: bool) -> Option<usize> {
         let mut at = at;
         for word in words {
@@ -310,7 +310,7 @@ impl Parser<'_> {
             }
             end = after;
         }
-        // A number ends where something else may begin, else it was no number.
+        // A number must be followed by whitespace, `)` or the end of the input.
         if self.space(end).is_none() && !self.end(end) && self.literal(end, r#"")""#).is_none() {
             self.refuse(end, Some("number"), "Invalid number literal");
             return None;
@@ -328,7 +328,7 @@ impl Parser<'_> {
             return None;
         };
         let end = open + length + 1;
-        // A bad escape is refused, but the literal still ends where it ends.
+        // An invalid escape is an error, but parsing continues after the closing quote.
         let value = unquote(&self.text[at..end]).unwrap_or_else(|| {
             self.refuse(at, Some("string"), "invalid syntax");
             String::new()
@@ -411,7 +411,7 @@ impl Parser<'_> {
         format!("{}: no match found, expected: {shown}", self.position(self.furthest))
     }
 
-    /// `line:column (offset)`. Columns count characters; a line feed is column zero of the line it begins.
+    /// Formats `line:column (offset)`. Columns count characters; a line feed is column 0 of the line that it starts.
     fn position(&self, at: usize) -> String {
         let through = self.text[at..].chars().next().map_or(at, |c| at + c.len_utf8());
         let seen = &self.text[..through];

@@ -17,31 +17,31 @@ use crate::state::tables::{Check, Node, Service, ServiceAddress, Weights};
 pub struct NodeRow<'a> {
     /// The node.
     pub node: &'a Node,
-    /// The data centre of the catalog.
+    /// The catalog's datacenter.
     pub datacenter: &'a str,
 }
 
 /// An instance as `/v1/catalog/service/:name` lists it.
 #[derive(Clone, Copy, Debug)]
 pub struct InstanceRow<'a> {
-    /// Where it runs.
+    /// The instance's node.
     pub node: &'a Node,
     /// The instance.
     pub service: &'a Service,
-    /// The data centre of the catalog.
+    /// The catalog's datacenter.
     pub datacenter: &'a str,
 }
 
 /// An instance with its health as `/v1/health/service/:name` lists it.
 #[derive(Clone, Copy, Debug)]
 pub struct HealthRow<'a> {
-    /// Where it runs.
+    /// The instance's node.
     pub node: &'a Node,
     /// The instance.
     pub service: &'a Service,
-    /// The checks that decide its health.
+    /// The checks that determine the instance's health.
     pub checks: &'a [Arc<Check>],
-    /// The data centre of the catalog.
+    /// The catalog's datacenter.
     pub datacenter: &'a str,
 }
 
@@ -177,7 +177,7 @@ fn ports<'a>(service: &Service, rest: &[String]) -> Value<'a> {
     select_json(&serde_json::json!(service.listeners().ports), rest)
 }
 
-/// `Proxy` is kept as the client wrote it, so it is read when somebody asks.
+/// `Proxy` is stored as the client sent it, so it is parsed on demand.
 fn proxy<'a>(service: &Service, rest: &[String]) -> Value<'a> {
     if service.proxy_json.is_empty() {
         return unset(rest);
@@ -200,7 +200,7 @@ fn select_json<'a>(json: &Json, path: &[String]) -> Value<'a> {
     }
 }
 
-/// Nothing was set there: an absent list has no elements that could match.
+/// Returns the value of an unset field. An absent list has no elements that could match.
 fn unset<'a>(path: &[String]) -> Value<'a> {
     let inside_list = matches!(path, [.., list, _] if list == "Upstreams" || list == "Paths");
     if inside_list || path.first().is_some_and(|head| head == "Upstreams" && path.len() > 1) {

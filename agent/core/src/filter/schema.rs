@@ -62,17 +62,17 @@ pub(super) enum Shape {
     Strings,
     Map(&'static Shape),
     Record(&'static [(&'static str, &'static Shape)]),
-    /// A list of records: a selector goes into each of them.
+    /// A list of records. A selector applies to each of them.
     Records(&'static Shape),
     /// JSON of any type, with any fields.
     Untyped,
 }
 
 impl Shape {
-    /// The type of what `path` names.
+    /// Returns the type of the selector `path`.
     ///
     /// # Errors
-    /// The length of the shortest start of `path` that names nothing.
+    /// The length of the shortest invalid prefix of `path`.
     pub(super) fn resolve(&self, path: &[String]) -> Result<&Shape, usize> {
         let Some((head, rest)) = path.split_first() else { return Ok(self) };
         let found = match self {

@@ -1,4 +1,4 @@
-//! The filter language against what Consul answered.
+//! Tests the filter language against responses recorded from Consul.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::*;
 use crate::state::tables::{Check, Node, Service, Status, Weights};
 
 #[test]
-fn answers_are_those_recorded_from_consul() {
+fn results_match_those_recorded_from_consul() {
     let world = World::new();
     let mut family = Family::Instances;
     let mut lines = include_str!("recorded.txt").lines().filter(|line| !line.starts_with('#'));
@@ -47,7 +47,7 @@ fn a_regular_expression_that_does_not_compile_is_refused() {
 }
 
 #[test]
-fn what_comes_from_outside_is_bounded() {
+fn length_depth_and_regex_size_are_bounded() {
     for text in [
         "x".repeat(TEXT_BYTES_MAX + 1),
         "(".repeat(5_000) + "Name == x" + &")".repeat(5_000),
@@ -60,13 +60,13 @@ fn what_comes_from_outside_is_bounded() {
 }
 
 #[test]
-fn a_long_chain_is_read_in_a_loop() {
+fn a_long_and_chain_is_parsed_without_recursion() {
     let text = vec!["Name == x"; 1_000].join(" and ");
     assert!(Filter::compile(Family::Checks, &text).is_ok());
 }
 
 #[test]
-fn proxy_settings_are_read_from_what_the_client_sent() {
+fn proxy_selectors_read_the_raw_json_that_the_client_sent() {
     let service = Service {
         proxy_json: r#"{"destination_service_name":"db","LocalServicePort":7,"Upstreams":[{"DestinationName":"u1"},
             {"DestinationName":"u2","LocalBindPort":6}],"Expose":{"Checks":true},"mode":"direct",
@@ -96,7 +96,7 @@ fn proxy_settings_are_read_from_what_the_client_sent() {
 }
 
 #[test]
-fn fields_of_nodes_services_and_checks_are_found() {
+fn node_service_and_check_fields_are_selectable() {
     let world = World::new();
     let node = NodeRow { node: &world.nodes[0], datacenter: "dc1" };
     for text in [
@@ -122,12 +122,12 @@ fn fields_of_nodes_services_and_checks_are_found() {
 
 proptest! {
     #[test]
-    fn no_text_panics(text in "\\PC{0,60}") {
+    fn arbitrary_input_never_panics(text in "\\PC{0,60}") {
         let _ = World::new().answer(Family::Health, &text);
     }
 
     #[test]
-    fn nothing_made_of_its_words_panics(words in prop::collection::vec(
+    fn arbitrary_token_sequences_never_panic(words in prop::collection::vec(
         prop::sample::select(vec![
             " ", "(", ")", "not", "and", "or", "in", "is", "empty", "contains", "matches", "==", "!=", ".", "[", "]", "\"", "`",
             "\\", "\n", "0", "5", "-", "x", "é", "Node", "Service", "Checks", "Status", "Tags", "Meta", "Port", "ServiceTags",
@@ -191,7 +191,7 @@ impl World {
         }
     }
 
-    /// The answer in the notation of `recorded.txt`.
+    /// Returns the result in the format of `recorded.txt`.
     fn answer(&self, family: Family, text: &str) -> String {
         let filter = match Filter::compile(family, text) {
             Ok(filter) => filter,

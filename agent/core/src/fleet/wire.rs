@@ -78,13 +78,13 @@ pub enum Verdict {
     Accepted(Box<Welcome>),
     /// An operator must approve the site. The hub closes the connection after the decision.
     Pending,
-    /// This server has no leader. Another one may.
+    /// This server has no leader. Another server may have one.
     Unavailable,
-    /// The site may not connect.
+    /// The site is not authorized to connect.
     Rejected(Rejection),
 }
 
-/// What an accepted site learns about its hub.
+/// The hub's details, sent to an accepted site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// The accepting server.
@@ -171,7 +171,7 @@ pub struct RuleSet {
 }
 
 impl RuleSet {
-    /// Allows only what `rules` grant.
+    /// Creates a rule set that denies everything that `rules` do not grant.
     pub fn only(rules: Vec<Rule>) -> RuleSet {
         RuleSet { rules, default: DefaultPolicy::Deny }
     }

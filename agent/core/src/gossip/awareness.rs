@@ -12,7 +12,7 @@ pub(super) struct Awareness {
 }
 
 impl Awareness {
-    /// Healthy, and never worse than `max - 1`.
+    /// Starts healthy. The score never exceeds `max - 1`.
     pub(super) fn new(max: u32) -> Awareness {
         Awareness { score: 0, worst: max.saturating_sub(1) }
     }
@@ -29,7 +29,7 @@ impl Awareness {
         self.score = self.score.saturating_add(by).min(self.worst);
     }
 
-    /// A time, made longer by ill health.
+    /// Scales a duration by the health score.
     pub(super) fn scale(self, time: Duration) -> Duration {
         time * (self.score + 1)
     }
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ill_health_is_bounded_and_heals() {
+    fn the_health_score_is_bounded_and_recovers() {
         let mut awareness = Awareness::new(8);
         awareness.worsen(20);
         assert_eq!(awareness.scale(Duration::from_secs(1)), Duration::from_secs(8));

@@ -17,39 +17,39 @@ use super::timers::Timer;
 use super::wire::{Message, Request, Snapshot};
 use crate::Instant;
 
-/// The most claims looked into at a time.
+/// The maximum number of claims being checked at a time.
 const CLAIMS_MAX: usize = 64;
 
-/// The most streams that wait for what comes of one claim.
+/// The maximum number of streams that wait for the outcome of one claim.
 const WAITING_MAX: usize = 8;
 
-/// How many datagrams ask a holder, one each [`Timing::probe_timeout`](super::Timing::probe_timeout).
+/// The number of UDP pings sent to a holder, one per [`Timing::probe_timeout`](super::Timing::probe_timeout).
 pub(super) const ASKED_MAX: u32 = 4;
 
-/// Somebody claims what a living member has.
+/// A claim to the name or node ID of a live member.
 #[derive(Debug)]
 pub(super) struct Claim {
-    /// The name of who has it.
+    /// The current holder's name.
     holder: Arc<str>,
-    /// Who claims it, as it was said last.
+    /// The claimant's latest profile.
     claimant: Arc<Profile>,
     incarnation: u64,
-    /// Whether others are to hear of the claimant from us.
+    /// Whether to broadcast the claimant if its claim succeeds.
     spreads: bool,
-    /// Claimants that wait for an answer.
+    /// The claimant's sync requests that await a response.
     waiting: Vec<(RequestId, Snapshot)>,
     asked: u32,
-    /// A datagram was answered.
+    /// Whether a UDP ping was acknowledged.
     is_answered: bool,
-    /// The stream came to nothing.
+    /// Whether the TCP ping failed.
     is_stream_over: bool,
 }
 
-/// All claims, by the number of the question.
+/// The pending claims, keyed by probe sequence number.
 pub(super) type Claims = BTreeMap<u32, Claim>;
 
 impl Gossip {
-    /// Who has what this member claims, if it can be asked whether it is still there.
+    /// Returns the member that holds the claimed name or ID, if it can be probed.
     fn holder_of(&self, conflict: &Conflict, claimant: &Profile) -> Option<Slot> {
         let holder = match conflict {
             Conflict::Name { .. } => self.table.find(&claimant.name),
@@ -59,7 +59,8 @@ impl Gossip {
         holder.filter(|slot| self.table.get(*slot).is_some_and(|entry| !self.is_me(&entry.profile.name)))
     }
 
-    /// Asks the holder, when a rumour says that somebody else has its name or id. Says whether it does.
+    /// Probes the holder when a broadcast claims its name or ID for another member. Returns whether a probe is in
+    /// flight.
     pub(super) fn look_into_rumour(
         &mut self,
         now: Instant,
@@ -75,8 +76,8 @@ impl Gossip {
         true
     }
 
-    /// Asks the holder, when somebody who claims its name or id wants an exchange. Gives back what it said when it is to
-    /// be answered at once.
+    /// Probes the holder when a member that claims its name or ID requests a state sync. Returns the claimant's
+    /// snapshot if the request must be answered immediately.
     pub(super) fn look_into_request(
         &mut self,
         now: Instant,
@@ -99,8 +100,8 @@ impl Gossip {
         }
     }
 
-    /// The question to the holder, which is asked now if it is not under way. `None` when there is nobody to ask, or another
-    /// one claims the same.
+    /// Starts a probe of the holder unless one is in flight, and returns its sequence number. Returns `None` if the
+    /// holder cannot be probed, or if a different claimant is already pending.
     fn look_into(
         &mut self,
         now: Instant,
@@ -144,7 +145,7 @@ impl Gossip {
         Some(seq)
     }
 
-    /// Asks once more whether the holder is there, or settles the claim when it had time enough to say so.
+    /// Pings the holder again, or settles the claim if the holder has had enough time to respond.
     pub(super) fn ask_holder(&mut self, now: Instant, seq: u32) {
         let Some(claim) = self.claims.get_mut(&seq) else { return };
         if claim.asked >= ASKED_MAX || (claim.is_stream_over && claim.asked > 0) {
@@ -159,17 +160,17 @@ impl Gossip {
         self.timers.set(Timer::Claim(seq), now + self.config.timing.probe_timeout);
     }
 
-    /// A datagram was answered; says whether it was one to a holder. Who answers it is not certain: the claimant does, where
-    /// its host still has the old address, too.
+    /// Handles a UDP ack and returns whether it belongs to a claim. The ack is not conclusive: the claimant sends it if
+    /// its host still has the old address.
     pub(super) fn hear_holder_ack(&mut self, seq: u32) -> bool {
         let claim = self.claims.get_mut(&seq);
         claim.map(|claim| claim.is_answered = true).is_some()
     }
 
-    /// The stream to a holder was answered, with how its agent calls its present life.
+    /// Handles the holder's TCP ack, which carries the responding agent's current profile revision.
     pub(super) fn hear_holder(&mut self, now: Instant, seq: u32, messages: &[Vec<u8>]) {
         let Some(claim) = self.claims.get(&seq) else { return };
-        // The same disk in the same life: its host has both addresses.
+        // If the node ID and revision are the claimant's, one agent has both addresses.
         let has_moved = self.table.holder(claim.claimant.id).is_some_and(|entry| entry.profile.name == claim.holder);
         let is_its_life = |message: &[u8]| {
             matches!(Message::decode(message), Some(Message::Alive { name, revision, .. })
@@ -179,7 +180,7 @@ impl Gossip {
         self.settle_claim(now, seq, !is_claimant);
     }
 
-    /// The stream to a holder came to nothing. A datagram may still be answered.
+    /// Records that the TCP ping to a holder failed. A UDP ack may still arrive.
     pub(super) fn holder_stream_over(&mut self, seq: u32) {
         if let Some(claim) = self.claims.get_mut(&seq) {
             claim.is_stream_over = true;
@@ -210,8 +211,8 @@ impl Gossip {
         }
     }
 
-    /// Nobody is where this member was: whoever claims its name or id may have it. Where the claimant outbids what is known of
-    /// the name nobody is called dead, for others would take that for the claimant.
+    /// Marks an unreachable holder as missing, so that the claimant can take its name or ID. If the claimant supersedes
+    /// the entry under the same name, no `Dead` message is sent, because other members would apply it to the claimant.
     fn give_up_holder(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, claimant: &Profile) {
         let Some(entry) = self.table.find(name).and_then(|slot| self.table.get_mut(slot)) else { return };
         entry.is_missing = true;
@@ -223,19 +224,19 @@ impl Gossip {
         }
     }
 
-    /// We stood still, and did not hear what was answered meanwhile.
+    /// Restarts the ping count after a local stall, during which acks may have been missed.
     pub(super) fn excuse_holders(&mut self) {
         self.claims.values_mut().for_each(|claim| claim.asked = 0);
     }
 
-    /// Lets go of whoever waits, since we leave.
+    /// Closes the waiting streams, because this member is leaving.
     pub(super) fn drop_claims(&mut self) {
         let waiting = std::mem::take(&mut self.claims).into_values().flat_map(|claim| claim.waiting);
         self.outputs.extend(waiting.map(|(request, _)| Output::Close { request }));
     }
 
-    /// A member that comes back under another name ends its life under the old one: its id is one disk's, and nobody else can
-    /// be at its address.
+    /// Retires the old name of a member that returns under a new one. A node ID belongs to one data directory, and no
+    /// other member can be at the same address.
     pub(super) fn end_former_name(&mut self, now: Instant, profile: &Profile) {
         let Some(former) = self.table.holder(profile.id) else { return };
         let (name, incarnation) = (Arc::clone(&former.profile.name), former.incarnation);
@@ -254,7 +255,7 @@ impl Gossip {
         }
     }
 
-    /// Whether this is what somebody remembers of a member that has another name since.
+    /// Whether this is a stale profile of a member that has since been renamed.
     pub(super) fn is_former_name(&self, profile: &Profile) -> bool {
         self.table.holder(profile.id).is_some_and(|holder| {
             holder.profile.name != profile.name

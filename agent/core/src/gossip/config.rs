@@ -12,57 +12,57 @@ use agent_compat::cidr::Cidr;
 use super::keyring::KeyRing;
 use super::member::{NodeId, Tags};
 
-/// The size of the largest datagram sent, in bytes, everything included.
+/// The maximum size of an outbound datagram in bytes, including the envelope.
 pub const DATAGRAM_BYTES_MAX: usize = 1400;
 
-/// The longest label of a pool, in bytes.
+/// The maximum length of a pool label, in bytes.
 pub const LABEL_BYTES_MAX: usize = 64;
 
-/// The largest user event (name, payload and filters together) in bytes, unless configured.
+/// The default size limit of a user event (name, payload and filters together), in bytes.
 pub const EVENT_BYTES_DEFAULT: usize = 512;
 
-/// The largest limit of a user event that still fits a datagram beside everything else.
+/// The highest configurable user event size limit at which an event still fits in a datagram.
 pub const EVENT_BYTES_LIMIT: usize = 1000;
 
-/// How long failed and left members are remembered, unless configured: 72 hours, as Consul documents.
+/// The default retention of failed and left members: 72 hours, as Consul documents.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
 
-/// Everything [`Gossip`](super::Gossip) needs at start.
+/// The startup configuration of [`Gossip`](super::Gossip).
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Our node name: unique in the pool.
+    /// The local node name, which is unique in the pool.
     pub name: Arc<str>,
-    /// Our node id.
+    /// The local node ID.
     pub id: NodeId,
-    /// The address others reach us at, by datagram and by stream.
+    /// The advertised address, for both datagrams and streams.
     pub address: SocketAddr,
-    /// What we say about ourselves.
+    /// The local member's tags.
     pub tags: Tags,
-    /// Where our incarnation starts: the wall clock in milliseconds, so that a restarted agent outbids what the
-    /// pool remembers of it. A clock that went back costs one refutation.
+    /// The initial incarnation: the wall clock in milliseconds, so that a restarted agent supersedes its old entry in
+    /// the pool. If the clock moved backward, the cost is one refutation.
     pub incarnation: u64,
-    /// The pool: packets with another label are refused. At most [`LABEL_BYTES_MAX`] bytes. For example `lan.dc1`.
+    /// The pool label, such as `lan.dc1`. Packets with another label are rejected. At most [`LABEL_BYTES_MAX`] bytes.
     pub label: String,
-    /// How fast the pool runs.
+    /// The protocol intervals and timeouts.
     pub timing: Timing,
-    /// Networks members may come from; empty lets everyone in.
+    /// The networks that members may come from; empty allows all.
     pub allowed: Vec<Cidr>,
-    /// The keys; empty sends and accepts plain packets.
+    /// The gossip keys. If there are none, packets are sent and accepted unencrypted.
     pub keys: KeyRing,
-    /// Refuses packets that are not encrypted while there are keys. Off only while encryption is rolled out.
+    /// Whether to reject unencrypted packets if there are keys. Off only while encryption is rolled out.
     pub verify_incoming: bool,
-    /// Encrypts what is sent while there are keys. Off only while encryption is rolled out.
+    /// Whether to encrypt outbound packets if there are keys. Off only while encryption is rolled out.
     pub verify_outgoing: bool,
-    /// How long a failed member is remembered and tried again.
+    /// How long a failed member is retained and retried.
     pub reconnect_timeout: Duration,
-    /// How long a member that left is remembered.
+    /// How long a member that left is retained.
     pub tombstone_timeout: Duration,
     /// The largest user event in bytes; at most [`EVENT_BYTES_LIMIT`].
     pub event_bytes_max: usize,
 }
 
 impl Config {
-    /// A member of an open LAN pool with Consul's defaults.
+    /// Returns the configuration for an unencrypted, unrestricted LAN pool with Consul's defaults.
     pub fn lan(name: &str, id: NodeId, address: SocketAddr, label: &str) -> Config {
         Config {
             name: name.into(),
@@ -82,44 +82,44 @@ impl Config {
         }
     }
 
-    /// Whether a member or a sender may have this address.
+    /// Whether a member's or sender's address is in the allowed networks.
     pub fn allows(&self, address: IpAddr) -> bool {
         self.allowed.is_empty() || self.allowed.iter().any(|network| network.contains(address))
     }
 }
 
-/// How fast a pool runs.
+/// The intervals and timeouts of a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Time between two probes.
     pub probe_interval: Duration,
-    /// How long a probe waits before others and a stream are asked to help.
+    /// How long a probe waits before it falls back to indirect probes and a stream.
     pub probe_timeout: Duration,
-    /// How many others are asked to probe for us.
+    /// The number of members asked to probe indirectly.
     pub indirect_probes: usize,
-    /// Times the base suspicion time.
+    /// The multiplier of the base suspicion timeout.
     pub suspicion_mult: u32,
-    /// A suspicion nobody confirms lasts this many times the shortest one.
+    /// The ratio of an unconfirmed suspicion's timeout to the minimum timeout.
     pub suspicion_max_mult: u32,
-    /// Times the logarithm of the pool: how often a rumour is passed on.
+    /// The multiplier of the pool size's logarithm that gives the number of retransmissions of a broadcast.
     pub retransmit_mult: u32,
-    /// Time between two rounds of gossip while there are rumours.
+    /// Time between two gossip rounds while broadcasts are queued.
     pub gossip_interval: Duration,
-    /// How many members hear of a round.
+    /// The number of members contacted per round.
     pub gossip_nodes: usize,
-    /// How long a failed member is still told the rumours, so that it can object.
+    /// How long a failed member still receives gossip, so that it can refute its failure.
     pub gossip_to_dead: Duration,
-    /// Time between two full exchanges in a small pool.
+    /// Time between two full state syncs in a small pool.
     pub exchange_interval: Duration,
-    /// How long a stream may take.
+    /// The timeout of a stream.
     pub stream_timeout: Duration,
-    /// The worst local health: timeouts grow up to this many times.
+    /// The maximum factor by which poor local health extends timeouts.
     pub awareness_max: u32,
     /// Time between two attempts to reach a failed member.
     pub reconnect_interval: Duration,
-    /// How long a failed member's name is refused to another node id.
+    /// How long a failed member's name is reserved for its node ID.
     pub reclaim_after: Duration,
-    /// How long the pool is given to hear that we leave.
+    /// How long to wait for a leave to propagate.
     pub leave_timeout: Duration,
 }
 
@@ -162,21 +162,22 @@ impl Timing {
         self.probe_interval.mul_f64(f64::from(self.suspicion_mult) * scale)
     }
 
-    /// The time a suspicion nobody confirms takes.
+    /// The timeout of an unconfirmed suspicion.
     pub fn suspicion_max(&self, members: usize) -> Duration {
         self.suspicion_min(members) * self.suspicion_max_mult
     }
 
-    /// How many confirmations bring a suspicion down to its shortest; none are expected in a tiny pool.
+    /// The number of confirmations that reduce a suspicion to its minimum timeout; zero in a tiny pool.
     pub fn confirmations(&self, members: usize) -> u32 {
         let wanted = self.suspicion_mult.saturating_sub(2);
         if members.saturating_sub(2) < wanted as usize { 0 } else { wanted }
     }
 
-    /// How often a rumour is passed on by each member of a pool of `members`.
+    /// The number of times that each member retransmits a broadcast in a pool of size `members`.
     ///
-    /// More often than memberlist does in a pool so small that a round reaches all others: there they hear it that many
-    /// times each, not all together. Few pass it on, and none of them is left out when packets are lost.
+    /// This is higher than memberlist's count if the pool is so small that one round reaches every member. The count
+    /// then applies per recipient rather than in total, so that packet loss leaves no member out even though few relay
+    /// the broadcast.
     pub fn retransmissions(&self, members: usize) -> u32 {
         let digits = ((members + 1) as f64).log10().ceil() as u32;
         let others = members.saturating_sub(1);
@@ -184,7 +185,7 @@ impl Timing {
         self.retransmit_mult * digits.max(listeners)
     }
 
-    /// The time between two full exchanges in a pool of `members`: longer in large pools.
+    /// The time between two full state syncs in a pool of size `members`. It is longer in large pools.
     pub fn exchange_every(&self, members: usize) -> Duration {
         const UNSCALED: f64 = 32.0;
         let doublings = ((members.max(1) as f64) / UNSCALED).log2().ceil().max(0.0);
@@ -197,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn published_suspicion_times() {
+    fn suspicion_timeouts_match_the_published_values() {
         let seconds = |members| {
             let (min, max) = (Timing::LAN.suspicion_min(members), Timing::LAN.suspicion_max(members));
             (min.as_secs_f64().round() as u64, max.as_secs_f64().round() as u64)
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn published_counts() {
+    fn scaled_counts_and_intervals_match_the_published_values() {
         assert_eq!([5, 8, 9, 99, 100, 1000].map(|members| Timing::LAN.retransmissions(members)), [4, 4, 4, 8, 12, 16]);
         assert_eq!([1, 3, 4, 100].map(|members| Timing::LAN.confirmations(members)), [0, 0, 2, 2]);
         let every = [32, 33, 64, 65, 1000].map(|members| Timing::LAN.exchange_every(members).as_secs());
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tiny_pool_hears_everything_four_times_each() {
+    fn a_tiny_pool_retransmits_four_times_per_recipient() {
         assert_eq!([1, 2, 3, 4].map(|members| Timing::LAN.retransmissions(members)), [4, 4, 8, 12]);
     }
 }

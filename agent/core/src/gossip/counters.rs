@@ -1,6 +1,6 @@
 //! Gossip counters. The agent reads them when metrics are requested.
 
-/// How often things happened since the start. Every number only grows.
+/// Monotonic event counts since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Datagrams received.
@@ -11,48 +11,48 @@ pub struct Counters {
     pub bytes_in: u64,
     /// Bytes of datagrams sent.
     pub bytes_out: u64,
-    /// Streams others opened.
+    /// Inbound streams.
     pub streams_in: u64,
-    /// Streams we opened.
+    /// Outbound streams.
     pub streams_out: u64,
-    /// Streams we opened that were not answered.
+    /// Outbound streams that got no response.
     pub streams_failed: u64,
-    /// Packets refused: another pool's label.
+    /// Packets rejected for having another pool's label.
     pub refused_label: u64,
-    /// Packets refused: another version of the protocol.
+    /// Packets rejected for using another protocol version.
     pub refused_version: u64,
-    /// Packets refused: no key opens them.
+    /// Packets rejected because no key decrypts them.
     pub refused_key: u64,
-    /// Packets refused: plain, while encryption is on.
+    /// Unencrypted packets rejected while encryption is on.
     pub refused_plain: u64,
-    /// Packets and members refused: from outside the allowed networks.
+    /// Packets and members rejected for being outside the allowed networks.
     pub refused_network: u64,
-    /// Packets refused: truncated, or no packets at all.
+    /// Packets rejected as truncated or malformed.
     pub malformed: u64,
-    /// Messages skipped: of a kind or size this version does not know.
+    /// Messages skipped because this version does not support their kind or size.
     pub messages_skipped: u64,
-    /// Members refused: the name is taken.
+    /// Members rejected because the name is taken.
     pub name_conflicts: u64,
-    /// Members refused: the node id is taken.
+    /// Members rejected because the node ID is taken.
     pub id_conflicts: u64,
-    /// Members refused: the pool is full.
+    /// Members rejected because the pool is full.
     pub pool_full: u64,
     /// Probes started.
     pub probes: u64,
-    /// Probes nobody answered.
+    /// Probes that got no ack.
     pub probes_failed: u64,
-    /// Probes that only a stream answered.
+    /// Probes acknowledged only over a stream.
     pub probes_by_stream: u64,
-    /// Suspicions, ours and those we heard of.
+    /// Suspicions, whether raised locally or received.
     pub suspicions: u64,
     /// Members that failed.
     pub failures: u64,
-    /// Suspicions of ourselves that we objected to.
+    /// Suspicions of the local member that it refuted.
     pub refutations: u64,
-    /// Full exchanges begun by us.
+    /// Full state syncs initiated locally.
     pub exchanges: u64,
-    /// User events heard.
+    /// User events received.
     pub events: u64,
-    /// Rumours given up because there were too many.
+    /// Broadcasts dropped because the queue was full.
     pub rumours_dropped: u64,
 }

@@ -21,19 +21,19 @@ const VERSION: u8 = 1;
 const PLAIN: u8 = 0;
 const SEALED: u8 = 1;
 
-/// Bytes before the label.
+/// The size of the fixed header before the label.
 const FIXED_BYTES: usize = 4;
 
-/// Bytes of a frame's header: the length of its body, big-endian.
+/// The size of a frame header, which is the body length in big-endian order.
 pub const FRAME_HEADER_BYTES: usize = 4;
 
-/// The longest frame read as an answer, in bytes: about thirty thousand members.
+/// The maximum size of a response frame in bytes, enough for about 30,000 members.
 pub const ANSWER_BYTES_MAX: usize = 32 << 20;
 
-/// The length of the body a frame's header announces.
+/// Returns the body length in a frame header.
 ///
 /// # Errors
-/// When that is more than `bytes_max`: the stream is to be closed.
+/// The length exceeds `bytes_max`. The caller must close the stream.
 pub fn frame_length(header: [u8; FRAME_HEADER_BYTES], bytes_max: usize) -> Result<usize, String> {
     let length = u32::from_be_bytes(header) as usize;
     if length <= bytes_max {
@@ -43,25 +43,25 @@ pub fn frame_length(header: [u8; FRAME_HEADER_BYTES], bytes_max: usize) -> Resul
     }
 }
 
-/// Why a packet was not opened.
+/// The reason a packet was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
-    /// It is none, or truncated.
+    /// The packet is malformed or truncated.
     #[error("could not decode the peer's response")]
     Malformed,
-    /// It is of another version.
+    /// The packet uses another protocol version.
     #[error("the peer uses unsupported gossip protocol version {0}")]
     OtherVersion(u8),
-    /// It is of another pool.
+    /// The packet belongs to another pool.
     #[error("the peer belongs to another gossip pool: {0}")]
     OtherPool(String),
-    /// It is plain and must not be.
+    /// The packet is unencrypted, but encryption is required.
     #[error("Encryption is configured but remote state is not encrypted")]
     NotEncrypted,
-    /// No key opens it.
+    /// No key decrypts the packet.
     #[error("No installed keys could decrypt the message")]
     NotAuthentic,
-    /// It is sealed, and we have no keys.
+    /// The packet is encrypted, but no keys are installed.
     #[error("Remote state is encrypted and encryption is not configured")]
     NoKeys,
 }
@@ -81,19 +81,19 @@ impl Envelope {
         Envelope { label: label[..end].to_owned(), ring, verify_incoming, verify_outgoing }
     }
 
-    /// Bytes a packet is longer than its body.
+    /// Returns the number of bytes that the envelope adds to a body.
     pub(super) fn overhead(&self) -> usize {
         FIXED_BYTES + self.label.len() + if self.seals() { SEAL_BYTES } else { 0 }
     }
 
-    /// A packet with this body.
+    /// Wraps `body` in a packet.
     pub(super) fn seal(&self, body: &[u8], rng: &mut impl Rng) -> Vec<u8> {
         let mut packet = Vec::with_capacity(self.overhead() + body.len());
         self.seal_into(&mut packet, body, rng);
         packet
     }
 
-    /// A frame with this body, its header included.
+    /// Wraps `body` in a frame, including the length prefix.
     pub(super) fn frame(&self, body: &[u8], rng: &mut impl Rng) -> Vec<u8> {
         let length = u32::try_from(self.overhead() + body.len()).expect("a pool's state is far below 4 GiB");
         let mut frame = length.to_be_bytes().to_vec();
@@ -101,7 +101,7 @@ impl Envelope {
         frame
     }
 
-    /// The body of a packet.
+    /// Validates a packet and returns its body, decrypted if necessary.
     pub(super) fn open<'a>(&self, packet: &'a [u8]) -> Result<Cow<'a, [u8]>, Refusal> {
         let (fixed, rest) = packet.split_first_chunk::<FIXED_BYTES>().ok_or(Refusal::Malformed)?;
         let [magic, version, flags, label_length] = *fixed;
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn who_opens_what() {
+    fn packets_are_accepted_only_with_a_matching_label_and_encryption() {
         let rolling_in = Envelope::new("lan.dc1", ring(1), false, false);
         let rolling_out = Envelope::new("lan.dc1", ring(1), false, true);
         let cases = [
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_of_a_sealed_packet_is_noticed() {
+    fn every_flipped_bit_of_a_sealed_packet_is_detected() {
         let envelope = sealed("lan", 1);
         let packet = envelope.seal(b"hello", &mut rng());
         for bit in 0..packet.len() * 8 {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_says_how_long_it_is() {
+    fn a_frame_header_contains_the_body_length() {
         let envelope = sealed("lan", 1);
         let frame = envelope.frame(b"hello", &mut rng());
         let (header, body) = frame.split_first_chunk::<FRAME_HEADER_BYTES>().unwrap();
@@ -227,7 +227,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn anything_may_arrive(bytes in prop::collection::vec(any::<u8>(), 0..200), is_sealed in any::<bool>()) {
+        fn arbitrary_packets_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), is_sealed in any::<bool>()) {
             let envelope = if is_sealed { sealed("l", 1) } else { plain("l") };
             let _ = envelope.open(&bytes);
             let shaped = [&[MAGIC, VERSION, u8::from(is_sealed), 1, b'l'], &bytes[..]].concat();

@@ -20,33 +20,33 @@ use super::timers::Timer;
 use super::wire::{KnownState, MemberRecord, Message, Request, Snapshot, StreamResponse};
 use crate::Instant;
 
-/// The most addresses tried by one join.
+/// The maximum number of addresses tried by one join.
 const JOIN_ADDRESSES_MAX: usize = 64;
 
-/// The most joins under way.
+/// The maximum number of joins in flight.
 const JOINS_MAX: usize = 64;
 
-/// The latest user events told in an exchange.
+/// The number of recent user events included in a state sync.
 const EVENTS_TOLD: usize = 32;
 
-/// What a stream we opened is for.
+/// The purpose of an outbound stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StreamUse {
-    /// The first exchange with a pool, for this join.
+    /// The initial state sync of a join.
     Join(Ticket, SocketAddr),
-    /// A periodic exchange, or one with a failed member.
+    /// A periodic state sync, or one with a failed member.
     Exchange(SocketAddr),
-    /// A probe, with its number.
+    /// A probe, with its sequence number.
     Ping(u32),
-    /// What a suspected member has to say, for as long as it is waited for.
+    /// A request for a suspected member's refutation, with its timeout.
     Refutation(Duration),
-    /// A question to whoever has a name or id that somebody claims, with its number.
+    /// A probe of the holder of a contested name or ID, with its sequence number.
     Holder(u32),
-    /// Messages that must arrive; the answer does not matter.
+    /// Reliable delivery of messages. The response is ignored.
     Deliver,
 }
 
-/// A join that is under way.
+/// A join in flight.
 #[derive(Debug, Default)]
 pub(super) struct Join {
     waiting: usize,
@@ -61,7 +61,7 @@ impl Gossip {
         for (number, address) in addresses.into_iter().enumerate() {
             let is_too_many = number >= JOIN_ADDRESSES_MAX || self.joins.len() >= JOINS_MAX;
             if address == self.config.address {
-                // Consul counts its own address as reached, so the same list can be given to everybody.
+                // Consul counts its own address as contacted, so all agents can share one join list.
                 join.contacted += 1;
             } else if is_too_many {
                 join.failures.push((
@@ -92,7 +92,7 @@ impl Gossip {
         }
     }
 
-    /// The periodic exchange with somebody.
+    /// Starts the periodic state sync with a random live member.
     pub(super) fn exchange(&mut self, now: Instant) {
         let living = self.table.choose(1, &mut self.rng, |_, entry| entry.is_living());
         let Some(to) = living.first().and_then(|slot| self.address_of(*slot)) else { return };
@@ -108,8 +108,8 @@ impl Gossip {
         }
     }
 
-    /// Tries to reach a failed member: more likely the more have failed, so that the pool as a whole tries about
-    /// one failed member an interval for each that failed.
+    /// Tries to reach a failed member. The probability grows with the number of failed members, so that the whole pool
+    /// makes about one attempt per failed member per interval.
     pub(super) fn reconnect(&mut self, now: Instant) {
         let failed = self.table.others().filter(|(_, entry)| entry.state == State::Failed).count();
         if failed == 0 {
@@ -125,7 +125,7 @@ impl Gossip {
         self.timers.set(Timer::Reconnect, now + self.config.timing.reconnect_interval);
     }
 
-    /// Somebody opened a stream.
+    /// Handles a request on an inbound stream.
     pub(super) fn receive_request(&mut self, now: Instant, request: RequestId, from: SocketAddr, bytes: &[u8]) {
         self.counters.streams_in += 1;
         let answer = match self.read_request(from, bytes) {
@@ -133,7 +133,8 @@ impl Gossip {
             Ok(Request::Ping { target, source: _, messages }) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
                 self.is_me(&target).then(|| {
-                    // Whoever suspects us of what we refuted long ago learns it here, though it is no rumour any more.
+                    // A sender that holds an old suspicion gets the refutation here, even after it has left the
+                    // broadcast queue.
                     let mut messages: Vec<Vec<u8>> = self.objection().iter().map(Message::encode).collect();
                     messages.extend(self.queue.peek(STREAM_RUMOURS_MAX));
                     StreamResponse::Ack { messages }
@@ -151,7 +152,7 @@ impl Gossip {
         }
     }
 
-    /// Somebody opened a stream for nothing.
+    /// Handles an inbound stream that carried no complete frame.
     pub(super) fn receive_broken(&mut self, from: SocketAddr) {
         self.counters.streams_in += 1;
         if self.admits(from) {
@@ -159,7 +160,7 @@ impl Gossip {
         }
     }
 
-    /// What somebody asks; else the answer to what makes no sense or is none of ours, if it gets one.
+    /// Decodes a request. If it is malformed or rejected, the error holds the response to send, if any.
     fn read_request(&mut self, from: SocketAddr, bytes: &[u8]) -> Result<Request, Option<StreamResponse>> {
         if !self.admits(from) {
             return Err(None);
@@ -167,7 +168,7 @@ impl Gossip {
         let body = match self.envelope.open(bytes) {
             Ok(body) => body.into_owned(),
             Err(refusal) => {
-                // An answer under our own label tells an honest stranger what is wrong, and a dishonest one nothing.
+                // A response in our own envelope helps a misconfigured peer, and reveals nothing to an attacker.
                 let reason = refusal.to_string();
                 self.refuse(from, refusal);
                 return Err(Some(StreamResponse::Refused(reason)));
@@ -179,7 +180,7 @@ impl Gossip {
         })
     }
 
-    /// Answers somebody's exchange; later, when it claims what another member has.
+    /// Responds to a state sync. The response is delayed if the sender claims another member's name or ID.
     pub(super) fn answer_exchange(&mut self, now: Instant, request: RequestId, theirs: Snapshot) {
         if self.is_own_join(&theirs) {
             return self.answer(request, &StreamResponse::Exchange(theirs));
@@ -190,7 +191,7 @@ impl Gossip {
             }
             return;
         }
-        // First what they say: a member that was given up objects at once, and its objection goes back with the answer.
+        // Merge first, so that if the peer considers this member failed, the refutation is part of the response.
         self.merge(now, theirs, true);
         let answer = StreamResponse::Exchange(self.snapshot(now, false));
         self.answer(request, &answer);
@@ -205,7 +206,7 @@ impl Gossip {
         theirs.join && !self.joins.is_empty() && theirs.sender == me.name && theirs.members.iter().any(is_me)
     }
 
-    /// What the sender claims that a living member has.
+    /// Returns the conflict between the sender and a live member, if any.
     pub(super) fn conflict_of_sender(&mut self, now: Instant, theirs: &Snapshot) -> Option<Conflict> {
         let sender = &theirs.members.iter().find(|known| known.profile.name == theirs.sender)?.profile;
         if self.is_me(&sender.name) {
@@ -215,7 +216,7 @@ impl Gossip {
         self.conflict(now, sender)
     }
 
-    /// Who claims the name or id of a living member is told so, in Consul's words, and nothing it says is taken in.
+    /// Rejects a conflicting sender with Consul's error message. Its state is not merged.
     pub(super) fn refuse_sender(&mut self, request: RequestId, theirs: &Snapshot, conflict: Conflict) {
         let Some(sender) = theirs.members.iter().find(|known| known.profile.name == theirs.sender) else { return };
         let (name, id, address) = (&sender.profile.name, sender.profile.id, sender.profile.address);
@@ -229,7 +230,7 @@ impl Gossip {
         self.answer(request, &StreamResponse::Refused(reason));
     }
 
-    /// A stream we opened was answered.
+    /// Handles the response on an outbound stream.
     pub(super) fn receive_answer(&mut self, now: Instant, stream: StreamId, bytes: &[u8]) {
         let Some(stream_use) = self.streams.remove(&stream) else { return };
         let answer = match self.envelope.open(bytes) {
@@ -242,7 +243,8 @@ impl Gossip {
             }
             (Ok(StreamResponse::Exchange(theirs)), StreamUse::Join(ticket, _)) => {
                 self.events.skip_until(theirs.event_time);
-                // To somebody who was alone all is news, and to nobody else. Who brings others tells them.
+                // The merged state is new only to this side of the join, so it is rebroadcast only if this member
+                // already had peers.
                 let brings_others = self.table.living() > 1;
                 self.merge(now, theirs, brings_others);
                 self.join_reached(now, ticket);
@@ -270,20 +272,20 @@ impl Gossip {
         }
     }
 
-    /// A stream we opened came to nothing.
+    /// Handles the failure of an outbound stream.
     pub(super) fn stream_failed(&mut self, stream: StreamId, reason: &str) {
         let Some(stream_use) = self.streams.remove(&stream) else { return };
         self.counters.streams_failed += 1;
         match stream_use {
             StreamUse::Join(ticket, address) => self.join_failed(ticket, address, reason.to_owned()),
-            // The next exchange is with somebody else. That a failed member does not answer is no news.
+            // The next sync picks another member, so there is no retry. A failed member is not expected to respond.
             StreamUse::Exchange(address) => {
                 if self.table.others().any(|(_, entry)| entry.profile.address == address && entry.is_living()) {
                     self.note_once(Note::ExchangeFailed { address, reason: reason.to_owned() });
                 }
             }
             StreamUse::Holder(seq) => self.holder_stream_over(seq),
-            // A probe is judged by its own timer, and so is a suspicion.
+            // Probes and suspicions have their own timers.
             StreamUse::Ping(_) | StreamUse::Refutation(_) | StreamUse::Deliver => {}
         }
     }
@@ -300,7 +302,7 @@ impl Gossip {
     }
 
     fn join_reached(&mut self, now: Instant, ticket: Ticket) {
-        // Everybody there is to hear of us, and that we want to be there in spite of any earlier leaving.
+        // Announce this member to the pool, with a join intent that overrides any earlier leave.
         self.spread_alive(now, ME, true);
         let (name, time) = (self.my_name(), self.clock.tick());
         self.table.me_mut().time = time;
@@ -339,7 +341,7 @@ impl Gossip {
         self.open_stream(to, StreamUse::Exchange(to), &request);
     }
 
-    /// Everything we know.
+    /// Returns the full local state.
     fn snapshot(&self, now: Instant, join: bool) -> Snapshot {
         let events = self.events.recent().rev().take(EVENTS_TOLD).map(|event| (**event).clone());
         let events = if join { Vec::new() } else { events.collect() };
@@ -348,14 +350,14 @@ impl Gossip {
         Snapshot { join, sender: self.my_name(), time, event_time, members, events }
     }
 
-    /// Takes in what somebody else knows, and passes it on if it `spreads`.
+    /// Merges a peer's state, and rebroadcasts the changes if `spreads` is set.
     fn merge(&mut self, now: Instant, theirs: Snapshot, spreads: bool) {
         self.clock.witness(theirs.time);
         let sender = theirs.sender;
         for known in theirs.members {
             self.merge_one(now, known, &sender, spreads);
         }
-        // Oldest first, as they were fired.
+        // Deliver the oldest event first, in the order they were fired.
         theirs.events.into_iter().rev().for_each(|event| self.hear_user_event(now, event));
     }
 
@@ -376,7 +378,7 @@ impl Gossip {
             KnownState::Alive | KnownState::Suspect | KnownState::Leaving => {}
         }
         if !is_known && self.was_pruned(now, &name, time) {
-            // Whoever is alive says so itself; this is the memory of somebody who missed that it was forgotten.
+            // This is a stale record from a peer that missed the prune. A live member would announce itself.
             return;
         }
         let revision = profile.revision;

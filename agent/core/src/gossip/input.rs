@@ -11,7 +11,7 @@ use super::keyring::{Key, KeyRing};
 use super::member::{Member, Tags};
 use super::user_event::{BoundedEvent, UserEvent};
 
-/// A stream we open. Numbers are not used twice.
+/// Identifies an outbound stream. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u64);
 
@@ -19,7 +19,7 @@ pub struct StreamId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// A command that is answered later, numbered by the loop; the answer carries the number.
+/// Identifies an asynchronous command. Assigned by the driver and echoed in the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
@@ -28,64 +28,64 @@ pub struct Ticket(pub u64);
 pub enum Input {
     /// A datagram arrived.
     Datagram {
-        /// Who sent it, by the socket.
+        /// The sender's socket address.
         from: SocketAddr,
-        /// All of it.
+        /// The whole datagram.
         bytes: Vec<u8>,
     },
-    /// Somebody opened a stream and sent one frame. Answered by exactly one [`Output::Reply`] or [`Output::Close`].
+    /// An inbound stream delivered one frame. Answered by exactly one [`Output::Reply`] or [`Output::Close`].
     StreamRequest {
-        /// The number the answer carries.
+        /// The ID that the response must carry.
         request: RequestId,
-        /// Who opened it, by the socket.
+        /// The peer's socket address.
         from: SocketAddr,
         /// The body of the frame, without its header.
         bytes: Vec<u8>,
     },
-    /// Somebody opened a stream and sent no whole frame: it ended early, announced too much, or came too slowly.
+    /// An inbound stream delivered no complete frame: it ended early, announced an oversized frame, or timed out.
     StreamBroken {
-        /// Who opened it, by the socket.
+        /// The peer's socket address.
         from: SocketAddr,
     },
-    /// A stream we opened was answered with one frame.
+    /// An outbound stream received its response frame.
     StreamReply {
-        /// Which one.
+        /// The stream ID.
         stream: StreamId,
         /// The body of the frame, without its header.
         bytes: Vec<u8>,
     },
-    /// A stream we opened could not be connected, broke, or was not answered in time.
+    /// An outbound stream failed to connect, broke, or timed out.
     StreamFailed {
-        /// Which one.
+        /// The stream ID.
         stream: StreamId,
-        /// Why, in words for the operator.
+        /// The cause, worded for the operator.
         reason: String,
     },
-    /// Join the pool of whoever is at these addresses. Answered by [`Event::Joined`].
+    /// Join the pool through these addresses. Answered by [`Event::Joined`].
     Join {
-        /// The number the answer carries.
+        /// The ticket that the result carries.
         ticket: Ticket,
-        /// At most 64 are tried.
+        /// The addresses to contact. At most 64 are tried.
         addresses: Vec<SocketAddr>,
     },
-    /// Leave on purpose. Answered by [`Event::LeftPool`]; afterwards the loop ends.
+    /// Leave gracefully. Answered by [`Event::LeftPool`], after which the driver stops.
     Leave,
-    /// Make a failed member count as left, and with `prune` forget it at once.
+    /// Mark a failed member as left, and with `prune` remove it immediately.
     ForceLeave {
         /// The node name.
         name: String,
-        /// Forget it at once.
+        /// Whether to remove the member immediately.
         prune: bool,
     },
-    /// Say something else about ourselves from now on.
+    /// Replace the local member's tags.
     SetTags(Tags),
-    /// Fire a user event. We hear it too.
+    /// Fire a user event. It is also delivered locally.
     Fire(BoundedEvent),
     /// Ask every member to list or change its keys. Answered by [`Event::KeysAnswered`].
     Keys {
-        /// The number the answer carries.
+        /// The ticket that the result carries.
         ticket: Ticket,
-        /// What to do.
+        /// The operation to perform.
         operation: KeyOperation,
     },
     /// Time has passed.
@@ -95,7 +95,7 @@ pub enum Input {
 /// A keyring operation that every member performs.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum KeyOperation {
-    /// Say which keys there are.
+    /// List the installed keys.
     List,
     /// Accept packets sealed with this key from now on.
     Install(Key),
@@ -110,123 +110,123 @@ pub enum KeyOperation {
 pub enum Output {
     /// Send a datagram. Losing it is harmless.
     Datagram {
-        /// To whom.
+        /// The destination.
         to: SocketAddr,
-        /// At most [`DATAGRAM_BYTES_MAX`](super::DATAGRAM_BYTES_MAX).
+        /// The payload, at most [`DATAGRAM_BYTES_MAX`](super::DATAGRAM_BYTES_MAX) bytes.
         bytes: Vec<u8>,
     },
-    /// Connect, send these bytes (header and body of one frame), read one frame, and say what came of it with
-    /// [`Input::StreamReply`] or [`Input::StreamFailed`].
+    /// Connect, send one frame (header and body), read one frame, and report the result with [`Input::StreamReply`] or
+    /// [`Input::StreamFailed`].
     OpenStream {
-        /// The number the answer carries.
+        /// The ID that the result must carry.
         stream: StreamId,
-        /// To whom.
+        /// The destination.
         to: SocketAddr,
         /// A whole frame.
         bytes: Vec<u8>,
-        /// Give up after this long.
+        /// The timeout for the whole stream.
         timeout: Duration,
     },
-    /// Answer a stream with these bytes (a whole frame) and close it.
+    /// Send a response frame on an inbound stream and close it.
     Reply {
-        /// Which one.
+        /// The inbound stream.
         request: RequestId,
         /// A whole frame.
         bytes: Vec<u8>,
     },
-    /// Close a stream without an answer.
+    /// Close an inbound stream without a response.
     Close {
-        /// Which one.
+        /// The inbound stream.
         request: RequestId,
     },
-    /// Something the rest of the agent wants to know.
+    /// An event for the rest of the agent.
     Event(Event),
-    /// Something an operator may want to know.
+    /// A diagnostic for the operator.
     Note(Note),
 }
 
 /// A change in the pool.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// A member joined, came back, or was learned of.
+    /// A member joined, recovered, or was discovered.
     MemberUp(Member),
-    /// A member stopped answering.
+    /// A member stopped responding.
     MemberFailed(Member),
-    /// A member left on purpose, or was made to.
+    /// A member left gracefully or was forced to leave.
     MemberLeft(Member),
-    /// A living member's address or tags changed.
+    /// A live member's address or tags changed.
     MemberChanged(Member),
-    /// A member was forgotten.
+    /// A member was removed from the member list.
     MemberReaped(Member),
-    /// A user event was heard for the first time; ours too.
+    /// A user event was received for the first time. This includes locally fired events.
     UserEvent(Arc<UserEvent>),
-    /// Our keys changed: keep them for the next start.
+    /// The keyring changed and should be persisted.
     KeysChanged(KeyRing),
-    /// Every member was asked about its keys.
+    /// A cluster-wide keyring operation completed.
     KeysAnswered {
-        /// The number of the command.
+        /// The command's ticket.
         ticket: Ticket,
-        /// What they said.
+        /// The members' responses.
         report: KeyReport,
     },
-    /// A join is over.
+    /// A join completed.
     Joined {
-        /// The number of the command.
+        /// The command's ticket.
         ticket: Ticket,
-        /// How many addresses answered.
+        /// The number of addresses that responded.
         contacted: usize,
-        /// Those that did not, and why.
+        /// The addresses that failed, with the reasons.
         failures: Vec<(SocketAddr, String)>,
     },
-    /// The pool was told that we leave, or its time for that is over.
+    /// The leave was broadcast, or the leave timeout expired.
     LeftPool,
 }
 
 /// The result of a cluster-wide keyring operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyReport {
-    /// How many members were asked, ourselves included.
+    /// The number of members queried, including the local one.
     pub members: usize,
-    /// How many answered in time.
+    /// The number of members that responded in time.
     pub answered: usize,
-    /// Members that refused, with their reason. Silent ones are not in here.
+    /// The members that returned an error, with the error. Excludes members that did not respond.
     pub errors: BTreeMap<String, String>,
-    /// Members that did not answer in time.
+    /// The members that did not respond in time.
     pub silent: Vec<String>,
-    /// For every key how many members have it.
+    /// The number of members that have each key.
     pub keys: BTreeMap<Key, usize>,
-    /// For every key how many members seal with it.
+    /// The number of members that use each key as their primary key.
     pub primary_keys: BTreeMap<Key, usize>,
 }
 
-/// Something an operator may want to know. Each is said once for the same cause, however often it happens.
+/// A diagnostic for the operator. Each is reported once per cause, however often the cause recurs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Note {
-    /// Packets of another pool arrive from here.
+    /// A host is sending packets for another pool.
     OtherPool {
         /// The sender's host; its port changes with every stream.
         from: IpAddr,
-        /// Its label.
+        /// The other pool's label.
         label: String,
     },
-    /// Packets of another version of this protocol arrive from here.
+    /// A host is sending packets with another protocol version.
     OtherVersion {
         /// The sender's host; its port changes with every stream.
         from: IpAddr,
-        /// Its version.
+        /// The sender's protocol version.
         version: u8,
     },
-    /// Packets that no key opens arrive from here.
+    /// A host is sending packets that no key decrypts.
     NotAuthentic {
         /// The sender's host; its port changes with every stream.
         from: IpAddr,
     },
-    /// Plain packets arrive from here although encryption is on.
+    /// A host is sending unencrypted packets although encryption is on.
     NotEncrypted {
         /// The sender's host; its port changes with every stream.
         from: IpAddr,
     },
-    /// Packets that make no sense arrive from here.
+    /// A host is sending malformed packets.
     Malformed {
         /// The sender's host; its port changes with every stream.
         from: IpAddr,
@@ -236,32 +236,32 @@ pub enum Note {
         /// The address.
         address: IpAddr,
     },
-    /// Two members claim one name; the one that was there first keeps it.
+    /// Two members claim the same name. The current holder keeps it.
     NameConflict {
         /// The name.
         name: String,
-        /// Who has it.
+        /// The holder's address.
         ours: SocketAddr,
-        /// Who claims it too.
+        /// The claimant's address.
         theirs: SocketAddr,
     },
-    /// Two members claim one node id; the one that was there first keeps it.
+    /// Two members claim the same node ID. The current holder keeps it.
     IdConflict {
         /// The member that was refused.
         name: String,
-        /// The member that has the id.
+        /// The member that holds the ID.
         holder: String,
     },
-    /// A member answers streams but not datagrams: its UDP is blocked somewhere.
+    /// A member responds on streams but not to datagrams, so UDP is blocked somewhere.
     DatagramsBlocked {
         /// The member.
         name: String,
         /// Its address.
         address: SocketAddr,
     },
-    /// Others suspected us and we objected.
+    /// The local member was suspected and refuted the suspicion.
     Refuted {
-        /// Who suspected us.
+        /// The member that raised the suspicion.
         accuser: String,
     },
     /// A member is suspected to have failed.
@@ -269,29 +269,29 @@ pub enum Note {
         /// The member.
         name: String,
     },
-    /// There are more members than a pool may have; this one was refused.
+    /// A member was rejected because the pool is full.
     PoolFull {
         /// The member.
         name: String,
     },
-    /// A member refuses to exchange state with us.
+    /// A member rejected a state sync.
     ExchangeRefused {
         /// Its address.
         address: SocketAddr,
-        /// Why, in its words.
+        /// The reason that the member gave.
         reason: String,
     },
-    /// A living member did not answer when we wanted to exchange state.
+    /// A live member did not respond to a state sync.
     ExchangeFailed {
         /// Its address.
         address: SocketAddr,
-        /// Why, as the loop says.
+        /// The cause that the driver reported.
         reason: String,
     },
 }
 
 impl Note {
-    /// Whether whoever can send us a packet can have it said, in the name of any address.
+    /// Whether any host that can send a packet can trigger this note, with any spoofed source address.
     pub(super) fn is_about_packets(&self) -> bool {
         match self {
             Note::OtherPool { .. }

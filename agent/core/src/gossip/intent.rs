@@ -19,31 +19,31 @@ use super::timers::Timer;
 use super::wire::{KnownState, Message, Request};
 use crate::Instant;
 
-/// The most intents kept about members we do not know yet, and about those that were pruned.
+/// The maximum number of intents stored for unknown members, and separately for pruned members.
 const INTENTS_MAX: usize = 1024;
 
-/// How long a pruned name is remembered, so that who missed it does not bring it back.
+/// How long a pruned name is remembered, so that a peer that missed the prune cannot reintroduce it.
 const PRUNED_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// Whether we leave.
+/// The progress of the local member's graceful leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaveState {
-    /// We stay.
+    /// Not leaving.
     No,
-    /// We tell the pool.
+    /// The leave is being broadcast.
     Announcing,
-    /// We told it.
+    /// The leave is complete.
     Done,
 }
 
-/// An intent of a member we do not know yet.
+/// A buffered intent for a member that is not known yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Intent {
     pub(super) time: LamportTime,
     pub(super) leaves: bool,
 }
 
-/// What is remembered about members that are not in the table.
+/// Intents and prune records for members that are not in the table.
 #[derive(Debug, Default)]
 pub(super) struct Intents {
     unknown: BTreeMap<Arc<str>, Intent>,
@@ -51,12 +51,12 @@ pub(super) struct Intents {
 }
 
 impl Intents {
-    /// Takes out what an unknown member wanted.
+    /// Removes and returns the buffered intent for a member.
     pub(super) fn take(&mut self, name: &str) -> Option<Intent> {
         self.unknown.remove(name)
     }
 
-    /// Whether this is the latest of that member.
+    /// Buffers an intent if it is the member's latest and there is capacity. Returns whether it was stored.
     fn remember(&mut self, name: &Arc<str>, intent: Intent) -> bool {
         let is_news = self.unknown.get(name).is_none_or(|known| known.time < intent.time);
         if is_news && (self.unknown.len() < INTENTS_MAX || self.unknown.contains_key(name)) {
@@ -79,7 +79,7 @@ impl Gossip {
         self.leaving != LeaveState::No
     }
 
-    /// Tells the pool that we leave.
+    /// Starts a graceful leave.
     pub(super) fn leave(&mut self, now: Instant) {
         if self.leaving == LeaveState::Announcing {
             return;
@@ -95,7 +95,7 @@ impl Gossip {
         }
         let intent = Message::Intent { name: Arc::clone(&name), time, leaves: true, prune: false };
         let dead = Message::Dead { name: Arc::clone(&name), incarnation, accuser: Arc::clone(&name) };
-        // Datagrams may be lost or blocked: one member is told over a stream, and tells the others.
+        // Datagrams may be lost or blocked, so one member is also notified over a stream and relays the leave.
         let listener = self.table.choose(1, &mut self.rng, |_, entry| entry.state == State::Alive);
         if let Some(to) = listener.first().and_then(|slot| self.address_of(*slot)) {
             let messages = vec![intent.encode(), dead.encode()];
@@ -106,7 +106,7 @@ impl Gossip {
         self.timers.set(Timer::Leave, now + self.config.timing.leave_timeout);
     }
 
-    /// Whether the pool has been told often enough that we leave.
+    /// Completes the leave once its broadcast has been retransmitted enough times.
     pub(super) fn has_left(&mut self, _now: Instant) {
         if self.leaving == LeaveState::Announcing && !self.queue.holds(&Subject::Member(self.my_name())) {
             self.finish_leaving();
@@ -120,7 +120,7 @@ impl Gossip {
         self.emit(Event::LeftPool);
     }
 
-    /// Makes a failed member count as left.
+    /// Marks a failed member as left.
     pub(super) fn force_leave(&mut self, now: Instant, name: &str, prune: bool) {
         if !self.is_me(name) && self.table.find(name).is_some() {
             let time = self.clock.tick();
@@ -128,7 +128,7 @@ impl Gossip {
         }
     }
 
-    /// A member wants to leave or to be there, or somebody wants it to leave.
+    /// Handles a join, leave or force-leave intent.
     pub(super) fn hear_intent(&mut self, now: Instant, name: &Arc<str>, time: LamportTime, leaves: bool, prune: bool) {
         self.clock.witness(time);
         if self.is_me(name) {
@@ -156,7 +156,7 @@ impl Gossip {
         }
     }
 
-    /// Somebody else knows that a failed member was made to leave.
+    /// Handles a peer's report that a failed member was forced to leave.
     pub(super) fn hear_forced_leave(&mut self, now: Instant, name: &str, time: LamportTime) {
         let slot = self.table.find(name).filter(|slot| *slot != ME);
         let is_news = |entry: &Entry| entry.state == State::Failed && entry.time < time;
@@ -168,7 +168,8 @@ impl Gossip {
         }
     }
 
-    /// Takes in a member that was gone before we heard of it, so that it is listed, tried again and reaped here too.
+    /// Adds a member that had already failed or left when it was discovered, so that it is listed, retried and reaped
+    /// locally too.
     pub(super) fn adopt_gone(
         &mut self,
         now: Instant,
@@ -181,12 +182,13 @@ impl Gossip {
         let age = Duration::from_secs(age_s.into());
         let has_left = state == KnownState::Left;
         let keep = if has_left { self.config.tombstone_timeout } else { self.config.reconnect_timeout };
-        // Not what others are about to forget: it would come and go with every exchange.
+        // Skip a member that peers are about to reap. Otherwise every state sync would add it again.
         let is_unwelcome = age >= keep.mul_f64(0.95) || self.conflict(now, &profile).is_some();
         if is_unwelcome || self.was_pruned(now, &profile.name, time) {
             return;
         }
-        // There are no moments before the start; after a restart what is gone for longer is reaped later than elsewhere.
+        // An `Instant` cannot precede startup, so a member that departed before a restart is reaped later here than
+        // elsewhere.
         let since = Instant::from_start(now.since_start().saturating_sub(age));
         let state = if has_left { State::Left } else { State::Failed };
         let entry = Entry { time, ..Entry::new(profile, incarnation, state, since) };
@@ -194,13 +196,13 @@ impl Gossip {
         self.gone(now, slot, has_left);
     }
 
-    /// Whether what is said about a member is older than its being pruned.
+    /// Whether a record of a member predates its pruning.
     pub(super) fn was_pruned(&self, now: Instant, name: &str, time: LamportTime) -> bool {
         let pruned = self.intents.pruned.get(name);
         pruned.is_some_and(|(at, since)| time <= *at && now.saturating_since(*since) < PRUNED_FOR)
     }
 
-    /// Forgets members that have been gone for too long.
+    /// Removes failed and left members whose retention has expired.
     pub(super) fn reap(&mut self, now: Instant) {
         let (failed, left) = (self.config.reconnect_timeout, self.config.tombstone_timeout);
         let end = |entry: &Entry| match entry.state {
@@ -224,7 +226,7 @@ impl Gossip {
         let is_old = time <= me.time;
         me.time = me.time.max(time);
         if leaves && !is_old && !self.is_leaving() {
-            // Somebody wants us to leave, and we do not.
+            // Override another member's leave intent for this member with a newer join intent.
             let (name, time) = (self.my_name(), self.clock.tick());
             self.table.me_mut().time = time;
             let (leaves, prune) = (false, false);

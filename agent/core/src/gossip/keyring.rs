@@ -9,31 +9,32 @@ use ring::aead::{AES_128_GCM, AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 
-/// The most keys a ring may hold.
+/// The maximum number of keys in a keyring.
 pub const KEYS_MAX: usize = 16;
 
-/// Bytes of a nonce.
+/// The nonce size in bytes.
 pub(super) const NONCE_BYTES: usize = 12;
 
-/// Bytes a sealed body is longer than a plain one, nonce included.
+/// The encryption overhead in bytes, including the nonce.
 pub(super) const SEAL_BYTES: usize = NONCE_BYTES + 16;
 
-/// What the key that a key of 24 bytes stands for is derived with. Members derive the same one only while this stays.
+/// The HKDF info string for 24-byte keys. It must not change, or members would derive different keys.
 const DERIVED_FOR: &[u8] = b"lictor gossip AES-256-GCM";
 
-/// A key as the operator wrote it: of 16 bytes (AES-128-GCM), 32 bytes (AES-256-GCM) or 24 bytes.
+/// A gossip key as the operator supplied it: 16 bytes (AES-128-GCM), 32 bytes (AES-256-GCM) or 24 bytes.
 ///
-/// Consul seals with AES-192 under the last, which `ring` has not. The protocol is our own, so that such a key is made one
-/// of AES-256-GCM by HKDF with SHA-256, without salt and with `DERIVED_FOR`. It is shown, kept and compared as written.
+/// Consul uses AES-192 for 24-byte keys, which `ring` does not support. Since the protocol is lictor's own, such a key
+/// is expanded to an AES-256-GCM key by HKDF-SHA256, with no salt and `DERIVED_FOR` as the info. It is displayed,
+/// stored and compared as supplied.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
 pub struct Key(Vec<u8>);
 
 impl Key {
-    /// The key made of these bytes.
+    /// Creates a key from raw bytes.
     ///
     /// # Errors
-    /// When there are neither 16 nor 24 nor 32 bytes.
+    /// The length is not 16, 24 or 32 bytes.
     pub fn new(bytes: &[u8]) -> Result<Key, String> {
         match bytes.len() {
             16 | 24 | 32 => Ok(Key(bytes.to_vec())),
@@ -41,7 +42,7 @@ impl Key {
         }
     }
 
-    /// Its bytes, to be shown in base64 to an operator or kept in the keyring file.
+    /// Returns the raw bytes, for display in base64 or for the keyring file.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -81,14 +82,14 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The keys of a pool; the first is primary. Empty when the pool is plain.
+/// A pool's gossip keys, primary first. Empty if encryption is disabled.
 #[derive(Clone, Default)]
 pub struct KeyRing {
     keys: Vec<(Key, LessSafeKey)>,
 }
 
 impl KeyRing {
-    /// A ring of these keys, the first of them primary. Repeated ones and those past [`KEYS_MAX`] are left out.
+    /// Creates a keyring whose first key is the primary. Duplicates and keys beyond [`KEYS_MAX`] are ignored.
     pub fn new(keys: impl IntoIterator<Item = Key>) -> KeyRing {
         let mut ring = KeyRing::default();
         for key in keys {
@@ -104,20 +105,20 @@ impl KeyRing {
         self.keys.iter().map(|(key, _)| key)
     }
 
-    /// The key that seals.
+    /// Returns the primary key, which encrypts.
     pub fn primary(&self) -> Option<&Key> {
         self.keys().next()
     }
 
-    /// Whether the pool is plain.
+    /// Whether there are no keys, so that encryption is disabled.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// Accepts a key from now on. A key that is there already is no error.
+    /// Installs a key for decryption. Installing an existing key is not an error.
     ///
     /// # Errors
-    /// When the pool is plain, or the ring is full.
+    /// The keyring is empty or full.
     pub fn install(&mut self, key: Key) -> Result<(), String> {
         self.must_not_be_empty()?;
         if self.holds(&key) {
@@ -130,10 +131,10 @@ impl KeyRing {
         Ok(())
     }
 
-    /// Seals with a key from now on.
+    /// Makes an installed key the primary.
     ///
     /// # Errors
-    /// When the pool is plain, or the key was not installed.
+    /// The keyring is empty, or the key is not installed.
     pub fn use_key(&mut self, key: &Key) -> Result<(), String> {
         self.must_not_be_empty()?;
         let at = self.keys().position(|held| held == key).ok_or("Requested key is not in the keyring")?;
@@ -142,10 +143,10 @@ impl KeyRing {
         Ok(())
     }
 
-    /// No longer accepts a key. A key that is not there is no error.
+    /// Removes a key. Removing an absent key is not an error.
     ///
     /// # Errors
-    /// When the pool is plain, or the key is the primary.
+    /// The keyring is empty, or the key is the primary.
     pub fn remove(&mut self, key: &Key) -> Result<(), String> {
         self.must_not_be_empty()?;
         if self.primary() == Some(key) {
@@ -165,7 +166,7 @@ impl KeyRing {
         true
     }
 
-    /// The plain body, when one of the keys opens the sealed one.
+    /// Returns the plaintext if any key decrypts `sealed`.
     pub(super) fn open(&self, nonce: [u8; NONCE_BYTES], clear: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         self.keys.iter().find_map(|(_, cipher)| {
             let mut body = sealed.to_vec();
@@ -224,20 +225,20 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_24_bytes_is_shown_as_written_and_seals_with_what_is_derived_of_it() {
+    fn a_24_byte_key_is_shown_unchanged_but_encrypts_with_a_derived_key() {
         let written: Vec<u8> = (0..24).collect();
         let ring = KeyRing::new([Key::new(&written).unwrap()]);
         assert_eq!(ring.primary().map(Key::bytes), Some(&written[..]));
         let mut body = b"text".to_vec();
         assert!(ring.seal([7; NONCE_BYTES], b"label", 0, &mut body));
         assert_eq!(ring.open([7; NONCE_BYTES], b"label", &body).unwrap(), b"text");
-        // HKDF-SHA256 of it, computed apart from this code: members of other versions have to derive the same.
+        // The HKDF-SHA256 output was computed independently. Members of every version must derive the same key.
         let derived = KeyRing::new([Key::new(&DERIVED).unwrap()]);
         assert_eq!(derived.open([7; NONCE_BYTES], b"label", &body).unwrap(), b"text");
     }
 
     #[test]
-    fn every_key_opens_and_the_primary_seals() {
+    fn any_key_decrypts_and_the_primary_encrypts() {
         let old = KeyRing::new([Key::new(&[1; 16]).unwrap()]);
         let both = KeyRing::new([key(2), Key::new(&[1; 16]).unwrap()]);
         let mut body = b"clear text".to_vec();
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_rolled() {
+    fn a_key_can_be_rotated() {
         let mut ring = KeyRing::new([key(1)]);
         assert_eq!(ring.use_key(&key(2)), Err("Requested key is not in the keyring".to_owned()));
         ring.install(key(2)).unwrap();
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_pool_has_no_keys_to_change() {
+    fn an_empty_keyring_rejects_changes() {
         let refused = Err("Keyring is empty (encryption not enabled)".to_owned());
         assert_eq!(KeyRing::default().install(key(1)), refused);
         assert_eq!(KeyRing::default().use_key(&key(1)), refused);
@@ -270,14 +271,14 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_is_bounded() {
+    fn the_number_of_keys_is_bounded() {
         let mut ring = KeyRing::new((0..=40).map(key));
         assert_eq!(ring.keys().count(), KEYS_MAX);
         assert!(ring.install(key(99)).is_err());
     }
 
     #[test]
-    fn a_debug_text_tells_no_key() {
+    fn debug_output_hides_the_keys() {
         assert_eq!(format!("{:?}", KeyRing::new([key(65)])), "[Key(32 bytes)]");
     }
 }

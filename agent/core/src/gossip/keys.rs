@@ -17,27 +17,27 @@ use super::timers::Timer;
 use super::wire::{KeyQuery, KeyResponse, Message};
 use crate::Instant;
 
-/// The most questions of ours that are under way.
+/// The maximum number of local queries in flight.
 const ASKED_MAX: usize = 16;
 
-/// The most members asked again, each over a stream of its own.
+/// The maximum number of members to which a query is resent, each over its own stream.
 const ASKED_AGAIN_MAX: usize = 64;
 
-/// Questions this far behind the newest are not acted upon.
+/// Queries further than this behind the newest, in Lamport time, are ignored.
 const WINDOW: u64 = 256;
 
-/// The most questions remembered as heard.
+/// The maximum number of received queries remembered for deduplication.
 const HEARD_MAX: usize = 1024;
 
-/// Rounds of gossip a question has for each digit of the pool's size (serf's timeout).
+/// The query timeout in gossip rounds per digit of the pool size, as in Serf.
 const ROUNDS: u32 = 16;
 
-/// Our questions and those we heard.
+/// The keyring queries sent and received.
 #[derive(Debug, Default)]
 pub(super) struct KeyQueries {
     clock: LamportClock,
     asked: BTreeMap<u64, Asked>,
-    /// What came of the questions we heard.
+    /// The received queries, each with its error, if any.
     heard: BTreeMap<(LamportTime, u64), Option<String>>,
     oldest: LamportTime,
 }
@@ -58,7 +58,7 @@ impl KeyQueries {
 }
 
 impl Gossip {
-    /// Asks everybody, ourselves included.
+    /// Sends a keyring query to all members, including the local one.
     pub(super) fn ask_about_keys(&mut self, now: Instant, ticket: Ticket, operation: KeyOperation) {
         if self.key_queries.asked.len() >= ASKED_MAX {
             let errors = [(
@@ -118,7 +118,7 @@ impl Gossip {
         }
     }
 
-    /// Ends questions that everybody has answered.
+    /// Completes the queries that every member has responded to.
     pub(super) fn finish_key_queries(&mut self) {
         let complete = |asked: &Asked| asked.waiting.is_empty();
         while let Some(id) = self.key_queries.asked.iter().find(|(_, asked)| complete(asked)).map(|(id, _)| *id) {
@@ -126,7 +126,7 @@ impl Gossip {
         }
     }
 
-    /// Asks the silent again, or gives them up.
+    /// Resends a query to the members that have not responded, or completes it if it has timed out.
     pub(super) fn key_query_late(&mut self, now: Instant, id: u64) {
         let Some(asked) = self.key_queries.asked.get(&id) else { return };
         if asked.end <= now {

@@ -4,10 +4,10 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The furthest one message may move a clock; more is somebody's mistake and is ignored.
+/// The maximum amount by which one message may advance a clock. A larger jump is treated as an error and ignored.
 const JUMP_MAX: u64 = 1 << 40;
 
-/// A logical moment.
+/// A Lamport timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LamportTime(pub u64);
 
@@ -16,18 +16,18 @@ pub struct LamportTime(pub u64);
 pub(super) struct LamportClock(u64);
 
 impl LamportClock {
-    /// The moment of the last thing that happened.
+    /// Returns the timestamp of the latest event.
     pub(super) fn time(self) -> LamportTime {
         LamportTime(self.0)
     }
 
-    /// A moment later than everything seen.
+    /// Advances the clock and returns a timestamp later than any observed.
     pub(super) fn tick(&mut self) -> LamportTime {
         self.0 = self.0.saturating_add(1);
         self.time()
     }
 
-    /// Learns of a moment elsewhere.
+    /// Advances the clock to a timestamp received from another member.
     pub(super) fn witness(&mut self, seen: LamportTime) {
         if seen.0.saturating_sub(self.0) <= JUMP_MAX {
             self.0 = self.0.max(seen.0);
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_past_everything_it_saw() {
+    fn a_tick_is_later_than_every_witnessed_time() {
         let mut clock = LamportClock::default();
         clock.witness(LamportTime(41));
         clock.witness(LamportTime(7));
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn one_message_does_not_end_time() {
+    fn an_excessive_clock_jump_is_ignored() {
         let mut clock = LamportClock::default();
         clock.witness(LamportTime(u64::MAX));
         assert_eq!(clock.time(), LamportTime(0));

@@ -33,22 +33,22 @@ use super::wire::{self, Message, Request, StreamResponse};
 use crate::Instant;
 use crate::coordinate::{Coordinate, CoordinateTracker};
 
-/// The most notes remembered as said, of those about packets and of the others each: strangers cannot use up what members
-/// are entitled to. After that none of them is said.
+/// The maximum number of notes remembered for deduplication; further ones are dropped. Packet notes have a separate
+/// quota, so that outsiders cannot crowd out notes about members.
 const NOTES_MAX: usize = 1024;
 
-/// The most streams we have open.
+/// The maximum number of open outbound streams.
 pub(super) const STREAMS_MAX: usize = 256;
 
-/// The most recent peers kept for the next start.
+/// The maximum number of peers saved for the next start.
 const RECENT_PEERS_MAX: usize = 256;
 
-/// How late the loop may call before we know that it was us who stood still.
+/// How late the driver may call before the delay is treated as a local stall.
 const STALL: Duration = Duration::from_secs(1);
 
-/// One pool as one member sees it.
+/// One member's view of a gossip pool.
 ///
-/// Same configuration, same random numbers, same inputs: same outputs.
+/// Deterministic: the same configuration, random numbers and inputs produce the same outputs.
 pub struct Gossip {
     pub(super) config: Config,
     pub(super) envelope: Envelope,
@@ -80,11 +80,11 @@ pub struct Gossip {
 /// Pool statistics for `/v1/agent/self` and `lictor info`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stats {
-    /// Members of every state, ourselves included.
+    /// The number of members in any state, including the local one.
     pub members: usize,
-    /// Those that failed.
+    /// The number of failed members.
     pub failed: usize,
-    /// Those that left.
+    /// The number of members that left.
     pub left: usize,
     /// Local health; 0 is healthy.
     pub health_score: u32,
@@ -92,22 +92,23 @@ pub struct Stats {
     pub member_time: u64,
     /// Logical time of user events.
     pub event_time: u64,
-    /// Logical time of questions about keys.
+    /// Logical time of keyring queries.
     pub query_time: u64,
-    /// Rumours about members that wait.
+    /// The number of queued membership broadcasts.
     pub intent_queue: usize,
-    /// User events that wait.
+    /// The number of queued user events.
     pub event_queue: usize,
-    /// Questions about keys that wait.
+    /// The number of queued keyring queries.
     pub query_queue: usize,
-    /// Whether there are keys.
+    /// Whether gossip keys are installed.
     pub encrypted: bool,
-    /// How often our place on the map was given up.
+    /// The number of times the local coordinate was reset.
     pub coordinate_resets: u64,
 }
 
 impl Gossip {
-    /// A pool with us alone in it. `rng` chooses peers and nonces; seed it from the system, or for a simulation.
+    /// Creates a pool that contains only the local member. `rng` chooses peers and nonces; seed it from the system,
+    /// except in a simulation.
     pub fn new(now: Instant, mut config: Config, mut rng: StdRng) -> Gossip {
         let profile = Profile {
             name: Arc::clone(&config.name),
@@ -127,7 +128,7 @@ impl Gossip {
             timers: Timers::default(),
             probe: None,
             relays: BTreeMap::new(),
-            // Not from zero, so that answers to an earlier life are not taken for ours.
+            // Start at a random value, so that acks for a previous process are not mistaken for current ones.
             next_seq: rng.random(),
             streams: BTreeMap::new(),
             next_stream: 0,
@@ -149,7 +150,7 @@ impl Gossip {
         }
     }
 
-    /// Takes in one input, does what is due, and returns what the loop must do, in order.
+    /// Handles one input, runs the expired timers, and returns the actions for the driver, in order.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         if self.leaving == LeaveState::Done {
             return self.refuse_after_leaving(input);
@@ -176,27 +177,27 @@ impl Gossip {
         std::mem::take(&mut self.outputs)
     }
 
-    /// When to call [`Gossip::step`] again at the latest, and why. `None` for a member that is alone.
+    /// Returns the latest time at which to call [`Gossip::step`] again, and the reason. `None` for a lone member.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         self.timers.next()
     }
 
-    /// Every member, ourselves included, in the order of names.
+    /// Returns all members, including the local one, sorted by name.
     pub fn members(&self) -> impl Iterator<Item = Member> {
         self.table.sorted().into_iter().map(Entry::member)
     }
 
-    /// The member of this name.
+    /// Looks up a member by name.
     pub fn member(&self, name: &str) -> Option<Member> {
         self.table.find(name).and_then(|slot| self.table.get(slot)).map(Entry::member)
     }
 
-    /// Ourselves.
+    /// Returns the local member.
     pub fn me(&self) -> Member {
         self.table.me().member()
     }
 
-    /// Living members to be tried at the next start with `-rejoin`; not all of a large pool.
+    /// Returns the live members to try at the next start with `-rejoin`; only a subset in a large pool.
     pub fn recent_peers(&self) -> Vec<(Arc<str>, SocketAddr)> {
         let living = self.table.others().filter(|(_, entry)| entry.is_living());
         let peers = living.map(|(_, entry)| (Arc::clone(&entry.profile.name), entry.profile.address));
@@ -208,27 +209,27 @@ impl Gossip {
         self.events.recent()
     }
 
-    /// Our place on the map of round trips.
+    /// Returns the local network coordinate.
     pub fn coordinate(&self) -> &Coordinate {
         self.locator.place()
     }
 
-    /// The place of another member, as it last told us; none before our first probe of it.
+    /// Returns another member's last reported coordinate; `None` until it has been probed.
     pub fn coordinate_of(&self, name: &str) -> Option<&Coordinate> {
         self.table.find(name).and_then(|slot| self.table.get(slot)?.coordinate.as_deref())
     }
 
-    /// The keys as they are now.
+    /// Returns the current keyring.
     pub fn keys(&self) -> &KeyRing {
         &self.envelope.ring
     }
 
-    /// What was done and refused.
+    /// Returns the counters.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Numbers for operators.
+    /// Returns statistics for operators.
     pub fn stats(&self) -> Stats {
         let count = |state| self.table.iter().filter(|entry| entry.state == state).count();
         let (intent_queue, query_queue, event_queue) = self.queue.lengths();
@@ -248,16 +249,16 @@ impl Gossip {
         }
     }
 
-    /// The longest frame to read from a stream somebody opened, in bytes. Grows with the pool, so that a stranger
-    /// cannot make a small agent hold a large pool's state.
+    /// Returns the maximum frame size, in bytes, of an inbound stream. It grows with the pool, so that an outsider
+    /// cannot make a small agent buffer a large pool's state.
     pub fn request_bytes_max(&self) -> usize {
         const FREE: usize = 1 << 20;
         const EACH_MEMBER: usize = 2 << 10;
         (FREE + EACH_MEMBER * self.table.len()).min(super::envelope::ANSWER_BYTES_MAX)
     }
 
-    /// Takes members for alive without hearing from them. For simulations of large pools, which would otherwise
-    /// spend their time joining; profiles are shared.
+    /// Adds members as alive without contacting them, sharing their profiles. Intended for simulations of large pools,
+    /// which would otherwise spend most of their time joining.
     pub fn assume(&mut self, now: Instant, profiles: &[Arc<Profile>]) {
         let unknown = profiles.iter().filter(|profile| self.table.find(&profile.name).is_none());
         let entry = |profile: &Arc<Profile>| Entry::new(Arc::clone(profile), profile.revision, State::Alive, now);
@@ -282,7 +283,7 @@ impl Gossip {
         }
     }
 
-    /// Sets the timers of a pool that has others in it. A lone member has none.
+    /// Starts the probe and state sync timers, unless the local member is alone.
     pub(super) fn keep_time(&mut self, now: Instant) {
         if self.table.living() <= 1 {
             return;
@@ -298,7 +299,8 @@ impl Gossip {
         }
     }
 
-    /// When we were not called for long, others did not fail: we stood still. What ran out meanwhile is given back.
+    /// Compensates for a local stall, which must not count against other members: cancels the probe and extends
+    /// suspicions by the delay.
     fn excuse_stall(&mut self, now: Instant) {
         let Some((due, _)) = self.timers.next() else { return };
         let late = now.saturating_since(due);
@@ -334,7 +336,7 @@ impl Gossip {
         }
     }
 
-    /// Whether packets from this address are read at all.
+    /// Whether packets from this address are accepted.
     pub(super) fn admits(&mut self, from: SocketAddr) -> bool {
         let is_allowed = self.config.allows(from.ip());
         if !is_allowed {
@@ -344,7 +346,7 @@ impl Gossip {
         is_allowed
     }
 
-    /// Counts a packet that was not opened, and says so once for each host.
+    /// Counts a rejected packet and reports it once per host.
     pub(super) fn refuse(&mut self, from: SocketAddr, refusal: Refusal) {
         let counters = &mut self.counters;
         let from = from.ip();
@@ -359,8 +361,8 @@ impl Gossip {
         self.note_once(note);
     }
 
-    /// Takes in one message. One this version does not know is skipped, as is one that wants a datagram back when it
-    /// came by stream, `from` nowhere a datagram could go.
+    /// Handles one message. `from` is `None` if it arrived over a stream, in which case a message that needs a datagram
+    /// response is skipped. Unknown messages are skipped too.
     pub(super) fn receive(&mut self, now: Instant, from: Option<SocketAddr>, bytes: &[u8]) {
         let Some(message) = Message::decode(bytes) else {
             self.counters.messages_skipped += 1;
@@ -396,7 +398,7 @@ impl Gossip {
         }
     }
 
-    /// Queues a rumour, and sees to it that it is passed on soon.
+    /// Queues a broadcast and schedules a gossip round.
     pub(super) fn spread(&mut self, now: Instant, subject: Subject, message: &Message) {
         let has_profile = matches!(message, Message::Alive { profile: Some(_), .. });
         let dropped = self.queue.push(subject, message.encode(), has_profile, self.table.len());
@@ -406,7 +408,7 @@ impl Gossip {
         }
     }
 
-    /// Soon, but not at once: a few rumours may share a packet.
+    /// Schedules a gossip round after a short delay, so that several broadcasts can share a packet.
     pub(super) fn gossip_soon(&mut self, now: Instant) {
         if self.queue.is_empty() || self.timers.is_set(Timer::Gossip) {
             return;
@@ -434,7 +436,7 @@ impl Gossip {
         self.has_left(now);
     }
 
-    /// Sends messages in one datagram, with rumours in what room is left.
+    /// Sends messages in one datagram, and fills the remaining space with queued broadcasts.
     pub(super) fn send(&mut self, to: SocketAddr, messages: &[Message]) {
         let bytes_max = DATAGRAM_BYTES_MAX - self.envelope.overhead();
         let mut body = Vec::with_capacity(bytes_max);
@@ -450,7 +452,7 @@ impl Gossip {
         self.outputs.push(Output::Datagram { to, bytes });
     }
 
-    /// Sends a message that must not be lost for its size: by stream, when it does not fit a datagram.
+    /// Sends a message in a datagram, or over a stream if it is too large.
     pub(super) fn send_whole(&mut self, to: SocketAddr, message: Message) {
         let bytes = message.encode();
         if self.envelope.overhead() + wire::LENGTH_BYTES + bytes.len() <= DATAGRAM_BYTES_MAX {
@@ -460,12 +462,12 @@ impl Gossip {
         }
     }
 
-    /// Sends a message over a stream of its own.
+    /// Sends a message over a new stream.
     pub(super) fn deliver(&mut self, to: SocketAddr, message: &Message) {
         self.open_stream(to, StreamUse::Deliver, &Request::Deliver { messages: vec![message.encode()] });
     }
 
-    /// Opens a stream, unless too many are open; says whether it did.
+    /// Opens a stream unless too many are open. Returns whether it was opened.
     pub(super) fn open_stream(&mut self, to: SocketAddr, stream_use: StreamUse, request: &Request) -> bool {
         if self.streams.len() >= STREAMS_MAX {
             return false;
@@ -485,7 +487,7 @@ impl Gossip {
         true
     }
 
-    /// Answers a stream.
+    /// Sends a response on an inbound stream.
     pub(super) fn answer(&mut self, request: RequestId, answer: &StreamResponse) {
         let bytes = self.envelope.frame(&answer.encode(), &mut self.rng);
         self.outputs.push(Output::Reply { request, bytes });
@@ -503,7 +505,7 @@ impl Gossip {
         *self.config.name == *name
     }
 
-    /// A random part of a time, so that members do not act in step.
+    /// Returns a random fraction of `time`, so that members do not act in lockstep.
     pub(super) fn some_of(&mut self, time: Duration) -> Duration {
         time.mul_f64(self.rng.random::<f64>())
     }
@@ -516,7 +518,7 @@ impl Gossip {
         self.outputs.push(Output::Note(note));
     }
 
-    /// Says something the first time.
+    /// Reports a note unless it was reported before.
     pub(super) fn note_once(&mut self, note: Note) {
         let noted = if note.is_about_packets() { &mut self.noted_of_packets } else { &mut self.noted };
         if noted.len() < NOTES_MAX && noted.insert(note.clone()) {
@@ -525,7 +527,7 @@ impl Gossip {
     }
 
     fn fire(&mut self, now: Instant, fired: BoundedEvent) {
-        // The daemon tells whoever fires it that an event is too large; here it must only do no harm.
+        // The daemon reports an oversized event to the client. Here it is only dropped.
         if fired.is_within(self.config.event_bytes_max.min(super::config::EVENT_BYTES_LIMIT)) {
             let event = self.events.stamp(fired);
             self.hear_user_event(now, event);

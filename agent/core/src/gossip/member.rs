@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 /// The longest node name accepted, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
 
-/// The most bytes a member's tags may take, lengths included (memberlist's limit).
+/// The maximum encoded size of a member's tags in bytes, including lengths (memberlist's limit).
 pub const TAGS_BYTES_MAX: usize = 512;
 
-/// A node id: a UUID.
+/// A node ID, which is a UUID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodeId(pub u128);
 
@@ -30,7 +30,7 @@ impl fmt::Display for NodeId {
 impl FromStr for NodeId {
     type Err = String;
 
-    /// Reads the usual text of a UUID: 36 characters with four dashes.
+    /// Parses the standard UUID format: 36 characters with 4 hyphens.
     fn from_str(text: &str) -> Result<NodeId, String> {
         let refused = || format!("node ID {text:?} is not a valid UUID");
         let has_dashes = text.len() == 36
@@ -50,10 +50,10 @@ impl FromStr for NodeId {
 pub struct Tags(BTreeMap<String, String>);
 
 impl Tags {
-    /// The tags, when they are small enough to travel in a datagram.
+    /// Creates tags if they are small enough to fit in a datagram.
     ///
     /// # Errors
-    /// When keys and values, with a byte of length each, take more than [`TAGS_BYTES_MAX`].
+    /// The keys and values, with one length byte each, exceed [`TAGS_BYTES_MAX`].
     pub fn new(tags: BTreeMap<String, String>) -> Result<Tags, TagsTooLarge> {
         let tags = Tags(tags);
         if tags.bytes() > TAGS_BYTES_MAX { Err(TagsTooLarge { bytes: tags.bytes() }) } else { Ok(tags) }
@@ -64,7 +64,7 @@ impl Tags {
         self.0.get(name).map(String::as_str)
     }
 
-    /// All tags, by name.
+    /// Returns all tags, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
@@ -78,24 +78,24 @@ impl Tags {
     }
 }
 
-/// Tags that would not fit a datagram.
+/// The error for tags that do not fit in a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Encoded length of tags exceeds limit of {TAGS_BYTES_MAX} bytes: {bytes}")]
 pub struct TagsTooLarge {
-    /// What they take.
+    /// The encoded size in bytes.
     pub bytes: usize,
 }
 
 /// A member's status. The numbers are those of `/v1/agent/members`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
-    /// It answers, or is only suspected.
+    /// The member is responsive, or only suspected.
     Alive = 1,
-    /// It said that it will leave.
+    /// The member has announced that it is leaving.
     Leaving = 2,
-    /// It left on purpose, or was made to.
+    /// The member left gracefully or was forced to leave.
     Left = 3,
-    /// It stopped answering.
+    /// The member stopped responding.
     Failed = 4,
 }
 
@@ -116,24 +116,24 @@ impl Status {
 pub struct Profile {
     /// The node name: unique in the pool.
     pub name: Arc<str>,
-    /// The node id: unique among those alive.
+    /// The node ID, which is unique among live members.
     pub id: NodeId,
-    /// Where it is reached, by datagram and by stream.
+    /// The address for both datagrams and streams.
     pub address: SocketAddr,
-    /// What it says about itself.
+    /// The member's tags.
     pub tags: Tags,
     /// The incarnation at which this was last changed.
     pub revision: u64,
 }
 
-/// A member, as of now.
+/// A snapshot of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Name, id, address and tags.
+    /// The name, node ID, address and tags.
     pub profile: Arc<Profile>,
-    /// Whether it is there.
+    /// The current status.
     pub status: Status,
-    /// How often it has restarted or objected; grows only.
+    /// The incarnation, which increases when the member restarts or refutes a suspicion, and never decreases.
     pub incarnation: u64,
 }
 
@@ -142,14 +142,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_id_is_written_as_it_was_read() {
+    fn a_node_id_round_trips_through_its_string_form() {
         let text = "fde8952b-6678-5cf4-8251-c8d7dcfbce2a";
         assert_eq!(text.parse::<NodeId>().unwrap().to_string(), text);
         assert_eq!(NodeId(1).to_string(), "00000000-0000-0000-0000-000000000001");
     }
 
     #[test]
-    fn node_ids_that_are_none() {
+    fn invalid_node_ids_are_rejected() {
         for text in ["", "fde8952b", "fde8952b-6678-5cf4-8251-c8d7dcfbce2g", "fde8952b66785cf48251c8d7dcfbce2a----"] {
             assert!(text.parse::<NodeId>().is_err(), "{text}");
         }

@@ -17,16 +17,16 @@ use super::timers::Timer;
 use super::wire::{MEMBERS_MAX, Message};
 use crate::Instant;
 
-/// The furthest one statement may move an incarnation: a century of milliseconds. More would leave a member no number
-/// to object with.
+/// The maximum amount by which one message may advance an incarnation: about a century in milliseconds. A larger jump
+/// could leave a member no higher number to refute with.
 const INCARNATION_JUMP_MAX: u64 = 1 << 42;
 
-/// Why a member is not taken in.
+/// The reason a member is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Conflict {
-    /// The name belongs to a living member elsewhere.
+    /// The name belongs to a live member at another address.
     Name { holder: SocketAddr },
-    /// The node id belongs to a living member.
+    /// The node ID belongs to a live member.
     Id { holder: Arc<str> },
     /// The address is outside the allowed networks.
     Network,
@@ -35,7 +35,7 @@ pub(super) enum Conflict {
 }
 
 impl Gossip {
-    /// A member is there. `spreads` is off when everybody else knows already.
+    /// Handles an `Alive` message. `spreads` is false if the rest of the pool already knows.
     pub(super) fn hear_alive(
         &mut self,
         now: Instant,
@@ -53,7 +53,7 @@ impl Gossip {
             let is_memory =
                 |entry: &Entry| incarnation <= entry.incarnation && profile.revision <= entry.profile.revision;
             if known.is_some_and(is_memory) || self.is_former_name(profile) {
-                // Somebody's memory of where the member was before, of who had its name, or of how it was called.
+                // This is a stale record of the member's old address, its old name, or the name's previous holder.
                 return;
             }
             self.end_former_name(now, profile);
@@ -66,7 +66,7 @@ impl Gossip {
         }
         match self.table.find(name) {
             Some(slot) => self.known_alive(now, slot, incarnation, revision, profile, spreads),
-            // Without a profile nothing is known but a name; the rest comes with the next full exchange.
+            // Without a profile only the name is known. The rest arrives with the next full state sync.
             None => profile.into_iter().for_each(|profile| self.new_alive(now, profile, incarnation, spreads)),
         }
     }
@@ -102,7 +102,7 @@ impl Gossip {
             return;
         }
         let fresh = profile.filter(|profile| profile.revision == revision && revision > entry.profile.revision);
-        // Who is not where we knew it may have objected before we hear where it is.
+        // A member that moved may have sent its refutation before its new address is known here.
         let is_found = entry.is_missing && fresh.is_some() && incarnation == entry.incarnation;
         let is_newer = incarnation > entry.incarnation || is_found;
         if !is_newer && (fresh.is_none() || !entry.is_living()) {
@@ -134,8 +134,8 @@ impl Gossip {
         }
     }
 
-    /// The living member that an accusation is about, unless that is of an incarnation that is over or cannot be. What is
-    /// said of us is refuted.
+    /// Returns the live member that an accusation targets, unless its incarnation is stale or implausible. An
+    /// accusation against the local member is refuted.
     fn accused(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) -> Option<Slot> {
         if self.is_me(name) {
             self.refute(now, incarnation, accuser);
@@ -147,7 +147,7 @@ impl Gossip {
         (is_current && entry.is_living()).then_some(slot)
     }
 
-    /// A member does not answer somebody.
+    /// Handles a `Suspect` message.
     pub(super) fn hear_suspect(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) {
         let Some(slot) = self.accused(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
@@ -172,13 +172,14 @@ impl Gossip {
         self.counters.suspicions += 1;
         self.note(Note::Suspected { name: name.to_owned() });
         self.spread_suspicion(now, slot, accuser);
-        // Whoever accuses asks. In a tiny pool nobody else has to confirm it, and each member gives up on its own.
+        // The accuser requests a refutation. In a tiny pool every member does, since each declares the failure without
+        // confirmations.
         if self.is_me(accuser) || confirmations == 0 {
             self.ask_for_objection(slot, deadline.saturating_since(now));
         }
     }
 
-    /// Nobody heard of a suspected member in time.
+    /// Marks a member as failed when its suspicion times out.
     pub(super) fn suspicion_ran_out(&mut self, now: Instant, slot: Slot) {
         let Some(entry) = self.table.get(slot).filter(|entry| entry.state == State::Suspect) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
@@ -186,7 +187,7 @@ impl Gossip {
         self.hear_dead(now, &name, incarnation, &accuser);
     }
 
-    /// A member has failed, or has left when it says so itself.
+    /// Handles a `Dead` message. The member has failed, or has left if it is its own accuser.
     pub(super) fn hear_dead(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, accuser: &Arc<str>) {
         let Some(slot) = self.accused(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
@@ -200,7 +201,7 @@ impl Gossip {
         self.gone(now, slot, leaves);
     }
 
-    /// Sees to what a failed or left member brings with it.
+    /// Emits the event and starts the timers for a member that failed or left.
     pub(super) fn gone(&mut self, now: Instant, slot: Slot, has_left: bool) {
         let (event, wait): (fn(_) -> Event, _) = if has_left {
             (Event::MemberLeft, self.config.tombstone_timeout)
@@ -210,12 +211,12 @@ impl Gossip {
             (Event::MemberFailed, self.config.reconnect_timeout)
         };
         self.emit_member(slot, event);
-        // What we learned of late has been gone for a while.
+        // The member may have departed long before it was discovered here.
         let since = self.table.get(slot).map_or(now, |entry| entry.since);
         self.timers.set_no_later(Timer::Reap, (since + wait).max(now));
     }
 
-    /// Says something else about ourselves.
+    /// Replaces the local member's tags and broadcasts the change.
     pub(super) fn set_tags(&mut self, now: Instant, tags: Tags) {
         let me = self.table.me_mut();
         me.incarnation = me.incarnation.saturating_add(1);
@@ -225,7 +226,7 @@ impl Gossip {
         self.emit_member(ME, Event::MemberChanged);
     }
 
-    /// Passes on that a member is there, with its profile when that is new, or still new to others.
+    /// Broadcasts that a member is alive. Includes its profile if that is new or is still queued for broadcast.
     pub(super) fn spread_alive(&mut self, now: Instant, slot: Slot, is_new: bool) {
         let Some(entry) = self.table.get(slot) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
@@ -245,36 +246,37 @@ impl Gossip {
 
     fn hear_of_myself(&mut self, now: Instant, incarnation: u64, profile: Option<&Profile>) {
         let me = self.table.me();
-        // Who was at our address before us had our name until the disk was lost.
+        // A different ID at the local address is this node before it lost its data directory.
         let is_other = |theirs: &&Profile| theirs.id != me.profile.id && theirs.address != me.profile.address;
         if let Some(theirs) = profile.filter(is_other) {
-            // One that was there before us and is heard no more is no rival.
+            // A lower incarnation is a previous holder of the name, not a conflict.
             if incarnation >= me.incarnation {
                 let (name, holder) = (self.my_name(), me.profile.address);
                 self.refuse_member(&name, theirs.address, Conflict::Name { holder });
             }
             return;
         }
-        // What the pool remembers of an earlier life, when our clock went back since.
+        // The pool remembers a higher incarnation from before a restart, because the clock has moved backward.
         if incarnation > me.incarnation {
             let name = self.my_name();
             self.refute(now, incarnation, &name);
         }
     }
 
-    /// Whether this accusation is of us, and of an incarnation that we went beyond: the objection did not arrive everywhere.
+    /// Whether this accusation targets an old incarnation of the local member, which means that the refutation did not
+    /// reach every member.
     pub(super) fn was_refuted(&self, name: &str, incarnation: u64) -> bool {
         self.is_me(name) && incarnation < self.table.me().incarnation
     }
 
-    /// That we are there, as we last said it; nothing while we leave.
+    /// Returns the local member's current `Alive` message; `None` while it is leaving.
     pub(super) fn objection(&self) -> Option<Message> {
         let me = self.table.me();
         let (name, incarnation, revision) = (self.my_name(), me.incarnation, me.profile.revision);
         (!self.is_leaving()).then_some(Message::Alive { name, incarnation, revision, profile: None })
     }
 
-    /// Objects: we are there.
+    /// Refutes an accusation by broadcasting a higher incarnation.
     pub(super) fn refute(&mut self, now: Instant, incarnation: u64, accuser: &Arc<str>) {
         let is_leaving = self.is_leaving();
         let me = self.table.me_mut();
@@ -284,7 +286,7 @@ impl Gossip {
         let is_of_earlier_life = incarnation > me.incarnation;
         me.incarnation = incarnation.saturating_add(1);
         if is_of_earlier_life {
-            // Others hold a profile of that life, too, which ours must outbid.
+            // Other members also hold the profile from before the restart, which the current one must supersede.
             let profile = Profile { revision: me.incarnation, ..(*me.profile).clone() };
             self.table.set_profile(ME, Arc::new(profile));
         }
@@ -294,7 +296,7 @@ impl Gossip {
         self.note(Note::Refuted { accuser: accuser.to_string() });
     }
 
-    /// Why a member with this profile is not taken in.
+    /// Returns the reason to reject a member with this profile, if any.
     pub(super) fn conflict(&self, now: Instant, profile: &Profile) -> Option<Conflict> {
         if !self.config.allows(profile.address.ip()) {
             return Some(Conflict::Network);
@@ -314,9 +316,9 @@ impl Gossip {
         }
     }
 
-    /// Whether a name may go to this profile: to whoever is now where the member was, with its disk or with an empty one; to
-    /// the same member, unless it is alive elsewhere; to another one when the first has left, has failed for a while, or was
-    /// not there when it was asked.
+    /// Whether `profile` may take over the name of `known`. A node at the same address may, whatever its node ID. The
+    /// same node may, unless it is alive at its old address. Another node may if the holder has left, has been failed
+    /// for long enough, or did not respond to a probe.
     fn may_become(&self, now: Instant, known: &Entry, profile: &Profile) -> bool {
         let is_same = known.profile.id == profile.id;
         if known.profile.address == profile.address {

@@ -18,38 +18,39 @@ use super::wire::{Message, Request};
 use crate::Instant;
 use crate::coordinate::Coordinate;
 
-/// The most probes made for others at a time.
+/// The maximum number of concurrent indirect probes on behalf of other members.
 const RELAYS_MAX: usize = 1024;
 
-/// After this many probes in a row that only a stream answered, datagrams are blocked rather than lost.
+/// The number of consecutive probes acknowledged only over a stream after which UDP is considered blocked, not just
+/// lossy.
 const BLOCKED_AFTER: u8 = 2;
 
-/// The most rumours sent along with a probe by stream.
+/// The maximum number of broadcasts piggybacked on a stream probe.
 pub(super) const STREAM_RUMOURS_MAX: usize = 64;
 
-/// The probe that is under way.
+/// The probe in flight.
 #[derive(Debug)]
 pub(super) struct Probe {
     seq: u32,
     slot: Slot,
     incarnation: u64,
     sent_at: Instant,
-    /// Others were asked to help.
+    /// Whether indirect probes were requested.
     is_indirect: bool,
     helpers: u32,
     nacks: u32,
-    /// The stream was answered.
+    /// Whether the stream probe was acknowledged.
     by_stream: bool,
 }
 
 impl Probe {
-    /// Whether it is of this member.
+    /// Whether the probe targets this member.
     pub(super) fn is_of(&self, slot: Slot) -> bool {
         self.slot == slot
     }
 }
 
-/// A probe made for another member.
+/// An indirect probe on behalf of another member.
 #[derive(Debug)]
 pub(super) struct Relay {
     asked_by: SocketAddr,
@@ -58,7 +59,7 @@ pub(super) struct Relay {
 }
 
 impl Gossip {
-    /// Judges the last probe and begins the next.
+    /// Evaluates the previous probe and starts the next.
     pub(super) fn probe_next(&mut self, now: Instant) {
         self.judge_probe(now);
         let Some(slot) = self.table.next_to_probe(&mut self.rng) else { return };
@@ -76,7 +77,7 @@ impl Gossip {
         self.timers.set(Timer::Probe, now + self.awareness.scale(timing.probe_interval));
     }
 
-    /// The target did not answer in time: others and a stream may do better.
+    /// Falls back to indirect probes and a stream after the direct probe times out.
     pub(super) fn ask_others_to_probe(&mut self, _now: Instant) {
         let Some(Probe { seq, slot, .. }) = self.probe else { return };
         let Some(entry) = self.table.get(slot) else { return };
@@ -100,8 +101,8 @@ impl Gossip {
         self.open_stream(to, StreamUse::Ping(seq), &request);
     }
 
-    /// Tells a member by stream that it is suspected. On a network that loses packets rumours may miss it, or its objection
-    /// may miss us; a stream that is given as long as the suspicion lasts sends again what was lost.
+    /// Notifies a suspected member over a stream, so that it can refute. On a lossy network, gossip may drop the
+    /// suspicion or the refutation. A stream retransmits for as long as the suspicion lasts.
     pub(super) fn ask_for_objection(&mut self, slot: Slot, wait: Duration) {
         let Some(entry) = self.table.get(slot) else { return };
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
@@ -133,7 +134,7 @@ impl Gossip {
         self.awareness.improve();
         let Some(entry) = self.table.get_mut(probe.slot) else { return };
         entry.by_stream = 0;
-        // An answer that others or a stream brought says nothing about the way to the target.
+        // Only a direct ack measures the round-trip time to the target.
         if let Some(theirs) = coordinate.filter(|_| !probe.is_indirect) {
             let round_trip = now.saturating_since(probe.sent_at);
             self.locator.measure(probe.slot, &theirs, round_trip, &mut self.rng);
@@ -141,7 +142,7 @@ impl Gossip {
         }
     }
 
-    /// The target answered the stream. Datagrams, perhaps by way of others, may still do better until the probe ends.
+    /// Records an ack over the stream. A direct or indirect UDP ack may still arrive before the probe ends.
     pub(super) fn hear_stream_ack(&mut self, seq: u32) {
         if let Some(probe) = self.probe.as_mut().filter(|probe| probe.seq == seq) {
             probe.by_stream = true;
@@ -154,7 +155,8 @@ impl Gossip {
         }
     }
 
-    /// Probes a member for another one. Only members we know: we do not send where a stranger points.
+    /// Probes a member on behalf of another. Only known members are probed, so that an outsider cannot choose the
+    /// destination.
     pub(super) fn relay(&mut self, now: Instant, asked_by: SocketAddr, seq: u32, target: &str) {
         let slot = self.table.find(target).filter(|_| self.relays.len() < RELAYS_MAX);
         let Some(to) = slot.and_then(|slot| self.address_of(slot)) else {
@@ -164,11 +166,11 @@ impl Gossip {
         let ours = self.take_seq();
         self.relays.insert(ours, Relay { asked_by, seq, is_late: false });
         self.send(to, &[Message::Ping { seq: ours, target: target.into(), source: self.my_name() }]);
-        // Early enough that the one who asked still hears it in time (Lifeguard: 80 % of the timeout).
+        // Send the nack early enough for the requester to receive it in time (Lifeguard uses 80% of the timeout).
         self.timers.set(Timer::Relay(ours), now + self.config.timing.probe_timeout.mul_f64(0.8));
     }
 
-    /// Says that the target of a relayed probe is silent; a second time on, gives it up.
+    /// Sends a nack when a relayed probe first times out, and drops the probe on the second timeout.
     pub(super) fn relay_late(&mut self, now: Instant, seq: u32) {
         let Some(relay) = self.relays.get_mut(&seq) else { return };
         if relay.is_late {
@@ -188,7 +190,7 @@ impl Gossip {
             return self.answered_by_stream(probe.slot);
         }
         self.counters.probes_failed += 1;
-        // Helpers that said at least that they heard nothing show that our own network works.
+        // A nack from a helper shows that the local network works.
         let silent = probe.helpers.saturating_sub(probe.nacks);
         self.awareness.worsen(if probe.helpers == 0 { 1 } else { silent });
         let Some(entry) = self.table.get(probe.slot) else { return };
@@ -197,7 +199,7 @@ impl Gossip {
         self.hear_suspect(now, &name, probe.incarnation, &accuser);
     }
 
-    /// Only the stream was answered; that is an answer, if a poor one.
+    /// Handles a probe that was acknowledged only over the stream. It still counts as a success.
     fn answered_by_stream(&mut self, slot: Slot) {
         self.awareness.improve();
         self.counters.probes_by_stream += 1;
@@ -221,7 +223,7 @@ impl Gossip {
     }
 }
 
-/// What a suspected member is told about itself.
+/// Returns the `Suspect` message to send to a suspected member.
 fn accusation(entry: &Entry) -> Option<Message> {
     let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
     let accuser = Arc::clone(entry.suspicion.as_ref()?.accuser());

@@ -10,27 +10,27 @@ use std::sync::Arc;
 
 use super::wire;
 
-/// The most rumours kept beside two for every member.
+/// The base queue capacity. Each member adds 2 more slots.
 const RUMOURS_MAX: usize = 4096;
 
-/// Nothing shorter is ever passed on, so less space is full.
+/// The minimum size of a broadcast. A packet with less free space is full.
 const RUMOUR_BYTES_MIN: usize = 8;
 
-/// What a rumour is about.
+/// The subject of a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
-    /// Whether a member is there.
+    /// A member's liveness.
     Member(Arc<str>),
-    /// Whether it wants to be.
+    /// A member's join or leave intent.
     Intent(Arc<str>),
-    /// A question about keys.
+    /// A keyring query.
     Keys(u64),
     /// A user event.
     Event(u64, u128),
 }
 
 impl Subject {
-    /// Lower goes first.
+    /// The priority class. Lower values are sent first.
     fn class(&self) -> u8 {
         match self {
             Subject::Member(_) | Subject::Intent(_) => 0,
@@ -48,7 +48,7 @@ struct Rumour {
     has_profile: bool,
 }
 
-/// The rumours, in the order they go.
+/// The queued broadcasts, in transmission order.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     turns: BTreeMap<Turn, Rumour>,
@@ -57,7 +57,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Adds a rumour and returns how many had to be given up for it.
+    /// Queues a broadcast and returns the number of broadcasts dropped to stay within capacity.
     pub(super) fn push(&mut self, subject: Subject, bytes: Vec<u8>, has_profile: bool, members: usize) -> u64 {
         if let Some(turn) = self.subjects.remove(&subject) {
             self.turns.remove(&turn);
@@ -69,7 +69,8 @@ impl Queue {
         self.give_up(RUMOURS_MAX + 2 * members)
     }
 
-    /// Appends as many rumours to `body` as `bytes_max` leaves room for, each at most `limit` times over all calls.
+    /// Appends as many broadcasts to `body` as fit in `bytes_max`. Each is transmitted at most `limit` times across all
+    /// calls.
     pub(super) fn fill(&mut self, body: &mut Vec<u8>, bytes_max: usize, limit: u32) {
         let mut told = Vec::new();
         for (turn, rumour) in &self.turns {
@@ -84,17 +85,17 @@ impl Queue {
         told.into_iter().for_each(|turn| self.count(turn, limit));
     }
 
-    /// The rumours about members as they are, without counting them as told; at most `count`.
+    /// Returns up to `count` broadcasts, membership first, without counting them as transmitted.
     pub(super) fn peek(&self, count: usize) -> Vec<Vec<u8>> {
         self.turns.values().take(count).map(|rumour| rumour.bytes.clone()).collect()
     }
 
-    /// Whether a rumour about this is still to be passed on.
+    /// Whether a broadcast on this subject is queued.
     pub(super) fn holds(&self, subject: &Subject) -> bool {
         self.subjects.contains_key(subject)
     }
 
-    /// Whether a rumour about this that carries a profile is still to be passed on.
+    /// Whether a broadcast on this subject is queued and carries a profile.
     pub(super) fn holds_profile(&self, subject: &Subject) -> bool {
         let rumour = self.subjects.get(subject).and_then(|turn| self.turns.get(turn));
         rumour.is_some_and(|rumour| rumour.has_profile)
@@ -104,7 +105,7 @@ impl Queue {
         self.turns.is_empty()
     }
 
-    /// How many rumours about members and intents, about keys, and about events wait.
+    /// Returns the numbers of queued membership broadcasts (including intents), keyring queries and user events.
     pub(super) fn lengths(&self) -> (usize, usize, usize) {
         let count = |wanted: fn(&Subject) -> bool| self.subjects.keys().filter(|subject| wanted(subject)).count();
         let keys = count(|subject| matches!(subject, Subject::Keys(_)));
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn news_goes_first_and_everything_a_few_times() {
+    fn new_membership_broadcasts_go_first_and_each_is_sent_up_to_the_limit() {
         let mut queue = Queue::default();
         queue.push(Subject::Event(1, 1), vec![9; 10], false, 1);
         queue.push(about("a"), vec![1; 10], false, 1);
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_rumour_replaces_the_older() {
+    fn a_newer_broadcast_replaces_the_older_one() {
         let mut queue = Queue::default();
         queue.push(about("a"), vec![1; 10], true, 1);
         assert!(queue.holds_profile(&about("a")));
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_waits_for_a_larger_packet() {
+    fn an_oversized_broadcast_waits_for_a_larger_packet() {
         let mut queue = Queue::default();
         queue.push(about("a"), vec![1; 100], false, 1);
         assert_eq!(next(&mut queue, 50), Vec::<Vec<u8>>::new());
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_an_end_to_rumours() {
+    fn the_queue_length_is_bounded() {
         let mut queue = Queue::default();
         let dropped: u64 = (0..5000).map(|id| queue.push(Subject::Event(1, id), vec![0; 10], false, 0)).sum();
         assert_eq!((dropped, queue.lengths()), (904, (0, 0, 4096)));

@@ -20,22 +20,22 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
-    /// Begins with one accuser; `wanted` more bring it from `max` down to `min`.
+    /// Starts a suspicion with one accuser. `wanted` confirmations reduce its timeout from `max` to `min`.
     pub(super) fn new(since: Instant, accuser: Arc<str>, min: Duration, max: Duration, wanted: u32) -> Suspicion {
         Suspicion { since, min, max, wanted, accusers: [Arc::clone(&accuser)].into_iter().collect(), first: accuser }
     }
 
-    /// Who began it.
+    /// Returns the original accuser.
     pub(super) fn accuser(&self) -> &Arc<str> {
         &self.first
     }
 
-    /// Whether this accuser is a new one that still shortens the time.
+    /// Records a confirmation. Returns whether the accuser is new and shortened the timeout.
     pub(super) fn confirm(&mut self, accuser: &Arc<str>) -> bool {
         self.confirmations() < self.wanted && self.accusers.insert(Arc::clone(accuser))
     }
 
-    /// When the member has failed, unless it objects.
+    /// Returns the time at which the member is marked as failed, unless it refutes the suspicion.
     pub(super) fn deadline(&self) -> Instant {
         if self.wanted == 0 {
             return self.since + self.min;
@@ -46,7 +46,7 @@ impl Suspicion {
         self.since + time.max(self.min)
     }
 
-    /// Starts later: time during which we heard nothing does not count against anyone.
+    /// Extends the deadline, so that a local stall does not count against the member.
     pub(super) fn postpone(&mut self, by: Duration) {
         self.since = self.since + by;
     }
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn confirmations_shorten_it() {
+    fn confirmations_shorten_the_timeout() {
         let [a, b, c, d] = names();
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let mut suspicion = Suspicion::new(Instant::START, Arc::clone(&a), min, max, 2);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tiny_pool_waits_for_nobody() {
+    fn a_tiny_pool_uses_the_minimum_timeout_without_confirmations() {
         let [a, ..] = names();
         let suspicion = Suspicion::new(Instant::START, a, Duration::from_secs(4), Duration::from_secs(24), 0);
         assert_eq!(suspicion.deadline().since_start(), Duration::from_secs(4));

@@ -14,16 +14,16 @@ use super::suspicion::Suspicion;
 use crate::Instant;
 use crate::coordinate::Coordinate;
 
-/// Where an entry is. Used again after the entry was removed.
+/// The index of an entry. It is reused after the entry is removed.
 pub(super) type Slot = u32;
 
-/// The slot of ourselves.
+/// The local member's slot.
 pub(super) const ME: Slot = 0;
 
-/// Pools up to this size are searched whole when members are chosen; in larger ones a few guesses do.
+/// The pool size up to which members are chosen by a full scan. Larger pools use random sampling.
 const GUESS_FROM: usize = 64;
 
-/// What SWIM knows of a member.
+/// A member's SWIM state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Alive,
@@ -38,17 +38,17 @@ pub(super) struct Entry {
     pub(super) profile: Arc<Profile>,
     pub(super) incarnation: u64,
     pub(super) state: State,
-    /// It said that it will leave, and has not yet.
+    /// Whether the member has announced a leave that is not complete yet.
     pub(super) leaving: bool,
     /// The logical time of its last intent.
     pub(super) time: LamportTime,
-    /// When the state began.
+    /// The time of the last state change.
     pub(super) since: Instant,
     pub(super) suspicion: Option<Box<Suspicion>>,
     pub(super) coordinate: Option<Box<Coordinate>>,
-    /// How many of our probes in a row only a stream answered.
+    /// The number of consecutive probes acknowledged only over a stream.
     pub(super) by_stream: u8,
-    /// Nobody was there when somebody else claimed its name.
+    /// Whether the member failed to respond when another member claimed its name.
     pub(super) is_missing: bool,
 }
 
@@ -59,7 +59,7 @@ impl Entry {
         Entry { profile, incarnation, state, leaving, time, since, suspicion, coordinate, by_stream, is_missing }
     }
 
-    /// Whether it counts as there: alive, or only suspected.
+    /// Whether the member is alive or only suspected.
     pub(super) fn is_living(&self) -> bool {
         match self.state {
             State::Alive | State::Suspect => true,
@@ -81,23 +81,24 @@ impl Entry {
     }
 }
 
-/// All members; we are in slot [`ME`].
+/// All members. The local member is in slot [`ME`].
 #[derive(Debug)]
 pub(super) struct Table {
     slots: Vec<Option<Entry>>,
     free: Vec<Slot>,
-    /// Sorted by the hash of the name: found without touching other members, which are cold in a large pool.
+    /// Slots sorted by name hash, so that a lookup does not touch other entries, which are not in the CPU cache in a
+    /// large pool.
     by_hash: Vec<(u64, Slot)>,
     by_id: BTreeMap<NodeId, Slot>,
-    /// Everybody but us, in the order they are probed.
+    /// The other members, in probe order.
     order: Vec<Slot>,
     cursor: usize,
-    /// How many are living, us included.
+    /// The number of live members, including the local one.
     living: usize,
 }
 
 impl Table {
-    /// A table with us alone.
+    /// Creates a table that contains only the local member.
     pub(super) fn new(me: Entry) -> Table {
         let by_id = BTreeMap::from([(me.profile.id, ME)]);
         let (free, order) = (Vec::new(), Vec::new());
@@ -125,39 +126,39 @@ impl Table {
         self.position(name).map(|at| self.by_hash[at].1)
     }
 
-    /// The member that has this node id.
+    /// Looks up a member by node ID.
     pub(super) fn holder(&self, id: NodeId) -> Option<&Entry> {
         self.get(*self.by_id.get(&id)?)
     }
 
-    /// Members of every state, us included, in no particular order.
+    /// Returns all members, including the local one, in no particular order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Entry> {
         self.slots.iter().flatten()
     }
 
-    /// Members of every state, us included, by name.
+    /// Returns all members, including the local one, sorted by name.
     pub(super) fn sorted(&self) -> Vec<&Entry> {
         let mut entries: Vec<&Entry> = self.iter().collect();
         entries.sort_by(|a, b| a.profile.name.cmp(&b.profile.name));
         entries
     }
 
-    /// Slots of everybody but us.
+    /// Returns all members except the local one, with their slots.
     pub(super) fn others(&self) -> impl Iterator<Item = (Slot, &Entry)> {
         self.order.iter().filter_map(|slot| Some((*slot, self.get(*slot)?)))
     }
 
-    /// Members of every state, us included.
+    /// Returns the number of members in any state, including the local one.
     pub(super) fn len(&self) -> usize {
         self.by_hash.len()
     }
 
-    /// Members that are living, us included.
+    /// Returns the number of live members, including the local one.
     pub(super) fn living(&self) -> usize {
         self.living
     }
 
-    /// Moves a member to another state, which begins now.
+    /// Changes a member's state as of `now`.
     pub(super) fn set_state(&mut self, slot: Slot, state: State, now: Instant) {
         let Some(entry) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else { return };
         self.living -= usize::from(entry.is_living());
@@ -172,7 +173,7 @@ impl Table {
         let at = self.by_hash.partition_point(|(other, _)| *other < hash);
         self.by_hash.insert(at, (hash, slot));
         self.place(slot, entry);
-        // A random place in what is left of the round, so that newcomers are not probed by everybody at once.
+        // Insert at a random position in the probe order, so that a new member is not probed by all others at once.
         let at = rng.random_range(0..=self.order.len());
         self.order.push(slot);
         let last = self.order.len() - 1;
@@ -180,7 +181,7 @@ impl Table {
         slot
     }
 
-    /// Adds many members whose names are new at once, in no random order.
+    /// Adds many members with new names, without randomizing their probe positions.
     pub(super) fn extend(&mut self, entries: impl Iterator<Item = Entry>) {
         for entry in entries {
             let slot = self.slots.len() as Slot;
@@ -205,7 +206,7 @@ impl Table {
         Some(entry)
     }
 
-    /// Gives a member another profile of the same name.
+    /// Replaces a member's profile with one of the same name.
     pub(super) fn set_profile(&mut self, slot: Slot, profile: Arc<Profile>) {
         let Some(entry) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else { return };
         let (old, new) = (entry.profile.id, profile.id);
@@ -216,9 +217,9 @@ impl Table {
         self.by_id.insert(new, slot);
     }
 
-    /// The next living member to probe.
+    /// Returns the next live member to probe.
     pub(super) fn next_to_probe(&mut self, rng: &mut impl Rng) -> Option<Slot> {
-        // What is left of this round, and a whole new one.
+        // Enough iterations for the rest of this round and one full round.
         for _ in 0..=2 * self.order.len() {
             if self.cursor >= self.order.len() {
                 shuffle(&mut self.order, rng);
@@ -233,7 +234,7 @@ impl Table {
         None
     }
 
-    /// Up to `count` members that are `wanted`, at random, never us.
+    /// Chooses up to `count` random members that satisfy `wanted`, excluding the local one.
     pub(super) fn choose(&self, count: usize, rng: &mut impl Rng, wanted: impl Fn(Slot, &Entry) -> bool) -> Vec<Slot> {
         let is_wanted = |slot: Slot| self.get(slot).is_some_and(|entry| wanted(slot, entry));
         if self.order.len() <= GUESS_FROM {
@@ -285,7 +286,7 @@ fn hash(name: &str) -> u64 {
     name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Fisher and Yates.
+/// The Fisher-Yates shuffle.
 fn shuffle(slots: &mut [Slot], rng: &mut impl Rng) {
     for last in (1..slots.len()).rev() {
         slots.swap(last, rng.random_range(0..=last));
@@ -320,7 +321,7 @@ mod tests {
     #[test]
     fn every_member_is_probed_once_a_round() {
         let (mut table, mut rng) = table(50);
-        // The first round is as members came.
+        // The first round is not reshuffled.
         assert_eq!((0..50).filter_map(|_| table.next_to_probe(&mut rng)).count(), 50);
         for _ in 0..3 {
             let round: BTreeSet<Slot> = (0..50).filter_map(|_| table.next_to_probe(&mut rng)).collect();
@@ -329,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_living_are_probed() {
+    fn only_live_members_are_probed() {
         let (mut table, mut rng) = table(3);
         for slot in 1..=2 {
             table.set_state(slot, State::Failed, Instant::START);
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn chosen_members_differ_and_are_wanted() {
+    fn chosen_members_are_distinct_and_match_the_predicate() {
         for others in [5, 200] {
             let (table, mut rng) = table(others);
             for _ in 0..100 {
@@ -354,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_member_is_gone_and_its_slot_is_used_again() {
+    fn a_removed_member_is_not_found_and_its_slot_is_reused() {
         let (mut table, mut rng) = table(3);
         let slot = table.find("m2").unwrap();
         table.remove(slot);

@@ -5,30 +5,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::table::Slot;
 use crate::Instant;
 
-/// Something to do later.
+/// A scheduled action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
-    /// Pass on rumours.
+    /// Send queued broadcasts.
     Gossip,
-    /// Judge the last probe and begin the next.
+    /// Evaluate the previous probe and start the next.
     Probe,
-    /// The probe was not answered: ask others.
+    /// The direct probe timed out: probe indirectly.
     ProbeTimeout,
-    /// The probe made for another member was not answered yet.
+    /// A probe on behalf of another member timed out.
     Relay(u32),
-    /// A suspected member has failed.
+    /// A suspicion timed out: mark the member as failed.
     Suspect(Slot),
-    /// Begin a full exchange.
+    /// Start a full state sync.
     Exchange,
     /// Try to reach a failed member.
     Reconnect,
-    /// Forget members that have been gone for too long.
+    /// Remove failed and left members whose retention has expired.
     Reap,
-    /// The pool had its time to hear that we leave.
+    /// The leave timeout expired.
     Leave,
-    /// Ask those again that did not answer about keys, or give up.
+    /// Resend a keyring query to unresponsive members, or complete it.
     Keys(u64),
-    /// Ask again who has a name or id that somebody claims, or give it away.
+    /// Ping the holder of a contested name or ID again, or settle the claim.
     Claim(u32),
 }
 
@@ -64,7 +64,7 @@ impl Timers {
         self.due.insert((at, timer));
     }
 
-    /// Sets a timer that is not set, or brings it forward.
+    /// Sets a timer, unless it is already set to expire no later than `at`.
     pub(super) fn set_no_later(&mut self, timer: Timer, at: Instant) {
         if self.at.get(&timer).is_none_or(|set| *set > at) {
             self.set(timer, at);
@@ -85,7 +85,7 @@ impl Timers {
         *self = Timers::default();
     }
 
-    /// The earliest timer that is due, taken out.
+    /// Removes and returns the earliest expired timer.
     pub(super) fn pop(&mut self, now: Instant) -> Option<Timer> {
         let (at, timer) = *self.due.first()?;
         if at > now {

@@ -10,42 +10,43 @@ use serde::{Deserialize, Serialize};
 
 use super::lamport::{LamportClock, LamportTime};
 
-/// The index of a list that ends with this event: Consul folds the two halves of its id into one number.
+/// Returns the index of a list that ends with this event. As in Consul, the two halves of the ID are folded into one
+/// number.
 pub fn index_of(id: u128) -> u64 {
     ((id >> 64) as u64) ^ (id as u64)
 }
 
-/// How many events are kept to be listed, as in Consul.
+/// The number of events retained for listing, as in Consul.
 pub const RECENT_MAX: usize = 256;
 
-/// An event this far behind the newest is taken for heard.
+/// Events further than this behind the newest, in Lamport time, are treated as duplicates.
 const WINDOW: u64 = 512;
 
-/// The most events remembered as heard.
+/// The maximum number of events remembered for deduplication.
 const HEARD_MAX: usize = 4096;
 
 /// A user event that is within the broadcast size limit. See [`BoundedEvent::within`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BoundedEvent {
-    /// Its id: a UUID, chosen by who fires it.
+    /// The event ID, a UUID chosen by the sender.
     pub id: u128,
-    /// Its name.
+    /// The event name.
     pub name: String,
-    /// Its payload.
+    /// The payload.
     pub payload: Vec<u8>,
-    /// A regular expression of node names; empty is everyone.
+    /// A regular expression for node names; empty matches all.
     pub node_filter: String,
-    /// A regular expression of service names; empty is everyone.
+    /// A regular expression for service names; empty matches all.
     pub service_filter: String,
-    /// A regular expression of tags; empty is everyone.
+    /// A regular expression for tags; empty matches all.
     pub tag_filter: String,
 }
 
 impl BoundedEvent {
-    /// The same event, when it is within `bytes_max`.
+    /// Returns the event if its size is within `bytes_max`.
     ///
     /// # Errors
-    /// In Consul's words, when name, payload and filters together are larger.
+    /// The name, payload and filters together exceed the limit. The message matches Consul's.
     pub fn within(self, bytes_max: usize) -> Result<BoundedEvent, EventTooLarge> {
         if self.is_within(bytes_max) { Ok(self) } else { Err(EventTooLarge { bytes_max }) }
     }
@@ -60,7 +61,7 @@ impl BoundedEvent {
     }
 }
 
-/// An event too large to be passed on.
+/// The error for an event that is too large to broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("user event exceeds configured limit of {bytes_max} bytes before encoding")]
 pub struct EventTooLarge {
@@ -71,13 +72,13 @@ pub struct EventTooLarge {
 /// An event that was fired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserEvent {
-    /// When, in logical time.
+    /// The Lamport time at which it was fired.
     pub time: LamportTime,
-    /// What.
+    /// The event's content.
     pub fired: BoundedEvent,
 }
 
-/// The events heard so far.
+/// The events received so far.
 #[derive(Debug, Default)]
 pub(super) struct UserEvents {
     clock: LamportClock,
@@ -87,12 +88,12 @@ pub(super) struct UserEvents {
 }
 
 impl UserEvents {
-    /// Stamps an event of ours.
+    /// Assigns a Lamport time to a locally fired event.
     pub(super) fn stamp(&mut self, fired: BoundedEvent) -> UserEvent {
         UserEvent { time: self.clock.tick(), fired }
     }
 
-    /// The event, when it was not heard before.
+    /// Records an event and returns it, unless it is a duplicate.
     pub(super) fn hear(&mut self, event: UserEvent) -> Option<Arc<UserEvent>> {
         self.clock.witness(event.time);
         self.oldest = self.oldest.max(LamportTime(self.clock.time().0.saturating_sub(WINDOW)));
@@ -111,7 +112,7 @@ impl UserEvents {
         Some(event)
     }
 
-    /// Takes everything up to this moment for heard: what a pool did before we joined is not news.
+    /// Treats all events up to `time` as received, so that events from before a join are not delivered.
     pub(super) fn skip_until(&mut self, time: LamportTime) {
         self.clock.witness(time);
         self.oldest = self.oldest.max(LamportTime(self.clock.time().0.saturating_add(1)));
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_heard_once() {
+    fn duplicate_events_are_ignored() {
         let mut events = UserEvents::default();
         assert!(events.hear(event(3, 1)).is_some());
         assert!(events.hear(event(3, 1)).is_none());
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn old_events_are_not_news() {
+    fn old_events_are_ignored() {
         let mut events = UserEvents::default();
         events.hear(event(1000, 1));
         assert!(events.hear(event(487, 2)).is_none());
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_are_kept() {
+    fn only_the_latest_events_are_retained() {
         let mut events = UserEvents::default();
         for id in 0..300 {
             events.hear(event(id, id.into()));
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_heard_at_one_moment_is_bounded() {
+    fn the_deduplication_set_is_bounded_for_a_single_timestamp() {
         let mut events = UserEvents::default();
         for id in 0..5000 {
             events.hear(event(7, id));
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_bounded_in_consuls_words() {
+    fn an_oversized_event_is_rejected_with_consuls_error_message() {
         let large = BoundedEvent { payload: vec![0; 507], ..fired(1) };
         let refused = large.clone().within(512).unwrap_err().to_string();
         assert_eq!(refused, "user event exceeds configured limit of 512 bytes before encoding");

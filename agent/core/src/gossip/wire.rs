@@ -17,90 +17,90 @@ use super::member::{NAME_BYTES_MAX, Profile};
 use super::user_event::UserEvent;
 use crate::coordinate::Coordinate;
 
-/// Bytes of the length before each message.
+/// The size of each message's length prefix.
 pub(super) const LENGTH_BYTES: usize = 2;
 
-/// The most messages read from one packet.
+/// The maximum number of messages in one packet.
 const MESSAGES_MAX: usize = 512;
 
-/// The most members read from one full exchange.
+/// The maximum number of members in one full state sync.
 pub(super) const MEMBERS_MAX: usize = 32 * 1024;
 
-/// One thing a member says in a datagram.
+/// A message in a datagram.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Message {
-    /// Are you there?
+    /// A direct probe.
     Ping { seq: u32, target: Arc<str>, source: Arc<str> },
-    /// I am, and this is where I am on the map.
+    /// The response to a probe, with the responder's network coordinate.
     Ack { seq: u32, coordinate: Option<Coordinate> },
-    /// Ask somebody whether it is there, for me.
+    /// A request to probe `target` on the sender's behalf.
     IndirectPing { seq: u32, target: Arc<str> },
-    /// I asked and heard nothing yet: my own network is fine.
+    /// An indirect probe has had no ack yet. This shows the requester that its own network works.
     Nack { seq: u32 },
-    /// A member is there. The profile comes along when it is new.
+    /// A member is alive. The profile is included if it is new.
     Alive { name: Arc<str>, incarnation: u64, revision: u64, profile: Option<Arc<Profile>> },
-    /// A member does not answer.
+    /// A member is suspected to have failed.
     Suspect { name: Arc<str>, incarnation: u64, accuser: Arc<str> },
-    /// A member has failed; it has left when it says so itself.
+    /// A member has failed, or has left if it is its own accuser.
     Dead { name: Arc<str>, incarnation: u64, accuser: Arc<str> },
-    /// A member wants to join or leave, or is made to leave.
+    /// A member intends to join or leave, or is forced to leave.
     Intent { name: Arc<str>, time: LamportTime, leaves: bool, prune: bool },
-    /// Somebody fired an event.
+    /// A user event.
     UserEvent(UserEvent),
-    /// Somebody asks everyone about keys.
+    /// A keyring query to all members.
     KeyQuery(KeyQuery),
-    /// The answer to that, straight to who asked.
+    /// The response to a keyring query, sent directly to its origin.
     KeyAnswer(KeyResponse),
 }
 
-/// A question about keys.
+/// A keyring query.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct KeyQuery {
     pub(super) time: LamportTime,
     pub(super) id: u64,
     pub(super) origin: Arc<str>,
     pub(super) answer_to: SocketAddr,
-    /// Asked for the second time, straight: answer even though it was heard before.
+    /// Whether this is a direct resend, which gets a response even if it is a duplicate.
     pub(super) again: bool,
     pub(super) operation: KeyOperation,
 }
 
-/// What a member says to a [`KeyQuery`].
+/// A member's response to a [`KeyQuery`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct KeyResponse {
     pub(super) id: u64,
     pub(super) name: Arc<str>,
     pub(super) error: Option<String>,
-    /// The primary first.
+    /// The installed keys, primary first.
     pub(super) keys: Vec<Key>,
 }
 
-/// What a member says first in a stream.
+/// The request on a stream.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Everything we know; tell us yours.
+    /// A full state sync, with the sender's state.
     Exchange(Snapshot),
-    /// Are you there? With rumours, because datagrams seem not to arrive.
+    /// A probe. It carries broadcasts, because datagrams appear to be lost.
     Ping { target: Arc<str>, source: Arc<str>, messages: Vec<Vec<u8>> },
-    /// Messages that must arrive.
+    /// Messages that need reliable delivery.
     Deliver { messages: Vec<Vec<u8>> },
 }
 
-/// What a member says last in a stream.
+/// The response on a stream.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum StreamResponse {
-    /// Everything we know.
+    /// The responder's full state.
     Exchange(Snapshot),
-    /// We are there; these are rumours in return.
+    /// An ack, with the responder's broadcasts.
     Ack { messages: Vec<Vec<u8>> },
-    /// We will not, and why.
+    /// A rejection, with the reason.
     Refused(String),
 }
 
-/// Everything a member knows.
+/// A member's full state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Snapshot {
-    /// Whether this is a first meeting.
+    /// Whether this sync is part of a join.
     pub(super) join: bool,
     pub(super) sender: Arc<str>,
     pub(super) time: LamportTime,
@@ -109,18 +109,18 @@ pub(super) struct Snapshot {
     pub(super) events: Vec<UserEvent>,
 }
 
-/// What is known of one member.
+/// One member's entry in a full state sync.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct MemberRecord {
     pub(super) profile: Arc<Profile>,
     pub(super) incarnation: u64,
     pub(super) state: KnownState,
     pub(super) time: LamportTime,
-    /// Seconds since the state began.
+    /// Seconds since the last state change.
     pub(super) age_s: u32,
 }
 
-/// How a member is, in a full exchange.
+/// A member's state in a full state sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum KnownState {
     Alive,
@@ -131,12 +131,12 @@ pub(super) enum KnownState {
 }
 
 impl Message {
-    /// Its bytes, without the length before it.
+    /// Encodes the message, without the length prefix.
     pub(super) fn encode(&self) -> Vec<u8> {
         to_bytes(self)
     }
 
-    /// The message, when its parts are within bounds.
+    /// Decodes a message; `None` if it is malformed or exceeds a limit.
     pub(super) fn decode(bytes: &[u8]) -> Option<Message> {
         from_bytes::<Message>(bytes).filter(Message::is_bounded)
     }
@@ -165,12 +165,11 @@ impl Message {
 }
 
 impl Request {
-    /// Its bytes.
     pub(super) fn encode(&self) -> Vec<u8> {
         to_bytes(self)
     }
 
-    /// The request, when its parts are within bounds.
+    /// Decodes a request; `None` if it is malformed or exceeds a limit.
     pub(super) fn decode(bytes: &[u8]) -> Option<Request> {
         from_bytes::<Request>(bytes).filter(|request| match request {
             Request::Exchange(snapshot) => snapshot.is_bounded(),
@@ -183,12 +182,11 @@ impl Request {
 }
 
 impl StreamResponse {
-    /// Its bytes.
     pub(super) fn encode(&self) -> Vec<u8> {
         to_bytes(self)
     }
 
-    /// The answer, when its parts are within bounds.
+    /// Decodes a response; `None` if it is malformed or exceeds a limit.
     pub(super) fn decode(bytes: &[u8]) -> Option<StreamResponse> {
         from_bytes::<StreamResponse>(bytes).filter(|answer| match answer {
             StreamResponse::Exchange(snapshot) => snapshot.is_bounded(),
@@ -227,14 +225,14 @@ fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// Appends a message with its length before it.
+/// Appends a message with its length prefix.
 pub(super) fn append(body: &mut Vec<u8>, message: &[u8]) {
     let length = u16::try_from(message.len()).expect("messages are shorter than a datagram");
     body.extend_from_slice(&length.to_be_bytes());
     body.extend_from_slice(message);
 }
 
-/// The messages of a body; `None` when it ends amid one.
+/// Splits a packet body into messages; `None` if one is truncated or there are too many.
 pub(super) fn split(mut body: &[u8]) -> Option<Vec<&[u8]>> {
     let mut messages = Vec::new();
     while !body.is_empty() {

@@ -6,10 +6,11 @@
 use crate::health::spec::Outcome;
 use crate::state::tables::{Check, Status};
 
-/// The kind of a check that mirrors others.
+/// The check type of an alias check.
 pub const KIND: &str = "alias";
 
-/// What the alias check `own_id` of `service_id` (empty for a node) on `node` shows, given all checks of that node.
+/// Computes the result of the alias check `own_id`, which targets `service_id` (empty for a node) on `node`, from all
+/// checks of that node.
 pub fn evaluate<'a>(
     own_id: &str,
     node: &str,
@@ -59,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_of_service_and_node_is_shown() {
+    fn an_alias_reports_the_worst_service_or_node_check() {
         let checks = [
             check("web-1", "web", Status::Warning),
             check("web-2", "web", Status::Critical),
@@ -79,14 +80,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_to_mirror_passes_and_says_so() {
+    fn an_alias_without_target_checks_passes() {
         let checks = [check("db", "db", Status::Critical)];
         let expected = Outcome { status: Status::Passing, output: "No checks found.".into() };
         assert_eq!(evaluate("a", "n1", "bare", true, true, checks.iter()), expected);
     }
 
     #[test]
-    fn two_aliases_of_a_node_do_not_hold_each_other_down() {
+    fn two_node_aliases_do_not_keep_each_other_critical() {
         let mirror = |id: &str| Check { kind: KIND.into(), ..check(id, "", Status::Critical) };
         let checks = [mirror("a"), mirror("b")];
         assert_eq!(evaluate("a", "n1", "", true, true, checks.iter()).status, Status::Passing);

@@ -5,19 +5,19 @@ use std::net::IpAddr;
 
 use crate::state::tables::{Service, ServiceAddress};
 
-/// The most pairs of metadata.
+/// The maximum number of metadata pairs.
 pub const META_PAIRS_MAX: usize = 64;
-/// The longest key of metadata, in bytes.
+/// The maximum length of a metadata key, in bytes.
 const META_KEY_BYTES_MAX: usize = 128;
-/// The longest value of metadata, in bytes.
+/// The maximum length of a metadata value, in bytes.
 const META_VALUE_BYTES_MAX: usize = 512;
-/// Keys that start so belong to the agent itself.
+/// The key prefix reserved for the agent itself.
 const META_RESERVED_PREFIX: &str = "consul-";
 
-/// Checks metadata against Consul's limits and gives it back.
+/// Validates metadata against Consul's limits and returns it unchanged.
 ///
 /// # Errors
-/// Which pair breaks which limit.
+/// A limit is exceeded. The message names the pair and the limit.
 pub fn decode_meta(meta: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, String> {
     if meta.len() > META_PAIRS_MAX {
         return Err(format!("Node metadata cannot contain more than {META_PAIRS_MAX} key/value pairs"));
@@ -42,7 +42,7 @@ pub fn decode_meta(meta: BTreeMap<String, String>) -> Result<BTreeMap<String, St
     Ok(meta)
 }
 
-/// Adds a service's own IP address to its tagged ones, as the agent does when it takes a registration.
+/// Adds a service's own IP address to its tagged addresses, as the agent does on registration.
 pub fn tag_own_address(service: &mut Service) {
     let names = match service.address.parse::<IpAddr>() {
         Ok(IpAddr::V4(_)) => ["lan_ipv4", "wan_ipv4"],

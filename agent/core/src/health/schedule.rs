@@ -10,11 +10,11 @@ use crate::Instant;
 use crate::local::RunId;
 use crate::state::tables::CheckId;
 
-/// Checks run on beats that lie this far apart, so that many start at one wake of the process: on a machine that has little else to do,
-/// waking costs several times what a short check does. None runs more than half of it before or after its time.
+/// The tick to which runs are aligned, so that many start in one process wakeup. On a mostly idle machine, a wakeup
+/// costs several times as much as a short check. No run is shifted by more than half a tick.
 const BEAT: Duration = Duration::from_millis(100);
 
-/// The shortest interval whose runs are moved to a beat.
+/// The shortest interval whose runs are aligned to a tick.
 const MOVED_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +29,7 @@ struct Entry {
     phase: Phase,
 }
 
-/// The schedule of all checks that run.
+/// The schedule of all periodic checks.
 #[derive(Debug, Default)]
 pub struct Schedule {
     entries: BTreeMap<CheckId, Entry>,
@@ -38,7 +38,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Puts a check on the schedule, or puts it there anew: its first run comes `stagger` from now. Returns the run that this calls off.
+    /// Schedules or reschedules a check, with its first run `stagger` from now. Returns the run that this cancels, if
+    /// any.
     pub fn start(&mut self, now: Instant, id: &str, interval: Duration, stagger: Duration) -> Option<RunId> {
         let called_off = self.stop(id);
         let until = on_beat(now + stagger, interval);
@@ -47,7 +48,7 @@ impl Schedule {
         called_off
     }
 
-    /// Takes a check off the schedule. Returns the run that this calls off.
+    /// Unschedules a check. Returns the run that this cancels, if any.
     pub fn stop(&mut self, id: &str) -> Option<RunId> {
         match self.entries.remove(id)?.phase {
             Phase::Waiting { until } => {
@@ -58,7 +59,7 @@ impl Schedule {
         }
     }
 
-    /// The next check whose time has come. It counts as running until [`Schedule::finished`].
+    /// Returns the next due check, which counts as running until [`Schedule::finished`].
     pub fn next_due(&mut self, now: Instant) -> Option<(CheckId, RunId)> {
         if self.waiting.first().is_none_or(|(at, _)| *at > now) {
             return None;
@@ -71,7 +72,8 @@ impl Schedule {
         Some((id, run))
     }
 
-    /// Notes that a run ended and plans the next. False when the run was called off: its result means nothing.
+    /// Records the end of a run and schedules the next. Returns false if the run was canceled, so its result must be
+    /// discarded.
     pub fn finished(&mut self, now: Instant, id: &str, run: RunId) -> bool {
         let Some(entry) = self.entries.get_mut(id) else { return false };
         match entry.phase {
@@ -91,7 +93,7 @@ impl Schedule {
     }
 }
 
-/// The beat nearest to the time of a run, or the very time where the interval is so short that it would notice.
+/// Rounds `at` to the nearest tick, unless the interval is so short that the shift would matter.
 fn on_beat(at: Instant, interval: Duration) -> Instant {
     if interval < MOVED_MIN {
         return at;
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_run_is_counted_from_the_end_of_the_last() {
+    fn the_interval_is_measured_from_the_end_of_the_previous_run() {
         let mut schedule = Schedule::default();
         schedule.start(at(0), "web", 10 * SECOND, 3 * SECOND);
         assert_eq!(schedule.next_due(at(2)), None);
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_that_are_due_at_about_the_same_time_run_at_the_same_time() {
+    fn checks_due_at_nearly_the_same_time_share_a_tick() {
         let ms = |ms| Instant::from_start(Duration::from_millis(ms));
         let mut schedule = Schedule::default();
         schedule.start(at(0), "a", SECOND, Duration::from_millis(260));
@@ -141,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_of_a_run_that_was_called_off_means_nothing() {
+    fn the_result_of_a_canceled_run_is_discarded() {
         let mut schedule = Schedule::default();
         schedule.start(at(0), "web", 10 * SECOND, Duration::ZERO);
         let (_, run) = schedule.next_due(at(0)).unwrap();

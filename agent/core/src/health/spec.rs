@@ -14,7 +14,7 @@ use crate::state::tables::{CheckId, Service, ServiceId, Status};
 /// TLS options of a check that opens a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TlsOptions {
-    /// Name to verify and send, empty for the host's.
+    /// The server name to send and verify; empty to use the target host.
     pub server_name: String,
     /// Accept any certificate.
     pub skip_verify: bool,
@@ -33,7 +33,7 @@ pub enum CheckKind {
         header: BTreeMap<String, Vec<String>>,
         /// Body.
         body: String,
-        /// Judge a redirect instead of following it.
+        /// Evaluate a redirect response instead of following it.
         disable_redirects: bool,
         /// TLS options.
         tls: TlsOptions,
@@ -42,12 +42,12 @@ pub enum CheckKind {
     Tcp {
         /// `host:port`.
         address: String,
-        /// Also finish a TLS handshake.
+        /// Also perform a TLS handshake.
         use_tls: bool,
         /// TLS options.
         tls: TlsOptions,
     },
-    /// Sends a datagram: an answer or silence passes, an ICMP error is critical.
+    /// Sends a datagram: a response or a timeout passes, an ICMP error is critical.
     Udp {
         /// `host:port`.
         address: String,
@@ -75,9 +75,9 @@ pub enum CheckKind {
         /// Program and arguments.
         args: Vec<String>,
     },
-    /// Runs a process in a container, with the same meaning.
+    /// Runs a process in a container. Exit codes mean the same as for a script.
     Docker {
-        /// The container's id or name.
+        /// The container's ID or name.
         container: String,
         /// Program and arguments.
         args: Vec<String>,
@@ -86,22 +86,22 @@ pub enum CheckKind {
     Plugin {
         /// The plugin's name.
         plugin: String,
-        /// What it is told: a JSON object.
+        /// The plugin's input, a JSON object.
         config: String,
     },
-    /// Waits to be told; silence for the TTL is critical.
+    /// Expects periodic updates, and becomes critical if none arrives within the TTL.
     Ttl {
-        /// The longest silence, in milliseconds.
+        /// The TTL in milliseconds.
         ttl_ms: u64,
     },
     /// Mirrors the worst check of another service or node.
     Alias {
-        /// The node, empty for this one.
+        /// The target node; empty for the local one.
         node: String,
-        /// The service id, empty for the node's own checks.
+        /// The target service ID; empty for the node's own checks.
         service: String,
     },
-    /// Never runs: it has the status it was given (maintenance).
+    /// Never runs and keeps its initial status. Used for maintenance mode.
     #[default]
     Fixed,
 }
@@ -112,7 +112,7 @@ impl CheckKind {
         !matches!(self, CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed)
     }
 
-    /// Consul's word for it, as the `Type` of a check.
+    /// Returns Consul's name for the kind, as in a check's `Type`.
     pub fn as_str(&self) -> &'static str {
         match self {
             CheckKind::Http { .. } => "http",
@@ -130,27 +130,27 @@ impl CheckKind {
     }
 }
 
-/// One check as defined. Defaults (ids, floors, timeouts) are already filled in.
+/// A check definition. Defaults (IDs, minimums, timeouts) are already applied.
 ///
-/// Persisted as JSON: a field that a file does not have yet gets its default.
+/// Persisted as JSON. A field that is missing from an older file gets its default.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CheckSpec {
-    /// Unique on this agent.
+    /// The check ID, unique on this agent.
     pub id: CheckId,
-    /// Human name.
+    /// The display name.
     pub name: String,
-    /// Human notes.
+    /// Free-form notes.
     pub notes: String,
-    /// The instance it belongs to, empty for the node.
+    /// The service instance that owns the check; empty for a node check.
     pub service_id: ServiceId,
     /// Status until the first result; `None` means critical.
     pub initial_status: Option<Status>,
-    /// What it does.
+    /// The check type and its parameters.
     pub kind: CheckKind,
     /// Time between runs, at least one second; zero for kinds that do not run.
     pub interval_ms: u64,
-    /// Limit of one run; zero for the kind's default.
+    /// The timeout of one run; zero for the kind's default.
     pub timeout_ms: u64,
     /// Consecutive successes needed to become passing.
     pub success_before_passing: u32,
@@ -158,13 +158,13 @@ pub struct CheckSpec {
     pub failures_before_warning: u32,
     /// Consecutive failures needed to become critical.
     pub failures_before_critical: u32,
-    /// How long critical before the service is deregistered; zero for never.
+    /// How long the check may be critical before the service is deregistered; zero for never.
     pub deregister_critical_service_after_ms: u64,
-    /// Longest output kept, in bytes; zero for the agent's default.
+    /// The maximum stored output, in bytes; zero for the agent's default.
     pub output_bytes_max: usize,
     /// ACL token to sync with, empty for the agent's.
     pub token: String,
-    /// The author.
+    /// The source of the definition.
     pub origin: Origin,
     /// The limits of one run, which are derived from the origin when the run starts.
     #[serde(skip)]
@@ -180,22 +180,22 @@ impl fmt::Debug for CheckSpec {
 }
 
 impl CheckSpec {
-    /// A check of the node with nothing but an id and a kind.
+    /// Creates a node check with only an ID and a kind.
     pub fn new(id: &str, kind: CheckKind) -> Self {
         CheckSpec { id: id.to_owned(), name: id.to_owned(), kind, ..CheckSpec::default() }
     }
 }
 
-/// One service as defined, with its checks.
+/// A service definition, with its checks.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
-    /// The record it becomes in the catalog; node and indexes are filled in later.
+    /// The catalog record. The node and indexes are filled in later.
     pub service: Service,
-    /// Its checks, with ids and `service_id` filled in.
+    /// The service's checks, with IDs and `service_id` filled in.
     pub checks: Vec<CheckSpec>,
     /// ACL token to sync with, empty for the agent's.
     pub token: String,
-    /// The author, also of its checks.
+    /// The source of the service definition and its checks.
     #[serde(default)]
     pub origin: Origin,
 }
@@ -218,8 +218,8 @@ impl fmt::Debug for ServiceSpec {
 /// The result of one probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// The result.
+    /// The resulting status.
     pub status: Status,
-    /// What to show for it.
+    /// The check output.
     pub output: String,
 }

@@ -19,7 +19,7 @@ impl Streak {
         self.successes > 0
     }
 
-    /// Counts one result and returns the status the check has now, or `None` while it stays what it was.
+    /// Records one result and returns the check's new status, or `None` if no threshold is reached.
     pub fn record(&mut self, spec: &CheckSpec, result: Status) -> Option<Status> {
         match result {
             Status::Passing | Status::Warning => {

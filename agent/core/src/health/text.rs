@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use agent_compat::duration;
 
-/// The longest output kept when nothing else is configured, in bytes.
+/// The default limit on stored output, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 4096;
 
-/// What a TTL check shows when nobody spoke for it in time; `last_output` is the latest note.
+/// Returns the output of an expired TTL check. `last_output` is the latest note.
 pub fn ttl_expired(last_output: &str) -> String {
     if last_output.is_empty() {
         "TTL expired".to_owned()
@@ -16,7 +16,7 @@ pub fn ttl_expired(last_output: &str) -> String {
     }
 }
 
-/// Cuts a note to `bytes_max` and says so behind it. Cuts between characters.
+/// Truncates a note to `bytes_max` at a character boundary, and appends a truncation notice.
 pub fn cap_note(mut note: String, bytes_max: usize) -> String {
     let total = note.len();
     if total > bytes_max {
@@ -26,12 +26,12 @@ pub fn cap_note(mut note: String, bytes_max: usize) -> String {
     note
 }
 
-/// What a script printed, of which only the last bytes were kept.
+/// Formats a script's output from its last `kept` bytes, with a notice if it was truncated.
 pub fn captured(tail: &str, kept: usize, total: u64) -> String {
     if total > kept as u64 { format!("Captured {kept} of {total} bytes\n...\n{tail}") } else { tail.to_owned() }
 }
 
-/// What a script check shows that ran too long. `limit` reads as Go prints it.
+/// Returns the output of a script check that timed out. `limit` is formatted as in Go.
 pub fn timed_out(limit: Duration, printed: &str) -> String {
     let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
     format!("Timed out ({}) running check\n\n{printed}", duration::format_ms(limit_ms))
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_note_is_cut_between_characters() {
+    fn a_long_note_is_truncated_at_a_character_boundary() {
         assert_eq!(cap_note("ab".into(), 2), "ab");
         assert_eq!(cap_note("abé".into(), 3), "ab ... (captured 3 of 4 bytes)");
     }

@@ -18,22 +18,22 @@ mod report;
 
 pub use report::{Report, ServerReport, report};
 
-/// How long a server is missed that gossip does not know and Raft does not hear, before it counts as dead. Long enough for a
-/// pool that was started anew to find itself.
+/// How long a server must be unknown to gossip and silent in Raft before it counts as dead. This is long enough for a
+/// restarted gossip pool to converge.
 const MISSED_FOR: Duration = Duration::from_secs(120);
 
-/// What an operator may set (`autopilot` in the configuration, `operator autopilot set-config`).
+/// The operator's settings (`autopilot` in the configuration, `operator autopilot set-config`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Whether dead servers are removed without being asked.
+    /// Whether dead servers are removed automatically.
     pub cleanup_dead_servers: bool,
-    /// The longest silence of a healthy server.
+    /// The maximum time since the last contact with a healthy server.
     pub last_contact_max: Duration,
-    /// How many entries a healthy server may be behind.
+    /// The maximum number of log entries by which a healthy server may lag.
     pub trailing_logs_max: u64,
     /// No dead server is removed when fewer voters than this would remain.
     pub quorum_min: usize,
-    /// How long a server must have been healthy before it gets a vote.
+    /// How long a server must have been healthy before it is promoted to voter.
     pub stabilization: Duration,
 }
 
@@ -45,7 +45,7 @@ impl Default for Settings {
 }
 
 impl From<&AutopilotConfig> for Settings {
-    /// What the stored record means to the rules.
+    /// Converts the stored configuration.
     fn from(config: &AutopilotConfig) -> Self {
         let time = |nanoseconds: i64| Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0));
         Settings {
@@ -58,76 +58,77 @@ impl From<&AutopilotConfig> for Settings {
     }
 }
 
-/// A server that gossip knows.
+/// A server in the gossip pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipServer {
-    /// The node id.
+    /// The node ID.
     pub id: String,
     /// The node name.
     pub name: String,
-    /// Where its RPC port listens.
+    /// The RPC address.
     pub address: SocketAddr,
-    /// Whether gossip hears it.
+    /// The server's liveness in gossip.
     pub presence: Presence,
 }
 
-/// A server of Raft's membership, as the leader sees it.
+/// A server in the Raft membership, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The node id.
+    /// The node ID.
     pub id: String,
-    /// The node name the membership has.
+    /// The node name in the Raft membership.
     pub name: String,
-    /// The address the membership has.
+    /// The address in the Raft membership.
     pub address: SocketAddr,
-    /// Whether it has a vote.
+    /// Whether the server is a voter.
     pub voter: bool,
-    /// How long it has been silent; `None` when it was not heard since this server leads. Zero for the leader itself.
+    /// The time since the last contact; `None` if there was none since this server became the leader. Zero for the
+    /// leader itself.
     pub silence: Option<Duration>,
-    /// How many entries it is behind.
+    /// The number of log entries by which the server lags.
     pub behind: u64,
 }
 
-/// A change of Raft's membership.
+/// A change to the Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Let it follow, under this name and address.
+    /// Add the server as a non-voter, or update its name and address.
     Add(GossipServer),
-    /// Give it a vote.
+    /// Promote the server to voter.
     Promote(String),
-    /// Remove it.
+    /// Remove the server.
     Remove(String),
 }
 
-/// What the leader sees when it looks.
+/// The leader's current view of the servers.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
-    /// The id of the leader: this server.
+    /// The ID of this server, which is the leader.
     pub own_id: &'a str,
-    /// Servers that gossip knows.
+    /// The servers in the gossip pool.
     pub known: &'a [GossipServer],
-    /// Raft's membership.
+    /// The Raft membership.
     pub peers: &'a [Peer],
 }
 
-/// How a server is doing, for `/v1/operator/autopilot/health`.
+/// A server's health, for `/v1/operator/autopilot/health`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Health {
-    /// Whether it is heard by gossip and by Raft, and near the end of the log.
+    /// Whether the server is alive in gossip, in contact over Raft, and nearly caught up with the log.
     pub healthy: bool,
-    /// Since when that has not changed.
+    /// The time at which `healthy` last changed.
     pub since: Instant,
 }
 
-/// The leader's memory of how the servers do. A new leader starts with an empty one.
+/// The leader's record of server health. It is empty on a new leader.
 #[derive(Clone, Debug, Default)]
 pub struct Autopilot {
     health: BTreeMap<String, Health>,
 }
 
 impl Autopilot {
-    /// Looks at the servers; returns the next change of the membership, if one is due. After it is done, or was
-    /// refused, look again.
+    /// Evaluates the servers and returns the next membership change, if one is due. Call it again after the change is
+    /// applied or rejected.
     pub fn look(&mut self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
         self.remember(now, settings, view);
         replaced(view)
@@ -137,7 +138,7 @@ impl Autopilot {
             .or_else(|| self.dead(now, settings, view))
     }
 
-    /// How each server of the membership was doing at the last look, by id.
+    /// Returns each Raft server's health at the last evaluation, keyed by ID.
     pub fn health(&self) -> &BTreeMap<String, Health> {
         &self.health
     }
@@ -153,7 +154,7 @@ impl Autopilot {
         }
     }
 
-    /// A follower that was healthy for long enough.
+    /// Promotes a non-voter that has been healthy for long enough.
     fn deserving(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
         let is_stable = |peer: &&Peer| {
             let health = self.health.get(&peer.id).filter(|health| health.healthy);
@@ -163,7 +164,8 @@ impl Autopilot {
         followers.filter(is_stable).map(|peer| Step::Promote(peer.id.clone())).next()
     }
 
-    /// A dead server that can be spared: fewer than half of the voters are dead, and enough remain.
+    /// Removes a dead server. A voter is removed only if fewer than half of the voters (rounded down) are dead and
+    /// enough remain.
     fn dead(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
         if !settings.cleanup_dead_servers {
             return None;
@@ -179,7 +181,7 @@ impl Autopilot {
         voters.clone().find(is_dead).filter(|_| can_be_spared).map(|peer| Step::Remove(peer.id.clone()))
     }
 
-    /// Whether a server has failed, or nobody has heard of it for long: the pool may have forgotten it.
+    /// Whether a server has failed, or has long been silent and unknown to gossip, which may have reaped it.
     fn is_dead(&self, now: Instant, settings: &Settings, peer: &Peer, view: View<'_>) -> bool {
         let is_silent = peer.silence.is_none_or(|silence| silence > settings.last_contact_max);
         let is_missed = || {
@@ -208,7 +210,7 @@ fn presence(id: &str, view: View<'_>) -> Presence {
     find(id, view).map_or(Presence::Gone, |known| known.presence)
 }
 
-/// A server whose name another one has now: it lost its disk or its host, and does not come back.
+/// Removes a server whose name now belongs to another one. It lost its disk or its host, and will not return.
 fn replaced(view: View<'_>) -> Option<Step> {
     let has_heir = |peer: &&Peer| {
         let is_heir =
@@ -218,8 +220,8 @@ fn replaced(view: View<'_>) -> Option<Step> {
     view.peers.iter().find(has_heir).map(|peer| Step::Remove(peer.id.clone()))
 }
 
-/// A living server that does not follow yet, or has another name or address than the membership says. A leader that is
-/// alone has nobody to tell where it is.
+/// Adds a live server that is not in the Raft membership, or whose name or address has changed. A lone leader does not
+/// update its own entry, since no other server needs it.
 fn missing(view: View<'_>) -> Option<Step> {
     let is_as_known = |peer: &Peer, known: &GossipServer| {
         peer.id == known.id && peer.address == known.address && peer.name == known.name
@@ -230,8 +232,8 @@ fn missing(view: View<'_>) -> Option<Step> {
     missing.find(|known| known.id != view.own_id || !is_alone).map(|known| Step::Add(known.clone()))
 }
 
-/// A server that left. Nobody who is not known to gossip is taken for gone while this server is alone in the pool:
-/// after a restart, the others are not heard of yet.
+/// Removes a server that left. A server that is unknown to gossip does not count as left, because after a restart the
+/// others have not been discovered yet.
 fn gone(view: View<'_>) -> Option<Step> {
     let left = |peer: &&Peer| {
         view.known.iter().any(|known| known.id == peer.id && known.presence == Presence::Gone) && peer.id != view.own_id
@@ -239,16 +241,16 @@ fn gone(view: View<'_>) -> Option<Step> {
     view.peers.iter().find(left).map(|peer| Step::Remove(peer.id.clone()))
 }
 
-/// How many voters may die before the cluster stops, when `healthy` of `voters` are fine.
+/// Returns how many more voters can fail without losing quorum, if `healthy` of `voters` are healthy.
 pub fn failure_tolerance(voters: usize, healthy: usize) -> usize {
     healthy.saturating_sub(voters / 2 + 1)
 }
 
-/// The servers that form a new cluster (`bootstrap_expect`), once enough are there: those that are alive and expect the
-/// same number. Nobody does where there is a cluster already: its leader will add them.
+/// Returns the servers that form a new cluster (`bootstrap_expect`), once enough are alive and expect the same number.
+/// Returns `None` if a cluster already exists, because its leader will add them.
 ///
 /// # Errors
-/// In words for the log: why waiting won't help.
+/// The servers' settings conflict, so waiting will not help. The message is meant for the log.
 pub fn founders(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<GossipServer>>, String> {
     let living = || candidates.iter().filter(|candidate| candidate.server.presence == Presence::Alive);
     if let Some(other) = living().find(|candidate| candidate.expect != 0 && candidate.expect != expect) {
@@ -272,21 +274,21 @@ pub fn founders(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<Go
     Ok((expecting.len() >= expect).then_some(expecting))
 }
 
-/// The servers that a leader of `cluster` cares for: those of another one are not its own to add, and those below the
-/// `level` of the data centre could not read the log.
+/// Returns the servers that the leader of `cluster` manages. It excludes members of another cluster, and servers below
+/// the datacenter's feature `level`, which could not read the log.
 pub fn of_cluster(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<GossipServer> {
     let ours = candidates.iter().filter(|candidate| candidate.is_of(cluster) && candidate.level >= level);
     ours.map(|candidate| candidate.server.clone()).collect()
 }
 
-/// The servers that are left out only because they are older than the data centre.
+/// Returns the servers that are excluded only because they are below the datacenter's feature level.
 pub fn too_old(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&GossipServer> {
     let is_there = |candidate: &&Candidate| candidate.server.presence == Presence::Alive && candidate.is_of(cluster);
     let old = candidates.iter().filter(is_there).filter(|candidate| candidate.level < level);
     old.map(|candidate| &candidate.server).collect()
 }
 
-/// The gossip tag of a server with [`Candidate::cluster`], in hexadecimal digits. Not one of Consul's.
+/// The gossip tag that holds a server's [`Candidate::cluster`] in hexadecimal. Consul has no such tag.
 pub const CLUSTER_TAG: &str = "cluster";
 
 /// A server that may help to form a cluster.
@@ -294,18 +296,18 @@ pub const CLUSTER_TAG: &str = "cluster";
 pub struct Candidate {
     /// The server.
     pub server: GossipServer,
-    /// How many servers it waits for; zero when it waits for none.
+    /// The server's `bootstrap_expect`; zero if it is unset.
     pub expect: usize,
-    /// Whether it forms a cluster of one.
+    /// Whether the server bootstraps a single-server cluster.
     pub bootstrap: bool,
-    /// The cluster it is a member of already.
+    /// The cluster that the server already belongs to.
     pub cluster: Option<u128>,
-    /// Which commands it understands.
+    /// The server's feature level, which determines the commands that it supports.
     pub level: Level,
 }
 
 impl Candidate {
-    /// Whether it is a member of `cluster`, or of none yet.
+    /// Whether the server belongs to `cluster`, or to no cluster yet.
     fn is_of(&self, cluster: Option<u128>) -> bool {
         self.cluster.is_none() || self.cluster == cluster
     }

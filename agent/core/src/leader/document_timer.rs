@@ -10,18 +10,18 @@ use crate::state::document::OPS_MAX;
 use crate::state::tables::{DocumentOp, UnixMs};
 use crate::state::{Command, State};
 
-/// How soon those that should be gone are looked at again: the write that removes them may fail.
+/// The delay before expired documents are checked again, because the write that deletes them may fail.
 pub const RETRY: Duration = Duration::from_secs(1);
 
-/// The longest time between two looks: an expiry may lie beyond what an [`Instant`] can say.
+/// The maximum time between two checks, because an expiration time may exceed the range of an [`Instant`].
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// An event that the leader reports to the timer.
 #[derive(Clone, Copy, Debug)]
 pub enum Input<'a> {
-    /// This server leads; this is the state and the wall time.
+    /// This server is the leader. Carries the current state and wall time.
     BecameLeader(&'a State, UnixMs),
-    /// This server no longer leads: nothing expires here.
+    /// This server is no longer the leader, so it expires nothing.
     LostLeadership,
 }
 
@@ -32,21 +32,21 @@ pub enum Output {
     Expire(Command),
 }
 
-/// The time of the next look.
+/// The deadline of the next expiration check.
 #[derive(Debug, Default)]
 pub struct DocumentTimer {
     next: Option<Instant>,
 }
 
 impl DocumentTimer {
-    /// Takes in one input and returns what is due.
+    /// Handles one input and returns the action that is due, if any.
     pub fn step(&mut self, now: Instant, input: Input<'_>) -> Option<Output> {
         let Input::BecameLeader(state, wall_ms) = input else {
             self.next = None;
             return None;
         };
         let due = state.documents.expiring().take_while(|document| document.expires_ms <= wall_ms);
-        // Not if somebody has just given it more time.
+        // The check-and-set spares a document whose expiration was just extended.
         let removal = due.take(OPS_MAX).map(|document| DocumentOp::Delete {
             collection: document.collection,
             id: document.id.clone(),
@@ -62,7 +62,7 @@ impl DocumentTimer {
         None
     }
 
-    /// When to call [`DocumentTimer::step`] again at the latest, and why.
+    /// Returns the latest time at which to call [`DocumentTimer::step`] again, and the reason.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         self.next.map(|at| (at, "waiting to remove the next expired record"))
     }
@@ -78,7 +78,7 @@ mod tests {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
-    /// A state with documents that expire then.
+    /// Returns a state with documents that expire at the given times.
     fn state(expiries: &[(&str, UnixMs)]) -> State {
         let put = |(id, expires_ms): &(&str, UnixMs)| {
             let document =
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_sleeps_until_the_soonest_expires() {
+    fn the_timer_sleeps_until_the_earliest_expiration() {
         let (mut timer, state) = (DocumentTimer::default(), state(&[("late", 9_000), ("soon", 3_000), ("never", 0)]));
         assert_eq!(timer.step(at(10), Input::BecameLeader(&state, 1_000)), None);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(12)));
@@ -106,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn it_never_wakes_where_nothing_expires() {
+    fn there_is_no_deadline_if_no_document_expires() {
         let mut timer = DocumentTimer::default();
         assert_eq!(timer.step(at(1), Input::BecameLeader(&state(&[("never", 0)]), 5_000)), None);
         assert_eq!(timer.deadline(), None);
     }
 
     #[test]
-    fn what_is_still_there_is_removed_again() {
+    fn deletion_is_retried_while_expired_documents_remain() {
         let (mut timer, state) = (DocumentTimer::default(), state(&[("b", 2), ("a", 1)]));
         assert_eq!(timer.step(at(1), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(1) + RETRY));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_lead_removes_nothing() {
+    fn a_follower_deletes_no_expired_documents() {
         let (mut timer, state) = (DocumentTimer::default(), state(&[("a", UnixMs::MAX)]));
         timer.step(at(1), Input::BecameLeader(&state, 5));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(1) + SLEEP_MAX));

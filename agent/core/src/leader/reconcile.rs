@@ -10,28 +10,28 @@ use crate::state::catalog::SERF_HEALTH;
 use crate::state::command::{Command, Register};
 use crate::state::tables::{Check, Node, Service, State, Status, fold};
 
-/// The id and name of the service that every server is registered as.
+/// The ID and name of the service that every server is registered as.
 pub const SERVER_SERVICE: &str = "consul";
 
 /// The output of [`SERF_HEALTH`] while the agent is alive; clients match on it.
 pub const SERF_ALIVE_OUTPUT: &str = "Agent alive and reachable";
 
-/// The output of [`SERF_HEALTH`] of an agent that stopped answering; clients match on it.
+/// The output of [`SERF_HEALTH`] for an agent that stopped responding; clients match on it.
 pub const SERF_FAILED_OUTPUT: &str = "Agent not live or unreachable";
 
-/// Whether gossip hears an agent.
+/// An agent's liveness in gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// It answers.
+    /// The agent is responsive.
     Alive,
-    /// It stopped answering.
+    /// The agent stopped responding.
     Failed,
-    /// It left on purpose, or was made to.
+    /// The agent left gracefully or was forced to leave.
     Gone,
 }
 
 impl From<gossip::Status> for Presence {
-    /// One that is leaving is there until it has left.
+    /// A leaving member counts as alive until it has left.
     fn from(status: gossip::Status) -> Presence {
         match status {
             gossip::Status::Alive | gossip::Status::Leaving => Presence::Alive,
@@ -44,13 +44,13 @@ impl From<gossip::Status> for Presence {
 /// An agent of this datacenter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The node id: a UUID in text form.
+    /// The node ID, as a UUID string.
     pub id: String,
     /// The node name.
     pub name: String,
-    /// The address others reach it at.
+    /// The advertised address.
     pub address: String,
-    /// Whether gossip hears it.
+    /// The agent's liveness in gossip.
     pub presence: Presence,
     /// For servers: the RPC port and the metadata of the `consul` service.
     pub server: Option<ServerTags>,
@@ -65,16 +65,16 @@ pub struct ServerTags {
     pub meta: BTreeMap<String, String>,
 }
 
-/// The commands after which the catalog shows every one of `members` as it is.
+/// Returns the commands that bring the catalog up to date with `members`.
 ///
-/// The leader, named by `own_name`, never removes itself. With `forget_unknown`, nodes that an agent once stood for are
-/// removed when no member is known by their name: not before the leader had time to hear of everyone.
+/// The leader, named by `own_name`, never removes itself. With `forget_unknown`, agent nodes that match no member's
+/// name are removed. Set it only after the leader has had time to discover all members.
 pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &State) -> Vec<Command> {
     let own = fold(own_name);
     let living = members.iter().filter(|member| member.presence == Presence::Alive);
     let living: BTreeSet<&str> = living.map(|member| member.id.as_str()).collect();
     let one_by_one = |member: &Member| {
-        // One that failed and is alive by another name has left this one.
+        // A failed member whose ID is alive under another name was renamed, so its old name counts as left.
         let is_renamed = member.presence == Presence::Failed && living.contains(member.id.as_str());
         let presence = if is_renamed { Presence::Gone } else { member.presence };
         [renew_node(member, state), settle(member, presence, &own, state)].into_iter().flatten()
@@ -89,10 +89,10 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
     commands
 }
 
-/// What must be done about a living member's node before it is registered.
+/// Returns the command that updates a live member's existing node before the member is registered.
 ///
-/// Where the catalog has the name under another id, that host was replaced or lost its disk: it goes with its services,
-/// which are to be found at its address no more, and its sessions. One that only moved keeps them.
+/// If the catalog has the name under another ID, that host was replaced or lost its disk. Its node is deregistered,
+/// along with its sessions and its services, which are no longer at that address. A host that only moved keeps them.
 fn renew_node(member: &Member, state: &State) -> Option<Command> {
     let known = state.nodes.get(&fold(&member.name)).filter(|_| member.presence == Presence::Alive)?;
     if !is_of(known, member) {
@@ -107,20 +107,19 @@ fn renew_node(member: &Member, state: &State) -> Option<Command> {
     Some(Command::Register(Box::new(Register { node, skip_node_update: false, ..Register::default() })))
 }
 
-/// Whether this is the member's node, and not that of another agent which had or has its name. A UUID may be written
-/// without dashes.
+/// Whether the node belongs to this member, and not to another agent with the same name. Dashes in a UUID are ignored.
 fn is_of(node: &Node, member: &Member) -> bool {
     let digits = |id: &str| fold(&id.replace('-', ""));
     node.id.is_empty() || digits(&node.id) == digits(&member.id)
 }
 
-/// What the catalog lacks about one member.
+/// Returns the command that brings the catalog up to date for one member, if any.
 fn settle(member: &Member, presence: Presence, own: &str, state: &State) -> Option<Command> {
     let folded = fold(&member.name);
     let node = state.nodes.get(&folded);
     match presence {
         Presence::Alive if !is_registered(member, state) => Some(register(member, Status::Passing)),
-        // What the catalog does not know needs no bad news, and neither does another agent that has the name since.
+        // Do not report a failure for a node that is not in the catalog, or whose name now belongs to another agent.
         Presence::Failed
             if node.is_some_and(|node| is_of(node, member)) && !has_health(member, Status::Critical, state) =>
         {
@@ -204,7 +203,7 @@ mod tests {
         }
     }
 
-    /// What the leader, Alpha, sees to.
+    /// Returns the plan of the leader, Alpha.
     fn duties(members: &[Member], state: &State) -> Vec<Command> {
         plan(members, "alpha", false, state)
     }
@@ -216,14 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_catalog_gets_the_members_and_then_nothing_more() {
+    fn members_are_registered_once_in_an_empty_catalog() {
         let members = [server(), client(Presence::Alive)];
         let state = registered(&members);
         assert_eq!(state.nodes.len(), 2);
         assert_eq!(duties(&members, &state), Vec::new());
     }
 
-    /// An agent's own records on the node `beta`.
+    /// Registers an agent's own records on the node `beta`.
     fn register_web(state: &mut State) {
         let Member { id, name, address, .. } = client(Presence::Alive);
         let tagged_addresses = [("lan", &*address), ("wan", "1.2.3.4")].map(|(k, v)| (k.to_owned(), v.to_owned()));
@@ -234,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_moved_takes_its_records_with_it() {
+    fn an_agent_that_moved_keeps_its_records() {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         register_web(&mut state);
         let moved = [server(), Member { address: "127.0.0.2".to_owned(), ..client(Presence::Alive) }];
@@ -247,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_was_replaced_goes_with_its_services() {
+    fn a_replaced_host_is_deregistered_with_its_services() {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         register_web(&mut state);
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
@@ -272,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gossip_remembers_of_a_host_says_nothing_of_the_one_that_replaced_it() {
+    fn the_failure_of_a_replaced_host_does_not_affect_its_replacement() {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
         let old = Member { id, ..client(Presence::Failed) };
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_is_renamed_is_there_by_its_new_name_alone() {
+    fn a_renamed_agent_is_registered_only_under_its_new_name() {
         for (name, presence) in [
             ("alef", Presence::Gone),
             ("gamma", Presence::Gone),
@@ -300,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_fails_is_critical_once_and_passing_when_it_is_back() {
+    fn a_failed_agent_is_marked_critical_once_and_passing_on_recovery() {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         let health = |state: &State| {
             let check = state.checks.find("beta", SERF_HEALTH).unwrap();
@@ -315,12 +314,12 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_agent_that_the_catalog_never_knew_stays_unknown() {
+    fn a_failed_agent_that_is_not_in_the_catalog_is_not_registered() {
         assert_eq!(duties(&[client(Presence::Failed)], &State::default()), Vec::new());
     }
 
     #[test]
-    fn who_leaves_is_forgotten_but_not_the_leader_nor_another_of_that_name() {
+    fn a_left_member_is_deregistered_but_not_the_leader_or_a_namesake() {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         let leader = Member { presence: Presence::Gone, ..server() };
         let namesake = Member { id: "0b6b2f4c-0000-4000-8000-000000000003".to_owned(), ..client(Presence::Gone) };
@@ -331,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_without_an_agent_go_when_everyone_had_time_to_be_heard() {
+    fn nodes_of_unknown_agents_are_removed_only_with_forget_unknown() {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         let external =
             Register { node: Node { name: "external".to_owned(), ..Node::default() }, ..Register::default() };

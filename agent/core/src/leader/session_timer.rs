@@ -21,12 +21,12 @@ const GRACE_TTLS: u32 = 2;
 pub struct Lease {
     /// The session.
     pub id: SessionId,
-    /// Its TTL in milliseconds; zero never expires.
+    /// The TTL in milliseconds; zero means that the session never expires.
     pub ttl_ms: u64,
 }
 
 impl Lease {
-    /// What the timer needs to know of a session.
+    /// Returns a session's ID and TTL.
     pub fn of(session: &Session) -> Lease {
         Lease { id: session.id.clone(), ttl_ms: session.ttl_ms }
     }
@@ -35,13 +35,14 @@ impl Lease {
 /// An event that the leader reports to the timer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// This server leads now; these are all sessions.
+    /// This server became the leader. Carries all sessions.
     BecameLeader(Vec<Lease>),
-    /// This server no longer leads: nothing expires here.
+    /// This server is no longer the leader, so it expires nothing.
     LostLeadership,
-    /// These are all sessions now: others are gone, known ones keep their time. For who only knows that some changed.
+    /// The full current list of sessions, for callers that know only that some changed. Unlisted sessions are dropped,
+    /// and known ones keep their deadlines.
     Sessions(Vec<Lease>),
-    /// A session exists. Known ones keep their time.
+    /// A session exists. If it is already known, its deadline is unchanged.
     SessionSeen(Lease),
     /// A client renewed a session.
     Renewed(SessionId),
@@ -54,11 +55,11 @@ pub enum Input {
 /// An action for the leader to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Destroy this session: it was not renewed in time.
+    /// Destroy this session, which was not renewed in time.
     Expire(SessionId),
 }
 
-/// The time left to each session. Empty, and deaf to all but [`Input::BecameLeader`], while not leading.
+/// The deadline of each session. On a follower it is empty and ignores all inputs except [`Input::BecameLeader`].
 #[derive(Debug, Default)]
 pub struct SessionTimer {
     leading: bool,
@@ -73,7 +74,7 @@ struct Timer {
 }
 
 impl SessionTimer {
-    /// Takes in one input and returns the sessions that are due, soonest first.
+    /// Handles one input and returns the expired sessions, earliest first.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         match input {
             Input::BecameLeader(leases) => {
@@ -96,7 +97,7 @@ impl SessionTimer {
         self.expire(now)
     }
 
-    /// When to call [`SessionTimer::step`] again at the latest, and why.
+    /// Returns the latest time at which to call [`SessionTimer::step`] again, and the reason.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         self.due.first().map(|(at, _)| (*at, "waiting for the next session TTL to expire"))
     }
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_starts_the_time_again() {
+    fn renewal_restarts_the_timer() {
         let mut timer = leader(&[lease("a", 10)]);
         timer.step(at(15), Input::Renewed("a".to_string()));
         assert_eq!(timer.step(at(34), Input::Tick), []);
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_session_is_asked_for_again_until_it_is_gone() {
+    fn expiration_is_retried_until_the_session_is_destroyed() {
         let mut timer = leader(&[lease("a", 10)]);
         timer.step(at(20), Input::Tick);
         assert_eq!(timer.step(at(21), Input::Tick), expire("a"));
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_all_sessions_adds_the_new_and_forgets_the_gone() {
+    fn a_full_session_list_adds_new_sessions_and_drops_missing_ones() {
         let mut timer = leader(&[lease("a", 10), lease("b", 20)]);
         timer.step(at(5), Input::Sessions(vec![lease("b", 20), lease("c", 10)]));
         assert_eq!(timer.step(at(40), Input::Tick), [expire("c"), expire("b")].concat());
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_lead_expires_nothing() {
+    fn a_follower_expires_no_sessions() {
         let mut timer = leader(&[lease("a", 10)]);
         timer.step(at(1), Input::LostLeadership);
         timer.step(at(2), Input::SessionSeen(lease("b", 10)));

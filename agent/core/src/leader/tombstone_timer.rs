@@ -10,20 +10,20 @@ use std::time::Duration;
 use crate::Instant;
 use crate::state::tables::Index;
 
-/// How long a deletion is remembered at least.
+/// The minimum time for which a tombstone is retained.
 pub const TTL: Duration = Duration::from_secs(15 * 60);
 
-/// How often the newest deletion is noted.
+/// The interval at which the newest deletion is scheduled for reaping.
 pub const GRANULARITY: Duration = Duration::from_secs(30);
 
-/// The leader's memory of which deletions are how old.
+/// The leader's schedule for reaping tombstones.
 #[derive(Debug, Default)]
 pub struct TombstoneTimer {
     /// The newest deletion seen so far, if it is not in `noted` yet.
     newest: Option<Index>,
-    /// When to note `newest`.
+    /// When to move `newest` to `noted`.
     note_at: Option<Instant>,
-    /// Deletions up to this index are at least as old as this moment.
+    /// Reap deadlines, each with the highest index that can be reaped then.
     noted: VecDeque<(Instant, Index)>,
 }
 
@@ -32,21 +32,21 @@ pub struct TombstoneTimer {
 pub enum Input {
     /// The newest tombstone has this index.
     Deleted(Index),
-    /// This server no longer leads.
+    /// This server is no longer the leader.
     LostLeadership,
-    /// Time went on.
+    /// Time has passed.
     Tick,
 }
 
 /// An action for the leader to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Propose to forget tombstones up to this index.
+    /// Propose reaping the tombstones up to this index.
     Reap(Index),
 }
 
 impl TombstoneTimer {
-    /// Takes in what happened and returns what to do.
+    /// Handles one input and returns the actions that are due.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         match input {
             Input::Deleted(index) if self.last_known() < Some(index) => {
@@ -70,7 +70,7 @@ impl TombstoneTimer {
         due.into_iter().collect()
     }
 
-    /// When to call again, and why.
+    /// Returns the time of the next step and the reason for it.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         let note = self.note_at.map(|at| (at, "waiting to schedule the cleanup of deleted keys"));
         let reap = self.noted.front().map(|(at, _)| (*at, "waiting to reap tombstones of deleted keys"));
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_reaped_after_its_time_and_only_once() {
+    fn a_tombstone_is_reaped_once_after_the_ttl() {
         let mut timer = TombstoneTimer::default();
         assert_eq!(timer.step(at(0), Input::Deleted(7)), []);
         assert_eq!(timer.step(at(10), Input::Deleted(9)), []);
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_deletion_waits_its_own_time() {
+    fn a_later_deletion_has_its_own_deadline() {
         let mut timer = TombstoneTimer::default();
         timer.step(at(0), Input::Deleted(1));
         timer.step(at(30), Input::Tick);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_former_leader_forgets_its_plans() {
+    fn losing_leadership_clears_the_schedule() {
         let mut timer = TombstoneTimer::default();
         timer.step(at(0), Input::Deleted(1));
         assert_eq!(timer.step(at(2000), Input::LostLeadership), []);

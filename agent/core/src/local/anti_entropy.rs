@@ -19,16 +19,16 @@ use crate::state::tables::{Check, CheckId, Node, Service, ServiceId, State};
 /// The catalog's records for a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remote {
-    /// The node, unless the catalog has none of this name.
+    /// The node record, if the catalog has one with this name.
     pub node: Option<Arc<Node>>,
-    /// Its services.
+    /// The node's services.
     pub services: BTreeMap<ServiceId, Arc<Service>>,
-    /// Its checks.
+    /// The node's checks.
     pub checks: BTreeMap<CheckId, Arc<Check>>,
 }
 
 impl Remote {
-    /// The records of the node called `name` in a snapshot of the state.
+    /// Returns the records of the node `name` in a state snapshot.
     pub fn of(state: &State, name: &str) -> Remote {
         let Some((node, services)) = state.node_services(name).value else { return Remote::default() };
         let checks = state.node_checks(&node.name).value;
@@ -49,14 +49,14 @@ pub struct Pending {
     pub services: BTreeSet<ServiceId>,
     /// Checks that differ.
     pub checks: BTreeSet<CheckId>,
-    /// Services that should not be there.
+    /// Services to remove from the catalog.
     pub gone_services: BTreeSet<ServiceId>,
-    /// Checks that should not be there, with the service that each belonged to.
+    /// Checks to remove from the catalog, each with the service that it belonged to.
     pub gone_checks: BTreeMap<CheckId, ServiceId>,
 }
 
 impl Pending {
-    /// Whether the catalog is as it should be.
+    /// Whether the catalog is in sync.
     pub fn is_empty(&self) -> bool {
         let Pending { node, services, checks, gone_services, gone_checks } = self;
         !node && services.is_empty() && checks.is_empty() && gone_services.is_empty() && gone_checks.is_empty()
@@ -66,24 +66,24 @@ impl Pending {
 /// The records that one command syncs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyncedRecords {
-    /// This record of the node.
+    /// The node record.
     Node(Box<Node>),
-    /// This record of a service.
+    /// A service record.
     Service(Arc<LocalService>),
-    /// This record of a check.
+    /// A check record.
     Check(Arc<LocalCheck>),
-    /// The absence of a service.
+    /// The removal of a service.
     GoneService(ServiceId),
-    /// The absence of a check.
+    /// The removal of a check.
     GoneCheck(CheckId),
 }
 
 /// The differences that a comparison found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Drift {
-    /// What to write.
+    /// The records to write.
     pub pending: Pending,
-    /// Tags that the catalog decides, of services where they differ.
+    /// The catalog's tags for services with `enable_tag_override` whose local tags differ.
     pub tags: BTreeMap<ServiceId, Vec<String>>,
 }
 
@@ -94,7 +94,8 @@ impl Drift {
     }
 }
 
-/// Finds what of `node` and `view` the catalog does not have. `is_deferred` names checks whose output may differ for now.
+/// Finds the differences between the local state (`node` and `view`) and the catalog. `is_deferred` identifies checks
+/// whose output may differ for now.
 pub fn compare(node: &Node, view: &LocalView, is_deferred: impl Fn(&str) -> bool, remote: &Remote) -> Drift {
     let mut drift = Drift::default();
     let pending = &mut drift.pending;
@@ -128,7 +129,8 @@ pub fn compare(node: &Node, view: &LocalView, is_deferred: impl Fn(&str) -> bool
     drift
 }
 
-/// The commands that settle `pending`, each with what it settles. The node comes first; the others may go in any order.
+/// Returns the commands that sync `pending`, each with the records that it covers. The node's command comes first; the
+/// others may be applied in any order.
 pub fn plan(node: &Node, view: &LocalView, pending: &Pending) -> Vec<(Command, Vec<SyncedRecords>)> {
     let mut commands = Vec::new();
     if pending.node {
@@ -191,7 +193,7 @@ fn register(
     (Command::Register(Box::new(register)), covered)
 }
 
-/// The address is the leader's to decide: it comes from gossip.
+/// Ignores the address, which the leader sets from gossip.
 fn same_node(local: &Node, known: &Node) -> bool {
     local.id == known.id && local.tagged_addresses == known.tagged_addresses && local.meta == known.meta
 }
@@ -206,7 +208,7 @@ fn same_service(local: &Service, known: &Service) -> bool {
     *local == known
 }
 
-/// Whether the catalog has this result. The service's name and tags are its own to fill in.
+/// Whether the catalog has this check result. Ignores the service name and tags, which the catalog fills in.
 pub(super) fn same_check(local: &Check, known: &Check, is_output_deferred: bool) -> bool {
     local.name == known.name
         && local.status == known.status

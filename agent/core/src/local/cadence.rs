@@ -12,19 +12,20 @@ use super::anti_entropy::SyncedRecords;
 use super::input::SyncId;
 use crate::Instant;
 
-/// How long to wait after a failure, before the random part of up to the same.
+/// The base delay after a failure, and the unit of its jitter.
 const RETRY: Duration = Duration::from_secs(15);
 
-/// The longest wait after servers changed, for each doubling beyond [`SMALL_CLUSTER`] members. Fewer may come at once.
+/// The maximum delay after the servers change, per doubling of the cluster beyond [`SMALL_CLUSTER`] members. Smaller
+/// clusters sync immediately.
 const SERVERS_CHANGED: Duration = Duration::from_secs(3);
 
-/// The least time before a catalog that was found to differ is compared.
+/// The minimum delay before a full sync after an external catalog change.
 const DIFFERS: Duration = Duration::from_secs(1);
 
-/// The random part of that time, in a cluster of up to [`SMALL_CLUSTER`] members.
+/// The jitter of that delay in a cluster of up to [`SMALL_CLUSTER`] members.
 const DIFFERS_SPREAD: Duration = Duration::from_secs(2);
 
-/// Up to this many members the random part is one interval; it doubles its share with every doubling of the cluster.
+/// The cluster size up to which the jitter is one interval. Each doubling beyond it adds another interval.
 const SMALL_CLUSTER: usize = 128;
 
 #[derive(Debug)]
@@ -34,38 +35,38 @@ enum Phase {
     Writing { id: SyncId, covered: Vec<Vec<SyncedRecords>> },
 }
 
-/// What to do next about the catalog.
+/// The next sync action.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SyncAction {
-    /// Nothing, or wait for what is in flight.
+    /// Do nothing, or wait for the request in flight.
     Rest,
     /// Compare with the catalog.
     Compare,
-    /// Write what is pending.
+    /// Write the pending changes.
     Write,
 }
 
-/// The rhythm of syncing.
+/// The sync schedule.
 #[derive(Debug)]
 pub(super) struct Cadence {
     interval: Duration,
     cluster_size: usize,
     phase: Phase,
     full_at: Instant,
-    /// When to compare because the catalog was seen to differ.
+    /// The time of the full sync triggered by an external catalog change.
     recheck_at: Option<Instant>,
-    /// How long to hold back when it is seen to differ again.
+    /// The backoff for the next external change.
     recheck_wait: Duration,
-    /// The catalog was seen to differ, and has not been found to agree since.
+    /// Whether the catalog was seen to differ and has not matched since.
     is_different: bool,
     may_write: bool,
-    /// Servers changed while something was in flight: if that fails, the reason may be gone already.
+    /// Whether the servers changed while a request was in flight. If it fails, the cause may already be gone.
     is_hopeful: bool,
     last_id: SyncId,
 }
 
 impl Cadence {
-    /// Compares for the first time at once.
+    /// Creates a schedule whose first full sync is due immediately.
     pub(super) fn new(interval: Duration) -> Self {
         Cadence {
             interval,
@@ -85,7 +86,7 @@ impl Cadence {
         self.cluster_size = members;
     }
 
-    /// What is to be done now; `pending` says whether there is anything to write.
+    /// Returns the action that is due. `pending` is whether there are changes to write.
     pub(super) fn turn(&self, now: Instant, pending: bool) -> SyncAction {
         match self.phase {
             Phase::Reading | Phase::Writing { .. } => SyncAction::Rest,
@@ -105,7 +106,7 @@ impl Cadence {
         self.is_hopeful = false;
     }
 
-    /// The catalog was read, and was as it should be when it `agrees`.
+    /// Records a completed comparison. `agrees` is whether the catalog was in sync.
     pub(super) fn compared(&mut self, now: Instant, random: u64, agrees: bool) {
         self.phase = Phase::Idle;
         self.may_write = true;
@@ -123,7 +124,7 @@ impl Cadence {
         self.last_id
     }
 
-    /// A batch ended: what each of its commands covered, unless it is not the one in flight.
+    /// Completes a batch and returns the records that each command covered; `None` if it is not the batch in flight.
     pub(super) fn written(&mut self, id: SyncId) -> Option<Vec<Vec<SyncedRecords>>> {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Writing { id: current, covered } if current == id => Some(covered),
@@ -134,7 +135,7 @@ impl Cadence {
         }
     }
 
-    /// Reading or writing failed: nothing more before a new comparison.
+    /// Records a failed read or write. Nothing more is written before the next comparison.
     pub(super) fn failed(&mut self, now: Instant, random: u64) {
         self.phase = Phase::Idle;
         self.may_write = false;
@@ -142,7 +143,7 @@ impl Cadence {
         let wait = if std::mem::take(&mut self.is_hopeful) {
             self.spread(random)
         } else if self.is_different {
-            // Servers that begin anew have no leader yet.
+            // Retry sooner, because newly started servers may not have a leader yet.
             self.wait_before_recheck(random).min(retry)
         } else {
             retry
@@ -150,31 +151,32 @@ impl Cadence {
         self.full_at = now + wait;
     }
 
-    /// Servers changed: compares soon.
+    /// Schedules an early comparison because the servers changed.
     pub(super) fn servers_changed(&mut self, now: Instant, random: u64) {
         self.is_hopeful = !matches!(self.phase, Phase::Idle);
         self.full_at = self.full_at.min(now + self.spread(random));
     }
 
-    /// Others changed the catalog, or its servers are new and never had our records: compares soon.
+    /// Schedules an early comparison because the catalog was changed externally, or its servers are new and lack this
+    /// node's records.
     pub(super) fn differs(&mut self, now: Instant, random: u64) {
         self.is_different = true;
         if matches!(self.phase, Phase::Writing { .. }) {
-            // What is written now shows in the catalog next; if it is refused, the reason may be gone already.
+            // The write in flight will change the catalog again. If it is rejected, the cause may already be gone.
             self.is_hopeful = true;
         } else if self.recheck_at.is_none() {
             self.recheck_at = Some(now + self.wait_before_recheck(random));
         }
     }
 
-    /// Twice as long each time, until the catalog agrees.
+    /// Returns the backoff, which doubles each time until the catalog is in sync.
     fn wait_before_recheck(&mut self, random: u64) -> Duration {
         let wait = self.recheck_wait + part(DIFFERS_SPREAD * scale(self.cluster_size), random);
         self.recheck_wait = (self.recheck_wait * 2).min(self.interval.max(DIFFERS));
         wait
     }
 
-    /// How long to hold back after servers changed, so that a large cluster does not come all at once.
+    /// Returns the jitter after the servers change, so that a large cluster does not sync all at once.
     fn spread(&self, random: u64) -> Duration {
         part(SERVERS_CHANGED * (scale(self.cluster_size) - 1), random)
     }
@@ -187,14 +189,14 @@ impl Cadence {
     }
 }
 
-/// A time from zero up to `span`: the share of it that `random` is of the largest number.
+/// Scales `span` by `random` as a fraction of the `u64` range, giving a duration from zero up to `span`.
 pub(super) fn part(span: Duration, random: u64) -> Duration {
     let nanos = u128::from(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX));
     let share = (u128::from(random) * nanos) >> 64;
     Duration::from_nanos(u64::try_from(share).expect("a fraction of a u64 fits in a u64"))
 }
 
-/// One for small clusters, one more for each doubling beyond.
+/// Returns the jitter multiplier: 1 for a small cluster, plus 1 for each doubling beyond that.
 fn scale(members: usize) -> u32 {
     members.max(1).div_ceil(SMALL_CLUSTER).next_power_of_two().trailing_zeros() + 1
 }
@@ -204,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_large_cluster_holds_back_when_servers_changed() {
+    fn only_a_large_cluster_delays_the_sync_after_servers_change() {
         let wait = |members| {
             let mut cadence = Cadence::new(Duration::from_secs(60));
             cadence.set_cluster_size(members);
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn the_spread_grows_with_every_doubling() {
+    fn the_jitter_grows_with_every_doubling_of_the_cluster() {
         for (members, expected) in [(0, 1), (1, 1), (128, 1), (129, 2), (256, 2), (257, 3), (512, 3), (5000, 7)] {
             assert_eq!(scale(members), expected, "{members} members");
         }

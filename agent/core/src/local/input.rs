@@ -19,10 +19,10 @@ use crate::secret::Secret;
 use crate::state::Command;
 use crate::state::tables::{CheckId, NodeName, ServiceId, Status};
 
-/// Names one run of a check, so that a late result of an earlier run is not taken for the current one.
+/// Identifies one run of a check, so that a late result from an earlier run is not mistaken for the current one.
 pub type RunId = u64;
 
-/// Names one batch of catalog writes.
+/// Identifies one batch of catalog writes.
 pub type SyncId = u64;
 
 /// Services and checks from configuration files.
@@ -30,7 +30,7 @@ pub type SyncId = u64;
 pub struct Definitions {
     /// Services with their checks.
     pub services: Vec<ServiceSpec>,
-    /// Checks defined on their own.
+    /// Standalone checks.
     pub checks: Vec<CheckSpec>,
 }
 
@@ -41,16 +41,16 @@ pub struct PersistedState {
     pub services: Vec<ServiceSpec>,
     /// Checks registered over HTTP.
     pub checks: Vec<CheckSpec>,
-    /// Results of TTL checks that have not expired meanwhile.
+    /// The unexpired results of TTL checks.
     pub ttl: BTreeMap<CheckId, TtlState>,
 }
 
-/// The latest word of a TTL check.
+/// The latest update of a TTL check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TtlState {
-    /// The status it was given.
+    /// The reported status.
     pub status: Status,
-    /// The note that came with it.
+    /// The reported note.
     pub output: String,
 }
 
@@ -75,16 +75,16 @@ pub enum Input {
         /// [`Input::AddService`], [`Input::RemoveService`] or [`Input::RemoveCheck`].
         input: Box<Input>,
     },
-    /// The agent starts: definitions from files, and what was persisted. The files win over persisted records of the same id.
-    /// *Replies* with the first refusal; what was not refused is registered.
+    /// Loads the configured and persisted definitions at startup. Configuration files override persisted records with
+    /// the same ID. *Replies* with the first refusal; all other definitions are registered.
     Load {
         /// From configuration files.
         config: Definitions,
         /// From the data directory.
         persisted: PersistedState,
     },
-    /// The configuration was read again. Services and checks of the API stay, those of files are replaced; statuses are kept.
-    /// *Replies* with the first refusal; what was not refused is registered.
+    /// Reloads the configuration. Definitions from files are replaced, and those from the API are kept, as are all
+    /// statuses. *Replies* with the first refusal; all other definitions are registered.
     Reload(Definitions),
     /// Replaces the services and checks from the hub. [`super::HubStatus`] lists the refused ones.
     Hub(Arc<Definitions>),
@@ -94,12 +94,12 @@ pub enum Input {
     AddService {
         /// The definition.
         spec: Box<ServiceSpec>,
-        /// Who defines it.
+        /// The source of the definition.
         source: Source,
-        /// Whether checks of the service that are not in `spec` go away.
+        /// Whether to remove the service's checks that are not in `spec`.
         replace_existing_checks: bool,
     },
-    /// Removes a service and its checks; one that is not there is no error, as in Consul. *Replies.*
+    /// Removes a service and its checks. As in Consul, an unknown service is not an error. *Replies.*
     RemoveService {
         /// The service.
         id: ServiceId,
@@ -108,97 +108,98 @@ pub enum Input {
     AddCheck {
         /// The definition.
         spec: Box<CheckSpec>,
-        /// Who defines it.
+        /// The source of the definition.
         source: Source,
     },
-    /// Removes a check; one that is not there is no error, as in Consul. *Replies.*
+    /// Removes a check. As in Consul, an unknown check is not an error. *Replies.*
     RemoveCheck {
         /// The check.
         id: CheckId,
     },
-    /// A client speaks for a TTL check. *Replies.*
+    /// Updates a TTL check. *Replies.*
     TtlUpdate {
         /// The check.
         id: CheckId,
-        /// What it is now.
+        /// The new status.
         status: Status,
         /// The note.
         output: String,
     },
-    /// Takes the node out of service or back. *Replies.*
+    /// Enables or disables maintenance mode for the node. *Replies.*
     NodeMaintenance {
-        /// Out of service.
+        /// Whether to enable maintenance mode.
         enable: bool,
-        /// Why, empty for Consul's default text.
+        /// The reason; empty for Consul's default text.
         reason: String,
     },
-    /// Takes a service out of service or back. *Replies.*
+    /// Enables or disables maintenance mode for a service. *Replies.*
     ServiceMaintenance {
         /// The service.
         id: ServiceId,
-        /// Out of service.
+        /// Whether to enable maintenance mode.
         enable: bool,
-        /// Why, empty for Consul's default text.
+        /// The reason; empty for Consul's default text.
         reason: String,
     },
-    /// A run ended.
+    /// A check run finished.
     ProbeDone {
         /// The check.
         id: CheckId,
         /// The run.
         run: RunId,
-        /// What it found.
+        /// The result.
         outcome: Outcome,
     },
     /// The catalog's records of a node that alias checks mirror.
     AliasNode {
         /// The node, as the alias check names it.
         node: NodeName,
-        /// Its records.
+        /// The node's records.
         remote: Box<Remote>,
     },
-    /// Settings that may change while the agent runs. Checks keep the output they have. *Replies.*
+    /// Updates the settings that can change at runtime. Checks keep their current output. *Replies.*
     Adjust {
         /// The node's metadata.
         node_meta: BTreeMap<String, String>,
-        /// Keep no output at all from now on.
+        /// Whether to discard all check output from now on.
         discard_check_output: bool,
     },
-    /// Which plugins the agent has from now on. Checks that are registered already stay. *Replies.*
+    /// Replaces the set of declared plugins. Registered checks are kept. *Replies.*
     Plugins(Plugins),
     /// Replaces the policy. Registered checks that it denies become critical at their next run. *Replies.*
     Policy(Arc<Policy>),
-    /// This token has `agent:write`, so its stored registrations are an administrator's. *Replies.*
+    /// Treats the stored registrations of this token, which has `agent:write`, as an administrator's. *Replies.*
     Promote(Secret),
-    /// The number of members of the cluster: spaces full syncs out.
+    /// The number of cluster members, which scales the jitter of full syncs.
     ClusterSize(usize),
     /// A leader became known or servers changed: compare with the catalog soon.
     ServersChanged,
-    /// The catalog's records of this node, as [`Output::ReadRemote`] asked for, or why they could not be read.
+    /// The response to [`Output::ReadRemote`]: the catalog's records of this node, or the read error.
     RemoteView(Result<Box<Remote>, String>),
-    /// The catalog's records of this node, whenever they have changed, whoever did it.
+    /// The catalog's records of this node, sent after every change by any writer.
     RemoteChanged(Box<Remote>),
     /// A batch of [`Output::Sync`] ended: one result for each of its commands, in order.
     SyncDone {
         /// The batch.
         id: SyncId,
-        /// What came of each command.
+        /// The result of each command.
         results: Vec<SyncResult>,
     },
-    /// The time of [`super::Local::deadline`] has come.
+    /// The time returned by [`super::Local::deadline`] has been reached.
     Tick,
 }
 
 /// The result of one command in a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyncResult {
-    /// The catalog has it.
+    /// The write succeeded.
     Done,
-    /// The token may not write it, and why. That is no reason to try again soon.
+    /// The token is not authorized for the write, with the reason. This does not trigger an early retry.
     Blocked(String),
-    /// The servers have no space for it, and why. It waits for the next full sync, without delaying other records.
+    /// The servers have no space for the record, with the reason. It waits for the next full sync, without delaying
+    /// other records.
     Deferred(String),
-    /// It was refused or its outcome is unknown; the reason is for the log.
+    /// The write was rejected or its outcome is unknown. The reason is for the log.
     Failed(String),
 }
 
@@ -209,13 +210,13 @@ pub enum Record {
     Service(Box<ServiceSpec>),
     /// A check.
     Check(Box<CheckSpec>),
-    /// The latest word of a TTL check.
+    /// The latest update of a TTL check.
     Ttl {
         /// The check.
         id: CheckId,
-        /// What was said.
+        /// The reported status and note.
         state: TtlState,
-        /// For how long it holds, in milliseconds.
+        /// How long the update is valid, in milliseconds.
         ttl_ms: u64,
     },
 }
@@ -223,34 +224,36 @@ pub enum Record {
 /// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
-    /// Run a check once and answer with [`Input::ProbeDone`].
+    /// Run a check once and respond with [`Input::ProbeDone`].
     Run {
         /// The check.
         spec: Arc<CheckSpec>,
         /// The run.
         run: RunId,
     },
-    /// Stop caring for a run: its check is gone or has changed.
+    /// Cancel a run, because its check was removed or changed.
     Cancel {
         /// The check.
         id: CheckId,
         /// The run.
         run: RunId,
     },
-    /// Read the catalog's records of this node and answer with [`Input::RemoteView`].
+    /// Read the catalog's records of this node and respond with [`Input::RemoteView`].
     ReadRemote,
-    /// Write these to the catalog and answer with [`Input::SyncDone`]. The first goes first, the others in any order.
+    /// Write these commands to the catalog and respond with [`Input::SyncDone`]. The first must be applied first; the
+    /// others may be applied in any order.
     Sync {
         /// The batch.
         id: SyncId,
-        /// What to write.
+        /// The commands to write.
         commands: Vec<Command>,
-        /// The token to write each with; empty for the agent's own.
+        /// The token for each command; empty for the agent's own.
         tokens: Vec<String>,
     },
-    /// The catalog does not have this node any more: the servers may be new and know nobody, so tell them that we are there.
+    /// Announce this agent to the servers. The catalog no longer has this node, so the servers may be new and know no
+    /// members.
     Introduce,
-    /// Keep this in the data directory.
+    /// Store this record in the data directory.
     Persist(Record),
     /// Remove a service from the data directory.
     ForgetService(ServiceId),
@@ -258,70 +261,70 @@ pub enum Output {
     ForgetCheck(CheckId),
     /// The set of nodes that alias checks mirror: report the checks of each, now and when they change, as [`Input::AliasNode`].
     WatchNodes(Vec<NodeName>),
-    /// The answer to the input that was stepped.
+    /// The reply to the current input.
     Reply(Result<(), Refusal>),
-    /// Something an operator would want to know.
+    /// A message for the log.
     Log(LogLine),
 }
 
-/// How much a line of the log matters.
+/// The severity of a log line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Weight {
-    /// For finding out why.
+    /// Diagnostic detail.
     Debug,
-    /// An operator would want to know.
+    /// A normal event of interest to operators.
     #[default]
     Info,
-    /// Odd but working.
+    /// An unusual condition that is not a failure.
     Warn,
 }
 
-/// A line for the log. Its texts are Consul's where Consul has the line.
+/// A log line. Its wording matches Consul's if Consul logs the same event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogLine {
-    /// How much it matters.
+    /// The severity.
     pub weight: Weight,
-    /// What happened.
+    /// The message.
     pub message: &'static str,
-    /// To which service.
+    /// The affected service.
     pub service: Option<ServiceId>,
-    /// To which check.
+    /// The affected check.
     pub check: Option<CheckId>,
     /// The check's status.
     pub status: Option<Status>,
-    /// Why.
+    /// The error.
     pub error: Option<String>,
 }
 
 impl LogLine {
-    /// A line without fields.
+    /// Creates a line with only a message.
     pub fn new(weight: Weight, message: &'static str) -> Self {
         LogLine { weight, message, ..LogLine::default() }
     }
 
-    /// The line, about a service.
+    /// Sets the affected service.
     pub fn service(self, id: &str) -> Self {
         LogLine { service: Some(id.to_owned()), ..self }
     }
 
-    /// The line, about a check.
+    /// Sets the affected check.
     pub fn check(self, id: &str) -> Self {
         LogLine { check: Some(id.to_owned()), ..self }
     }
 
-    /// The line, with a reason.
+    /// Sets the error.
     pub fn error(self, why: impl fmt::Display) -> Self {
         LogLine { error: Some(why.to_string()), ..self }
     }
 }
 
-/// Why an input was refused; nothing was changed. `Display` gives Consul's text.
+/// The reason an input was rejected without changing anything. `Display` gives Consul's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),
-    /// The definition's origin may not cause one of its effects.
+    /// The definition's origin is not permitted to cause one of its effects.
     #[error(transparent)]
     NotPermitted(Denial),
     /// A container tried to replace a service that does not belong to a container.
@@ -330,38 +333,38 @@ pub enum Refusal {
     /// A discoverer tried to change a service or check that it did not register.
     #[error("the ID {0:?} belongs to a service or check that this discoverer did not register")]
     NotOwned(String),
-    /// No check of this id, or not a TTL check.
+    /// There is no check with this ID, or it is not a TTL check.
     #[error("CheckID {0:?} does not have associated TTL")]
     NoTtl(CheckId),
-    /// Maintenance of a service that is not registered here.
+    /// Maintenance mode was requested for a service that is not registered here.
     #[error("No service registered with ID {0:?}")]
     UnknownService(ServiceId),
     /// A check names a service that is not registered here.
     #[error("ServiceID {0:?} does not exist")]
     MissingService(ServiceId),
-    /// A script check, and scripts are not enabled for who defined it.
+    /// Script checks are not enabled for the definition's source.
     #[error("Scripts are disabled on this agent{}", scripts_remedy(*.0))]
     ScriptsDisabled(Source),
-    /// A check of a plugin that is not declared here.
+    /// A check uses a plugin that is not declared here.
     #[error("Plugin {0:?} is not declared on this agent; declare it with a plugin block in the agent's configuration")]
     UnknownPlugin(String),
-    /// A check whose plugin does not take its config.
+    /// A check's config does not match its plugin's schema.
     #[error("Invalid check: Config does not match the schema of plugin {plugin:?}: {}", .mistakes.join("; "))]
     PluginConfig {
         /// The plugin.
         plugin: String,
-        /// What is wrong, a field each.
+        /// The errors, one per field.
         mistakes: Vec<String>,
     },
-    /// As many services or checks as one agent may have.
+    /// The agent has reached its limit on services or checks.
     #[error("too many services or checks on this agent: deregister unused ones first")]
     TooMany,
-    /// All ports for proxies are taken.
+    /// All sidecar proxy ports are in use.
     #[error("no free sidecar proxy port from {first} to {last}; raise 'ports.sidecar_max_port'")]
     NoSidecarPort {
-        /// The first of them.
+        /// The first port of the range.
         first: u16,
-        /// The last.
+        /// The last port of the range.
         last: u16,
     },
     /// A definition from the hub has the ID of a local one.
@@ -370,20 +373,20 @@ pub enum Refusal {
     /// Two checks from the hub have the same ID.
     #[error("another check from the hub has this ID: change one of the two IDs")]
     DuplicateCheck,
-    /// A service of a configuration file.
+    /// A service from a configuration file was rejected.
     #[error("Failed to register service {name:?}: {why}")]
     DefinedService {
-        /// Its name.
+        /// The service name.
         name: String,
-        /// Why it was refused.
+        /// The cause.
         why: Box<Refusal>,
     },
-    /// A check of a configuration file.
+    /// A check from a configuration file was rejected.
     #[error("Failed to register check '{name}': {why}")]
     DefinedCheck {
-        /// Its name.
+        /// The check name.
         name: String,
-        /// Why it was refused.
+        /// The cause.
         why: Box<Refusal>,
     },
 }

@@ -1,4 +1,4 @@
-//! Names of certificates, one by one and at random, and the table of rights cell by cell.
+//! Example and property tests for certificate names, and tests for every cell of the permission table.
 
 use proptest::prelude::*;
 
@@ -17,7 +17,7 @@ fn of(names: &[Name<'_>]) -> Principal {
 }
 
 #[test]
-fn names_of_consuls_and_our_certificates_are_read() {
+fn parses_names_in_consul_and_lictor_certificates() {
     let cases = [
         (Name::Dns("server.dc1.consul"), server("dc1", None)),
         (Name::Dns("*.dc1.consul"), server("dc1", None)),
@@ -34,7 +34,7 @@ fn names_of_consuls_and_our_certificates_are_read() {
 }
 
 #[test]
-fn other_names_are_nobodys() {
+fn other_names_are_anonymous() {
     let names = [
         Name::Dns("localhost"),
         Name::Dns("consul"),
@@ -72,7 +72,7 @@ fn a_hostname_is_a_client_and_an_issued_certificate_is_never_a_server() {
 }
 
 #[test]
-fn the_domain_may_be_another() {
+fn a_custom_domain_is_supported() {
     let names = [Name::Dns("server.dc1.edge.example.com"), Name::Dns("server.dc1.consul")];
     let of = |name, domain| Principal::of([name], domain, "dc1");
     assert_eq!(of(names[0], "edge.example.com."), server("dc1", None));
@@ -80,7 +80,7 @@ fn the_domain_may_be_another() {
 }
 
 #[test]
-fn of_several_names_the_one_that_counts_here_is_taken() {
+fn the_highest_ranking_of_several_names_is_used() {
     let [ours, theirs] = [Name::Dns("server.dc1.consul"), Name::Dns("server.dc2.consul")];
     let [a, b] = [Name::Dns("a.client.dc1.consul"), Name::Dns("b.client.dc1.consul")];
     let [node, any] = [Name::Dns("n1.server.dc1.consul"), Name::Dns("client.dc1.consul")];
@@ -98,7 +98,7 @@ fn of_several_names_the_one_that_counts_here_is_taken() {
 }
 
 #[test]
-fn each_may_ask_what_the_table_says() {
+fn authorization_matches_the_permission_table() {
     let own = RpcOperation::Records { node: "N1" };
     let other = RpcOperation::Records { node: "n2" };
     let asks = [RpcOperation::Query, own, other, RpcOperation::Raft];
@@ -118,7 +118,7 @@ fn each_may_ask_what_the_table_says() {
 
 proptest! {
     #[test]
-    fn odd_names_never_panic(
+    fn malformed_names_never_panic(
         name in r"(spiffe://|agent/|server|client|/dc/|/id/|\.|%|dc1|consul|\PC){0,12}", domain in r"(consul|\.|\PC){0,3}",
     ) {
         for name in [Name::Dns(&name), Name::Uri(&name)] {
@@ -127,7 +127,7 @@ proptest! {
     }
 
     #[test]
-    fn a_uri_reads_back(node in r"\PC{1,20}", is_server in any::<bool>()) {
+    fn a_uri_round_trips(node in r"\PC{1,20}", is_server in any::<bool>()) {
         let who = if is_server { server("dc1", Some(&node)) } else { client("dc1", Some(&node)) };
         let uri = who.uri("consul").expect("it has a node");
         prop_assert_eq!(of(&[Name::Uri(&uri)]), who, "{}", uri);

@@ -1,4 +1,4 @@
-//! What a hub knows about each site, and the conditions by which a fleet query selects sites.
+//! A hub's view of each site, and the conditions by which a fleet query selects sites.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl SiteStatus {
     }
 }
 
-/// The facts about a site connection that all local servers know.
+/// The details of a site connection, shared among all local servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Presence {
     /// The local server that holds the connection.
@@ -58,7 +58,7 @@ pub struct Presence {
     pub is_tcp: bool,
     /// When it was opened.
     pub since_ms: UnixMs,
-    /// How far the other end's clock was ahead during the handshake.
+    /// How far ahead the remote clock was during the handshake.
     pub clock_skew_ms: i64,
     /// The last address and time at which another device presented the same key.
     pub duplicate: Option<(SocketAddr, UnixMs)>,

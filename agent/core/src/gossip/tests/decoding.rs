@@ -1,4 +1,4 @@
-//! Whatever arrives: nothing panics, nothing grows without bound.
+//! Tests that no input causes a panic or unbounded growth.
 
 use proptest::prelude::*;
 
@@ -6,7 +6,7 @@ use super::super::*;
 use super::pool::{Pool, address, config};
 use crate::coordinate::Coordinate;
 
-/// A pool of two, and a packet as the second would send it.
+/// Wraps `body` in the test pool's unencrypted envelope.
 fn enveloped(body: &[u8]) -> Vec<u8> {
     [&b"L\x01\x00\x07lan.dc1"[..], body].concat()
 }
@@ -67,7 +67,7 @@ fn snapshot() -> wire::Snapshot {
 }
 
 #[test]
-fn every_message_is_read_as_it_was_written() {
+fn every_message_round_trips() {
     for message in messages() {
         assert_eq!(wire::Message::decode(&message.encode()), Some(message));
     }
@@ -77,9 +77,9 @@ fn every_message_is_read_as_it_was_written() {
     assert_eq!(wire::StreamResponse::decode(&answer.encode()), Some(answer));
 }
 
-/// A pool is upgraded one member at a time: the kinds keep their numbers, and the bytes their meaning.
+/// Rolling upgrades require that message kinds keep their numbers and encodings.
 #[test]
-fn bytes_on_the_wire_are_those_of_version_one() {
+fn the_wire_format_matches_version_1() {
     let kinds: Vec<u8> = messages().iter().map(|message| message.encode()[0]).collect();
     assert_eq!(kinds, [0, 1, 2, 3, 4, 4, 5, 6, 7, 8, 9, 10]);
     let ping = wire::Message::Ping { seq: 300, target: "m0".into(), source: "m1".into() };
@@ -100,7 +100,7 @@ fn a_message_of_a_newer_version_is_skipped_and_the_rest_is_read() {
 }
 
 #[test]
-fn names_and_tags_from_outside_are_bounded() {
+fn an_overlong_name_in_a_message_is_rejected() {
     let long = "n".repeat(member::NAME_BYTES_MAX + 1);
     let message = wire::Message::Suspect { name: long.into(), incarnation: 1, accuser: "a".into() };
     assert_eq!(wire::Message::decode(&message.encode()), None);
@@ -109,7 +109,7 @@ fn names_and_tags_from_outside_are_bounded() {
 }
 
 #[test]
-fn pings_do_not_make_us_send_where_a_stranger_points() {
+fn an_indirect_ping_for_an_unknown_member_is_not_relayed() {
     let mut pool = Pool::joined(2);
     let mut body = Vec::new();
     wire::append(&mut body, &wire::Message::IndirectPing { seq: 1, target: "stranger".into() }.encode());
@@ -121,7 +121,7 @@ fn pings_do_not_make_us_send_where_a_stranger_points() {
     assert_eq!(targets.collect::<Vec<_>>(), [address(1)]);
 }
 
-/// Bytes near those of a real message: cut, changed, or grown.
+/// Mutates a valid message by truncating it, changing bytes and appending bytes.
 fn nearly(bytes: Vec<u8>, cut: usize, changes: &[(usize, u8)], tail: &[u8]) -> Vec<u8> {
     let mut bytes = bytes;
     bytes.truncate(bytes.len().saturating_sub(cut));
@@ -134,7 +134,7 @@ fn nearly(bytes: Vec<u8>, cut: usize, changes: &[(usize, u8)], tail: &[u8]) -> V
     bytes
 }
 
-/// What a member must still be after whatever it was sent.
+/// Asserts the invariants that must hold after any input.
 fn is_sound(pool: &mut Pool) {
     pool.run(3);
     for member in &pool.members {
@@ -148,7 +148,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn any_datagram(body in prop::collection::vec(any::<u8>(), 0..300), is_enveloped in any::<bool>()) {
+    fn arbitrary_datagrams_preserve_the_invariants(body in prop::collection::vec(any::<u8>(), 0..300), is_enveloped in any::<bool>()) {
         let mut pool = Pool::joined(2);
         let packet = if is_enveloped { enveloped(&body) } else { body };
         pool.inject(0, address(1), &packet);
@@ -156,7 +156,7 @@ proptest! {
     }
 
     #[test]
-    fn nearly_a_message(which in 0usize..12, cut in 0usize..4, changes in prop::collection::vec((0usize..80, any::<u8>()), 0..6),
+    fn mutated_messages_preserve_the_invariants(which in 0usize..12, cut in 0usize..4, changes in prop::collection::vec((0usize..80, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::joined(2);
         let message = nearly(messages()[which].encode(), cut, &changes, &tail);
@@ -167,7 +167,7 @@ proptest! {
     }
 
     #[test]
-    fn nearly_a_request(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
+    fn a_mutated_request_gets_exactly_one_reply_or_close(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::joined(2);
         let body = nearly(wire::Request::Exchange(snapshot()).encode(), cut, &changes, &tail);
@@ -179,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn any_answer(body in prop::collection::vec(any::<u8>(), 0..300), shaped in any::<bool>()) {
+    fn an_arbitrary_response_completes_the_join(body in prop::collection::vec(any::<u8>(), 0..300), shaped in any::<bool>()) {
         let mut pool = Pool::default();
         pool.add(config(0));
         pool.add(config(1));

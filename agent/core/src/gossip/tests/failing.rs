@@ -1,4 +1,4 @@
-//! Failing, being suspected, objecting.
+//! Tests of failure detection, suspicion and refutation.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ fn a_dead_member_fails_within_the_published_time() {
     let mut pool = Pool::joined(5);
     pool.dead.insert(4);
     let took = pool.run_until(60, |pool| pool.everybody_says(4, Status::Failed)).unwrap();
-    // Probed within a round, then suspected for at least the shortest time.
+    // The member is probed within one round, then suspected for at least the minimum timeout.
     assert!((4..15).contains(&took.as_secs()), "{took:?}");
     assert_eq!((0..4).map(|at| pool.saw(at, failed)).sum::<usize>(), 4);
 }
 
 #[test]
-fn a_failed_member_that_comes_back_is_found_without_a_join() {
+fn a_recovered_member_is_reconnected_without_a_join() {
     let mut pool = Pool::joined(4);
     pool.dead.insert(3);
     pool.run(30);
@@ -31,7 +31,7 @@ fn a_failed_member_that_comes_back_is_found_without_a_join() {
 }
 
 #[test]
-fn a_failed_member_is_reaped_after_its_time() {
+fn a_failed_member_is_reaped_after_the_reconnect_timeout() {
     let mut pool = Pool::default();
     for number in 0..3 {
         pool.add(Config { reconnect_timeout: Duration::from_secs(600), ..config(number) });
@@ -77,7 +77,7 @@ fn a_member_whose_datagrams_are_blocked_stays_alive() {
 }
 
 #[test]
-fn news_reach_a_member_whose_datagrams_are_blocked() {
+fn broadcasts_reach_a_member_whose_datagrams_are_blocked() {
     let mut pool = Pool::joined(5);
     pool.blocked.insert(2);
     pool.dead.insert(4);
@@ -85,13 +85,13 @@ fn news_reach_a_member_whose_datagrams_are_blocked() {
     assert!(took < Duration::from_secs(45), "{took:?}");
 }
 
-/// Somebody suspects `m0`.
+/// A `Suspect` message about `m0`.
 fn accusation(incarnation: u64) -> wire::Message {
     wire::Message::Suspect { name: "m0".into(), incarnation, accuser: "m1".into() }
 }
 
 #[test]
-fn an_accusation_that_leaves_no_answer_is_ignored() {
+fn a_suspicion_with_an_implausibly_high_incarnation_is_ignored() {
     let mut pool = Pool::joined(3);
     for at in [0, 2] {
         pool.inject_message(at, 1, &accusation(u64::MAX));
@@ -102,7 +102,7 @@ fn an_accusation_that_leaves_no_answer_is_ignored() {
 }
 
 #[test]
-fn a_suspect_is_told_and_objects() {
+fn a_suspected_member_is_notified_and_refutes() {
     let mut pool = Pool::joined(3);
     pool.inject_message(2, 1, &accusation(1));
     assert!(pool.notes.iter().any(|(at, note)| *at == 2 && *note == Note::Suspected { name: "m0".to_owned() }));
@@ -114,7 +114,7 @@ fn a_suspect_is_told_and_objects() {
 }
 
 #[test]
-fn a_suspect_that_no_datagram_reaches_is_told_by_stream_and_objects() {
+fn a_suspected_member_with_blocked_udp_refutes_over_a_stream() {
     let mut pool = Pool::joined(3);
     pool.blocked.insert(0);
     pool.inject_message(2, 1, &accusation(1));
@@ -123,9 +123,9 @@ fn a_suspect_that_no_datagram_reaches_is_told_by_stream_and_objects() {
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
 }
 
-/// Its objection is no rumour any more when somebody who missed it accuses it again.
+/// The refutation has left the broadcast queue when a member that missed it repeats the accusation.
 #[test]
-fn who_missed_an_objection_is_told_it_again() {
+fn a_refutation_is_resent_to_a_member_that_missed_it() {
     for old in [accusation(1), wire::Message::Dead { name: "m0".into(), incarnation: 1, accuser: "m1".into() }] {
         let mut pool = Pool::joined(3);
         pool.inject_message(0, 1, &accusation(1));
@@ -139,9 +139,9 @@ fn who_missed_an_objection_is_told_it_again() {
     }
 }
 
-/// It was told of a suspicion, froze, and missed the objection: when it is back, the suspicion is long due.
+/// A member receives a suspicion, stalls, and misses the refutation. When it resumes, the suspicion is long overdue.
 #[test]
-fn a_member_that_stood_still_gives_up_nobody() {
+fn a_stalled_member_marks_no_other_member_as_failed() {
     let mut pool = Pool::joined(4);
     let suspicion = wire::Message::Suspect { name: "m2".into(), incarnation: 1, accuser: "m1".into() };
     pool.inject_message(0, 1, &suspicion);
@@ -160,6 +160,6 @@ fn an_idle_pool_only_probes() {
     let before = pool.members[3].counters().datagrams_out;
     pool.run(100);
     let sent = pool.members[3].counters().datagrams_out - before;
-    // One ping and about one ack a second.
+    // One ping and about one ack per second.
     assert!((150..250).contains(&sent), "{sent}");
 }

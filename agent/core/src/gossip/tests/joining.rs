@@ -1,17 +1,17 @@
-//! Joining, being seen, coming back.
+//! Tests of joining, discovery and rejoining.
 
 use super::super::*;
 use super::pool::{Pool, address, config};
 
 #[test]
-fn a_lone_member_waits_for_nothing() {
+fn a_lone_member_has_no_timers() {
     let mut pool = Pool::default();
     pool.add(config(0));
     assert_eq!(pool.members[0].deadline(), None);
 }
 
 #[test]
-fn everybody_sees_everybody() {
+fn every_member_discovers_all_others() {
     let pool = Pool::joined(5);
     for at in 0..5 {
         let names: Vec<String> = pool.members[at].members().map(|member| member.profile.name.to_string()).collect();
@@ -21,7 +21,7 @@ fn everybody_sees_everybody() {
 }
 
 #[test]
-fn a_join_says_whom_it_reached() {
+fn a_join_reports_contacted_and_failed_addresses() {
     let mut pool = Pool::default();
     (0..2).for_each(|number| pool.add(config(number)));
     pool.join_at(1, &[address(1), address(0), address(9)]);
@@ -35,7 +35,7 @@ fn a_join_says_whom_it_reached() {
 }
 
 #[test]
-fn a_member_reaches_itself_under_another_address() {
+fn joining_itself_at_another_address_succeeds_without_a_conflict() {
     let mut pool = Pool::default();
     pool.add(config(0));
     pool.also_at.insert(address(7), 0);
@@ -47,7 +47,7 @@ fn a_member_reaches_itself_under_another_address() {
 }
 
 #[test]
-fn two_pools_become_one() {
+fn one_join_merges_two_pools() {
     let mut pool = Pool::default();
     (0..6).for_each(|number| pool.add(config(number)));
     for number in [1, 2] {
@@ -64,7 +64,7 @@ fn two_pools_become_one() {
 }
 
 #[test]
-fn a_restarted_member_is_itself_with_what_it_says_now() {
+fn a_restarted_member_updates_its_tags_without_failing() {
     let mut pool = Pool::joined(3);
     pool.dead.insert(2);
     let tags = Tags::new([("build".to_owned(), "2".to_owned())].into()).unwrap();
@@ -79,7 +79,7 @@ fn a_restarted_member_is_itself_with_what_it_says_now() {
 }
 
 #[test]
-fn a_restarted_member_whose_clock_went_back_outbids_its_past() {
+fn a_restart_with_an_earlier_clock_supersedes_the_old_incarnation() {
     let mut pool = Pool::default();
     pool.add(config(0));
     pool.add(Config { incarnation: 1_000_000, ..config(1) });
@@ -98,7 +98,7 @@ fn a_restarted_member_whose_clock_went_back_outbids_its_past() {
 }
 
 #[test]
-fn a_failed_member_that_moved_is_the_same() {
+fn a_failed_member_can_rejoin_at_a_new_address() {
     let mut pool = Pool::joined(3);
     pool.dead.insert(2);
     pool.run(10);
@@ -112,7 +112,7 @@ fn a_failed_member_that_moved_is_the_same() {
 }
 
 #[test]
-fn where_a_member_was_before_is_no_conflict() {
+fn a_stale_address_is_not_a_name_conflict() {
     let mut pool = Pool::joined(3);
     let before = pool.members[0].member("m2").unwrap().profile;
     pool.dead.insert(2);
@@ -127,7 +127,7 @@ fn where_a_member_was_before_is_no_conflict() {
 }
 
 #[test]
-fn a_newcomer_learns_of_those_that_are_gone() {
+fn a_new_member_learns_of_left_and_failed_members() {
     let mut pool = Pool::joined(4);
     pool.step(2, Input::Leave);
     pool.dead.insert(3);
@@ -139,7 +139,7 @@ fn a_newcomer_learns_of_those_that_are_gone() {
 }
 
 #[test]
-fn new_tags_are_heard_by_all() {
+fn new_tags_reach_all_members() {
     let mut pool = Pool::joined(5);
     let tags = Tags::new([("role".to_owned(), "server".to_owned())].into()).unwrap();
     pool.step(1, Input::SetTags(tags.clone()));
@@ -151,7 +151,7 @@ fn new_tags_are_heard_by_all() {
 }
 
 #[test]
-fn recent_peers_are_the_living_others() {
+fn recent_peers_are_the_other_live_members() {
     let mut pool = Pool::joined(3);
     pool.dead.insert(2);
     pool.run(60);
@@ -159,7 +159,7 @@ fn recent_peers_are_the_living_others() {
 }
 
 #[test]
-fn places_on_the_map_tell_the_round_trip() {
+fn coordinates_estimate_the_round_trip_time() {
     let mut pool = Pool::joined(3);
     pool.run(120);
     let ours = pool.members[0].coordinate();

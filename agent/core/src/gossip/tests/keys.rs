@@ -1,4 +1,4 @@
-//! Encrypted pools: rolling a key, rolling encryption out.
+//! Tests of encrypted pools: key rotation and the rollout of encryption.
 
 use super::super::*;
 use super::pool::{Pool, address, config};
@@ -33,7 +33,7 @@ fn ask(pool: &mut Pool, operation: KeyOperation) -> KeyReport {
 }
 
 #[test]
-fn a_key_is_rolled_while_the_pool_lives() {
+fn a_key_is_rotated_without_disrupting_the_pool() {
     let mut pool = encrypted(5);
     let steps = [KeyOperation::Install(key(2)), KeyOperation::Use(key(2)), KeyOperation::Remove(key(1))];
     for operation in steps {
@@ -48,14 +48,14 @@ fn a_key_is_rolled_while_the_pool_lives() {
 }
 
 #[test]
-fn changed_keys_are_to_be_kept() {
+fn a_keyring_change_emits_an_event() {
     let mut pool = encrypted(2);
     ask(&mut pool, KeyOperation::Install(key(2)));
     assert_eq!(pool.saw(1, |event| *event == Event::KeysChanged(ring(&[1, 2]))), 1);
 }
 
 #[test]
-fn members_say_why_they_refuse() {
+fn members_report_their_keyring_errors() {
     let mut pool = encrypted(2);
     let report = ask(&mut pool, KeyOperation::Remove(key(1)));
     let refused = "Removing the primary key is not allowed".to_owned();
@@ -65,14 +65,14 @@ fn members_say_why_they_refuse() {
 }
 
 #[test]
-fn a_plain_pool_has_no_keys() {
+fn listing_keys_fails_in_an_unencrypted_pool() {
     let mut pool = Pool::joined(2);
     let report = ask(&mut pool, KeyOperation::List);
     assert_eq!(report.errors["m1"], "Keyring is empty (encryption not enabled)");
 }
 
 #[test]
-fn the_silent_are_named_in_the_end() {
+fn the_report_lists_unresponsive_members() {
     let mut pool = encrypted(3);
     pool.dead.insert(2);
     let report = ask(&mut pool, KeyOperation::List);
@@ -80,7 +80,7 @@ fn the_silent_are_named_in_the_end() {
 }
 
 #[test]
-fn a_member_whose_datagrams_are_blocked_is_asked_by_stream() {
+fn a_member_with_blocked_udp_is_queried_over_a_stream() {
     let mut pool = encrypted(3);
     pool.blocked.insert(2);
     let report = ask(&mut pool, KeyOperation::Install(key(2)));
@@ -89,7 +89,7 @@ fn a_member_whose_datagrams_are_blocked_is_asked_by_stream() {
 }
 
 #[test]
-fn a_wrongly_keyed_member_is_refused_and_told() {
+fn a_member_with_the_wrong_key_is_rejected_with_a_reason() {
     let mut pool = encrypted(2);
     pool.add(Config { keys: ring(&[9]), ..config(2) });
     pool.join(2, 0);
@@ -105,7 +105,7 @@ fn a_wrongly_keyed_member_is_refused_and_told() {
 }
 
 #[test]
-fn a_plain_member_is_refused_by_an_encrypted_pool() {
+fn an_unencrypted_member_is_rejected_by_an_encrypted_pool() {
     let mut pool = encrypted(2);
     pool.add(config(2));
     pool.join(2, 0);
@@ -114,7 +114,7 @@ fn a_plain_member_is_refused_by_an_encrypted_pool() {
     assert_eq!(pool.members[0].counters().refused_plain, 1);
 }
 
-/// Consul's order: keys without verifying, then sealing, then verifying. Every mixture on the way is one pool.
+/// Consul's order: install keys, encrypt outbound packets, then verify inbound ones. Adjacent stages interoperate.
 #[test]
 fn encryption_is_rolled_out_without_a_split() {
     let plain = config(0);

@@ -1,4 +1,4 @@
-//! Leaving, being made to leave, being pruned.
+//! Tests of graceful leave, force-leave and pruning.
 
 use super::super::*;
 use super::pool::{Pool, config};
@@ -12,7 +12,7 @@ fn force(name: &str, prune: bool) -> Input {
 }
 
 #[test]
-fn who_leaves_has_left_and_not_failed() {
+fn a_member_that_leaves_is_marked_as_left_not_failed() {
     let mut pool = Pool::joined(4);
     pool.step(2, Input::Leave);
     pool.run(10);
@@ -50,7 +50,7 @@ fn a_member_whose_datagrams_are_blocked_can_leave() {
 }
 
 #[test]
-fn who_left_may_come_back() {
+fn a_member_that_left_can_rejoin() {
     let mut pool = Pool::joined(3);
     pool.step(2, Input::Leave);
     pool.run(10);
@@ -62,7 +62,7 @@ fn who_left_may_come_back() {
 }
 
 #[test]
-fn a_failed_member_is_made_to_leave_everywhere() {
+fn force_leave_of_a_failed_member_reaches_all_members() {
     let mut pool = Pool::joined(4);
     pool.dead.insert(3);
     pool.run(30);
@@ -73,7 +73,7 @@ fn a_failed_member_is_made_to_leave_everywhere() {
 }
 
 #[test]
-fn a_pruned_member_is_forgotten_everywhere_and_stays_forgotten() {
+fn a_pruned_member_is_removed_everywhere_and_does_not_reappear() {
     let mut pool = Pool::joined(4);
     pool.dead.insert(3);
     pool.run(30);
@@ -83,7 +83,7 @@ fn a_pruned_member_is_forgotten_everywhere_and_stays_forgotten() {
 }
 
 #[test]
-fn a_living_member_objects_to_being_made_to_leave() {
+fn a_live_member_refutes_a_force_leave() {
     let mut pool = Pool::joined(4);
     pool.step(1, force("m3", true));
     pool.run(10);

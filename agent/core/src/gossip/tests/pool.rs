@@ -1,4 +1,4 @@
-//! A handful of members on a network of one millisecond, stepped by hand.
+//! A small simulated pool with 1 ms of network latency, stepped manually.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ enum Delivery {
     Failed { stream: StreamId },
 }
 
-/// Members, what is under way between them, and what they said.
+/// The members, the packets in flight between them, and their outputs.
 #[derive(Default)]
 pub(super) struct Pool {
     pub(super) members: Vec<Gossip>,
@@ -27,15 +27,15 @@ pub(super) struct Pool {
     under_way: BTreeMap<(Instant, u64), (usize, Delivery)>,
     sent: u64,
     waiting: BTreeMap<RequestId, (usize, StreamId)>,
-    /// Members that neither send nor hear anything.
+    /// Members that neither send nor receive.
     pub(super) dead: BTreeSet<usize>,
-    /// Members whose datagrams are lost, both ways.
+    /// Members whose datagrams are dropped in both directions.
     pub(super) blocked: BTreeSet<usize>,
-    /// Members that accept streams and never answer them.
+    /// Members that accept streams but never respond.
     pub(super) silent: BTreeSet<usize>,
-    /// Other addresses at which members are reached, too.
+    /// Additional addresses at which members are reachable.
     pub(super) also_at: BTreeMap<SocketAddr, usize>,
-    /// Every datagram so far: to whom, from where, and what.
+    /// Every datagram sent so far: recipient, source address and bytes.
     pub(super) heard: Vec<(usize, SocketAddr, Vec<u8>)>,
     pub(super) events: Vec<(usize, Event)>,
     pub(super) notes: Vec<(usize, Note)>,
@@ -53,7 +53,7 @@ pub(super) fn config(number: usize) -> Config {
 }
 
 impl Pool {
-    /// `count` members that have joined the first.
+    /// Creates a pool of `count` members that have all joined the first.
     pub(super) fn joined(count: usize) -> Pool {
         let mut pool = Pool::default();
         (0..count).for_each(|number| pool.add(config(number)));
@@ -99,7 +99,7 @@ impl Pool {
         self.now = end;
     }
 
-    /// Runs until something holds, at most `seconds`; the time it took.
+    /// Runs for at most `seconds` until a condition holds, and returns the elapsed time.
     pub(super) fn run_until(&mut self, seconds: u64, holds: impl Fn(&Pool) -> bool) -> Option<Duration> {
         let start = self.now;
         for _ in 0..seconds * 100 {
@@ -111,23 +111,23 @@ impl Pool {
         None
     }
 
-    /// What one member takes another for.
+    /// Returns the status of member `of` as seen by member `at`.
     pub(super) fn status(&self, of: usize, at: usize) -> Option<Status> {
         self.members[at].member(&format!("m{of}")).map(|member| member.status)
     }
 
-    /// What everybody else that is not dead takes a member for.
+    /// Whether all other running members see member `of` with this status.
     pub(super) fn everybody_says(&self, of: usize, status: Status) -> bool {
         let others = (0..self.members.len()).filter(|at| *at != of && !self.dead.contains(at));
         others.into_iter().all(|at| self.status(of, at) == Some(status))
     }
 
-    /// Datagrams of a stranger.
+    /// Delivers a raw datagram from any address.
     pub(super) fn inject(&mut self, to: usize, from: SocketAddr, bytes: &[u8]) {
         self.step(to, Input::Datagram { from, bytes: bytes.to_vec() });
     }
 
-    /// A message one member sends another.
+    /// Delivers a message as if member `from` had sent it.
     pub(super) fn inject_message(&mut self, to: usize, from: usize, message: &wire::Message) {
         let mut packet = b"L\x01\x00\x07lan.dc1".to_vec();
         wire::append(&mut packet, &message.encode());
@@ -156,7 +156,7 @@ impl Pool {
                 Delivery::Request { from, stream, bytes } => {
                     let request = RequestId(self.sent);
                     self.waiting.insert(request, (from, stream));
-                    // Every stream comes from a port of its own.
+                    // Each stream has its own source port.
                     let port = 40_000 + self.sent as u16 % 20_000;
                     let from = ([10, 0, 0, from as u8 + 1], port).into();
                     self.step(to, Input::StreamRequest { request, from, bytes });
@@ -204,14 +204,14 @@ impl Pool {
         self.under_way.insert((self.now + LATENCY, self.sent), (to, delivery));
     }
 
-    /// The latest member with this address: an agent that restarted takes it over.
+    /// Returns the newest member with this address, since a restarted agent takes the address over.
     fn number_of(&self, to: SocketAddr) -> Option<usize> {
         let theirs = |number: &usize| self.members[*number].me().profile.address == to;
         self.also_at.get(&to).copied().or_else(|| (0..self.members.len()).rev().find(theirs))
     }
 }
 
-/// What a loop reads of a frame.
+/// Strips the frame header, as the driver does.
 pub(super) fn body_of(frame: &[u8], bytes_max: usize) -> Vec<u8> {
     let (header, body) = frame.split_first_chunk::<FRAME_HEADER_BYTES>().unwrap();
     assert_eq!(frame_length(*header, bytes_max), Ok(body.len()));

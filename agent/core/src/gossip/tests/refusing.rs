@@ -1,4 +1,4 @@
-//! What is refused: strangers, other pools, taken names and ids, other networks.
+//! Tests that outsiders, other pools, duplicate names and IDs, and disallowed networks are rejected.
 
 use agent_compat::cidr::Cidr;
 use rand::SeedableRng;
@@ -16,7 +16,7 @@ fn join_failure(pool: &Pool, number: usize) -> String {
 }
 
 #[test]
-fn another_data_centre_is_refused_counted_and_noted_once() {
+fn another_datacenter_is_rejected_counted_and_reported_once() {
     let mut pool = Pool::joined(2);
     pool.add(Config { label: "lan.dc2".to_owned(), ..config(2) });
     for _ in 0..3 {
@@ -30,7 +30,7 @@ fn another_data_centre_is_refused_counted_and_noted_once() {
 }
 
 #[test]
-fn a_taken_name_is_refused_and_stays_with_who_has_it() {
+fn a_duplicate_name_is_rejected_and_the_holder_keeps_it() {
     let mut pool = Pool::joined(3);
     pool.add(Config { name: "m1".into(), ..config(5) });
     pool.join(3, 0);
@@ -41,7 +41,7 @@ fn a_taken_name_is_refused_and_stays_with_who_has_it() {
 }
 
 #[test]
-fn our_own_name_is_ours() {
+fn a_claim_to_the_local_name_is_rejected() {
     let mut pool = Pool::joined(2);
     pool.add(Config { name: "m0".into(), ..config(5) });
     pool.join(2, 0);
@@ -52,7 +52,7 @@ fn our_own_name_is_ours() {
 }
 
 #[test]
-fn a_taken_node_id_is_refused_in_consuls_words() {
+fn a_duplicate_node_id_is_rejected_with_consuls_error_message() {
     let mut pool = Pool::joined(2);
     let id = config(1).id;
     pool.add(Config { id, ..config(2) });
@@ -77,7 +77,7 @@ fn members_from_other_networks_are_refused() {
 }
 
 #[test]
-fn garbage_is_counted_and_noted_once_for_each_sender() {
+fn garbage_is_counted_and_reported_once_per_sender() {
     let mut pool = Pool::joined(2);
     for byte in 100..200 {
         pool.inject(0, ([192, 0, 2, 1], byte.into()).into(), &[byte; 50]);
@@ -88,7 +88,7 @@ fn garbage_is_counted_and_noted_once_for_each_sender() {
     assert_eq!(pool.notes.iter().filter(|(_, note)| matches!(note, Note::Malformed { .. })).count(), 1);
 }
 
-/// A member failed, another left, one changed its tags, a key was rolled: hearing all of that again changes nothing.
+/// After a failure, a leave, a tag change and a key rotation, replaying all packets changes nothing.
 #[test]
 fn replayed_packets_change_nothing() {
     let key = |byte| Key::new(&[byte; 16]).unwrap();
@@ -118,7 +118,7 @@ fn replayed_packets_change_nothing() {
 }
 
 #[test]
-fn notes_come_to_an_end() {
+fn the_number_of_notes_is_bounded() {
     let mut pool = Pool::joined(2);
     for number in 0..5000u16 {
         let [high, low] = number.to_be_bytes();
@@ -126,15 +126,15 @@ fn notes_come_to_an_end() {
     }
     assert_eq!(pool.members[0].counters().malformed, 5000);
     assert_eq!(pool.notes.len(), 1024);
-    // Strangers have used up theirs; what members do is still said.
+    // The quota for packet notes is exhausted, but notes about members are still reported.
     pool.add(Config { name: "m1".into(), ..config(5) });
     pool.join(2, 0);
     pool.run(1);
     assert!(pool.notes.iter().any(|(at, note)| *at == 0 && matches!(note, Note::NameConflict { .. })));
 }
 
-/// The first packets of a joined pool, sealed and plain, cut at every place: what is left is refused and counted, or says
-/// less; it says nothing else.
+/// Truncates encrypted and unencrypted packets at every length. Each prefix is either rejected and counted, or contains
+/// fewer messages. It never decodes to a different message.
 #[test]
 fn truncated_packets_are_refused_and_counted() {
     for keys in [KeyRing::default(), KeyRing::new([Key::new(&[1; 16]).unwrap()])] {
@@ -160,9 +160,9 @@ fn truncated_packets_are_refused_and_counted() {
     }
 }
 
-/// A wrong key at every port: sealed with a key that is not ours, and plain.
+/// Sends packets with a wrong key, and unencrypted packets, from many source ports.
 #[test]
-fn packets_under_a_wrong_key_or_none_are_counted_and_noted_once() {
+fn wrong_key_and_unencrypted_packets_are_counted_and_reported_once() {
     let key = |byte| KeyRing::new([Key::new(&[byte; 32]).unwrap()]);
     let mut pool = Pool::default();
     pool.add(Config { keys: key(1), ..config(0) });
@@ -179,7 +179,7 @@ fn packets_under_a_wrong_key_or_none_are_counted_and_noted_once() {
 }
 
 #[test]
-fn a_member_that_accepts_streams_and_never_answers_is_counted_and_noted_once() {
+fn unanswered_streams_are_counted_and_reported_once() {
     let mut pool = Pool::joined(2);
     pool.silent.insert(1);
     pool.run(200);

@@ -1,4 +1,4 @@
-//! User events, and rumours in general.
+//! Tests of user events and gossip broadcasts.
 
 use super::super::*;
 use super::pool::{Pool, config};
@@ -13,7 +13,7 @@ fn heard(event: &Event) -> bool {
 }
 
 #[test]
-fn everybody_hears_an_event_once() {
+fn every_member_receives_an_event_once() {
     let mut pool = Pool::joined(8);
     pool.step(3, Input::Fire(fired(1, 500)));
     pool.run(100);
@@ -21,7 +21,7 @@ fn everybody_hears_an_event_once() {
 }
 
 #[test]
-fn a_newcomer_does_not_hear_what_was_before() {
+fn a_new_member_does_not_receive_earlier_events() {
     let mut pool = Pool::joined(3);
     pool.step(0, Input::Fire(fired(1, 10)));
     pool.run(5);
@@ -35,7 +35,7 @@ fn a_newcomer_does_not_hear_what_was_before() {
 }
 
 #[test]
-fn an_event_too_large_goes_nowhere() {
+fn an_oversized_event_is_dropped() {
     let mut pool = Pool::joined(2);
     pool.step(0, Input::Fire(fired(1, 507)));
     pool.run(2);
@@ -43,7 +43,7 @@ fn an_event_too_large_goes_nowhere() {
 }
 
 #[test]
-fn who_missed_an_event_hears_it_with_the_next_exchange() {
+fn a_missed_event_arrives_with_the_next_state_sync() {
     let mut pool = Pool::joined(3);
     pool.blocked.insert(2);
     pool.step(0, Input::Fire(fired(1, 10)));

@@ -1,9 +1,9 @@
-//! Agents that come back as somebody else: with an empty disk, at another address, under another name.
+//! Tests of agents that return with an empty data directory, a new address or a new name.
 
 use super::super::*;
 use super::pool::{Pool, address, config};
 
-/// Three members, of which the second dies and comes back at once with this configuration; it joins the first.
+/// Creates a pool of 3 whose second member dies, immediately restarts with this configuration, and joins the first.
 fn come_back(config: Config) -> Pool {
     let mut pool = Pool::joined(3);
     pool.dead.insert(1);
@@ -12,7 +12,7 @@ fn come_back(config: Config) -> Pool {
     pool
 }
 
-/// Whether both others have this member in their list, alive and as it is.
+/// Whether both other members list this member as alive, with its current profile.
 fn is_known(pool: &Pool, number: usize) -> bool {
     let me = pool.members[number].me();
     [0, 2].iter().all(|at| {
@@ -21,7 +21,7 @@ fn is_known(pool: &Pool, number: usize) -> bool {
     })
 }
 
-/// It was taken in with its first attempt, nobody complains, and it stays.
+/// Asserts that the member joined on its first attempt, caused no conflict, and stays alive.
 fn assert_is_at_home(mut pool: Pool) -> Pool {
     let joined = |event: &Event| matches!(event, Event::Joined { contacted: 1, .. });
     assert_eq!(pool.saw(3, joined), 1, "{:?}", pool.events);
@@ -33,15 +33,15 @@ fn assert_is_at_home(mut pool: Pool) -> Pool {
 }
 
 #[test]
-fn a_member_that_lost_its_disk_has_its_name_again_at_once() {
+fn a_member_that_lost_its_disk_regains_its_name_immediately() {
     let mut pool = come_back(Config { id: NodeId(7), incarnation: 9, ..config(1) });
     assert!(pool.run_until(1, |pool| is_known(pool, 3)).is_some());
     assert_is_at_home(pool);
 }
 
-/// As on a host without a clock of its own that starts before it was told the time.
+/// This happens on a host without a real-time clock that starts before its time is synchronized.
 #[test]
-fn so_has_one_whose_clock_went_back() {
+fn a_member_that_lost_its_disk_regains_its_name_despite_an_earlier_clock() {
     let mut pool = Pool::default();
     (0..3).for_each(|number| pool.add(Config { incarnation: 1000, ..config(number) }));
     (1..3).for_each(|number| pool.join(number, 0));
@@ -54,21 +54,21 @@ fn so_has_one_whose_clock_went_back() {
 }
 
 #[test]
-fn a_member_that_moved_is_found_where_it_is() {
+fn a_moved_member_is_known_at_its_new_address() {
     let mut pool = come_back(Config { address: address(9), incarnation: 9, ..config(1) });
     assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
     assert_is_at_home(pool);
 }
 
 #[test]
-fn a_name_goes_to_a_new_host_when_nobody_answers_at_the_old_one() {
+fn a_new_host_takes_over_a_name_if_the_old_host_does_not_respond() {
     let mut pool = come_back(Config { name: "m1".into(), incarnation: 9, ..config(9) });
     assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
     assert_is_at_home(pool);
 }
 
 #[test]
-fn a_name_goes_to_a_new_host_that_believes_to_be_older() {
+fn a_new_host_with_a_lower_incarnation_takes_over_a_name() {
     let mut pool = Pool::default();
     (0..3).for_each(|number| pool.add(Config { incarnation: 1000, ..config(number) }));
     (1..3).for_each(|number| pool.join(number, 0));
@@ -80,9 +80,9 @@ fn a_name_goes_to_a_new_host_that_believes_to_be_older() {
     assert_is_at_home(pool);
 }
 
-/// Whoever was away when it came back hears its name again before it hears where it is.
+/// A member that was offline during the move receives the refutation before it learns the new address.
 #[test]
-fn nobody_calls_a_member_dead_that_objected_from_where_it_is_now() {
+fn a_member_that_refuted_from_its_new_address_is_not_marked_as_failed() {
     for id in [NodeId(1001), NodeId(7)] {
         let mut pool = Pool::joined(3);
         pool.dead.extend([1, 2]);
@@ -101,9 +101,9 @@ fn nobody_calls_a_member_dead_that_objected_from_where_it_is_now() {
     }
 }
 
-/// Its host has both addresses, and it listens on all.
+/// The member's host has both addresses, and the member listens on all interfaces.
 #[test]
-fn a_member_that_is_still_reached_at_its_old_address_moves_all_the_same() {
+fn a_member_can_move_while_still_reachable_at_its_old_address() {
     let mut pool = Pool::joined(3);
     pool.dead.insert(1);
     pool.also_at.insert(address(1), 3);
@@ -114,7 +114,7 @@ fn a_member_that_is_still_reached_at_its_old_address_moves_all_the_same() {
 }
 
 #[test]
-fn a_member_that_is_renamed_has_left_under_its_old_name() {
+fn the_old_name_of_a_renamed_member_is_marked_as_left() {
     for address in [address(1), address(9)] {
         let mut pool = come_back(Config { name: "new".into(), address, incarnation: 9, ..config(1) });
         assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
@@ -123,9 +123,9 @@ fn a_member_that_is_renamed_has_left_under_its_old_name() {
     }
 }
 
-/// A rival that knows another member, which has not heard of the holder for long, gains nothing by it.
+/// A rival cannot take a name by going through a member that has had no recent contact with the holder.
 #[test]
-fn who_is_there_keeps_its_name_against_a_rumour() {
+fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
     let mut pool = Pool::joined(4);
     let rival = Profile { id: NodeId(7), address: address(9), revision: 9, ..(*pool.members[1].me().profile).clone() };
     let name = rival.name.clone();
@@ -137,7 +137,7 @@ fn who_is_there_keeps_its_name_against_a_rumour() {
 }
 
 #[test]
-fn whoever_waits_for_what_comes_of_a_claim_is_let_go_when_we_leave() {
+fn leaving_closes_streams_that_wait_for_a_claim() {
     let mut pool = come_back(Config { address: address(9), incarnation: 9, ..config(1) });
     pool.run_for(std::time::Duration::from_millis(5));
     pool.step(0, Input::Leave);

@@ -8,29 +8,29 @@ use std::collections::BTreeMap;
 use super::{Health, Peer, Settings, View, failure_tolerance, is_healthy};
 use crate::Instant;
 
-/// One server.
+/// The health of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerReport {
-    /// As Raft's membership has it.
+    /// The server's entry in the Raft membership.
     pub peer: Peer,
-    /// Whether it is heard by gossip and by Raft, and near the end of the log.
+    /// Whether the server is alive in gossip, in contact over Raft, and nearly caught up with the log.
     pub healthy: bool,
-    /// Since when that has not changed.
+    /// The time at which `healthy` last changed.
     pub since: Instant,
 }
 
-/// All servers.
+/// The health of all servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// Whether every server is healthy.
     pub healthy: bool,
-    /// How many healthy voters may die before the cluster stops.
+    /// The number of healthy voters that can fail without losing quorum.
     pub failure_tolerance: usize,
-    /// In the order of the membership.
+    /// The servers, in Raft membership order.
     pub servers: Vec<ServerReport>,
 }
 
-/// How the servers of `view` are doing at `now`, where `known` is what was seen of them at the last look.
+/// Reports the health of the servers in `view` at `now`. `known` is their health at the last evaluation.
 pub fn report(now: Instant, settings: &Settings, view: View<'_>, known: &BTreeMap<String, Health>) -> Report {
     let server = |peer: &Peer| {
         let healthy = is_healthy(peer, settings, view);

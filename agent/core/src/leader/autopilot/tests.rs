@@ -1,4 +1,4 @@
-//! Servers come, settle, die and leave.
+//! Tests of servers joining, stabilizing, failing and leaving.
 
 use super::*;
 
@@ -23,13 +23,13 @@ fn at(seconds: u64) -> Instant {
     Instant::START + Duration::from_secs(seconds)
 }
 
-/// Server 1 leads and looks.
+/// Runs one evaluation with server 1 as the leader.
 fn look(autopilot: &mut Autopilot, now: Instant, known: &[GossipServer], peers: &[Peer]) -> Option<Step> {
     autopilot.look(now, &Settings::default(), View { own_id: "id-1", known, peers })
 }
 
 #[test]
-fn a_server_that_appears_follows_and_gets_its_vote_once_it_is_stable() {
+fn a_new_server_is_added_as_a_non_voter_and_promoted_once_stable() {
     let mut autopilot = Autopilot::default();
     let pool = [known(1, Presence::Alive), known(2, Presence::Alive)];
     let step = look(&mut autopilot, at(0), &pool, &[peer(1, true)]);
@@ -42,7 +42,7 @@ fn a_server_that_appears_follows_and_gets_its_vote_once_it_is_stable() {
 }
 
 #[test]
-fn a_follower_that_lags_or_is_silent_starts_anew() {
+fn lag_or_lost_contact_restarts_the_stabilization_period() {
     let mut autopilot = Autopilot::default();
     let pool = [known(1, Presence::Alive), known(2, Presence::Alive)];
     look(&mut autopilot, at(0), &pool, &[peer(1, true), peer(2, false)]);
@@ -73,7 +73,7 @@ fn a_server_with_another_name_is_added_again() {
 }
 
 #[test]
-fn a_leader_that_moved_tells_the_others_if_there_are_any() {
+fn a_moved_leader_updates_its_address_unless_it_is_alone() {
     let elsewhere = GossipServer { address: address(9), ..known(1, Presence::Alive) };
     let pool = [elsewhere.clone(), known(2, Presence::Alive)];
     assert_eq!(look(&mut Autopilot::default(), at(0), &pool[..1], &[peer(1, true)]), None);
@@ -81,9 +81,9 @@ fn a_leader_that_moved_tells_the_others_if_there_are_any() {
     assert_eq!(step, Some(Step::Add(elsewhere)));
 }
 
-/// Three servers; the second one lost its disk and is back under its name with another id.
+/// Of 3 servers, the second lost its disk and returns with the same name and a new ID.
 #[test]
-fn a_server_that_lost_its_disk_makes_room_for_itself() {
+fn a_server_that_lost_its_disk_replaces_its_old_entry() {
     let back = GossipServer { id: id(12), ..known(2, Presence::Alive) };
     let pool = [known(1, Presence::Alive), back.clone(), known(3, Presence::Alive)];
     let mut autopilot = Autopilot::default();
@@ -93,7 +93,7 @@ fn a_server_that_lost_its_disk_makes_room_for_itself() {
 }
 
 #[test]
-fn two_servers_that_exchange_their_names_both_stay() {
+fn two_servers_that_swap_names_are_not_removed() {
     let named = |number: u8, name: &str| GossipServer { name: name.to_owned(), ..known(number, Presence::Alive) };
     let pool = [known(1, Presence::Alive), named(2, "s3"), named(3, "s2")];
     let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true), peer(3, true)]);
@@ -101,7 +101,7 @@ fn two_servers_that_exchange_their_names_both_stay() {
 }
 
 #[test]
-fn a_server_nobody_has_heard_of_for_long_counts_as_dead() {
+fn a_server_long_missing_from_gossip_and_raft_counts_as_dead() {
     let pool = [1, 2, 3].map(|number| known(number, Presence::Alive));
     let peers = [peer(1, true), peer(2, true), peer(3, true), peer(4, true)];
     let silent = [&peers[..3], &[Peer { silence: None, ..peer(4, true) }]].concat();
@@ -109,12 +109,12 @@ fn a_server_nobody_has_heard_of_for_long_counts_as_dead() {
     assert_eq!(look(&mut autopilot, at(0), &pool, &silent), None);
     assert_eq!(look(&mut autopilot, at(119), &pool, &silent), None);
     assert_eq!(look(&mut autopilot, at(120), &pool, &silent), Some(Step::Remove(id(4))));
-    // Raft hears it, and only its gossip is cut off.
+    // The server is reachable over Raft, and only its gossip is cut off.
     assert_eq!(look(&mut autopilot, at(120), &pool, &peers), None);
 }
 
 #[test]
-fn a_server_that_left_goes_at_once_and_one_not_heard_of_stays() {
+fn a_left_server_is_removed_immediately_but_an_unknown_one_is_kept() {
     let pool = [known(1, Presence::Alive), known(2, Presence::Gone)];
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
     assert_eq!(look(&mut Autopilot::default(), at(0), &pool, &peers), Some(Step::Remove(id(2))));
@@ -122,10 +122,10 @@ fn a_server_that_left_goes_at_once_and_one_not_heard_of_stays() {
 }
 
 #[test]
-fn the_dead_go_while_those_that_remain_are_a_majority() {
+fn dead_voters_are_removed_only_if_a_majority_remains() {
     use Presence::{Alive, Failed};
     let cases = [
-        // voters, dead, whether one goes
+        // voters, dead voters, whether one is removed
         (3, 1, false),
         (4, 1, true),
         (4, 2, false),
@@ -145,14 +145,14 @@ fn the_dead_go_while_those_that_remain_are_a_majority() {
 }
 
 #[test]
-fn a_dead_follower_goes_whatever_the_voters_do() {
+fn a_dead_non_voter_is_removed_regardless_of_quorum() {
     let pool = [known(1, Presence::Alive), known(2, Presence::Failed)];
     let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, false)]);
     assert_eq!(step, Some(Step::Remove(id(2))));
 }
 
 #[test]
-fn an_operator_can_keep_the_dead() {
+fn settings_can_prevent_dead_server_cleanup() {
     let pool: Vec<GossipServer> =
         (1..=5).map(|n| known(n, if n == 5 { Presence::Failed } else { Presence::Alive })).collect();
     let peers: Vec<Peer> = (1..=5).map(|n| peer(n, true)).collect();
@@ -167,7 +167,7 @@ fn an_operator_can_keep_the_dead() {
 }
 
 #[test]
-fn tolerance_is_what_may_still_die() {
+fn failure_tolerance_is_the_number_of_healthy_voters_above_quorum() {
     for (voters, healthy, tolerance) in [(1, 1, 0), (3, 3, 1), (3, 2, 0), (5, 5, 2), (5, 2, 0), (4, 4, 1)] {
         assert_eq!(failure_tolerance(voters, healthy), tolerance, "{healthy} of {voters}");
     }
@@ -178,7 +178,7 @@ fn candidate(number: u8, expect: usize) -> Candidate {
 }
 
 #[test]
-fn a_cluster_is_formed_once_as_many_are_there_as_all_expect() {
+fn a_cluster_is_bootstrapped_once_the_expected_servers_are_alive() {
     let three = [candidate(1, 3), candidate(2, 3), candidate(3, 3)];
     assert_eq!(founders(3, &three[..2]), Ok(None));
     let names = |founders: Vec<GossipServer>| founders.into_iter().map(|known| known.name).collect::<Vec<_>>();
@@ -191,14 +191,14 @@ fn a_cluster_is_formed_once_as_many_are_there_as_all_expect() {
 }
 
 #[test]
-fn nobody_forms_a_second_cluster_beside_one() {
+fn no_cluster_is_bootstrapped_if_one_already_exists() {
     let member = Candidate { cluster: Some(7), ..candidate(4, 3) };
     let candidates = [candidate(1, 3), candidate(2, 3), candidate(3, 3), member];
     assert_eq!(founders(3, &candidates), Ok(None));
 }
 
 #[test]
-fn a_leader_leaves_servers_of_another_cluster_alone() {
+fn a_leader_ignores_servers_of_another_cluster() {
     let candidates = [
         Candidate { cluster: Some(7), ..candidate(1, 0) },
         candidate(2, 0),
@@ -209,14 +209,14 @@ fn a_leader_leaves_servers_of_another_cluster_alone() {
 }
 
 #[test]
-fn contradicting_servers_form_nothing() {
+fn conflicting_bootstrap_settings_are_an_error() {
     assert!(founders(3, &[candidate(1, 3), candidate(2, 5)]).unwrap_err().contains("s2 has a conflicting expect"));
     let alone = Candidate { bootstrap: true, ..candidate(2, 0) };
     assert!(founders(3, &[candidate(1, 3), alone]).unwrap_err().contains("s2 has bootstrap mode"));
 }
 
 #[test]
-fn a_stored_record_says_what_the_rules_go_by() {
+fn the_stored_config_is_converted_to_settings() {
     let config = AutopilotConfig {
         cleanup_dead_servers: false,
         last_contact_threshold_ns: 300,
@@ -234,7 +234,7 @@ fn a_stored_record_says_what_the_rules_go_by() {
     assert_eq!(Settings::from(&config), expected);
 }
 
-/// The report of server 1, which leads and has looked once at the start.
+/// Returns the report of the leader, server 1, after one evaluation at time zero.
 fn reported(now: Instant, known: &[GossipServer], peers: &[Peer]) -> Report {
     let mut autopilot = Autopilot::default();
     look(&mut autopilot, at(0), known, &[peer(1, true), peer(2, true), peer(3, true)]);
@@ -242,7 +242,7 @@ fn reported(now: Instant, known: &[GossipServer], peers: &[Peer]) -> Report {
 }
 
 #[test]
-fn a_report_says_who_is_well_and_since_when() {
+fn a_report_lists_server_health_and_when_it_last_changed() {
     let pool = [known(1, Presence::Alive), known(2, Presence::Alive), known(3, Presence::Alive)];
     let well = [peer(1, true), peer(2, true), peer(3, true)];
     let report = reported(at(5), &pool, &well);
@@ -251,7 +251,7 @@ fn a_report_says_who_is_well_and_since_when() {
 }
 
 #[test]
-fn one_server_that_is_not_well_makes_all_unhealthy() {
+fn one_unhealthy_server_makes_the_cluster_unhealthy() {
     let pool = [known(1, Presence::Alive), known(2, Presence::Alive), known(3, Presence::Alive)];
     let silent = Peer { silence: None, ..peer(3, true) };
     let report = reported(at(5), &pool, &[peer(1, true), peer(2, true), silent]);
@@ -261,13 +261,13 @@ fn one_server_that_is_not_well_makes_all_unhealthy() {
 }
 
 #[test]
-fn followers_without_a_vote_count_for_health_but_not_for_tolerance() {
+fn non_voters_count_for_health_but_not_for_failure_tolerance() {
     let pool = [known(1, Presence::Alive), known(2, Presence::Failed)];
     let report = reported(at(5), &pool, &[peer(1, true), peer(2, false)]);
     assert_eq!((report.healthy, report.failure_tolerance), (false, 0));
 }
 
 #[test]
-fn no_servers_are_not_a_healthy_cluster() {
+fn a_cluster_without_servers_is_unhealthy() {
     assert!(!reported(at(5), &[], &[]).healthy);
 }
