@@ -16,41 +16,41 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
-/// Where Docker listens.
+/// Docker's default socket.
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
-/// The largest answer, in bytes: a list of thousands of containers fits.
+/// The maximum response size, in bytes. Enough for a list of thousands of containers.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// The longest event, in bytes: each has the labels of its container.
+/// The maximum event size, in bytes. Each event includes its container's labels.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
-/// What changes which containers run, and what they are called.
+/// The event actions that start, stop or rename a container.
 const CHANGES: [&str; 6] = ["start", "die", "died", "rename", "destroy", "remove"];
 
-/// A way to ask the engine.
+/// A container engine client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Engine {
     socket: PathBuf,
 }
 
-/// What a command in a container printed, and how it ended.
+/// The result of a command run in a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExecResult {
-    /// What it printed, both streams in their order.
+    /// Standard output and standard error, interleaved.
     pub output: Vec<u8>,
-    /// Its exit code.
+    /// The exit code.
     pub code: i64,
 }
 
-/// Which containers have changed, as it happens.
+/// A stream of container change events.
 pub struct Changes {
     body: Incoming,
     read: Vec<u8>,
 }
 
 impl Default for Engine {
-    /// The one that `DOCKER_HOST` names, or Docker's.
+    /// Uses the socket in `DOCKER_HOST`, or Docker's default.
     fn default() -> Self {
         let named = std::env::var("DOCKER_HOST").ok().and_then(|host| Some(host.strip_prefix("unix://")?.into()));
         Engine { socket: named.unwrap_or_else(|| DOCKER_SOCKET.into()) }
@@ -58,15 +58,15 @@ impl Default for Engine {
 }
 
 impl Engine {
-    /// The engine behind this socket.
+    /// Creates a client for the engine at `socket`.
     pub fn at(socket: PathBuf) -> Self {
         Engine { socket }
     }
 
-    /// The ids of all containers that run.
+    /// Returns the IDs of all running containers.
     ///
     /// # Errors
-    /// The engine can't be reached or refuses.
+    /// The engine is unreachable or rejects the request.
     pub async fn running(&self) -> Result<Vec<String>, String> {
         #[derive(Deserialize)]
         struct Listed {
@@ -77,10 +77,10 @@ impl Engine {
         Ok(listed.into_iter().map(|listed| listed.id).collect())
     }
 
-    /// What the engine knows of a container, `None` when it has gone.
+    /// Inspects a container. Returns `None` if it no longer exists.
     ///
     /// # Errors
-    /// The engine can't be reached or refuses.
+    /// The engine is unreachable or rejects the request.
     pub async fn container(&self, id: &str) -> Result<Option<Container>, String> {
         let response = self.ask(Method::GET, &format!("/containers/{id}/json"), None).await?;
         match response.status() {
@@ -89,10 +89,10 @@ impl Engine {
         }
     }
 
-    /// Begins to tell which containers change.
+    /// Subscribes to container events.
     ///
     /// # Errors
-    /// The engine can't be reached or refuses.
+    /// The engine is unreachable or rejects the request.
     pub async fn changes(&self) -> Result<Changes, String> {
         let filters = json!({"type": ["container"]}).to_string();
         let path = format!("/events?{}", encode_query(&[("filters".to_owned(), filters)]));
@@ -106,7 +106,7 @@ impl Engine {
     /// Runs a command in a container.
     ///
     /// # Errors
-    /// The engine can't be reached or refuses.
+    /// The engine is unreachable or rejects the request.
     pub async fn run(
         &self,
         container: &str,
@@ -147,11 +147,11 @@ impl Engine {
     async fn ask(&self, method: Method, path: &str, body: Option<Value>) -> Result<Response<Incoming>, String> {
         let explain = |error: &dyn std::fmt::Display| format!("{}: {error}", self.socket.display());
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| explain(&error))?;
-        // The same kind of connection as all clients have: one more would be as much code.
+        // Use the same stream type as the other clients, so that hyper's connection code is compiled only once.
         let stream: Box<dyn Stream> = Box::new(stream);
         let connected = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = connected.map_err(|error| explain(&error))?;
-        // Ends with the answer, or when nobody waits for that any more.
+        // The task ends when the response is complete or dropped.
         tokio::spawn(async move { drop(connection.await) });
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let request = hyper::Request::builder().method(method).uri(path).header(HOST, "localhost");
@@ -173,7 +173,7 @@ async fn decoded<T: for<'a> Deserialize<'a>>(response: Response<Incoming>) -> Re
         .map_err(|error| format!("invalid response from the container engine: {error}"))
 }
 
-/// In the engine's words: `{"message": "..."}`.
+/// Extracts the error message from a `{"message": "..."}` response.
 async fn refusal(response: Response<Incoming>) -> String {
     let status = response.status();
     let body = whole(response).await.unwrap_or_default();
@@ -182,7 +182,7 @@ async fn refusal(response: Response<Incoming>) -> String {
     message.unwrap_or_else(|| format!("the container engine returned {status}"))
 }
 
-/// The end of what a command prints: each piece has eight bytes in front, whose last four are its length.
+/// Reads the tail of a command's output. Each chunk has an 8-byte header whose last 4 bytes are its length.
 async fn printed(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8>, String> {
     let (mut output, mut read, mut left) = (Vec::new(), Vec::new(), 0);
     while let Some(frame) = body.frame().await {
@@ -207,10 +207,10 @@ async fn printed(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8>, String
 }
 
 impl Changes {
-    /// The id of the next container that has started, ended or got another name.
+    /// Returns the ID of the next container that starts, stops or is renamed.
     ///
     /// # Errors
-    /// The engine has ended, or says what can't be understood.
+    /// The event stream ended or contains an invalid event.
     pub async fn next(&mut self) -> Result<String, String> {
         loop {
             if let Some(event) = self.event()? {
@@ -227,7 +227,7 @@ impl Changes {
         }
     }
 
-    /// The next event that has arrived whole.
+    /// Returns the next complete event in the buffer.
     fn event(&mut self) -> Result<Option<Value>, String> {
         let mut events = serde_json::Deserializer::from_slice(&self.read).into_iter();
         match events.next() {

@@ -21,24 +21,24 @@ use tokio::time::{Instant, sleep};
 use crate::container_engine::Engine;
 use crate::sync::{LocalError, LocalHandle};
 
-/// The pauses before the engine is asked again.
+/// The bounds of the backoff before reconnecting to the engine.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Registers the services of containers for as long as it is polled.
 pub struct Source {
-    /// What runs them.
+    /// The container engine.
     pub engine: Engine,
-    /// What is said of all of them.
+    /// The registration settings for all containers.
     pub rules: Rules,
-    /// Where services are registered.
+    /// The local state in which services are registered.
     pub local: LocalHandle,
     /// The ACL token for the registrations; empty for the default token.
     pub token: Secret,
 }
 
 impl Source {
-    /// Follows the engine, also across its restarts.
+    /// Watches the engine, reconnecting when it restarts.
     pub async fn follow(self) {
         let (mut pause, mut is_lost) = (PAUSE_MIN, false);
         loop {
@@ -57,7 +57,7 @@ impl Source {
     }
 
     async fn until_lost(&self, is_lost: &mut bool) -> Result<Infallible, String> {
-        // Before the list, so that nothing happens between.
+        // Subscribe before listing, so that no change is missed.
         let mut changes = self.engine.changes().await?;
         let running = self.engine.running().await?;
         self.forget_all_but(&running).await;
@@ -72,7 +72,7 @@ impl Source {
         }
     }
 
-    /// Removes the services of containers that ended while nobody looked.
+    /// Removes the services of containers that stopped while the engine was not being watched.
     async fn forget_all_but(&self, running: &[String]) {
         let running: BTreeSet<&str> = running.iter().map(|id| mark(id)).collect();
         for (id, of) in self.registered() {
@@ -82,11 +82,11 @@ impl Source {
         }
     }
 
-    /// Has the services of a container that it has now, and no others.
+    /// Registers a container's current services and removes its stale ones.
     async fn look_at(&self, id: &str) {
         let container = match self.engine.container(id).await {
             Ok(container) => container,
-            // The others are looked at all the same.
+            // Continue with the other containers.
             Err(error) => {
                 tracing::warn!(container = mark(id), %error, "could not inspect a container: its services were not updated");
                 return;
@@ -111,7 +111,7 @@ impl Source {
         }
     }
 
-    /// The services of containers that are registered, with the mark of each one's container.
+    /// Returns the registered container services, each with its container's short ID.
     fn registered(&self) -> Vec<(ServiceId, String)> {
         let view = self.local.view();
         let services = ExternalSource::CONTAINERS.services(&view);
@@ -119,12 +119,12 @@ impl Source {
     }
 
     async fn remove(&self, id: ServiceId) {
-        // An agent that is shutting down registers nothing any more.
+        // The error is ignored: an agent that is shutting down accepts no more changes.
         let _ = self.local.send(Input::RemoveService { id }).await;
     }
 
     async fn register(&self, spec: ServiceSpec) {
-        // What has not changed is not written to disk again.
+        // Avoid rewriting an unchanged service to disk.
         if self.local.view().has_service(&spec) {
             return;
         }
@@ -147,7 +147,7 @@ impl Source {
     }
 }
 
-/// Leaves out what can't be metadata: one odd label must not cost the service.
+/// Drops invalid metadata, so that one bad label does not prevent the registration.
 fn leave_out_odd_meta(service: &mut Value) {
     if let Some(Value::Object(meta)) = service.get_mut("Meta") {
         let pair = |key: &str, value: &Value| (key.to_owned(), value.as_str().unwrap_or_default().to_owned());
@@ -155,7 +155,7 @@ fn leave_out_odd_meta(service: &mut Value) {
     }
 }
 
-/// A check that may not run, in its place one that says why: nobody knows that the service is well.
+/// Replaces a forbidden check with a critical one that states the reason, since the service's health is unknown.
 fn not_run(check: CheckSpec, why: &str) -> CheckSpec {
     match check.kind {
         CheckKind::Script { .. } | CheckKind::Docker { .. } | CheckKind::Http { .. } => CheckSpec {

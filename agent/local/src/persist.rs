@@ -23,10 +23,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-/// The format of the files. A file with a newer one is kept aside.
+/// The file format version. A file with a newer version is renamed and skipped.
 const VERSION: u32 = 1;
 
-/// A clock that shows less was not set yet (1 January 2020): devices without a battery start with 1970 or the time of a build.
+/// 1 January 2020. An earlier time means the clock is not set: devices without a battery boot in 1970 or at their build
+/// time.
 const CLOCK_SET_FROM_MS: UnixMs = 1_577_836_800_000;
 
 /// Starts the last field of a record: the CRC-32 of everything before it. Earlier versions ignore the field.
@@ -35,7 +36,7 @@ const CHECKSUM_FIELD: &str = ",\"crc32\":";
 /// The agent's records in its data directory. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct RecordStore {
-    /// `data_dir`.
+    /// The agent's `data_dir`.
     pub data_dir: PathBuf,
 }
 
@@ -90,13 +91,13 @@ impl Identified for StoredTtl {
 }
 
 impl RecordStore {
-    /// Keeps records under `data_dir`, which is created when first needed.
+    /// Creates a store under `data_dir`. The directory is created on first use.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         RecordStore { data_dir: data_dir.into() }
     }
 
-    /// Everything that was kept. TTL states that have expired by `now_ms` are removed; of those that were kept before the
-    /// clock was set nobody knows how old they are, and they get their time again.
+    /// Loads all records, and removes TTL states that have expired by `now_ms`. States stored before the clock was set
+    /// have an unknown age, so their TTL restarts.
     pub fn load(&self, now_ms: UnixMs) -> PersistedState {
         self.take_over_from_consul(now_ms);
         let services = read_all::<ServiceSpec>(&self.services()).into_iter().map(|(_, spec)| spec).collect();
@@ -113,7 +114,7 @@ impl RecordStore {
         PersistedState { services, checks, ttl }
     }
 
-    /// Keeps what a Consul agent had registered under this data folder. Its files stay beside, in case it comes back.
+    /// Imports a Consul agent's registrations from this data directory. Its files are renamed and kept for a rollback.
     fn take_over_from_consul(&self, now_ms: UnixMs) {
         let taken: [(PathBuf, consul::Read, UnixMs); 3] = [
             (self.services(), consul::service, now_ms),
@@ -121,7 +122,7 @@ impl RecordStore {
             (self.states(), consul::state, 0),
         ];
         for (folder, read, since_ms) in taken {
-            // Those that were taken over have an extension.
+            // Files that were already imported have an extension.
             for path in files(&folder).into_iter().filter(|path| path.extension().is_none()) {
                 let bytes = read_bounded(&path).inspect_err(|error| warn!("skipping {}: {error}", path.display()));
                 let Some(record) = bytes.ok().and_then(|bytes| read(&bytes)) else { continue };
@@ -139,10 +140,11 @@ impl RecordStore {
         }
     }
 
-    /// Keeps a record. TTL states are not synced to disk: they change often, and losing the latest costs a critical check.
+    /// Stores a record. TTL states are not synced to disk: they change often, and losing the latest only makes a check
+    /// critical.
     ///
     /// # Errors
-    /// As the operating system says, with the file's name. The previous record of the same id is still there.
+    /// An I/O error, with the file name. The previous record with the same ID remains.
     pub fn store(&self, record: &Record, now_ms: UnixMs) -> io::Result<()> {
         match record {
             Record::Service(spec) => write(&self.services(), &spec.service.id, &**spec, Durability::Synced),
@@ -155,10 +157,10 @@ impl RecordStore {
         }
     }
 
-    /// Removes a service. One that is not there is no error.
+    /// Removes a service, if it exists.
     ///
     /// # Errors
-    /// As the operating system says, with the file's name.
+    /// An I/O error, with the file name.
     pub fn forget_service(&self, id: &str) -> io::Result<()> {
         remove_durably(&self.services().join(file_name(id)))
     }
@@ -166,26 +168,27 @@ impl RecordStore {
     /// Removes the TTL state of a check, if there is one.
     ///
     /// # Errors
-    /// As the operating system says, with the file's name.
+    /// An I/O error, with the file name.
     pub fn forget_ttl(&self, id: &str) -> io::Result<()> {
         remove(&self.states().join(file_name(id)))
     }
 
-    /// Removes a check and its TTL state. Those that are not there are no error.
+    /// Removes a check and its TTL state, if they exist.
     ///
     /// # Errors
-    /// As the operating system says, with the file's name.
+    /// An I/O error, with the file name.
     pub fn forget_check(&self, id: &str) -> io::Result<()> {
         self.forget_ttl(id)?;
         remove_durably(&self.checks().join(file_name(id)))
     }
 
-    /// The node id of a server: as [`RecordStore::node_id`], but another one where its Raft log is gone.
+    /// Returns a server's node ID. Like [`RecordStore::node_id`], but generates a new ID if the Raft log is missing.
     ///
-    /// It has voted under the id that went with the log, and no longer knows for whom: it must not vote again.
+    /// A server that lost its log has also lost its vote, so it must not vote again under the old ID.
     ///
     /// # Errors
-    /// When a file cannot be read or written, or does not hold a UUID; or the folder is that of a Consul server, which needs its id.
+    /// A file cannot be read or written, or does not contain a UUID; or the directory belongs to a Consul server, which
+    /// needs its ID.
     pub fn server_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
         if !has_log(&self.data_dir).map_err(|error| named(&self.data_dir, &error))? {
             if self.data_dir.join("raft/raft.db").exists() {
@@ -200,10 +203,10 @@ impl RecordStore {
         self.node_id(fresh)
     }
 
-    /// The node id: read from the file `node-id`, or `fresh` written there when there is no such file.
+    /// Reads the node ID from the file `node-id`. If the file is missing, generates the ID with `fresh` and writes it.
     ///
     /// # Errors
-    /// When the file cannot be read or written, or does not hold a UUID.
+    /// The file cannot be read or written, or does not contain a UUID.
     pub fn node_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
         let path = self.data_dir.join("node-id");
         match mirrored::read_validated(&path, |bytes| uuid::Uuid::try_parse_ascii(bytes.trim_ascii()).is_ok()) {
@@ -242,7 +245,7 @@ impl RecordStore {
     }
 }
 
-/// 128 bits of FNV-1a in hex: an id may hold anything, a file name may not.
+/// Hashes an ID with 128-bit FNV-1a, because an ID may contain characters that a file name cannot.
 fn file_name(id: &str) -> String {
     let basis = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
     let prime = 0x0000_0000_0100_0000_0000_0000_0000_013b_u128;
@@ -255,14 +258,14 @@ fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durabili
     let mut bytes = serde_json::to_vec(&Stored { version: VERSION, record, crc32: None }).map_err(io::Error::other)?;
     bytes.pop();
     bytes.extend_from_slice(ending(checksum(&bytes)).as_bytes());
-    // Clients register the same again and again; that must not wear the disk out.
+    // Clients re-register often, so skip identical writes to limit disk wear.
     if fs::read(&path).is_ok_and(|known| known == bytes) {
         return Ok(());
     }
     replace(&path, &bytes, durability).map_err(|error| named(&path, &error))
 }
 
-/// The files of a folder in the order of their names.
+/// Lists the files in a directory, sorted by name.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries,
@@ -278,7 +281,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// The records of a folder in the order of their file names. Leftovers of interrupted writes are removed.
+/// Reads the records in a directory, sorted by file name. Removes temporary files left by interrupted writes.
 fn read_all<T: Identified>(folder: &Path) -> Vec<(PathBuf, T)> {
     let mut records = Vec::new();
     for path in files(folder) {
@@ -360,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_stored_is_loaded_and_what_was_forgotten_is_not() {
+    fn loads_stored_records_but_not_removed_ones() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         let check = CheckSpec::new("disk/../é", CheckKind::Ttl { ttl_ms: 1_000 });
@@ -380,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_registered_with_consul_is_taken_over_once() {
+    fn consul_registrations_are_imported_once() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         fs::create_dir_all(persist.checks()).unwrap();
@@ -415,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn the_data_of_a_consul_server_are_left_alone() {
+    fn a_consul_server_data_directory_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("raft")).unwrap();
         fs::write(folder.path().join("raft/raft.db"), "").unwrap();
@@ -433,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_state_of_a_time_before_the_clock_was_set_is_loaded() {
+    fn a_ttl_state_stored_before_the_clock_was_set_is_loaded() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         persist.store(&ttl("c"), 5_000).unwrap();
@@ -441,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_file_is_kept_aside_and_costs_only_itself() {
+    fn a_torn_file_is_quarantined_and_other_records_still_load() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         for id in ["a", "b"] {
@@ -460,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bit_flip_changes_a_record() {
+    fn every_bit_flip_in_a_record_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(file_name("a"));
         write(directory.path(), "a", &("web", 8080), Durability::Lazy).unwrap();
@@ -476,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_whose_log_is_gone_is_another_one() {
+    fn a_server_without_its_raft_log_gets_a_new_id() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         let ids = ["adf4238a-882b-9ddc-4a9d-5b6758e4159e", "40e4a748-2192-161a-0510-9bf59fe950b9"].map(str::to_owned);
@@ -492,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_id_is_chosen_once() {
+    fn the_node_id_is_generated_once() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path().join("deep/data"));
         let id = "0B6B2F4C-0000-4000-8000-000000000001";

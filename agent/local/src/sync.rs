@@ -29,21 +29,21 @@ use mirrors::Mirrors;
 use runs::Runs;
 use writer::{Change, StateWriter};
 
-/// How many requests may wait for the loop before their senders do.
+/// The capacity of the request queue. Senders wait when it is full.
 const REQUESTS_MAX: usize = 256;
 
-/// How many results of work beside the loop may wait before that work does.
+/// The capacity of the queue of background task results. Tasks wait when it is full.
 const REPORTS_MAX: usize = 256;
 
 /// The dependencies of the event loop.
 pub struct Deps {
-    /// The outside world.
+    /// The runtime environment.
     pub env: Env,
-    /// Where the catalog is read and written.
+    /// The catalog to sync with.
     pub catalog: Arc<dyn Catalog>,
-    /// What runs checks.
+    /// The check runner.
     pub prober: Arc<dyn Prober>,
-    /// The data directory; `None` keeps nothing (`-dev`).
+    /// The record store; `None` disables persistence (`-dev`).
     pub persist: Option<RecordStore>,
     /// The settings of the state machine.
     pub settings: Settings,
@@ -97,17 +97,17 @@ pub struct LocalHandle {
 }
 
 impl LocalHandle {
-    /// Steps the machine with `input` and waits until it is carried out and, for definitions, on disk.
+    /// Sends `input` to the state machine, and waits until it is applied and any definitions are on disk.
     ///
     /// # Errors
-    /// [`LocalError`]. Inputs that do not reply answer `Ok` when they were stepped.
+    /// [`LocalError`]. An input without a reply returns `Ok` once it has been processed.
     pub async fn send(&self, input: Input) -> Result<(), LocalError> {
         let (answer, answered) = oneshot::channel();
         self.requests.send((input, answer)).await.map_err(|_| LocalError::Stopped)?;
         answered.await.unwrap_or(Err(LocalError::Stopped))
     }
 
-    /// Watches why changes are not saved, which is `None` while all are.
+    /// Watches the error that prevents changes from being saved; `None` while all are saved.
     pub fn disk_shortage(&self) -> watch::Receiver<Option<String>> {
         self.disk_shortage.clone()
     }
@@ -117,7 +117,8 @@ impl LocalHandle {
         self.view.load_full()
     }
 
-    /// Returns when the snapshot's version differs from `seen`, with the new snapshot; never when the loop has ended.
+    /// Waits until the snapshot's version differs from `seen`, and returns the snapshot. Stays pending if the loop has
+    /// stopped.
     pub async fn changed(&self, seen: u64) -> Arc<LocalView> {
         let mut version = self.version.clone();
         if version.wait_for(|v| *v != seen).await.is_err() {
@@ -130,8 +131,8 @@ impl LocalHandle {
 /// Starts the loop. Returns once all persisted and configured definitions are loaded.
 ///
 /// # Errors
-/// [`LocalError::Refused`] names the first definition of a configuration file that was refused; the loop ends.
-/// What was kept and is refused is only logged.
+/// [`LocalError::Refused`] names the first rejected definition from a configuration file, and the loop stops. A
+/// rejected persisted definition is only logged.
 pub async fn start(deps: Deps) -> Result<(LocalHandle, JoinHandle<()>), LocalError> {
     let (requests, incoming) = mpsc::channel(REQUESTS_MAX);
     let view = Arc::new(ArcSwap::from_pointee(LocalView::default()));
@@ -141,7 +142,7 @@ pub async fn start(deps: Deps) -> Result<(LocalHandle, JoinHandle<()>), LocalErr
     let (answer, loaded) = oneshot::channel();
     let task = tokio::spawn(Loop::run(deps, incoming, view, published, shortage, answer));
     match loaded.await.unwrap_or(Err(LocalError::Stopped)) {
-        // What the disk did not take is in the log: an agent starts all the same.
+        // A persistence failure is already logged, and does not prevent startup.
         Ok(()) | Err(LocalError::NotPersisted(_)) => Ok((handle, task)),
         Err(error @ (LocalError::Refused(_) | LocalError::Stopped)) => Err(error),
     }
@@ -172,7 +173,7 @@ struct Loop {
     runs: Runs,
     mirrors: Mirrors,
     writer: StateWriter,
-    /// Where work beside the loop reports to.
+    /// The channel for the results of background tasks.
     reports: mpsc::Sender<Input>,
     view: Arc<ArcSwap<LocalView>>,
     published: watch::Sender<u64>,
@@ -211,7 +212,7 @@ impl Loop {
         this.writer.stop().await;
     }
 
-    /// Work that ended comes first, then what is due, then what is new.
+    /// Waits for the next event. Task results have priority over timers, and timers over new requests.
     async fn next(
         &self,
         incoming: &mut mpsc::Receiver<(Input, ReplySender)>,
@@ -275,7 +276,7 @@ impl Loop {
             let remote = catalog.read(&node, 0).await;
             let remote = remote.map(|(_, remote)| Box::new(remote)).map_err(|error| error.to_string());
             for input in [Input::ClusterSize(catalog.members()), Input::RemoteView(remote)] {
-                // The loop that asked may have ended.
+                // The event loop may have stopped.
                 let _ = reports.send(input).await;
             }
         });

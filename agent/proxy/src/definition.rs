@@ -41,12 +41,13 @@ pub struct Inbound {
     pub origin: Origin,
     /// Decides which ports may be exposed.
     pub policy: Arc<Policy>,
-    /// Why the proxy must not forward to the local service, if it must not.
+    /// The reason that forwarding to the local service is denied, if it is.
     pub denial: Option<Denial>,
 }
 
 impl Inbound {
-    /// The paths of the registration, or else those of the config entries, each with the decision about its port.
+    /// Returns the exposed paths of the registration, or else of the config entries, each with the authorization result
+    /// for its port.
     pub(crate) fn paths<'a>(
         &'a self,
         service: &'a str,
@@ -70,7 +71,7 @@ pub struct Upstream {
     pub service: String,
     /// The datacenter; empty for the local one.
     pub datacenter: String,
-    /// The peer that exports it; empty for none.
+    /// The peer that exports the service; empty for none.
     pub peer: String,
     /// The local bind address, as `IP:PORT`.
     pub listen: String,
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proxy_does_what_its_registration_says() {
+    fn listeners_and_upstreams_are_derived_from_the_registration() {
         let proxy = r#"{"DestinationServiceName": "web", "LocalServicePort": 80, "LocalServiceAddress": "::1",
             "Config": {"bind_port": 9000, "max_inbound_connections": 3}, "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191, "Datacenter": "dc2",
             "Config": {"limits": {"max_connections": 4}}}, {"DestinationName": "socket"}]}"#;

@@ -16,10 +16,10 @@ use tokio::time::Instant;
 
 use crate::disk::Health;
 
-/// Growth below which a snapshot is never worth its writes, in bytes.
+/// The minimum log growth that justifies a snapshot, in bytes.
 const GROWTH_BYTES_MIN: u64 = 4 << 20;
 
-/// The length of a log that a start replays without asking for a snapshot, in bytes.
+/// The log size up to which a replay at startup does not request a snapshot, in bytes.
 const REPLAY_BYTES_MIN: u64 = 256 << 10;
 
 /// How long after a snapshot the log is normally purged.
@@ -28,19 +28,19 @@ const PURGE_DELAY: Duration = Duration::from_secs(1);
 /// Deletions are tracked only if a write of this size would not fit, in bytes.
 const TIGHT_BYTES: u64 = 16 << 20;
 
-/// How much the log has grown since the last snapshot began.
+/// Tracks log growth since the last snapshot began.
 #[derive(Debug, Default)]
 pub struct Meter {
     grown_bytes: AtomicU64,
     snapshot_bytes: AtomicU64,
-    /// A start has replayed a long log, or the snapshot is unreadable.
+    /// A long log was replayed at startup, or the snapshot is unreadable.
     is_overdue: AtomicBool,
     is_paused: AtomicBool,
     /// Data was deleted, so the next snapshot may be much smaller than the last one.
     has_shrunk: AtomicBool,
     /// The last snapshot could not be written.
     has_failed: AtomicBool,
-    /// Until when the purge that follows the last snapshot is expected. A slow follower can delay it for longer.
+    /// The expected deadline of the purge after the last snapshot. A slow follower can delay the purge further.
     purge_deadline: Mutex<Option<Instant>>,
     due: Notify,
     /// Signals that the disk may be short of space.
@@ -49,7 +49,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// The meter of a log on the disk with this `health`.
+    /// Creates a meter for a log on the disk that `health` describes.
     pub fn new(health: Arc<Health>) -> Meter {
         Meter { health, ..Meter::default() }
     }
@@ -64,7 +64,7 @@ impl Meter {
         !self.usage().admits(Growth::Data, TIGHT_BYTES)
     }
 
-    /// A deletion was applied and published.
+    /// Records that a deletion was applied and published.
     pub fn shrunk(&self) {
         self.has_shrunk.store(true, Ordering::Relaxed);
     }
@@ -74,7 +74,7 @@ impl Meter {
         self.has_shrunk.swap(false, Ordering::Relaxed)
     }
 
-    /// Asks for a snapshot that begins after the last deletion. One that is already running does not count.
+    /// Requests a snapshot that starts after the last deletion. One that is already running does not qualify.
     pub fn request_smaller(&self) {
         self.shrunk();
         self.request();
@@ -92,7 +92,7 @@ impl Meter {
         self.purge_deadline.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A snapshot could not be written. Returns whether the one before it could.
+    /// Records a failed snapshot. Returns whether the previous one succeeded.
     pub fn failed(&self) -> bool {
         self.is_overdue.store(true, Ordering::Relaxed);
         !self.has_failed.swap(true, Ordering::Relaxed)
@@ -102,12 +102,12 @@ impl Meter {
         self.has_failed.load(Ordering::Relaxed)
     }
 
-    /// The log was purged.
+    /// Records that the log was purged.
     pub fn purged(&self) {
         *self.purge_deadline() = None;
     }
 
-    /// The log has grown.
+    /// Records log growth.
     pub fn grown(&self, bytes: u64) {
         self.grown_bytes.fetch_add(bytes, Ordering::Relaxed);
         if self.is_due() {
@@ -118,7 +118,7 @@ impl Meter {
         }
     }
 
-    /// Asks for a snapshot regardless of the log's size.
+    /// Requests a snapshot regardless of the log's size.
     pub fn request(&self) {
         self.is_overdue.store(true, Ordering::Relaxed);
         self.due.notify_one();
@@ -138,18 +138,18 @@ impl Meter {
         has_grown && !self.is_paused.load(Ordering::Relaxed) || self.is_overdue.load(Ordering::Relaxed)
     }
 
-    /// Returns when a snapshot is due, or was a moment ago.
+    /// Waits until a snapshot is due. It may no longer be due when this returns.
     pub async fn due(&self) {
         self.due.notified().await;
     }
 
-    /// A snapshot begins: what to hand to [`Meter::finished`].
+    /// Records the start of a snapshot. Pass the result to [`Meter::finished`].
     pub fn begun(&self) -> u64 {
         self.has_shrunk.store(false, Ordering::Relaxed);
         self.grown_bytes.load(Ordering::Relaxed)
     }
 
-    /// The snapshot that began at `begun` is stored.
+    /// Records that the snapshot that started at `begun` is stored.
     pub fn finished(&self, begun: u64, snapshot_bytes: u64) {
         *self.purge_deadline() = Some(Instant::now() + PURGE_DELAY);
         self.has_failed.store(false, Ordering::Relaxed);
@@ -158,14 +158,14 @@ impl Meter {
         self.is_overdue.store(false, Ordering::Relaxed);
     }
 
-    /// A log of this size was found at start, after the snapshot.
+    /// Records the size of the log found after the snapshot at startup.
     pub fn found_log(&self, bytes: u64) {
         let long = REPLAY_BYTES_MIN.max(self.snapshot_bytes.load(Ordering::Relaxed) / 16);
         self.is_overdue.store(bytes > long, Ordering::Relaxed);
         self.grown(bytes);
     }
 
-    /// A snapshot of this size was found at start.
+    /// Records the size of the snapshot found at startup.
     pub fn found(&self, snapshot_bytes: u64) {
         self.snapshot_bytes.store(snapshot_bytes, Ordering::Relaxed);
     }
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_snapshot_is_due_once_the_log_outgrew_four_megabytes_and_the_last_one() {
+    async fn a_snapshot_is_due_when_the_log_exceeds_4_mb_and_the_last_snapshot() {
         let meter = Meter::default();
         meter.grown(GROWTH_BYTES_MIN);
         assert!(tokio::time::timeout(Duration::from_millis(1), meter.due()).await.is_err());
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_start_with_a_long_log_asks_for_a_snapshot_at_once() {
+    async fn a_long_log_at_startup_requests_a_snapshot() {
         for (snapshot, log, asks) in [(0, 1000, false), (0, 300 << 10, true), (64 << 20, 1 << 20, false)] {
             let meter = Meter::default();
             meter.found(snapshot);

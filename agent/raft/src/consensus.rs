@@ -33,22 +33,22 @@ use crate::wire::{Envelope, Rpc};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// The first pause before a write or read is tried again; doubles up to [`RETRY_PAUSE_MAX`].
+/// The initial backoff before a write or read is retried. Doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_millis(2);
 
-/// The longest pause between two tries.
+/// The maximum backoff between retries.
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(64);
 
-/// A server: a Raft voter, or one that is to become one.
+/// A Raft member: a voter, or a server that will become one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// The node id (UUID in text form).
+    /// The node ID, as a UUID string.
     pub id: String,
     /// The node name.
     pub node: String,
-    /// Where its RPC port listens.
+    /// The RPC address.
     pub address: SocketAddr,
-    /// Whether it counts towards the quorum.
+    /// Whether the server counts toward the quorum.
     pub voter: bool,
 }
 
@@ -57,24 +57,24 @@ pub struct Server {
 pub struct Leadership {
     /// The leader, if one is known.
     pub leader: Option<Server>,
-    /// Whether it is this server.
+    /// Whether this server is the leader.
     pub is_self: bool,
     /// Raft's term.
     pub term: u64,
 }
 
-/// Figures for `operator raft`, `agent/self` and metrics.
+/// Statistics for `operator raft`, `agent/self` and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Raft's term.
     pub term: u64,
-    /// The newest entry of the log.
+    /// The index of the last log entry.
     pub last_log_index: u64,
-    /// The newest entry known to be on a quorum.
+    /// The index of the last entry known to be committed.
     pub commit_index: u64,
-    /// The newest entry applied.
+    /// The index of the last applied entry.
     pub applied_index: u64,
-    /// The entry the newest snapshot reaches to.
+    /// The last index included in the newest snapshot.
     pub snapshot_index: u64,
 }
 
@@ -83,7 +83,7 @@ pub struct Stats {
 pub enum ReadMode {
     /// `default`: the leader holds its lease.
     Lease,
-    /// `consistent`: the leader asks a quorum.
+    /// `consistent`: the leader confirms its leadership with a quorum.
     Quorum,
 }
 
@@ -107,7 +107,7 @@ pub enum WriteError {
     Suspended(String),
 }
 
-/// Why a read could not be served in the mode asked for. Nothing was changed.
+/// The reason a read could not be served in the requested mode. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReadError {
     /// No leader within the hold time.
@@ -133,29 +133,29 @@ pub(crate) struct Inner {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) stamp: Stamp,
     pub(crate) hold_time: Duration,
-    /// Reads that wait for a leader's word, by mode.
+    /// Reads waiting for the leader's confirmation, by mode.
     pub(crate) lease_reads: Arc<Rounds<Result<(), ReadError>>>,
     pub(crate) quorum_reads: Arc<Rounds<Result<(), ReadError>>>,
-    /// Held while this server, as leader, changes who the servers are.
+    /// Held while this server, as leader, changes the membership.
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// The snapshot that another server is sending.
     pub(crate) receiving: Mutex<Option<PartialSnapshot>>,
-    /// When the leader was last heard, or this server began or ceased to lead.
+    /// The time of the last contact with the leader, or when this server gained or lost leadership.
     pub(crate) heard: Mutex<Option<Instant>>,
     /// Whether this server may vote.
     pub(crate) abstention: Mutex<Abstention>,
-    /// Held while the standing is written.
+    /// Held while the `RoleState` is written.
     pub(crate) storing: tokio::sync::Mutex<()>,
     pub(crate) log: LogStore,
     pub(crate) admission: Admission,
     /// The newest leader whose messages this server has rejected because its disk accepts no writes.
     pub(crate) leader_hint: watch::Sender<Option<Vote>>,
     pub(crate) store: Arc<Store>,
-    /// This server is the only voter, leads, and has applied everything its log held when it began to lead.
+    /// Whether this server is the only voter, is the leader, and has applied all entries from before its election.
     pub(crate) alone: AtomicBool,
-    /// Proposals of this server, as the leader, that are under way.
+    /// The in-flight proposals of this server as leader.
     pub(crate) proposals: Proposals,
-    /// Set by [`Consensus::resign`]: the log reaches this server no more.
+    /// Set by [`Consensus::resign`]: the log is no longer replicated to this server.
     pub(crate) resigned: AtomicBool,
     /// Set by [`Consensus::shutdown`], before anything stops.
     pub(crate) shut_down: AtomicBool,
@@ -168,12 +168,13 @@ impl fmt::Debug for Consensus {
 }
 
 impl Consensus {
-    /// Waits until a read of the local state is as fresh as `mode` asks.
+    /// Waits until a read of the local state is as fresh as `mode` requires.
     ///
-    /// Costs one atomic load while this server is the only voter. That is safe: no entry commits without it, so no
-    /// other server can acknowledge a write; each write is published before it is acknowledged, so the store holds
-    /// every write acknowledged before this call; and the voters only change through this handle, which ends the
-    /// shortcut before it proposes the change. Otherwise the leader is asked, once for all who ask at the same time.
+    /// Costs one atomic load while this server is the only voter. That is safe for three reasons. No entry commits
+    /// without this server, so no other can acknowledge a write. Each write is published before it is acknowledged, so
+    /// the store has every write acknowledged before this call. The voters change only through this handle, which
+    /// disables the fast path before it proposes the change. In other cases, concurrent callers share one request to
+    /// the leader.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -181,7 +182,7 @@ impl Consensus {
         if self.inner.alone.load(Ordering::Acquire) {
             return Ok(());
         }
-        // In a box, so that reads of a lone server do not carry room for it.
+        // Boxed to keep the future small for reads on a single server.
         let result = Box::pin(self.inner.barrier(mode)).await;
         tracing::debug!(?mode, ok = result.is_ok(), "finished the Raft consistency check for a read");
         result
@@ -198,7 +199,7 @@ impl Consensus {
         Leadership { leader, is_self, term: metrics.vote.leader_id.term }
     }
 
-    /// The current term, if this server stood for election in it.
+    /// The current term, if this server was a candidate in it.
     pub fn own_term(&self) -> Option<u64> {
         let candidate = self.inner.raft.server_metrics().borrow_watched().vote.leader_id;
         (candidate.voted_for == self.inner.raft_id).then_some(candidate.term)
@@ -214,7 +215,7 @@ impl Consensus {
         if leads && self.inner.is_led() { Some(Duration::ZERO) } else { self.inner.silence() }
     }
 
-    /// Which cluster this server is a member of: chosen at random when it was formed. `None` until it is a member.
+    /// The cluster ID, chosen at random when the cluster was formed. `None` until this server is a member.
     pub fn cluster(&self) -> Option<u128> {
         Some(self.inner.cluster()).filter(|cluster| *cluster != 0)
     }
@@ -239,7 +240,7 @@ impl Consensus {
         self.leadership().leader.filter(|_| self.has_leader())
     }
 
-    /// Returns when [`Consensus::leadership`] differs from `seen`. Never returns once Raft has stopped.
+    /// Waits until [`Consensus::leadership`] differs from `seen`. Stays pending once Raft has stopped.
     pub async fn leadership_changed(&self, seen: &Leadership) -> Leadership {
         let (mut metrics, mut hint) = (self.inner.raft.server_metrics(), self.inner.leader_hint.subscribe());
         loop {
@@ -266,7 +267,7 @@ impl Consensus {
         membership.nodes().filter_map(|(id, _)| self.server(membership, *id)).collect()
     }
 
-    /// The servers as the membership in the log has them: names and addresses are those of the last [`Change::Add`].
+    /// The servers as recorded in the log's membership, with the names and addresses of the last [`Change::Add`].
     ///
     /// [`Change::Add`]: crate::Change::Add
     pub fn recorded_servers(&self) -> Vec<Server> {
@@ -280,7 +281,7 @@ impl Consensus {
         self.inner.server(membership, id)
     }
 
-    /// Figures for operators.
+    /// Returns statistics for operators.
     pub fn stats(&self) -> Stats {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -294,18 +295,19 @@ impl Consensus {
         }
     }
 
-    /// Asks for a snapshot now, after which the log before it is forgotten. Happens by itself when the log has grown.
+    /// Triggers a snapshot, after which the earlier log is purged. This also happens automatically as the log grows.
     pub async fn compact(&self) {
-        // A Raft that has stopped has nothing to compact; who waits for that learns it from `stopped`.
+        // This fails if Raft has stopped, which callers learn from `stopped`.
         self.inner.raft.trigger().snapshot().await.ok();
     }
 
-    /// Returns when Raft has stopped by itself, with the reason: the disk is damaged or an invariant broke.
+    /// Waits until Raft stops on its own, and returns the reason: a damaged disk or a violated invariant.
     ///
-    /// Nothing is acknowledged any more, so the agent should exit. Does not return after [`Consensus::shutdown`].
+    /// No more writes are acknowledged, so the agent should exit. Stays pending after [`Consensus::shutdown`].
     pub async fn stopped(&self) -> String {
         let mut metrics = self.inner.raft.server_metrics();
-        // Changes only with leaders and members, and closes with Raft: an idle or busy server alike sleeps here.
+        // This channel changes only with leadership and membership, so load does not wake it. It closes when Raft
+        // stops.
         while metrics.changed().await.is_ok() {}
         if self.inner.shut_down.load(Ordering::Acquire) {
             std::future::pending::<()>().await;
@@ -320,7 +322,7 @@ impl Consensus {
     pub async fn shutdown(&self) {
         self.inner.shut_down.store(true, Ordering::Release);
         self.inner.alone.store(false, Ordering::Release);
-        // Raft may be waiting for a write that is held back.
+        // Raft may be blocked on a suspended write.
         let unblock = async {
             self.inner.admission.meter.health.until_suspended().await;
             self.inner.disk.close().await;
@@ -338,7 +340,7 @@ impl Consensus {
     }
 }
 
-/// Where the leader is.
+/// The location of the leader.
 pub(crate) enum Leader {
     Local,
     Remote(u64, Server),
@@ -346,7 +348,7 @@ pub(crate) enum Leader {
 }
 
 impl Inner {
-    /// A member at the address it has now; this server as configured.
+    /// Returns a member with its current address. This server is returned as configured.
     pub(crate) fn server(&self, membership: &Membership, id: u64) -> Option<Server> {
         let voter = is_voter(membership, id);
         if id == self.raft_id {
@@ -383,7 +385,7 @@ impl Inner {
         }
     }
 
-    /// Asks another server; gives up after `limit`.
+    /// Sends an RPC to another server, with `limit` as the timeout.
     pub(crate) async fn call<A: serde::de::DeserializeOwned>(
         &self,
         (to, server): (u64, &Server),
@@ -396,43 +398,43 @@ impl Inner {
         tokio::time::timeout(limit, answer).await.unwrap_or(Err(CallError::Timeout))
     }
 
-    /// How long there has been nobody to lead this server: since a quorum last heard it when it leads, else since it last
-    /// heard who does. `None` when it has heard nobody since the start.
+    /// The time since the last contact with the leader or, on the leader, since a quorum's last acknowledgment. `None`
+    /// if there was no contact since startup.
     pub(crate) fn silence(&self) -> Option<Duration> {
         if is_quorum(self.raft.server_metrics().borrow_watched().membership_config.membership(), self.raft_id) {
             return Some(Duration::ZERO);
         }
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|at| at.elapsed());
-        // Nobody has heard a leader that was just elected.
+        // A newly elected leader has no acknowledgments yet.
         let heard = || self.heard.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed());
-        // The metrics of a former leader stand still while it cannot store its vote.
+        // A former leader's metrics are frozen while it cannot store its vote.
         if self.disk_fault().is_some() { acked.into_iter().chain(heard()).min() } else { acked.or_else(heard) }
     }
 
-    /// The [`Inner::silence`] after which there is no leader to speak of: an election takes less, and so does another one
-    /// where the votes were split.
+    /// The [`Inner::silence`] after which the leader counts as lost. Longer than an election plus a second one after a
+    /// split vote.
     pub(crate) fn silence_max(&self) -> Duration {
         4 * self.timing.election_max
     }
 
-    /// Whether the [`Inner::silence`] is an ordinary one.
+    /// Whether the [`Inner::silence`] is within its limit.
     fn is_led(&self) -> bool {
         self.silence().is_some_and(|silence| silence < self.silence_max())
     }
 
-    /// Notes that the leader lives.
+    /// Records contact with the leader.
     pub(crate) fn hear(&self) {
         *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 }
 
-/// The time a request may wait for a leader.
+/// The deadline and backoff of a request that waits for a leader.
 pub(crate) struct Hold {
     until: Instant,
     pause: Duration,
 }
 
-/// The hold time is over.
+/// The hold time has expired.
 pub(crate) struct HoldTimeout;
 
 impl Hold {
@@ -440,7 +442,7 @@ impl Hold {
         Hold { until: Instant::now() + time, pause: RETRY_PAUSE }
     }
 
-    /// Waits before the next try, a little longer each time.
+    /// Waits before the next retry, with exponential backoff.
     pub(crate) async fn pause(&mut self) -> Result<(), HoldTimeout> {
         let next = Instant::now() + self.pause;
         if next > self.until {
@@ -452,7 +454,7 @@ impl Hold {
     }
 }
 
-/// Why Raft stopped, in the words of whatever failed first.
+/// Describes why Raft stopped, using the original error's message.
 pub(crate) fn explain(fatal: &Fatal<TypeConfig>) -> String {
     match fatal {
         Fatal::StorageError(error) => error.to_string(),

@@ -1,9 +1,8 @@
 //! openraft's log store: a ring of recent entries in memory over a [`Disk`].
 //!
-//! Owns the log's bounds, the vote as last saved, and the newest entries, so
-//! that appending, applying and replicating never wait for a read. Older
-//! entries are read back from the disk. Counts what the log has grown by since
-//! the last snapshot and says when another one is due.
+//! Caches the log's bounds, the last saved vote and the newest entries, so that appending, applying and replicating
+//! never wait for a read. Older entries are read from the disk. Also tracks log growth since the last snapshot, to
+//! signal when another is due.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -23,16 +22,16 @@ use crate::record::{decode_entry, decode_log_id, decode_vote, encode_entry, enco
 use crate::trace;
 use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
 
-/// Memory of the entries kept there, beyond the newest one.
+/// The memory limit for the ring, in bytes. The newest entry is always kept.
 const RING_BYTES_MAX: usize = 1 << 20;
 
-/// Memory of an entry beside what it carries: small ones take several times what they take encoded.
+/// The memory overhead per entry. Small entries use several times their encoded size.
 const ENTRY_BYTES: usize = size_of::<(Entry, usize)>() + size_of::<Proposal>() + 64;
 
-/// Encoded size of the entries one replication message carries, beyond its first one.
+/// The maximum encoded size of the entries in one replication message. The first entry is always included.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// How long the commit index must stand still before it gets a write of its own.
+/// How long the commit index must be unchanged before it is written on its own.
 const COMMIT_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// The entries that are in the log but not applied.
@@ -50,7 +49,7 @@ pub struct LogStore {
     disk: Arc<dyn Disk>,
     log: Arc<Mutex<Log>>,
     meter: Arc<Meter>,
-    /// The standing when the log was loaded.
+    /// The role state when the log was loaded.
     pub(crate) initial_standing: RoleState,
 }
 
@@ -58,7 +57,7 @@ struct Log {
     /// The newest entries with their encoded size, consecutive up to the last.
     ring: VecDeque<(Entry, usize)>,
     ring_bytes: usize,
-    /// The index of the ring's first entry; with an empty ring, of the entry that comes next.
+    /// The index of the ring's first entry, or of the next entry if the ring is empty.
     ring_start: u64,
     last: Option<LogId>,
     purged: Option<LogId>,
@@ -69,10 +68,10 @@ struct Log {
 }
 
 impl LogStore {
-    /// The log that `disk` holds.
+    /// Loads the log from `disk`.
     ///
     /// # Errors
-    /// The disk failed or holds what cannot be read.
+    /// The disk failed or contains invalid data.
     pub async fn load(disk: Arc<dyn Disk>, meter: Arc<Meter>) -> io::Result<Self> {
         let loaded = disk.load().await?;
         let purged = loaded.purged.as_deref().map(|record| decode_log_id("purged log id", record)).transpose()?;
@@ -115,12 +114,12 @@ impl LogStore {
     /// Describes the entries after `applied`.
     ///
     /// # Errors
-    /// The disk failed or holds what cannot be read.
+    /// The disk failed or contains invalid data.
     pub(crate) async fn tail(&self, applied: Option<LogId>) -> io::Result<Tail> {
         let mut from = next_index(applied);
         let mut tail = Tail::default();
         loop {
-            // A piece at a time: the whole log may be larger than the state.
+            // Read in chunks, because the whole log may be larger than the state.
             let entries = self.entries(from, u64::MAX, MESSAGE_BYTES_MAX).await?;
             let Some(last) = entries.last() else { return Ok(tail) };
             from = last.log_id.index + 1;
@@ -134,7 +133,7 @@ impl LogStore {
         }
     }
 
-    /// The entries from `from` to before `to`, as far as there are any and `bytes_max` allows.
+    /// Returns the available entries in `from..to`, up to `bytes_max`.
     async fn entries(&self, mut from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut room = bytes_max;
@@ -201,7 +200,7 @@ impl Log {
         }
     }
 
-    /// Ends the log at `last`; returns the first index that goes, if any does.
+    /// Truncates the log after `last`. Returns the first removed index, if any.
     fn truncate(&mut self, last: Option<LogId>) -> Option<u64> {
         let from = next_index(last);
         if from >= next_index(self.last) {
@@ -227,7 +226,7 @@ impl Log {
     }
 }
 
-/// Writes the commit index once writes have paused. The record also proves that the one before it was complete.
+/// Writes the commit index once writes have paused. This record also proves that the previous one was complete.
 async fn sync_committed(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>, mut seen: Option<LogId>) {
     loop {
         tokio::time::sleep(COMMIT_SYNC_DELAY).await;
@@ -247,7 +246,7 @@ fn next_index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
 
-/// A range as `from..to`.
+/// Converts a range to the bounds of `from..to`.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(from) => *from,
@@ -271,7 +270,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(from, to, usize::MAX).await
     }
 
-    /// Reads one message's worth at a time: the entries to apply may be larger than the memory.
+    /// Reads one message's worth at a time, because the entries to apply may not fit in memory.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -335,7 +334,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let log = self.log();
-        // Older formats could store a commit ahead of its entries. It proves nothing about the entries that are here.
+        // Older formats could store a commit ahead of its entries. Such a commit proves nothing about the stored
+        // entries.
         Ok(log.committed.filter(|committed| Some(*committed) <= log.last && committed.index < next_index(log.last)))
     }
 

@@ -27,15 +27,15 @@ use crate::types::{
 /// After this many other entries, an unfinished restore no longer defers snapshots.
 const RESTORE_IDLE_ENTRIES_MAX: u64 = 10_000;
 
-/// The replicated state, as its one writer sees it.
+/// The state machine, which is the only writer of the replicated state.
 pub struct Machine {
     store: Arc<Store>,
     state: State,
     reached: Arc<Mutex<SnapshotMeta>>,
     snapshots: SnapshotStore,
-    /// Whether the record of checks has begun.
+    /// Whether recording of the check history has started.
     has_noted: bool,
-    /// Whether the current batch has a deletion that the meter must learn of.
+    /// Whether the current batch has a deletion to report to the meter.
     has_shrunk: bool,
     restore_thread: RestoreThread,
     /// The index of the last entry that belonged to a restore.
@@ -56,7 +56,7 @@ impl Machine {
         }
     }
 
-    /// How far the state has come, for whoever starts the machine.
+    /// The last applied log ID and membership, shared with the code that starts the machine.
     pub(crate) fn reached(&self) -> Arc<Mutex<SnapshotMeta>> {
         self.reached.clone()
     }
@@ -101,7 +101,7 @@ impl Machine {
         }
     }
 
-    /// Applies what may take long beside the runtime: a whole state is read with the last piece of a snapshot.
+    /// Applies a proposal off the async runtime, because the last chunk of a restore decodes a whole state.
     async fn apply_beside(&mut self, index: u64, proposal: Arc<Proposal>) -> io::Result<ApplyResult> {
         let mut state = std::mem::take(&mut self.state);
         let work = move || {
@@ -137,7 +137,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let answer = self.apply_entry(entry, &mut touched).await?;
             answers.extend(responder.map(|responder| (responder, answer)));
         }
-        // With a restored state the record of checks begins anew.
+        // A restore restarts the check history.
         self.has_noted &= !touched.contains(&Topic::Everything);
         self.defer_snapshots();
         self.store.publish(self.state.clone(), &Vec::from_iter(touched));
@@ -147,8 +147,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let is_lone = answers.len() == 1;
         answers.into_iter().for_each(|(responder, answer)| responder.send(answer));
         if is_lone {
-            // Whoever writes alone is answered by this thread at once. Raft, which is told next, would be served first, and the answer would
-            // wait for another thread to wake.
+            // Yield so that this thread responds to a lone writer immediately. Otherwise Raft, which is notified next,
+            // would run first, and the response would wait for another thread to wake.
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -165,7 +165,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             move || snapshot_data::decode(&*data)
         });
         let state = decoded.await??;
-        // Only what can be read back is kept.
+        // Store the snapshot only after it has been decoded successfully.
         self.snapshots.keep_received(meta, &data).await?;
         self.state = state;
         *self.lock() = meta.clone();

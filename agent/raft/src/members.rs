@@ -19,23 +19,24 @@ use crate::network::CallError;
 use crate::types::{LogId, ServerNode, StoredMembership, cluster_of, is_voter, raft_id};
 use crate::wire::Rpc;
 
-/// How long a change may be under way before its outcome is called unknown.
+/// The timeout after which a change's outcome is reported as unknown.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A membership change. Servers are identified by node ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Let this server follow the log without a vote; also when its name or address is new.
+    /// Adds a server as a non-voter, or updates its name or address.
     ///
-    /// Another server at the same address is removed first, unless it is heard elsewhere: it cannot be there any more.
+    /// Another server recorded at the same address is removed first, unless it is known to have moved: it can no longer
+    /// be at that address.
     Add(Server),
     /// Makes a non-voter a voter, once it has caught up.
     Promote(String),
-    /// Take a server's vote; it goes on following.
+    /// Makes a voter a non-voter. It still receives the log.
     Demote(String),
-    /// Remove a server. A leader that is removed hands over the lead first.
+    /// Removes a server. A leader that is removed transfers leadership first.
     Remove(String),
-    /// Hand over the lead: to this server, or to the voter that is furthest.
+    /// Transfers leadership to the given server, or to the most up-to-date voter.
     Transfer(Option<String>),
 }
 
@@ -45,10 +46,10 @@ pub enum ChangeError {
     /// No leader within the hold time. Nothing was changed by this call.
     #[error("No cluster leader")]
     NoLeader,
-    /// The outcome is unknown; asking again does no harm.
+    /// The outcome is unknown. Retrying is safe.
     #[error("leadership lost while committing log")]
     Unknown,
-    /// It makes no sense, or would cost the cluster its quorum for certain.
+    /// The change is invalid, or would certainly cost the cluster its quorum.
     #[error("{0}")]
     Refused(String),
 }
@@ -58,15 +59,15 @@ pub enum ChangeError {
 pub struct Follower {
     /// The server.
     pub server: Server,
-    /// The newest entry it is known to have.
+    /// The index of the last entry that the follower is known to have.
     pub last_log_index: u64,
     /// The term of that entry.
     pub last_log_term: u64,
-    /// How long ago it last answered; `None` when it has not since this server leads.
+    /// The time since the follower's last response; `None` if there was none since this server became leader.
     pub last_contact: Option<Duration>,
 }
 
-/// What the leader says to a change.
+/// The leader's response to a change.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ChangeResponse {
     Done,
@@ -75,12 +76,12 @@ pub(crate) enum ChangeResponse {
 }
 
 impl Consensus {
-    /// Forms a cluster of `servers`, this one among them. To be called by each of them with the same set, again until
-    /// [`Consensus::servers`] is not empty.
+    /// Forms a cluster of `servers`, which must include this one. Each server calls this with the same set, repeatedly
+    /// until [`Consensus::servers`] is not empty.
     ///
-    /// Only the server whose Raft id is the lowest writes anything, so that servers which disagree about the set form
-    /// no cluster twice under one name: it chooses the cluster's id, and the others learn all from it. Says whether
-    /// it was this one.
+    /// Only the server with the lowest Raft ID writes anything, so that servers that disagree about the set cannot form
+    /// two clusters with one ID. That server chooses the cluster ID, and the others replicate from it. Returns whether
+    /// this server formed the cluster.
     ///
     /// # Errors
     /// [`ChangeError::Refused`] when this server is not among `servers`, [`ChangeError::Unknown`] when Raft has stopped.
@@ -140,7 +141,7 @@ impl Consensus {
     /// Transfers leadership before a shutdown, which saves the cluster an election timeout.
     ///
     /// # Errors
-    /// [`ChangeError`]; this server may still lead.
+    /// [`ChangeError`]; this server may still be the leader.
     pub async fn step_down(&self) -> Result<(), ChangeError> {
         let has_heirs = self.servers().iter().any(|server| server.voter && server.id != self.inner.server.id);
         match self.leadership().is_self && has_heirs {
@@ -172,14 +173,14 @@ pub(crate) async fn initialize(raft: &Raft, servers: &[Server], cluster: u128) -
     let nodes: BTreeMap<_, _> =
         servers.iter().map(|server| (raft_id(&server.id), ServerNode::new(server, cluster))).collect();
     match raft.initialize(nodes).await {
-        // An earlier start got as far as the vote: the election goes on from there.
+        // `NotAllowed` means that an earlier start already stored a vote, and the election continues from there.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(RaftError::APIError(error)) => Err(ChangeError::Refused(error.to_string())),
         Err(RaftError::Fatal(_)) => Err(ChangeError::Unknown),
     }
 }
 
-/// Why a step of a change was not done.
+/// The reason that a step of a change was not completed.
 pub(crate) enum Stopped {
     NotLeader,
     Failed(ChangeError),
@@ -191,11 +192,12 @@ fn refused(why: String) -> Stopped {
     Stopped::Failed(ChangeError::Refused(why))
 }
 
-/// How long a leader waits for its proposals before it hands over: far longer than a commit takes where one is possible.
+/// How long a leader waits for in-flight proposals before transferring leadership. Far longer than a successful commit
+/// takes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Inner {
-    /// Makes a change, if this server leads.
+    /// Applies a change, if this server is the leader.
     pub(crate) async fn change_here(&self, change: &Change) -> ChangeResponse {
         let changing = async {
             let _one_at_a_time = self.changing.lock().await;
@@ -216,9 +218,11 @@ impl Inner {
         }
     }
 
-    /// Ends what a leader that died in the middle of a change left: the old voters and the new ones must agree until then.
+    /// Completes a joint configuration left by a leader that failed mid-change. Until then, both the old and the new
+    /// voters must agree.
     ///
-    /// Raft would take the next change from there, too, but to a membership without its leader, which it cannot bear.
+    /// Raft could start the next change from the joint configuration, but might reach a membership without its leader,
+    /// which it cannot handle.
     pub(crate) async fn finish_joint(&self) -> Step {
         let membership = self.membership();
         let voters = membership.membership().get_joint_config();
@@ -306,7 +310,7 @@ impl Inner {
         self.propose_change(&stored, ChangeMembers::RemoveVoters(ids), false).await
     }
 
-    /// Makes sure that the cluster can do without this voter's vote and lead.
+    /// Prepares to remove a voter: rejects removing the last one, and transfers leadership if the voter is this server.
     async fn spare(&self, stored: &StoredMembership, id: u64, name: &str) -> Step {
         if stored.membership().voter_ids().count() < 2 {
             return Err(refused(format!("server {name} is the last voter; add another voting server first")));
@@ -333,13 +337,13 @@ impl Inner {
         self.hand_over(id).await
     }
 
-    /// Makes `to` the leader, or else the voter that is furthest, and waits until this server does not lead any more.
+    /// Transfers leadership to `to`, or else to the most up-to-date voter, and waits for the new leader.
     async fn hand_over(&self, to: Option<u64>) -> Step {
         let Some(to) = to.or_else(|| self.furthest()) else {
             return Err(refused("there is no other voter to transfer leadership to".to_owned()));
         };
-        // What is under way now is applied before another server leads; what comes meanwhile is proposed there. Nobody's
-        // write ends with an unknown outcome, unless it takes longer than that.
+        // Drain in-flight proposals before the transfer; new ones go to the next leader. No write ends with an unknown
+        // outcome unless it outlasts the drain timeout.
         let _closed = self.proposals.close();
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.proposals.finished()).await;
         if self.raft.trigger().transfer_leader(to).await.is_err() {
@@ -360,7 +364,7 @@ impl Inner {
         }
     }
 
-    /// The other voter that has most of the log; among equals the one heard last.
+    /// Returns the other voter with the most up-to-date log. Ties go to the most recently contacted.
     fn furthest(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -371,14 +375,14 @@ impl Inner {
         voters.max_by_key(|(id, matching)| (**matching, heard(id).map(|at| *at))).map(|(id, _)| *id)
     }
 
-    /// Ends the shortcut of a lone voter: from here on others may count.
+    /// Disables the single-voter fast path, because other servers may count toward the quorum from now on.
     fn end_alone(&self) {
         if self.alone.swap(false, Ordering::AcqRel) {
             self.raft.runtime_config().tick(true);
         }
     }
 
-    /// Changes `from`, unless another change came between.
+    /// Proposes a change to `from`, on condition that the membership has not changed since.
     async fn propose_change(
         &self,
         from: &StoredMembership,
@@ -405,7 +409,7 @@ impl Inner {
         }
     }
 
-    /// Waits until the figures show a change that is done, so that the next one starts from it.
+    /// Waits until the metrics show a completed change, so that the next change starts from it.
     async fn wait_for_membership(&self, log_id: LogId) -> Step {
         let mut metrics = self.raft.server_metrics();
         while *metrics.borrow_and_update().membership_config.log_id() < Some(log_id) {

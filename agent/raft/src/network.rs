@@ -24,22 +24,22 @@ use crate::snapshot::{SnapshotStore, read_chunk};
 use crate::types::{ServerNode, Snapshot, TypeConfig, Vote};
 use crate::wire::{self, Chunk, ChunkResponse, Envelope, Rpc, RpcRejection};
 
-/// The time one piece of a snapshot may take.
+/// The timeout for one snapshot chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time the last piece may take: the other side stores the snapshot before it answers.
+/// The timeout for the last chunk. The receiver stores the snapshot before it responds.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a message was not answered.
+/// The reason that a message got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// There is no connection to the server, and nothing was sent. Raft waits a while before it tries again.
+    /// There is no connection to the server, and nothing was sent. Raft backs off before it retries.
     #[error("server is unreachable: {0}")]
     Unreachable(String),
-    /// The server received the message and did not act upon it: what [`crate::Consensus::handle`] refused.
+    /// The server received the message, but [`crate::Consensus::handle`] rejected it without acting on it.
     #[error("server refused the message: {0}")]
     Refused(String),
-    /// The connection broke, or the answer made no sense. The server may have acted upon the message.
+    /// The connection broke, or the response was invalid. The server may have acted on the message.
     #[error("server did not respond to the Raft message: {0}")]
     Broken(String),
 }
@@ -53,24 +53,24 @@ impl From<RpcRejection> for TransportError {
 /// A pending response.
 pub type ResponseFuture<'a> = BoxFuture<'a, Result<Vec<u8>, TransportError>>;
 
-/// Carries Raft's messages between servers.
+/// Sends Raft messages between servers.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends `body` to `target` and returns its answer: what [`crate::Consensus::handle`] made of it there.
+    /// Sends `body` to `target` and returns the response from its [`crate::Consensus::handle`].
     ///
-    /// Raft gives up by itself and drops the future. Bodies have at most [`crate::wire::MESSAGE_BYTES_MAX`] bytes.
+    /// Raft applies its own timeout and drops the future. Bodies have at most [`crate::wire::MESSAGE_BYTES_MAX`] bytes.
     ///
     /// # Errors
-    /// [`TransportError`]. `Unreachable` and `Refused` promise that nothing happened: a write is tried again after them.
+    /// [`TransportError`]. `Unreachable` and `Refused` guarantee that the message had no effect, so writes are retried.
     fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a>;
 
-    /// The address of the server with this node id, as its own agent says now. `None` when it is not heard: then the one in
-    /// the membership is tried, which is of the time before a server moved.
+    /// Returns the address that the server with this node ID currently advertises. With `None`, the address in the
+    /// membership is used, which is stale if the server has moved.
     fn address_of(&self, _node_id: &str) -> Option<SocketAddr> {
         None
     }
 }
 
-/// A server at the address it has now.
+/// Returns `server` with its current address.
 pub(crate) fn locate(transport: &dyn Transport, server: Server) -> Server {
     Server { address: transport.address_of(&server.id).unwrap_or(server.address), ..server }
 }
@@ -85,20 +85,20 @@ impl Transport for NoPeers {
     }
 }
 
-/// Why a server was not heard.
+/// The reason that an RPC failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CallError {
-    /// It has not received the message.
+    /// The server did not receive the message.
     NotSent(TransportError),
-    /// It has not acted upon the message.
+    /// The server did not act on the message.
     Refused(TransportError),
-    /// It may have acted upon the message.
+    /// The server may have acted on the message.
     Lost(TransportError),
-    /// As `Lost`, after the time that was given.
+    /// The call timed out. As with `Lost`, the server may have acted on the message.
     Timeout,
 }
 
-/// Sends a message and reads its answer.
+/// Sends a message and decodes the response.
 pub(crate) async fn call<A: DeserializeOwned>(
     transport: &dyn Transport,
     envelope: Envelope,
@@ -107,7 +107,7 @@ pub(crate) async fn call<A: DeserializeOwned>(
     message: &impl Serialize,
 ) -> Result<A, CallError> {
     let body = wire::seal(envelope, message);
-    // Asked for every message: Raft keeps what it talks through for as long as a server is a member, wherever that moves.
+    // Look up the address for every message, because Raft reuses a member's client even after the server moves.
     let address = transport.address_of(&target.id).filter(|address| *address != target.address);
     let moved = address.map(|address| Server { address, ..target.clone() });
     match transport.call(moved.as_ref().unwrap_or(target), rpc, body).await {
@@ -118,7 +118,7 @@ pub(crate) async fn call<A: DeserializeOwned>(
     }
 }
 
-/// Makes a [`Peer`] for every other server.
+/// Creates a [`Peer`] for every other server.
 pub struct Network {
     pub(crate) id: u64,
     pub(crate) snapshots: SnapshotStore,
@@ -139,7 +139,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// Another server, as Raft reaches it.
+/// Raft's client for another server.
 pub struct Peer {
     envelope: Envelope,
     server: Server,
@@ -158,7 +158,7 @@ impl Peer {
         let answer = call(&*self.transport, self.envelope, &self.server, rpc, message);
         match tokio::time::timeout(limit, answer).await.unwrap_or(Err(CallError::Timeout)) {
             Ok(answer) => Ok(answer),
-            // A server that refuses goes on doing so for a while: it is not asked again at once.
+            // A rejection tends to persist for a while, so report it as unreachable to make Raft back off.
             Err(CallError::NotSent(error) | CallError::Refused(error)) => Err(Unreachable::new(&error).into()),
             Err(CallError::Lost(error)) => Err(NetworkError::new(&error).into()),
             Err(CallError::Timeout) => {
@@ -168,7 +168,7 @@ impl Peer {
         }
     }
 
-    /// Sends a snapshot piece by piece, from wherever the other side says.
+    /// Sends a snapshot in chunks, starting at the offset that the receiver requests.
     async fn send_snapshot(
         &self,
         vote: Vote,

@@ -6,38 +6,38 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// Added to the count for everyone who keeps new proposals out. More than there can be requests.
+/// Added to the count by each caller that blocks new proposals. Larger than any possible number of requests.
 const CLOSED: usize = 1 << 24;
 
-/// Who is under way, and whether others may set out.
+/// Tracks in-flight proposals and whether new ones may start.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
-    /// The number under way, and [`CLOSED`] for each that closed.
+    /// The number in flight, plus [`CLOSED`] for each caller that blocks new ones.
     count: AtomicUsize,
     finished: Notify,
 }
 
-/// One proposal that is under way, until this is dropped.
+/// Counts one proposal as in flight until dropped.
 pub(crate) struct ProposalGuard<'a>(&'a Proposals);
 
-/// No proposal sets out until this is dropped.
+/// Blocks new proposals until dropped.
 pub(crate) struct Closed<'a>(&'a Proposals);
 
 impl Proposals {
-    /// Sets out; `None` when that is not allowed now, and nothing may be proposed.
+    /// Starts a proposal. Returns `None` if proposals are blocked.
     pub(crate) fn begin(&self) -> Option<ProposalGuard<'_>> {
         let before = self.count.fetch_add(1, Ordering::AcqRel);
         let under_way = ProposalGuard(self);
         (before < CLOSED).then_some(under_way)
     }
 
-    /// Lets no proposal set out from now on.
+    /// Blocks new proposals until the guard is dropped.
     pub(crate) fn close(&self) -> Closed<'_> {
         self.count.fetch_add(CLOSED, Ordering::AcqRel);
         Closed(self)
     }
 
-    /// Resolves when none is under way. Call while they are closed.
+    /// Waits until no proposal is in flight. Call this only while new ones are blocked.
     pub(crate) async fn finished(&self) {
         loop {
             let finished = self.finished.notified();
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_closes_waits_for_those_under_way_and_for_nobody_else() {
+    async fn closing_blocks_new_proposals_and_waits_for_those_in_flight() {
         let proposals = Proposals::default();
         let under_way = proposals.begin().expect("it is open");
         let closed = proposals.close();
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_under_way_is_finished_at_once() {
+    async fn finished_resolves_immediately_with_no_proposals_in_flight() {
         let proposals = Proposals::default();
         let (_one, _two) = (proposals.close(), proposals.close());
         proposals.finished().await;

@@ -15,7 +15,7 @@ use crate::types::LogId;
 use crate::wire::{ReadFrom, Rpc};
 
 impl Inner {
-    /// As [`crate::Consensus::barrier`], where there are several servers.
+    /// Implements [`crate::Consensus::barrier`] for a cluster with several servers.
     pub(crate) async fn barrier(self: &Arc<Self>, mode: ReadMode) -> Result<(), ReadError> {
         let rounds = match mode {
             ReadMode::Lease => &self.lease_reads,
@@ -39,7 +39,7 @@ impl Inner {
         }
     }
 
-    /// Tries once to see every write that was acknowledged before now; `None` says to try again.
+    /// Makes one attempt to apply every write acknowledged so far. Returns `None` if the caller should retry.
     pub(crate) async fn catch_up(&self, mode: ReadMode) -> Option<Result<(), ReadError>> {
         if self.resigned.load(Ordering::Relaxed) {
             return Some(Err(ReadError::NoLeader));
@@ -79,11 +79,11 @@ impl Inner {
         }
     }
 
-    /// The entry a read that begins now must see, if this server leads.
+    /// Returns the read index, which a read that starts now must observe, if this server is the leader.
     pub(crate) async fn read_from(&self, mode: ReadMode) -> Result<Option<LogId>, ReadError> {
         let lease = self.timing.election_max;
         let option = match mode {
-            // Less than the lease that the others grant, so that clocks may differ in speed by a quarter.
+            // Use less than the lease that followers grant, to tolerate a 25% difference in clock rates.
             ReadMode::Lease => LinearizerOption::new(Some(lease * 3 / 4), true),
             ReadMode::Quorum => LinearizerOption::new(Some(std::time::Duration::ZERO), true),
         };

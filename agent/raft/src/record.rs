@@ -19,10 +19,10 @@ use crate::types::{
 };
 use crate::types::{cluster_of, log_id};
 
-/// The version byte in front of every record this build writes.
+/// The version byte that prefixes every record this build writes.
 pub const RECORD_VERSION: u8 = 1;
 
-/// Bytes of a record, shared between the queue and whoever waits for it.
+/// An encoded record, shared between the write queue and its other users.
 pub type Bytes = Arc<[u8]>;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ struct EntryHead {
     payload: PayloadRecord,
 }
 
-/// What follows an entry's id. A proposal is appended behind the head as `[command version][postcard]`.
+/// The part of an entry after its ID. A proposal follows the head as `[command version][postcard]`.
 #[derive(Serialize, Deserialize)]
 enum PayloadRecord {
     Blank,
@@ -54,7 +54,7 @@ enum PayloadRecord {
 
 #[derive(Default, Serialize, Deserialize)]
 struct MembershipRecord {
-    /// One set of voters, or two while a change is under way.
+    /// One set of voters, or two during a joint configuration.
     voters: Vec<Vec<u64>>,
     servers: Vec<ServerRecord>,
 }
@@ -67,7 +67,7 @@ struct ServerRecord {
     address: SocketAddr,
 }
 
-/// What a stored snapshot consists of, beside its chunks.
+/// The metadata of a stored snapshot.
 #[derive(Serialize, Deserialize)]
 struct SnapshotRecord {
     last: Option<LogIdRecord>,
@@ -77,7 +77,7 @@ struct SnapshotRecord {
     size_bytes: u64,
 }
 
-/// A snapshot's place in the log and its extent on disk.
+/// A snapshot's position in the log and its size on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnapshotHead {
     pub(crate) meta: SnapshotMeta,
@@ -89,7 +89,7 @@ fn encode<T: Serialize>(record: &T) -> Vec<u8> {
     postcard::to_extend(record, vec![RECORD_VERSION]).expect("Raft records are serializable")
 }
 
-/// Splits a record off `bytes`; returns it with what follows.
+/// Decodes a record from the start of `bytes`, and returns it with the remaining bytes.
 fn decode<'a, T: DeserializeOwned>(what: &str, bytes: &'a [u8]) -> io::Result<(T, &'a [u8])> {
     match bytes {
         [RECORD_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(|why| damaged(what, why)),
@@ -130,7 +130,7 @@ impl From<&Membership> for MembershipRecord {
     }
 }
 
-/// The membership of a record, with the cluster that follows it.
+/// Builds a membership from its record and the cluster ID in `rest`.
 fn membership(MembershipRecord { voters, servers }: MembershipRecord, rest: &[u8]) -> io::Result<Membership> {
     if voters.is_empty() {
         return Ok(Membership::default());
@@ -144,8 +144,8 @@ fn membership(MembershipRecord { voters, servers }: MembershipRecord, rest: &[u8
     Membership::new(voters, nodes).map_err(|why| damaged("membership", why))
 }
 
-/// The cluster behind a record with a membership. Nothing at all for none: such records were written before clusters
-/// had an id, and are as they were.
+/// Appends the cluster ID to a record with a membership. Zero is omitted, so that records from before cluster IDs
+/// existed keep their encoding.
 fn encode_cluster(cluster: u128, bytes: Vec<u8>) -> Vec<u8> {
     match cluster {
         0 => bytes,

@@ -27,11 +27,11 @@ use crate::snapshot::SnapshotStore;
 use crate::types::{LogId, Membership, Payload, ServerNode, SharedProposal, SnapshotMeta, StoredMembership, Vote};
 use crate::types::{cluster_of, log_id, raft_id};
 
-/// Why a server cannot be recovered. Nothing was changed, unless the disk failed while writing; then the command can
-/// be given again.
+/// The reason that a server cannot be recovered. Nothing was changed, unless the disk failed during a write; in that
+/// case, run the command again.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// The disk failed or holds what cannot be read.
+    /// The disk failed or contains invalid data.
     #[error("could not read or write the raft log: {0}")]
     Disk(io::Error),
     /// No cluster was ever joined or formed.
@@ -40,12 +40,12 @@ pub enum RecoverError {
     /// The log was set aside as damaged.
     #[error("this server's Raft log is damaged: run `lictor operator raft verify` for recovery steps")]
     UnderRepair,
-    /// The log does not have this server among its members.
+    /// This server is not a member according to the log.
     #[error("node id {id} is not among the servers of this Raft cluster: {}", list(members))]
     NotMember {
-        /// The node id that was looked for.
+        /// The requested node ID.
         id: String,
-        /// The members there are.
+        /// The actual members.
         members: Vec<Server>,
     },
 }
@@ -62,11 +62,11 @@ impl From<io::Error> for RecoverError {
 
 /// The log and state of a stopped server.
 pub struct Survivor {
-    /// The server itself, as the membership knows it.
+    /// This server, as recorded in the membership.
     pub server: Server,
-    /// The other members, which it would do without.
+    /// The other members, which recovery removes.
     pub others: Vec<Server>,
-    /// Everything its snapshot and log come to.
+    /// The state after applying the snapshot and the whole log.
     pub state: State,
     /// Whether the log lost entries to damage.
     pub is_damaged: bool,
@@ -84,7 +84,7 @@ impl fmt::Debug for Survivor {
 }
 
 impl Survivor {
-    /// Reads what the server `node_id` has on `disk`. Changes nothing.
+    /// Reads the log and state of the server `node_id` from `disk`, without changing them.
     ///
     /// # Errors
     /// [`RecoverError`].
@@ -122,36 +122,37 @@ impl Survivor {
         }
     }
 
-    /// The newest entry: of two survivors, the one with the higher term, then the higher index, has what the other has.
+    /// The term and index of the last entry. Of two survivors, the one with the higher term, then index, is more up to
+    /// date.
     pub fn last_entry(&self) -> (u64, u64) {
         (self.last.leader_id.term, self.last.index)
     }
 
-    /// The cluster it is a member of; zero where that is not known.
+    /// The cluster ID; zero if unknown.
     pub fn cluster(&self) -> u128 {
         self.cluster
     }
 
-    /// Makes the server the only member of `cluster`, which has to be a new one. The disk can be closed afterwards.
+    /// Makes the server the only member of `cluster`, which must be a new ID. The disk can be closed afterwards.
     ///
     /// # Errors
     /// The disk failed: run the recovery again.
     pub async fn recover(self, cluster: u128) -> io::Result<()> {
         let (mut log, disk) = (self.log.clone(), self.disk.clone());
         let at = self.stand_alone(cluster).await?;
-        // A crash before this does no harm: a start, too, forgets a log that ends before the snapshot.
+        // A crash before this point is harmless, because startup also discards a log that ends before the snapshot.
         log.purge(at).await?;
         // Last, so that a damaged server never votes in its old cluster.
         let standing = RoleState { cluster, has_other_voters: Some(false), ..RoleState::default() };
         write_durably(&*disk, Op::Standing(standing)).await
     }
 
-    /// Makes what there is a snapshot whose only member is this server, and returns its place in the log.
+    /// Writes the state as a snapshot whose only member is this server, and returns its log ID.
     async fn stand_alone(self, cluster: u128) -> io::Result<LogId> {
         let Survivor { server, state, last, mut log, snapshots, .. } = self;
         let own = raft_id(&server.id);
         let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-        // A term and an index that no other server can have used: whatever comes later is newer.
+        // Use a term and index that no other server can have used, so that all later entries are newer.
         let term = voted.max(last.leader_id.term) + 1;
         let at = log_id(term, last.index + 1);
         let nodes = BTreeMap::from([(own, ServerNode::new(&server, cluster))]);
@@ -169,7 +170,7 @@ async fn restore(snapshots: &SnapshotStore) -> io::Result<(State, SnapshotMeta)>
     Ok((state, snapshot.meta))
 }
 
-/// Applies what the log has after the snapshot, a piece at a time.
+/// Applies the log entries after the snapshot, in chunks.
 async fn replay(log: &mut LogStore, state: &mut State, reached: &mut SnapshotMeta) -> io::Result<()> {
     loop {
         let next = reached.last_log_id.map_or(0, |id| id.index + 1);

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-/// The first pause after a round that failed; doubles up to [`PAUSE_MAX`].
+/// The initial backoff after a failed round. Doubles up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// The longest pause between two rounds.
+/// The maximum backoff between rounds.
 const PAUSE_MAX: Duration = Duration::from_millis(64);
 
-/// Rounds of one question.
+/// Batches one kind of request into rounds.
 pub(crate) struct Rounds<T> {
     waiting: Mutex<Waiting<T>>,
 }
@@ -32,9 +32,10 @@ impl<T> Default for Rounds<T> {
 }
 
 impl<T: Clone + Send + 'static> Rounds<T> {
-    /// Waits for the answer of a round that begins after this call. `ask` tries once and says `None` to be asked again.
+    /// Waits for the result of a round that starts after this call. `ask` makes one attempt and returns `None` to be
+    /// retried.
     ///
-    /// Nobody is asked any more once nobody waits. `None` when the one who asks is gone.
+    /// Retries stop once no caller is waiting. Returns `None` if the task that runs the rounds has died.
     pub(crate) async fn join<A>(self: &Arc<Self>, ask: impl Fn() -> A + Send + 'static) -> Option<T>
     where
         A: Future<Output = Option<T>> + Send + 'static,
@@ -56,10 +57,10 @@ impl<T: Clone + Send + 'static> Rounds<T> {
     }
 }
 
-/// Whoever runs the rounds. When it ends, however that comes, the next to ask starts another.
+/// A guard for the task that runs the rounds. However that task ends, the next caller starts a new one.
 struct Runner<T> {
     rounds: Arc<Rounds<T>>,
-    /// It said so itself.
+    /// Whether the task finished normally.
     done: bool,
 }
 
@@ -87,7 +88,8 @@ where
             asking.append(&mut waiting.next);
             asking.retain(|sender: &oneshot::Sender<T>| !sender.is_closed());
             if asking.is_empty() {
-                // Under the same lock as the look: nobody joins in between and is forgotten.
+                // Clear the flag under the same lock as the check, so that a caller cannot join in between and be
+                // missed.
                 waiting.running = false;
                 drop(waiting);
                 runner.done = true;
@@ -96,7 +98,7 @@ where
         }
         match ask().await {
             Some(answer) => {
-                // Who has gone meanwhile needs no answer.
+                // A caller may have stopped waiting.
                 asking.drain(..).for_each(|sender| drop(sender.send(answer.clone())));
                 pause = PAUSE;
             }
@@ -114,7 +116,7 @@ mod tests {
 
     use super::*;
 
-    /// Asks take a second each and answer how many there were.
+    /// Returns a request function that takes one second and returns its call count.
     fn counter() -> impl Fn() -> std::pin::Pin<Box<dyn Future<Output = Option<u32>> + Send>> + Clone + Send + 'static {
         let asked = Arc::new(AtomicU32::new(0));
         move || {
@@ -128,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_during_a_round_gets_the_next_one() {
+    async fn a_request_during_a_round_gets_the_result_of_the_next_round() {
         let (rounds, ask) = (Arc::new(Rounds::default()), counter());
         let join = || {
             tokio::spawn({
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_is_asked_once_nobody_waits() {
+    async fn retries_stop_once_no_caller_is_waiting() {
         let rounds = Arc::new(Rounds::<u32>::default());
         let asked = Arc::new(AtomicU32::new(0));
         let count = asked.clone();
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_round_that_breaks_does_not_stop_those_after_it() {
+    async fn a_panicking_round_does_not_block_later_rounds() {
         let rounds = Arc::new(Rounds::<u32>::default());
 
         let broken = rounds.join(|| async { panic!("a broken round") }).await;

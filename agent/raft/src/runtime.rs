@@ -19,12 +19,12 @@ thread_local! {
     static NEXT_SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Makes every random choice of Raft on this thread follow from `seed`. For simulations, which run on one thread.
+/// Seeds all of Raft's randomness on this thread. For simulations, which run on one thread.
 pub fn seed(seed: u64) {
     NEXT_SEED.set(Some(seed));
 }
 
-/// The seed of the next generator: the successor of the thread's seed, or random when none was set.
+/// Returns the thread's seed and increments it, or returns a random value if no seed is set.
 fn next_seed() -> u64 {
     match NEXT_SEED.get() {
         Some(seed) => {
@@ -35,7 +35,7 @@ fn next_seed() -> u64 {
     }
 }
 
-/// 64 random bits, which follow from the thread's seed if it has one.
+/// Returns 64 random bits, derived from the thread's seed if one is set.
 pub(crate) fn random() -> u64 {
     SmallRng::seed_from_u64(next_seed()).next_u64()
 }

@@ -24,10 +24,10 @@ use crate::wire::{
 };
 use crate::writes::Outcome;
 
-/// How long the pieces of a snapshot are kept after the last one came.
+/// How long a partial snapshot is kept after its latest chunk.
 const RECEIVING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A snapshot up to this size is received in memory, which saves writing it twice, in bytes.
+/// The maximum size of a snapshot that is received in memory, in bytes. This avoids writing it twice.
 const IN_MEMORY_BYTES_MAX: u64 = 4 << 20;
 
 /// The state of a transfer after a chunk.
@@ -37,7 +37,7 @@ enum Progress {
     Complete(SnapshotData),
 }
 
-/// A snapshot that is not whole yet.
+/// A partially received snapshot.
 pub(crate) struct PartialSnapshot {
     from: u64,
     vote: Vote,
@@ -48,12 +48,13 @@ pub(crate) struct PartialSnapshot {
 }
 
 impl Consensus {
-    /// Answers a message of another server. Safe to call with whatever came in over the network.
+    /// Handles a message from another server. Safe to call with untrusted input.
     ///
-    /// Dropping the future does not undo what the message did.
+    /// Dropping the future does not undo the message's effects.
     ///
     /// # Errors
-    /// [`RpcRejection`]: nothing was done. The sender is to be told so, see [`crate::network::TransportError::Refused`].
+    /// [`RpcRejection`]: the message had no effect. Report this to the sender as
+    /// [`crate::network::TransportError::Refused`].
     pub async fn handle(&self, rpc: Rpc, message: &[u8]) -> Result<Vec<u8>, RpcRejection> {
         let (envelope, body) = open(message)?;
         self.inner.check(envelope)?;
@@ -75,7 +76,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Refuses at once where Raft has stopped, so that whoever asks knows that nothing was begun.
+    /// Rejects immediately if Raft has stopped, so that the caller knows the request had no effect.
     pub(crate) fn runs(&self) -> Result<(), RpcRejection> {
         if self.shut_down.load(Ordering::Acquire) {
             return Err(RpcRejection::Stopped("the agent is shutting down".to_owned()));
@@ -86,8 +87,9 @@ impl Inner {
         }
     }
 
-    /// Rejects messages while the disk accepts no writes; they would pile up in Raft. The server still learns who the
-    /// leader is, and stops using its own state once the cluster has committed more: it may have deleted tokens.
+    /// Rejects messages while the disk accepts no writes, because they would pile up in Raft. The server still tracks
+    /// the leader, and stops using its own state once the cluster has committed more, since those entries may delete
+    /// tokens.
     fn check_disk(&self, rpc: Rpc, body: &[u8]) -> Result<(), RpcRejection> {
         let Some(fault) = self.disk_fault() else { return Ok(()) };
         if matches!(rpc, Rpc::Append | Rpc::Heartbeat) {
@@ -117,7 +119,8 @@ impl Inner {
                 let vote = request.vote;
                 let known = request.leader_commit.max(request.prev_log_id);
                 self.note_first_leader(known).await.map_err(disk_failed)?;
-                // Before, so that whoever is told of a leader finds it heard; and after, since the disk may take its time.
+                // Record contact first, so that it is current when watchers learn of the leader, and again afterwards,
+                // because the disk may be slow.
                 self.hear_leader(&vote);
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 self.abstention().is_matched |= matches!(answer, AppendEntriesResponse::Success);
@@ -168,14 +171,14 @@ impl Inner {
         }
     }
 
-    /// What a candidate asks, unless this server abstains.
+    /// Decodes a vote request, and rejects it if this server abstains.
     fn vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
         let request: VoteRequest<TypeConfig> = read(body)?;
         let own = self.log.last();
         if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(RpcRejection::Abstains) }
     }
 
-    /// Notes that a leader lives, unless it was deposed and does not know yet.
+    /// Records contact with a leader, unless its vote shows that it was deposed.
     fn hear_leader(&self, vote: &Vote) {
         if *vote >= self.raft.server_metrics().borrow_watched().vote {
             self.hear();
@@ -196,7 +199,7 @@ impl Inner {
         }
     }
 
-    /// Takes a piece of a snapshot; with the last one, installs it.
+    /// Receives a snapshot chunk, and installs the snapshot after the last one.
     async fn receive(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<ChunkResponse, RpcRejection> {
         let (vote, meta) = (chunk.vote, chunk.meta.clone());
         if chunk.offset == 0 {
@@ -208,7 +211,8 @@ impl Inner {
             Progress::Complete(snapshot) => snapshot,
         };
         let raft = self.raft.clone();
-        // In a task of its own, since it must not stop half-way, and since Raft panics when it is told what cannot be.
+        // Install in a separate task, because it must not be canceled midway and Raft panics on an inconsistent
+        // snapshot.
         let install = tokio::spawn(async move { raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await });
         match install.await {
             Ok(Ok(response)) => Ok(ChunkResponse::Whole(response)),
@@ -219,13 +223,13 @@ impl Inner {
         }
     }
 
-    /// A large snapshot is on the disk twice for a moment: in the spool, and in its file.
+    /// A large snapshot is briefly on disk twice: in the spool and in its final file.
     fn has_space_for_snapshot(&self, size_bytes: u64) -> bool {
         let copies = if size_bytes <= IN_MEMORY_BYTES_MAX { 1 } else { 2 };
         copies * size_bytes + SPARE_BYTES <= self.admission.meter.health.free_bytes()
     }
 
-    /// Adds a piece to those that are there. May block.
+    /// Appends a chunk to the partial snapshot. May block.
     fn collect(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Progress, RpcRejection> {
         let Chunk { vote, meta, size_bytes, offset, bytes } = chunk;
         if size_bytes > SNAPSHOT_BYTES_MAX || offset.saturating_add(bytes.len() as u64) > size_bytes {
@@ -261,7 +265,7 @@ impl Inner {
     }
 }
 
-/// Forgets a snapshot whose sender fell silent.
+/// Discards a partial snapshot when its sender times out.
 async fn forget(inner: std::sync::Weak<Inner>) {
     loop {
         let until = {

@@ -32,8 +32,8 @@ pub(crate) struct SnapshotStore {
     disk: Arc<dyn Disk>,
     pub(crate) meter: Arc<Meter>,
     head: Arc<Mutex<Option<SnapshotHead>>>,
-    /// Held from the look at what is there to the last op: a snapshot that arrives while one is made would otherwise take
-    /// its pieces away, or be replaced by it although it is newer.
+    /// Held from checking the stored snapshot until the last op. Otherwise a snapshot received during a build could
+    /// delete that build's chunks, or be replaced by it despite being newer.
     writing: Arc<tokio::sync::Mutex<()>>,
     /// Whether reading the stored snapshot has failed.
     is_unreadable: Arc<AtomicBool>,
@@ -61,7 +61,7 @@ impl SnapshotStore {
         self.head().as_ref().map(|head| head.meta.clone()).unwrap_or_default()
     }
 
-    /// Stores the leader's snapshot, however long the disk takes to accept it.
+    /// Stores the leader's snapshot, retrying until the disk accepts it.
     pub(crate) async fn keep_received(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
         // At startup, Raft installs the stored snapshot.
         while !self.reaches(meta) {
@@ -88,14 +88,14 @@ impl SnapshotStore {
         Err(io::Error::new(io::ErrorKind::StorageFull, format!("it needs {needed} bytes, but {free} are free")))
     }
 
-    /// Whether the disk already holds a snapshot that reaches as far as `meta`.
+    /// Whether the stored snapshot is at least as recent as `meta`.
     fn reaches(&self, meta: &SnapshotMeta) -> bool {
         let is_readable = !self.is_unreadable.load(Ordering::Acquire);
         let stored = self.head().as_ref().map(|head| head.meta.last_log_id);
         stored.is_some_and(|stored| stored > meta.last_log_id || stored == meta.last_log_id && is_readable)
     }
 
-    /// Has the stored snapshot replaced by a new one from the state in memory.
+    /// Requests a new snapshot of the in-memory state to replace the unreadable one.
     pub(crate) fn report_unreadable(&self, error: &io::Error) {
         if !self.is_unreadable.swap(true, Ordering::AcqRel) {
             tracing::error!(
@@ -107,7 +107,7 @@ impl SnapshotStore {
     }
 
     pub(crate) async fn current(&self) -> io::Result<Option<Snapshot>> {
-        // The head comes from the disk as well: ours is older than the bytes where a newer snapshot is kept meanwhile.
+        // Read the head from the disk too: the cached one is stale if a newer snapshot is being stored.
         let Some(StoredSnapshot { record, data }) = self.disk.read_snapshot().await? else { return Ok(None) };
         let head = decode_snapshot_head(&record)?;
         if data.size_bytes() != head.size_bytes {
@@ -117,7 +117,7 @@ impl SnapshotStore {
         Ok(Some(Snapshot { meta: head.meta, snapshot: data }))
     }
 
-    /// Keeps `data` durably, unless a newer snapshot is there already.
+    /// Stores `data` durably, unless a newer snapshot already exists.
     pub(crate) async fn keep(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
         let _one_at_a_time = self.writing.lock().await;
         if self.reaches(meta) {
@@ -131,7 +131,7 @@ impl SnapshotStore {
         draft.finish().await
     }
 
-    /// Encodes `state` and keeps it a piece at a time: all of it at once would take as much memory again as the state.
+    /// Encodes and stores `state` in chunks, because encoding it all at once would double the memory use.
     pub(crate) async fn keep_state(&self, meta: &SnapshotMeta, state: State) -> io::Result<()> {
         let _one_at_a_time = self.writing.lock().await;
         if self.reaches(meta) {
@@ -151,7 +151,7 @@ impl SnapshotStore {
         draft.finish().await
     }
 
-    /// Waits for each piece, so that at most one of them stands before a log write in the queue.
+    /// Waits for each chunk, so that at most one is queued ahead of a log write.
     async fn write(&self, op: Op) -> io::Result<()> {
         write_durably(&*self.disk, op).await
     }
@@ -161,7 +161,7 @@ impl SnapshotStore {
     }
 }
 
-/// One snapshot on its way to the disk.
+/// A snapshot that is being written.
 struct Draft<'a> {
     store: &'a SnapshotStore,
     id: u64,
@@ -190,7 +190,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Cuts what is written into pieces and hands them over, from a thread that may wait.
+/// Splits written bytes into chunks and sends them to a channel. Must run on a thread that may block.
 struct Pieces {
     piece: Vec<u8>,
     sender: mpsc::Sender<Bytes>,
@@ -209,12 +209,12 @@ impl Write for Pieces {
     fn flush(&mut self) -> io::Result<()> {
         let sent = self.sender.blocking_send(Bytes::from(self.piece.as_slice()));
         self.piece.clear();
-        // Whoever wrote the pieces has failed, and says why.
+        // The receiver failed, and reports its own error.
         sent.map_err(|_| closed())
     }
 }
 
-/// One snapshot being made of a frozen state.
+/// Builds one snapshot from a copy of the state.
 pub struct SnapshotBuilder {
     store: SnapshotStore,
     meta: SnapshotMeta,
@@ -253,7 +253,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 if self.store.meter.failed() {
                     tracing::warn!(%error, "could not write a Raft snapshot; the log grows until a retry succeeds");
                 }
-                // Raft ignores a snapshot that reaches no entry.
+                // Raft ignores a snapshot that covers no entries.
                 SnapshotMeta::default()
             }
             Err(error) => return Err(error),
@@ -269,12 +269,12 @@ pub(crate) async fn read_chunk(data: &SnapshotData, offset: u64) -> io::Result<V
     off_runtime(move || data.chunk_at(offset)).await?
 }
 
-/// Whether work can go on beside the runtime. In simulations there is a single thread.
+/// Whether work can run on other threads. Simulations have a single thread.
 pub(crate) fn has_threads() -> bool {
     Handle::current().runtime_flavor() != RuntimeFlavor::CurrentThread
 }
 
-/// Runs long work beside the runtime, where there is a beside.
+/// Runs long work on the blocking pool, or inline on a single-threaded runtime.
 pub(crate) async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     match has_threads() {
         true => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),

@@ -28,16 +28,16 @@ use crate::proposals::Proposals;
 use crate::snapshot::{FAILURE_DELAY, SnapshotStore};
 use crate::types::{Membership, TypeConfig, is_quorum, raft_id};
 
-/// The time all pieces of a snapshot may take. What has arrived by then is not sent again.
+/// The timeout for transferring a whole snapshot. Chunks that have arrived by then are not resent.
 const SNAPSHOT_TIMEOUT_MS: u64 = 600_000;
 
-/// The time an only voter may take to elect itself and apply its log. Only a disk that hangs exceeds it.
+/// The timeout for a single voter to elect itself and apply its log. Only a hung disk exceeds it.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a start waits for Raft once the disk has stopped accepting writes.
+/// How long startup waits for Raft once the disk has stopped accepting writes.
 const BLOCKED_GRACE: Duration = Duration::from_millis(100);
 
-/// The time between two requests for a snapshot that is still due.
+/// The interval between requests for a snapshot that is still due.
 const SNAPSHOT_RETRY: Duration = Duration::from_millis(100);
 
 /// Generates a proposal's random ID and its wall time in milliseconds since the Unix epoch.
@@ -46,16 +46,16 @@ pub type Stamp = Arc<dyn Fn() -> (u128, u64) + Send + Sync>;
 /// Heartbeat and election timing. A single server never waits for either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two heartbeats; more than 4/3 of a round trip including a flush.
+    /// The heartbeat interval. Must exceed 4/3 of a round trip including a flush.
     pub heartbeat: Duration,
-    /// The shortest time without a leader after which a server stands for election.
+    /// The minimum election timeout.
     pub election_min: Duration,
-    /// The longest; also the leader's lease.
+    /// The maximum election timeout, which is also the leader's lease.
     pub election_max: Duration,
 }
 
 impl Default for Timing {
-    /// For servers in one place: a new leader within about a second.
+    /// Timing for servers on one LAN: a new leader is elected within about a second.
     fn default() -> Self {
         let millis = Duration::from_millis;
         Timing { heartbeat: millis(100), election_min: millis(300), election_max: millis(600) }
@@ -64,28 +64,28 @@ impl Default for Timing {
 
 /// The configuration and dependencies of a Raft server.
 pub struct Config {
-    /// This server. Its id decides who it is in the log.
+    /// This server. Its ID identifies it in the log.
     pub server: Server,
-    /// Whether to become a data centre of one if the disk knows of none.
+    /// Whether to form a single-server cluster if the disk has no membership.
     pub bootstrap: bool,
-    /// How quickly servers notice each other's death.
+    /// The heartbeat and election timing.
     pub timing: Timing,
     /// How long a write or read waits for a leader (Consul's `rpc_hold_timeout`).
     pub hold_time: Duration,
-    /// Where the log is kept.
+    /// The log storage.
     pub disk: Arc<dyn Disk>,
-    /// How the other servers are reached.
+    /// The transport to the other servers.
     pub transport: Arc<dyn Transport>,
-    /// Where the state is published.
+    /// The store to which the state is published.
     pub store: Arc<Store>,
-    /// Ids and wall time for proposals.
+    /// The source of IDs and wall time for proposals.
     pub stamp: Stamp,
 }
 
 /// Why Raft did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The disk failed or holds what cannot be read.
+    /// The disk failed or contains invalid data.
     #[error("could not read the raft log: {0}")]
     Disk(io::Error),
     /// The disk belongs to another server.
@@ -94,15 +94,15 @@ pub enum StartError {
          start with an empty -data-dir"
     )]
     OtherServer {
-        /// The node id of the server it belongs to.
+        /// The node ID of the disk's owner.
         owner: String,
-        /// The node id of this one.
+        /// This server's node ID.
         id: String,
     },
     /// The settings contradict each other.
     #[error("raft settings are invalid: {0}")]
     Settings(String),
-    /// Raft stopped while it started.
+    /// Raft stopped during startup.
     #[error("raft stopped while starting: {0}")]
     Stopped(String),
 }
@@ -114,10 +114,10 @@ impl From<Fatal<TypeConfig>> for StartError {
 }
 
 impl Consensus {
-    /// Restores the state from the disk and takes part in Raft.
+    /// Restores the state from the disk and starts Raft.
     ///
-    /// A server that is alone leads and has published everything its log holds before this returns. One that is not
-    /// has published its snapshot and what it knows to be committed, and sets the [`Readiness`] accordingly.
+    /// When this returns, a single server is the leader and has published its whole log. A server with peers has
+    /// published its snapshot and the entries it knows to be committed, and has set the [`Readiness`] accordingly.
     ///
     /// # Errors
     /// [`StartError`]; the disk is closed again.
@@ -149,7 +149,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
 
     let reached = reached.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let tail = log.tail(reached.last_log_id).await.map_err(StartError::Disk)?;
-    // The newest membership in the log is in force, committed or not.
+    // The newest membership in the log applies, whether or not it is committed.
     let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());
     let abstention = abstention(&*disk, &log, &membership, id, bootstrap).await;
     // An incomplete log may end at a time when the cluster had only its first server.
@@ -164,7 +164,8 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     store.reset_readiness(if alone { Readiness::Ready } else { readiness(&store, is_intact && !tail.has_writes) });
     raft.runtime_config().elect(is_intact);
     if !alone || voted_for_another(&log, id).await.map_err(StartError::Disk)? {
-        // A lease granted before the restart is forgotten, and its holder may still read under it: let it run out.
+        // A lease granted before the restart is lost, but its holder may still serve reads under it. Wait for it to
+        // expire.
         if log.has_vote() {
             tokio::time::sleep(timing.election_max).await;
         }
@@ -217,7 +218,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     Ok(Consensus { inner })
 }
 
-/// Forms the cluster or finds its membership, and elects a server that is `alone`.
+/// Forms the cluster or waits for the stored membership, and elects this server if it is `alone`.
 async fn take_part(
     raft: &Raft,
     is_new: bool,
@@ -232,14 +233,14 @@ async fn take_part(
     if alone { lead(raft).await } else { Ok(()) }
 }
 
-/// Returns the cause once the disk accepts no writes, after Raft has had time for what needs none.
+/// Waits until the disk accepts no writes and returns the cause, after giving Raft time for work that needs no writes.
 async fn until_blocked(meter: &Meter) -> String {
     let fault = meter.health.until_suspended().await;
     tokio::time::sleep(BLOCKED_GRACE).await;
     fault
 }
 
-/// Completes the election of an only voter when its disk accepts writes again.
+/// Completes a single voter's election once its disk accepts writes again.
 async fn lead_later(inner: Arc<Inner>) {
     let _no_membership_change = inner.changing.lock().await;
     while inner.runs().is_ok() {
@@ -271,7 +272,7 @@ fn readiness(store: &Store, is_applied: bool) -> Readiness {
     }
 }
 
-/// Raft's settings. Everything not named is openraft's default.
+/// Builds openraft's configuration. Settings not listed keep their defaults.
 fn settings(timing: Timing) -> Result<openraft::Config, StartError> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let settings = openraft::Config {
@@ -280,16 +281,17 @@ fn settings(timing: Timing) -> Result<openraft::Config, StartError> {
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
-        // A server that was cut off must not unseat a leader that works when it comes back.
+        // A server that rejoins after a partition must not depose a healthy leader.
         enable_pre_vote: Some(true),
         quorum_loss_probe_interval: Some(2 * millis(timing.election_max) + 100),
-        // Entries are replicated before they are flushed here. A leader that crashed and took its term up again without
-        // an election could write other entries under numbers that followers hold already: state machines diverge.
+        // Entries are replicated before they are flushed locally. A crashed leader that resumed its term without an
+        // election could write different entries at indexes that followers already have, and the state machines would
+        // diverge.
         enable_leader_restore: Some(false),
-        // A server whose node id is written in its configuration comes back under it when its disk was lost. It gets everything
-        // again; without this its leader would go on from where it was.
+        // A server with a configured node ID rejoins under that ID after losing its disk. It needs the whole log again;
+        // without this, the leader would continue from its previous position.
         allow_log_reversion: Some(true),
-        // Snapshots follow the log's size in bytes, see `compaction`.
+        // Snapshots are triggered by the log's size in bytes; see `compaction`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: 0,
         ..openraft::Config::default()
@@ -297,12 +299,12 @@ fn settings(timing: Timing) -> Result<openraft::Config, StartError> {
     settings.validate().map_err(|error| StartError::Settings(error.to_string()))
 }
 
-/// The restrictions with which a server starts.
+/// Determines the voting restrictions with which a server starts.
 async fn abstention(disk: &dyn Disk, log: &LogStore, membership: &Membership, id: u64, bootstrap: bool) -> Abstention {
     let mut standing = log.initial_standing;
     let is_torn = standing.integrity == Integrity::TornTail;
     if is_torn && membership.voter_ids().all(|voter| voter == id) {
-        // No other server can have the last record. Only if the stored membership was lost with it, one does.
+        // No other server can have the torn record, unless the stored membership was lost with it.
         let lost_membership = standing.has_other_voters == Some(true);
         standing.integrity = if lost_membership { Integrity::Damaged } else { Integrity::Intact };
         // The disk stores this before any later vote or entry.
@@ -312,7 +314,8 @@ async fn abstention(disk: &dyn Disk, log: &LogStore, membership: &Membership, id
     Abstention::new(standing, is_empty && !bootstrap)
 }
 
-/// Whether the last vote was another server's. Then this one may be the last of several, and one that was removed may not know.
+/// Whether the last vote was for another server. If so, this server may be the last of several, and a removed one may
+/// not know that it was removed.
 async fn voted_for_another(log: &LogStore, id: u64) -> io::Result<bool> {
     let vote = log.clone().read_vote().await?;
     Ok(vote.is_some_and(|vote| vote.leader_id.voted_for != id))
@@ -322,8 +325,8 @@ fn is_alone(membership: &Membership, id: u64) -> bool {
     membership.nodes().count() == 1 && is_quorum(membership, id)
 }
 
-/// Refuses the log of a data centre of one that is another server's, where this one was to be one itself: it could not
-/// lead. A server that joins others may well hold the first entries of a log that began with one of them.
+/// Rejects bootstrapping on the log of another single-server cluster, in which this server could never be the leader. A
+/// server that joins a cluster is exempt: its log may start with another server's first entries.
 fn check_owner(membership: &Membership, id: u64, server: &Server) -> Result<(), StartError> {
     let mut nodes = membership.nodes();
     match (nodes.next(), nodes.next()) {
@@ -341,8 +344,8 @@ fn not_initialized(error: ChangeError) -> StartError {
     }
 }
 
-/// Waits until the figures show the membership that was found: whoever asks next which cluster this is would otherwise
-/// hear that it is none, and tell others so.
+/// Waits until the metrics show the stored membership. Otherwise the next caller could find no cluster ID, and report
+/// that to other servers.
 async fn show_membership(raft: &Raft) -> Result<(), StartError> {
     let mut metrics = raft.server_metrics();
     while metrics.borrow_and_update().membership_config.membership().nodes().next().is_none() {
@@ -351,7 +354,7 @@ async fn show_membership(raft: &Raft) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Elects the only voter at once, waits until it has applied its whole log, and lets Raft's clock rest.
+/// Elects the single voter immediately, waits until it has applied its whole log, and stops Raft's ticker.
 async fn lead(raft: &Raft) -> Result<(), StartError> {
     raft.trigger().elect(false).await?;
     let mut hold = Hold::new(LEAD_TIMEOUT);
@@ -365,12 +368,12 @@ async fn lead(raft: &Raft) -> Result<(), StartError> {
             }
         }
     }
-    // Nobody else can be elected and nobody needs a heartbeat: an idle server sleeps.
+    // No other server can be elected or needs heartbeats, so an idle server can sleep.
     raft.runtime_config().tick(false);
     Ok(())
 }
 
-/// Runs the tasks that end with Raft, and then ends the read shortcut.
+/// Runs the background tasks until Raft stops, then disables the read fast path.
 async fn attend(
     inner: Weak<Inner>,
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
@@ -408,8 +411,8 @@ async fn request_snapshots(inner: &Weak<Inner>, meter: &Meter) {
     }
 }
 
-/// Counts the begin of leading and its end as hearing: nobody has heard a leader that was just elected, and one that no
-/// longer leads has heard others until then.
+/// Records gaining or losing leadership as contact: a newly elected leader has no acknowledgments yet, and a former
+/// leader was in contact with other servers until then.
 async fn note_lead(inner: Weak<Inner>, mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) {
     let mut led = false;
     while metrics.changed().await.is_ok() {
@@ -422,7 +425,7 @@ async fn note_lead(inner: Weak<Inner>, mut metrics: WatchReceiverOf<TypeConfig, 
     }
 }
 
-/// A leader that finds the servers half-way between two sets goes the other half, unless it is at it already.
+/// On the leader, completes a pending joint configuration, unless a membership change is already running.
 fn finish_change(inner: &Weak<Inner>, metrics: &WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) {
     let Some(inner) = inner.upgrade() else { return };
     let is_due = {
@@ -433,7 +436,7 @@ fn finish_change(inner: &Weak<Inner>, metrics: &WatchReceiverOf<TypeConfig, Raft
     if is_due && inner.changing.try_lock().is_ok() {
         tokio::spawn(async move {
             let _one_at_a_time = inner.changing.lock().await;
-            // Another leader does it if this one does not.
+            // If this fails, the next leader completes it.
             inner.finish_joint().await.ok();
         });
     }

@@ -11,7 +11,7 @@ use tracing::{Level, Span};
 
 use crate::types::{Entry, Payload, SharedProposal};
 
-/// The id of a proposal as the log shows it.
+/// A proposal ID, formatted for logs.
 pub(crate) struct TraceId(pub(crate) u128);
 
 impl TraceId {
@@ -27,7 +27,7 @@ impl fmt::Display for TraceId {
     }
 }
 
-/// A write begins here. The span around it, such as that of an HTTP request, learns its id.
+/// Logs the start of a write, and records its ID in the current span, such as that of an HTTP request.
 pub(crate) fn begin(proposal: &Proposal) {
     if tracing::enabled!(Level::TRACE) {
         Span::current().record("trace_id", tracing::field::display(TraceId(proposal.id)));
@@ -35,7 +35,7 @@ pub(crate) fn begin(proposal: &Proposal) {
     }
 }
 
-/// An entry is on its way to the disk of this server.
+/// Logs that an entry is being appended to this server's log.
 pub(crate) fn append(entry: &Entry) {
     if let Payload::Normal(SharedProposal(proposal)) = &entry.payload {
         tracing::trace!(trace_id = %TraceId(proposal.id), index = entry.log_id.index, "appending to the Raft log");

@@ -15,7 +15,7 @@ use crate::Server;
 use crate::runtime::Rt;
 
 openraft::declare_raft_types!(
-    /// Textbook Raft: one leader per term, node ids of 64 bits.
+    /// Standard Raft: one leader per term, and 64-bit node IDs.
     pub TypeConfig:
         D = SharedProposal,
         R = ApplyResponse,
@@ -35,7 +35,7 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, crate::disk::SnapshotData>;
 pub(crate) type SnapshotResponse = openraft::raft::SnapshotResponse<TypeConfig>;
 
-/// A proposal on its way through the log. Shared, because the log, its ring and the disk all hold it.
+/// A proposal in the log. Shared, because the log, its ring and the disk all hold it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedProposal(pub Arc<Proposal>);
 
@@ -45,25 +45,25 @@ impl fmt::Display for SharedProposal {
     }
 }
 
-/// What applying an entry answers; `None` for Raft's own entries.
+/// The result of applying an entry; `None` for Raft's own entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyResponse(pub Option<(u64, Reply)>);
 
-/// What the replicated membership says about a server.
+/// A server's record in the replicated membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerNode {
-    /// The node id (UUID in text form).
+    /// The node ID, as a UUID string.
     pub id: String,
     /// The node name.
     pub node: String,
-    /// Where its RPC port listens.
+    /// The RPC address.
     pub address: SocketAddr,
-    /// The cluster it is a member of: chosen at random by whoever formed it. Zero where it is not known.
+    /// The cluster ID, chosen at random when the cluster was formed. Zero if unknown.
     pub cluster: u128,
 }
 
 impl Default for ServerNode {
-    /// A server nobody knows anything about.
+    /// A placeholder with empty fields.
     fn default() -> Self {
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
         ServerNode { id: String::new(), node: String::new(), address, cluster: 0 }
@@ -83,17 +83,17 @@ impl ServerNode {
     }
 }
 
-/// The Raft id of a node: the 64-bit FNV-1a hash of its id in lower case.
+/// The Raft ID of a node: the 64-bit FNV-1a hash of its lowercase node ID.
 ///
-/// Stable for ever, since it is stored in votes and memberships. Two of five
-/// random UUIDs collide with a probability below 1e-18.
+/// This must never change, because it is stored in votes and memberships. Two of five random UUIDs collide with a
+/// probability below 1e-18.
 pub(crate) fn raft_id(node_id: &str) -> u64 {
     node_id.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte.to_ascii_lowercase())).wrapping_mul(0x0100_0000_01b3)
     })
 }
 
-/// The cluster that `membership` is of; zero while there is none.
+/// The cluster ID in `membership`; zero if there is none.
 pub(crate) fn cluster_of(membership: &Membership) -> u128 {
     membership.nodes().next().map_or(0, |(_, node)| node.cluster)
 }
@@ -104,15 +104,15 @@ pub(crate) fn is_quorum(membership: &Membership, id: u64) -> bool {
     !sets.is_empty() && sets.iter().all(|voters| voters.len() == 1 && voters.contains(&id))
 }
 
-/// Whether a server counts towards the quorum.
+/// Whether a server counts toward the quorum.
 ///
-/// While votes change there are two sets of voters, and both must agree (joint consensus, Raft section 6): a vote that
-/// only one of them counts cannot be relied on yet, or not any more.
+/// During a membership change there are two sets of voters, and both must agree (joint consensus, Raft section 6). A
+/// server in only one of them is not yet, or no longer, a reliable voter.
 pub(crate) fn is_voter(membership: &Membership, id: u64) -> bool {
     membership.get_joint_config().iter().all(|voters| voters.contains(&id))
 }
 
-/// The log id at `index`, proposed in `term`.
+/// The log ID at `index`, proposed in `term`.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
 }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vote_that_is_on_its_way_counts_once_both_sets_have_it() {
+    fn a_joint_config_voter_must_be_in_both_sets() {
         let members: BTreeMap<u64, ServerNode> = (1..=3).map(|id| (id, ServerNode::default())).collect();
         let voters = |sets: &[&[u64]]| {
             let sets = sets.iter().map(|set| set.iter().copied().collect()).collect();

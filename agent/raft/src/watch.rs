@@ -14,7 +14,7 @@ use std::task::{Context, Poll, Waker};
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync};
 
-/// The channel family.
+/// The watch channel implementation for openraft.
 #[derive(Debug)]
 pub struct FifoWatch;
 
@@ -40,7 +40,7 @@ impl<T> Shared<T> {
         self.value.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the value, then wakes the queue in order if `modify` says that it did.
+    /// Modifies the value, and wakes the waiters in order if `modify` returns true.
     fn modify(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let changed = modify(&mut self.value.write().unwrap_or_else(PoisonError::into_inner));
         if changed {
@@ -57,13 +57,13 @@ impl<T> Shared<T> {
 /// The sending half; clones share the channel.
 pub struct FifoSender<T>(Arc<Shared<T>>);
 
-/// The receiving half; a clone has seen what the original has.
+/// The receiving half. A clone inherits the last seen version.
 pub struct FifoReceiver<T> {
     shared: Arc<Shared<T>>,
     seen: u64,
 }
 
-/// A borrowed value. Holds off senders: keep it short.
+/// A borrowed value. It blocks senders, so hold it only briefly.
 pub struct FifoRef<'a, T>(RwLockReadGuard<'a, T>);
 
 impl<T> Deref for FifoRef<'_, T> {
@@ -164,7 +164,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatch, T> for FifoReceive
     }
 }
 
-/// Waits in the queue; leaves it when dropped.
+/// A future that waits in the queue, and removes itself when dropped.
 struct Changed<'a, T> {
     receiver: &'a mut FifoReceiver<T>,
     ticket: Option<u64>,
@@ -176,7 +176,7 @@ impl<T> Future for Changed<'_, T> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let mut waiters = this.receiver.shared.waiters();
-        // A value nobody has seen yet wins over a closed channel.
+        // An unseen value takes precedence over a closed channel.
         if waiters.version != this.receiver.seen {
             this.receiver.seen = waiters.version;
             return Poll::Ready(Ok(()));
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waiters_wake_in_the_order_they_came() {
+    async fn waiters_wake_in_fifo_order() {
         let (sender, receiver) = FifoWatch::channel(0);
         let order = Arc::new(Mutex::new(Vec::new()));
         let tasks: Vec<_> = (0..20)

@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 use crate::members::Change;
 use crate::types::{LogId, SnapshotMeta, SnapshotResponse, TypeConfig, Vote};
 
-/// The version byte in front of every message. Raft's own messages have openraft's layout, so an upgrade of it that
-/// changes one of them counts it up.
+/// The version byte that prefixes every message. Raft's own messages use openraft's layout, so increment this when an
+/// openraft upgrade changes one of them.
 pub const WIRE_VERSION: u8 = 1;
 
-/// The largest message between servers, in bytes. The largest one sent is an entry of the largest size that HTTP takes.
+/// The maximum size of a message between servers, in bytes. The largest actual message is an entry of the maximum size
+/// that the HTTP API accepts.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The largest snapshot that is accepted, in bytes.
@@ -26,62 +27,62 @@ pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 pub enum Rpc {
     /// Append entries.
     Append,
-    /// The leader is alive: an append without entries, small and urgent.
+    /// An append without entries, which shows that the leader is alive. Small and urgent.
     Heartbeat,
-    /// Vote for the sender.
+    /// Requests a vote for the sender.
     Vote,
-    /// Say whether you would.
+    /// Asks whether the recipient would vote for the sender.
     PreVote,
-    /// Take this piece of a snapshot.
+    /// Delivers a snapshot chunk.
     Snapshot,
-    /// Take over as leader.
+    /// Asks the recipient to become the leader.
     TransferLeader,
-    /// Propose this: you lead.
+    /// Forwards a proposal to the leader.
     Forward,
-    /// Up to where must a read that begins now see the log? You lead.
+    /// Asks the leader for the read index.
     ReadIndex,
-    /// Change who the servers are: you lead.
+    /// Asks the leader to change the membership.
     Change,
 }
 
 impl Rpc {
-    /// Whether it is small and late means lost: such messages must not queue behind entries and snapshots.
+    /// Whether the message is small and useless if late. Such messages must not queue behind entries and snapshots.
     pub fn is_urgent(self) -> bool {
         matches!(self, Rpc::Heartbeat | Rpc::Vote | Rpc::PreVote | Rpc::TransferLeader | Rpc::ReadIndex)
     }
 }
 
-/// Why a message was not acted upon. Nothing has happened.
+/// The reason that a message was rejected. The message had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RpcRejection {
-    /// It is of a version that this build does not speak.
+    /// This build does not support the message's version.
     #[error("the Raft message has version {0}, but this server uses version {WIRE_VERSION}: upgrade the older server")]
     Version(u8),
-    /// It comes from a server of another cluster.
+    /// The sender belongs to another cluster.
     #[error("the Raft message came from a server of another cluster: restart that server with an empty -data-dir")]
     OtherCluster,
-    /// It is for a server that used to have our address, or will.
+    /// The message is for another server that had, or will have, this address.
     #[error("rejected a Raft message addressed to a server with a different node ID")]
     OtherServer,
-    /// It makes no sense.
+    /// The message is malformed.
     #[error("could not decode the Raft message: {0}")]
     Damaged(String),
-    /// Raft has stopped here.
+    /// Raft has stopped on this server.
     #[error("raft has stopped: {0}")]
     Stopped(String),
-    /// It asks for a vote, and this server may have lost log entries.
+    /// The message requests a vote, but this server may have lost log entries.
     #[error("this server may have lost log entries, so it does not vote until it has caught up with the leader")]
     Abstains,
 }
 
-/// In front of every message, behind the version.
+/// The header of every message, after the version byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Envelope {
-    /// The sender's cluster; zero while it has none.
+    /// The sender's cluster ID; zero while it has none.
     pub(crate) cluster: u128,
-    /// Who sends it.
+    /// The sender's Raft ID.
     pub(crate) from: u64,
-    /// Who it is for.
+    /// The recipient's Raft ID.
     pub(crate) to: u64,
 }
 
@@ -100,7 +101,7 @@ pub(crate) fn open(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejection> {
     }
 }
 
-/// Reads a message or an answer.
+/// Decodes a message or a response.
 pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection> {
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
@@ -109,10 +110,10 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection>
     }
 }
 
-/// Reads a message as [`crate::Consensus::handle`] would, and does nothing with it: the fuzzer's way in.
+/// Decodes a message as [`crate::Consensus::handle`] would, and discards it. This is the entry point for fuzzing.
 ///
 /// # Errors
-/// [`RpcRejection`]: it cannot be read.
+/// [`RpcRejection`]: the message cannot be decoded.
 pub fn inspect(rpc: Rpc, message: &[u8]) -> Result<(), RpcRejection> {
     let (_, body) = open(message)?;
     match rpc {
@@ -134,7 +135,7 @@ fn damaged(why: postcard::Error) -> RpcRejection {
     RpcRejection::Damaged(why.to_string())
 }
 
-/// The answer to [`Rpc::Forward`].
+/// The response to [`Rpc::Forward`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ForwardResponse {
     Applied {
@@ -148,15 +149,15 @@ pub(crate) enum ForwardResponse {
     Rejected(String),
 }
 
-/// The answer to [`Rpc::ReadIndex`].
+/// The response to [`Rpc::ReadIndex`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ReadFrom {
-    /// A read that sees this entry is as fresh as was asked for.
+    /// A read that observes this entry is as fresh as requested.
     Entry(LogId),
     NotLeader,
 }
 
-/// A piece of a snapshot.
+/// A chunk of a snapshot.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Chunk {
     pub(crate) vote: Vote,
@@ -166,12 +167,12 @@ pub(crate) struct Chunk {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// The answer to [`Rpc::Snapshot`].
+/// The response to [`Rpc::Snapshot`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ChunkResponse {
-    /// Go on from here.
+    /// The sender should continue from this offset.
     From(u64),
-    /// It is whole, and Raft has looked at it.
+    /// The snapshot is complete, and Raft has processed it.
     Whole(SnapshotResponse),
 }
 
@@ -182,7 +183,7 @@ mod tests {
     const ENVELOPE: Envelope = Envelope { cluster: 7, from: 1, to: 300 };
 
     #[test]
-    fn a_message_is_read_as_it_was_written() {
+    fn messages_round_trip() {
         let sealed = seal(ENVELOPE, &Some(9u64));
 
         let (envelope, rest) = open(&sealed).unwrap();
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn truncated_padded_or_newer_messages_are_rejected() {
         let whole = seal(ENVELOPE, &Some(9u64));
         for cut in 0..whole.len() {
             let read = open(&whole[..cut]).and_then(|(_, rest)| read::<Option<u64>>(rest));

@@ -17,26 +17,26 @@ use crate::trace::{self, TraceId};
 use crate::types::{ApplyResponse, SharedProposal};
 use crate::wire::{ForwardResponse, Rpc};
 
-/// How long a proposal may be under way before its outcome is called unknown, where there is a leader and a quorum that
-/// hears it, but whose disks take no more entries. Without them it is given up earlier: see [`Inner::lost`].
+/// The timeout after which a proposal's outcome is reported as unknown, when the leader has a quorum but the disks
+/// accept no more entries. Without a leader or quorum, it fails earlier: see [`Inner::lost`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What came of one try to propose.
+/// The result of one attempt to propose.
 pub(crate) enum Outcome {
     Applied(u64, Reply),
-    /// Refused before the log: trying again cannot write it twice.
+    /// Rejected before reaching the log, so a retry cannot write it twice.
     NotProposed,
 }
 
 impl Consensus {
-    /// Proposes `command` and waits until it is durable on a quorum and applied: by this server if it leads, else by
-    /// the leader, to which it is forwarded once.
+    /// Proposes `command` and waits until it is durable on a quorum and applied on the leader. A follower forwards it
+    /// to the leader once.
     ///
-    /// At the leader the topics it touched have been published; the answer's `changes` are empty. It is tried again
-    /// only where it is certain that it was not proposed, so nothing is ever applied twice.
+    /// The topics that it touched have been published on the leader; the result's `changes` are empty. It is retried
+    /// only if it was certainly not proposed, so nothing is applied twice.
     ///
     /// # Errors
-    /// [`WriteError`]; only `NoLeader` and `Rejected` promise that nothing was written.
+    /// [`WriteError`]; only `NoLeader` and `Rejected` guarantee that nothing was written.
     pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
         let (id, now_ms) = (self.inner.stamp)();
         let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
@@ -53,7 +53,7 @@ impl Consensus {
 }
 
 impl Inner {
-    /// Tries once to get a proposal into the log, here or at the leader.
+    /// Makes one attempt to propose, locally or through the leader.
     async fn propose(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
         if self.alone.load(Ordering::Acquire) {
             let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(Outcome::NotProposed) };
@@ -99,10 +99,10 @@ impl Inner {
         }
     }
 
-    /// Returns when another server has led for as long as an election may take.
+    /// Waits until another server has been the leader for one maximum election timeout.
     ///
-    /// A leader that stands still or is cut off never answers, and its connection does not break. One that has handed
-    /// over the lead still answers what it was asked before, so it is given that time.
+    /// A frozen or partitioned leader never responds, and its connection stays open. A leader that transferred
+    /// leadership still responds to earlier requests, so it gets this grace period.
     async fn superseded(&self, leader: u64) {
         let mut metrics = self.raft.server_metrics();
         while self.current_leader(&metrics.borrow_and_update()).is_none_or(|now| now == leader) {
@@ -113,8 +113,8 @@ impl Inner {
         tokio::time::sleep(self.timing.election_max).await;
     }
 
-    /// Returns when there has been nobody to lead this server, or no quorum for it to lead, for as long as a request waits
-    /// for a leader, and for [`Inner::silence_max`] at least.
+    /// Waits until this server has been without a leader, or as leader without a quorum, for the hold time or
+    /// [`Inner::silence_max`], whichever is longer.
     async fn lost(&self) {
         let patience = self.hold_time.max(self.silence_max());
         let mut left = patience;
@@ -124,7 +124,7 @@ impl Inner {
         }
     }
 
-    /// Tries once to get a proposal into the log of this server, and gives up once it has lost its quorum.
+    /// Makes one attempt to propose as the leader, and gives up if the quorum is lost.
     pub(crate) async fn propose_to_quorum(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
         if !matches!(self.leader(), Leader::Local) {
             return Ok(Outcome::NotProposed);
@@ -137,7 +137,7 @@ impl Inner {
         }
     }
 
-    /// Tries once to get a proposal into the log of this server.
+    /// Makes one attempt to append a proposal to this server's log.
     async fn propose_here(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
         let Some(_under_way) = self.proposals.begin() else { return Ok(Outcome::NotProposed) };
         match self.raft.client_write(proposed.clone()).await {

@@ -12,7 +12,7 @@ use super::dependency::{Dependency, Instances};
 use super::language::{Key, Record, Shape, Value};
 use super::notation::json::value_of;
 
-/// A key with its value, as `ls` and `tree` give it.
+/// A key and its value, as returned by `ls` and `tree`.
 pub static PAIR: Shape = Shape {
     name: "*dependency.KeyPair",
     fields: &["Path", "Key", "Value", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Session"],
@@ -139,16 +139,16 @@ static PEERING_STREAM: Shape = Shape {
 
 static PEERING_REMOTE: Shape = Shape { name: "dependency.PeeringRemoteInfo", fields: &["Partition", "Datacenter"] };
 
-/// A question to the HTTP API.
+/// A request to the HTTP API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiQuery {
     /// The path, escaped.
     pub path: String,
-    /// The parameters of the query.
+    /// The query parameters.
     pub query: Vec<(String, String)>,
 }
 
-/// What is asked for a dependency; nothing for a file or Vault. `node` is the name of the agent's node.
+/// Returns the request for a dependency, or `None` for a file or Vault. `node` is the agent's node name.
 #[must_use]
 pub fn question(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
     let mut query = Vec::new();
@@ -198,10 +198,10 @@ pub fn question(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
     Some(ApiQuery { path, query })
 }
 
-/// The value of an answer. A key that is not there is [`Value::Nil`].
+/// Converts a response to a template value. A missing key is [`Value::Nil`].
 ///
 /// # Errors
-/// The agent refused, or answered something else.
+/// The agent returned an error status or an invalid body.
 pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, String> {
     match (status, dependency) {
         (200, _) => {}
@@ -264,7 +264,7 @@ fn value_bytes(pair: &Json) -> Result<Value, String> {
     Ok(Value::from(go::base64::decode(encoded.as_bytes())?))
 }
 
-/// A key below a prefix is named by what follows that.
+/// Converts a KV pair. Its `Key` field is relative to `prefix`.
 fn pair_of(pair: &Json, prefix: &str) -> Result<Value, String> {
     let path = pair["Key"].as_str().unwrap_or_default();
     let key = path.strip_prefix(prefix).unwrap_or(path).trim_start_matches('/');
@@ -326,7 +326,7 @@ fn status_of(checks: &Json) -> &'static str {
     worst_status(checks.map(|check| (text(&check["CheckID"]), text(&check["Status"]))))
 }
 
-/// The worst status of several checks, given by their names and statuses. Maintenance is known by the names.
+/// Returns the worst status of several checks, given as IDs and statuses. Maintenance mode is detected by check ID.
 pub fn worst_status(checks: impl Iterator<Item = (String, String)>) -> &'static str {
     let mut worst = "passing";
     for (id, status) in checks {
@@ -364,7 +364,7 @@ fn definition(definition: &Json) -> Value {
     Value::record(&DEFINITION, fields.collect())
 }
 
-/// An authority for the certificates of services.
+/// Converts a service mesh CA root.
 fn root(root: &Json) -> Value {
     let fields = ROOT.fields.iter().map(|name| match *name {
         "RootCertPEM" => text(&root["RootCert"]),
@@ -375,7 +375,7 @@ fn root(root: &Json) -> Value {
     Value::record(&ROOT, fields.collect())
 }
 
-/// The certificate of a service.
+/// Converts a leaf certificate.
 fn leaf(leaf: &Json) -> Value {
     let fields = LEAF.fields.iter().map(|name| match *name {
         "ValidAfter" | "ValidBefore" => Value::Time(go::parse_time(leaf[*name].as_str().unwrap_or_default())),
@@ -436,7 +436,7 @@ fn int(json: &Json) -> Value {
     Value::Int(json.as_i64().unwrap_or(0))
 }
 
-/// Tags in the order of the alphabet.
+/// Converts tags to a sorted list.
 fn sorted(tags: &Json) -> Value {
     let mut tags: Vec<&str> = tags.as_array().into_iter().flatten().filter_map(Json::as_str).collect();
     tags.sort();
@@ -456,7 +456,7 @@ fn addresses(json: &Json) -> Value {
     Value::map_of(entries, Value::record(&ADDRESS, vec![Value::from(""), Value::Int(0)]))
 }
 
-/// A field of a struct as text; empty when it has none.
+/// Returns a string field of a struct; empty if there is no such field.
 #[must_use]
 pub fn field_text(value: &Value, name: &str) -> String {
     let field = |record: &Record| match record.get(name) {

@@ -9,59 +9,59 @@ use agent_compat::go;
 use super::language::Refusal;
 use super::vault::VaultQuery;
 
-/// Something that a template reads.
+/// A data source that a template reads.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dependency {
     /// The value of a key.
     Key {
         /// The key.
         path: String,
-        /// The data centre; empty for the agent's own, here and below.
+        /// The datacenter; empty for the agent's own, as in all variants.
         datacenter: String,
     },
     /// All keys with a prefix.
     Keys {
         /// The prefix.
         prefix: String,
-        /// The data centre.
+        /// The datacenter.
         datacenter: String,
     },
     /// The instances of a service.
     Service(Box<Instances>),
     /// The names and tags of all services.
     Services {
-        /// The data centre.
+        /// The datacenter.
         datacenter: String,
     },
     /// All nodes.
     Nodes {
-        /// The data centre.
+        /// The datacenter.
         datacenter: String,
-        /// The node that the nearest are to be listed first for; empty for an order by name.
+        /// The node by whose distance the results are sorted; empty to sort by name.
         near: String,
     },
     /// A node and its services.
     Node {
-        /// Its name; empty for that of the agent.
+        /// The node name; empty for the agent's node.
         name: String,
-        /// The data centre.
+        /// The datacenter.
         datacenter: String,
     },
-    /// The names of all data centres.
+    /// The names of all datacenters.
     Datacenters {
-        /// Leaves out those that do not answer.
+        /// Whether to omit unreachable datacenters.
         only_reachable: bool,
     },
-    /// What is in a file.
+    /// The contents of a file.
     File {
-        /// Its path.
+        /// The file path.
         path: String,
-        /// The folder that it has to be in; empty for any.
+        /// The directory that must contain the file; empty for any.
         sandbox: String,
     },
-    /// The roots of the service mesh.
+    /// The CA roots of the service mesh.
     Roots,
-    /// The certificate of a service in the mesh.
+    /// The leaf certificate of a mesh service.
     Leaf {
         /// The service.
         service: String,
@@ -77,42 +77,42 @@ pub enum Dependency {
 pub struct Instances {
     /// The service.
     pub name: String,
-    /// A tag that they have; empty for any.
+    /// The required tag; empty for any.
     pub tag: String,
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
     /// The peer that exports the service; empty for this cluster.
     pub peer: String,
     /// As in [`Dependency::Nodes`].
     pub near: String,
-    /// The statuses that they may have, sorted.
+    /// The accepted statuses, sorted.
     pub statuses: Vec<String>,
-    /// Those that the service is reached by within the mesh.
+    /// Whether to select the service's mesh endpoints.
     pub is_mesh: bool,
 }
 
 impl Instances {
-    /// Whether the healthy ones alone are wanted, which the server can tell by itself.
+    /// Whether only passing instances are selected, which the server can filter itself.
     #[must_use]
     pub fn are_passing(&self) -> bool {
         self.statuses == ["passing"]
     }
 }
 
-/// What instances may be asked for by.
+/// The valid status filters.
 const STATUSES: [&str; 5] = ["any", "critical", "maintenance", "passing", "warning"];
 
 impl Dependency {
-    /// Reads `path@datacenter`.
+    /// Parses `path@datacenter`.
     ///
     /// # Errors
-    /// In the words of consul-template, here and below.
+    /// The syntax is invalid. The messages match consul-template's.
     pub fn key(written: &str) -> Result<Dependency, Refusal> {
         let parts = Parts::read("kv.get", written, "", is_key)?;
         Ok(Dependency::Key { path: parts.name, datacenter: parts.datacenter })
     }
 
-    /// Reads `prefix@datacenter`.
+    /// Parses `prefix@datacenter`.
     ///
     /// # Errors
     /// As [`Dependency::key`].
@@ -121,10 +121,10 @@ impl Dependency {
         Ok(Dependency::Keys { prefix: parts.name, datacenter: parts.datacenter })
     }
 
-    /// Reads `tag.name@datacenter~near|status,status`.
+    /// Parses `tag.name@datacenter~near|status,status`.
     ///
     /// # Errors
-    /// As [`Dependency::key`]; a status that there is not.
+    /// As [`Dependency::key`], or a status is unknown.
     pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, Refusal> {
         let what = "health.service";
         let parts = Parts::read(what, written, "~|?", |letter| is_word(letter) || matches!(letter, '.' | '=' | ':'))?;
@@ -153,7 +153,7 @@ impl Dependency {
         })))
     }
 
-    /// Reads `@datacenter`.
+    /// Parses `@datacenter`.
     ///
     /// # Errors
     /// As [`Dependency::key`].
@@ -162,7 +162,7 @@ impl Dependency {
         Ok(Dependency::Services { datacenter: parts.datacenter })
     }
 
-    /// Reads `@datacenter~near`.
+    /// Parses `@datacenter~near`.
     ///
     /// # Errors
     /// As [`Dependency::key`].
@@ -171,7 +171,7 @@ impl Dependency {
         Ok(Dependency::Nodes { datacenter: parts.datacenter, near: parts.near })
     }
 
-    /// Reads `?partition=default`.
+    /// Parses `?partition=default`.
     ///
     /// # Errors
     /// As [`Dependency::key`].
@@ -180,7 +180,7 @@ impl Dependency {
         if parts.datacenter.is_empty() { Ok(Dependency::Peerings) } else { Err(invalid("list.peerings", written)) }
     }
 
-    /// Reads `name@datacenter`.
+    /// Parses `name@datacenter`.
     ///
     /// # Errors
     /// As [`Dependency::key`].
@@ -223,7 +223,7 @@ impl fmt::Display for Dependency {
     }
 }
 
-/// What a text in consul-template's notation says: `name?query@datacenter~near|filter`.
+/// The parts of a string in consul-template's notation: `name?query@datacenter~near|filter`.
 #[derive(Debug, Default)]
 struct Parts {
     name: String,
@@ -234,7 +234,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// `signs` are those of `~` and `|` that have a meaning here, and `?` if the query may name a peer.
+    /// `signs` lists which of `~` and `|` are separators here, and includes `?` if the query may name a peer.
     fn read(what: &str, written: &str, signs: &str, may_be_in_name: fn(char) -> bool) -> Result<Parts, Refusal> {
         let mut parts = Parts::default();
         let mut rest = written;
@@ -269,7 +269,8 @@ impl Parts {
     }
 }
 
-/// There is one namespace and one partition: another one must not be read in their place. Returns the peer.
+/// Parses the query and returns the peer. Rejects any namespace or partition but the default, rather than silently
+/// reading the default.
 fn tenancy(what: &str, query: &str, accepts_peer: bool) -> Result<String, Refusal> {
     let mut peer = String::new();
     for (name, value) in go::parse_query(query).unwrap_or_default() {
@@ -317,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_notation_is_read_and_written() {
+    fn dependency_syntax_parses_and_formats() {
         for (given, expected) in [
             (Dependency::key("a/b"), "kv.get(a/b)"),
             (Dependency::key("/a b/c@dc-2?"), "kv.get: invalid format: \"/a b/c@dc-2?\""),

@@ -12,53 +12,53 @@ use super::dependency::Dependency;
 use super::functions::{DependencyValues, ForEach, Host, Options, Rendering, render};
 use super::language::{Template, TemplateError, Value};
 
-/// How long changes are collected before a template is rendered again.
+/// The debounce settings for rerendering a template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// How long nothing may have changed.
+    /// The required period without changes.
     pub min: Duration,
-    /// How long it is put off at most, if changes don't stop.
+    /// The maximum delay if changes keep arriving.
     pub max: Duration,
 }
 
-/// A template and how it is run.
+/// A template and its settings.
 #[derive(Debug)]
 pub struct Source {
     /// The template.
     pub template: Template,
-    /// Of what it makes a file each; `None` for one file.
+    /// The elements for which to render one file each; `None` for a single file.
     pub for_each: Option<ForEach>,
-    /// What its functions may do.
+    /// The options for the template's functions.
     pub options: Options,
-    /// How long changes are collected; `None` for not at all.
+    /// The debounce settings; `None` to render immediately.
     pub wait: Option<Wait>,
 }
 
 /// The actions that are due. Templates are identified by their position in the renderer's list.
 #[derive(Debug, Default)]
 pub struct Step {
-    /// What templates have printed, to be written.
+    /// The rendered outputs, to be written.
     pub rendered: Vec<(usize, Rendering)>,
-    /// Templates that went wrong.
+    /// The templates that failed.
     pub failed: Vec<(usize, TemplateError)>,
-    /// Templates that have run and miss something, with what that is.
+    /// The templates that ran but lack dependencies, with those dependencies.
     pub waiting: Vec<(usize, Vec<Dependency>)>,
-    /// What is read from now on: it is to be asked for, and every change of it told.
+    /// New dependencies, which the caller must fetch and watch for changes.
     pub watch: Vec<Arc<Dependency>>,
-    /// What no template reads any more.
+    /// Dependencies that no template reads anymore.
     pub forget: Vec<Arc<Dependency>>,
 }
 
 struct Entry {
     source: Source,
     used: BTreeSet<Arc<Dependency>>,
-    /// Whether something that it reads has changed since it was run.
+    /// Whether a dependency has changed since the last run.
     is_outdated: bool,
-    /// Whether it has ever had all that it reads.
+    /// Whether the template has ever rendered completely.
     was_rendered: bool,
-    /// Whether it was not allowed to run at the last step.
+    /// Whether the template was deferred at the last step.
     is_put_off: bool,
-    /// When the changes that are being collected count, and until when that can be put off.
+    /// When the debounced render is due, and the latest time to which it can be postponed.
     due: Option<(Instant, Instant)>,
 }
 
@@ -66,12 +66,13 @@ struct Entry {
 pub struct Renderer {
     entries: Vec<Entry>,
     facts: DependencyValues,
-    /// The templates that read something. There may be thousands of such things: each is kept once, and named by reference.
+    /// The templates that read each dependency. There may be thousands of dependencies, so each is stored once and
+    /// shared.
     readers: BTreeMap<Arc<Dependency>, Vec<usize>>,
 }
 
 impl Renderer {
-    /// Templates that have not been run.
+    /// Creates a renderer. No template runs until the first step.
     #[must_use]
     pub fn new(sources: Vec<Source>) -> Renderer {
         let entry = |source| Entry {
@@ -89,7 +90,7 @@ impl Renderer {
         }
     }
 
-    /// Takes in what has been learned. What no template reads is forgotten at once.
+    /// Records a dependency's value. The value is ignored if no template reads the dependency.
     pub fn learn(&mut self, dependency: &Dependency, value: Value) {
         let Some((dependency, readers)) = self.readers.get_key_value(dependency) else { return };
         if self.facts.get(dependency) == Some(&value) {
@@ -113,19 +114,19 @@ impl Renderer {
         self.entries.iter().all(|entry| entry.was_rendered)
     }
 
-    /// When [`Renderer::step`] has something to do, even if nothing is learned.
+    /// The next time that [`Renderer::step`] is due even without new values.
     #[must_use]
     pub fn next_step(&self) -> Option<Instant> {
         self.entries.iter().filter_map(|entry| entry.due).map(|(at, _)| at).min()
     }
 
-    /// Runs what has to be run.
+    /// Runs the templates that are outdated or due.
     pub fn step(&mut self, now: Instant, host: &dyn Host) -> Step {
         self.step_guarded(now, host, |_| Some(()))
     }
 
-    /// As [`Renderer::step`]. Each template runs while the value that `begin` returns for it is alive, and is put off
-    /// until a later step if there is none.
+    /// As [`Renderer::step`]. Each template runs while the guard that `begin` returns for it is alive. Without a guard,
+    /// the template is deferred to a later step.
     pub fn step_guarded<G>(
         &mut self,
         now: Instant,
@@ -133,9 +134,10 @@ impl Renderer {
         mut begin: impl FnMut(usize) -> Option<G>,
     ) -> Step {
         let mut step = Step::default();
-        // What templates began or ceased to read: another one may have done the opposite since.
+        // Dependencies that a template started or stopped reading. Another template may do the opposite in the same
+        // step.
         let mut touched: BTreeMap<Arc<Dependency>, bool> = BTreeMap::new();
-        // The first files are written as soon as they can be.
+        // The first render is not debounced.
         let collects = self.entries.iter().all(|entry| entry.was_rendered || entry.is_put_off);
         for place in 0..self.entries.len() {
             let entry = &mut self.entries[place];
@@ -184,7 +186,8 @@ impl Renderer {
         step
     }
 
-    /// Notes what a template reads now. `touched` learns of each difference, and whether somebody read it before the step.
+    /// Updates a template's dependencies. Records each changed one in `touched`, with whether it had a reader before
+    /// the step.
     fn set_used(&mut self, place: usize, used: BTreeSet<Dependency>, touched: &mut BTreeMap<Arc<Dependency>, bool>) {
         let known = |new: Dependency| match self.readers.get_key_value(&new) {
             Some((known, _)) => Arc::clone(known),
@@ -232,7 +235,7 @@ mod tests {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
-    /// What a step renders, watches and forgets, in short.
+    /// Runs a step and summarizes its rendered outputs and its added and removed dependencies.
     fn step(renderer: &mut Renderer, now: Instant) -> (Vec<String>, String, String) {
         let step = renderer.step(now, &Machine);
         assert!(step.failed.is_empty(), "{:?}", step.failed);
@@ -243,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_is_put_off_does_not_disable_the_wait_of_others() {
+    fn a_deferred_template_does_not_disable_debouncing_of_others() {
         let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(8) };
         let mut renderer = renderer(&["disabled", r#"{{ key "a" }}"#], Some(wait));
         let mut rendered = |value: &str| {
@@ -258,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_runs_those_that_read_it() {
+    fn a_change_reruns_only_the_templates_that_depend_on_it() {
         let mut renderer = renderer(&["{{ key (key \"a\") }}", "{{ keyOrDefault \"b\" \"-\" }}", "fixed"], None);
         let nothing = (Vec::new(), String::new(), String::new());
         assert_eq!(
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_collected_once_all_have_been_rendered() {
+    fn changes_are_debounced_after_the_first_render() {
         let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
         let mut renderer = renderer(&["{{ key \"a\" }}"], Some(wait));
         step(&mut renderer, at(0));
@@ -305,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_goes_wrong_runs_again_when_its_data_changes() {
+    fn a_failed_template_reruns_when_its_data_changes() {
         let mut renderer = renderer(&["{{ key \"a\" | parseInt }}", "{{ key \"a\" }}"], None);
         step(&mut renderer, at(0));
         renderer.learn(&key("a"), Value::from("x"));

@@ -1,4 +1,4 @@
-//! Reads the cases in `tests/cases/template`, and runs those of consul-template's functions.
+//! Loads the cases in `tests/cases/template`, and runs those for consul-template's functions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,13 +7,13 @@ use agent_compat::go::encode_query;
 
 use super::*;
 
-/// A template, and what it prints or why it does not.
+/// A template and its expected output or error.
 pub struct Case {
     pub template: String,
     pub expected: Result<String, String>,
 }
 
-/// The cases of a file: blocks of lines that begin with `<` (template), `>` (what is printed) or `!` (the error).
+/// Parses a case file: blocks of lines that start with `<` (template), `>` (output) or `!` (error).
 pub fn cases(text: &str) -> Vec<Case> {
     let mut cases = Vec::new();
     for block in text.split("\n\n") {
@@ -40,7 +40,7 @@ const CONFD: &str = include_str!("../../../tests/cases/template/confd.txt");
 const SPRIG: &str = include_str!("../../../tests/cases/template/sprig.txt");
 const ANSWERS: &str = include_str!("../../../tests/cases/template/answers.json");
 
-/// The answers of a real Consul, by path and query.
+/// Recorded responses from a real Consul, by path and query.
 struct Answers(BTreeMap<String, (u16, serde_json::Value)>);
 
 impl Answers {
@@ -113,7 +113,7 @@ impl Host for Machine {
     }
 }
 
-/// Runs a template until it misses nothing.
+/// Renders a template repeatedly until no dependency is missing.
 fn rendered(source: &str, answers: &Answers) -> Result<String, String> {
     let template = Template::parse("", source, &Delimiters::default(), &Dialect::ConsulTemplate)
         .map_err(|error| error.to_string())?;
@@ -133,7 +133,7 @@ fn rendered(source: &str, answers: &Answers) -> Result<String, String> {
 }
 
 #[test]
-fn functions_give_what_they_give_in_consul_template() {
+fn function_results_match_consul_template() {
     let answers = Answers::read();
     let mut wrong = Vec::new();
     for case in [FUNCTIONS, NEWER, SPRIG].into_iter().flat_map(cases) {
@@ -146,7 +146,7 @@ fn functions_give_what_they_give_in_consul_template() {
 }
 
 #[test]
-fn a_missing_key_is_waited_for_and_mistakes_too_while_data_is_on_its_way() {
+fn errors_are_deferred_while_a_dependency_is_missing() {
     let template = Template::parse(
         "",
         "{{ index (key \"a\" | split \",\") 1 }}",
@@ -182,7 +182,7 @@ fn functions_can_be_denied() {
 }
 
 #[test]
-fn functions_give_what_they_give_in_confd() {
+fn function_results_match_confd() {
     let keys = [
         ("/nginx/domain", "example.com"),
         ("/nginx/workers", "2"),
@@ -212,7 +212,7 @@ fn functions_give_what_they_give_in_confd() {
 }
 
 #[test]
-fn a_value_that_nests_without_end_is_refused() {
+fn an_excessively_nested_value_is_rejected() {
     let answers = Answers::read();
     for source in [
         "{{ $l := sprig_list }}{{ range loop 300000 }}{{ $l = sprig_list $l }}{{ end }}",

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use crate::env::{Listener, Stream};
 use crate::exhaustion;
 
-/// How long to wait when the system can't accept a connection, out of file descriptors usually: others end meanwhile.
+/// The delay after a failed accept. The usual cause is a lack of file descriptors, which closing connections free up.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Passes each connection and the set of open ones to `admit` until `stop` resolves, then waits up to `drain` for them
@@ -46,7 +46,7 @@ pub async fn connections(
     }
     drop(listener);
     let drained = async { while open.join_next().await.is_some() {} };
-    // What does not finish by itself, such as a blocking query, is dropped with the set.
+    // Tasks that do not finish in time, such as blocking queries, are aborted when the set is dropped.
     let _ = tokio::time::timeout(drain, drained).await;
 }
 
@@ -54,7 +54,7 @@ pub async fn connections(
 #[derive(Clone, Default)]
 pub struct AddressCounts(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
 
-/// One counted connection, until this is dropped.
+/// A guard that counts one connection until dropped.
 pub struct Slot {
     counts: AddressCounts,
     address: IpAddr,

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-/// The number of a user; nothing for an empty name.
+/// Returns a user's ID, or `None` for an empty name.
 ///
 /// # Errors
 /// There is no such user.
@@ -10,7 +10,7 @@ pub fn user(name: &str) -> Result<Option<u32>, String> {
     find(name, "/etc/passwd", "user")
 }
 
-/// The number of a group.
+/// Returns a group's ID.
 ///
 /// # Errors
 /// There is no such group.
@@ -18,7 +18,7 @@ pub fn group(name: &str) -> Result<Option<u32>, String> {
     find(name, "/etc/group", "group")
 }
 
-/// Both files have the name first and the number third.
+/// In both files, the name is the first field and the ID the third.
 fn find(name: &str, file: &str, what: &str) -> Result<Option<u32>, String> {
     if name.is_empty() {
         return Ok(None);

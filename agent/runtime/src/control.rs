@@ -4,20 +4,20 @@
 
 use tokio::sync::{mpsc, oneshot};
 
-/// Requests waiting for the main loop; more wait at the sender.
+/// The capacity of the request queue. Senders wait when it is full.
 const QUEUE: usize = 16;
 
 /// A request to the main loop.
 #[derive(Debug)]
 pub enum Control {
-    /// Read the configuration again and apply what can change while running.
+    /// Reloads the configuration and applies the settings that can change at runtime.
     Reload {
-        /// The result: an error names what is wrong in the files; nothing was changed then.
+        /// The result. An error describes the invalid configuration, and means that nothing was changed.
         reply: oneshot::Sender<Result<(), String>>,
     },
-    /// Leave the data centre in good order and exit with success.
+    /// Leaves the datacenter gracefully and exits successfully.
     Leave {
-        /// Answered when the agent has left and is about to exit.
+        /// Completed when the agent has left and is about to exit.
         reply: oneshot::Sender<Result<(), String>>,
     },
 }
@@ -28,10 +28,10 @@ pub struct ControlHandle {
     requests: mpsc::Sender<Control>,
 }
 
-/// Why a request was not carried out.
+/// The reason that a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
-    /// The agent refused it and runs on as before.
+    /// The agent rejected the request and continues unchanged.
     #[error("{0}")]
     Failed(String),
     /// The agent is shutting down.
@@ -46,18 +46,18 @@ pub fn channel() -> (ControlHandle, mpsc::Receiver<Control>) {
 }
 
 impl ControlHandle {
-    /// Reads the configuration again.
+    /// Reloads the configuration.
     ///
     /// # Errors
-    /// [`ControlError::Failed`] says what is wrong in the configuration; the agent runs on with the old one.
+    /// [`ControlError::Failed`] describes the invalid configuration. The agent keeps the old one.
     pub async fn reload(&self) -> Result<(), ControlError> {
         self.request(|reply| Control::Reload { reply }).await
     }
 
-    /// Leaves and makes the agent exit.
+    /// Leaves the datacenter and makes the agent exit.
     ///
     /// # Errors
-    /// [`ControlError::Stopped`] when it is on its way out already.
+    /// [`ControlError::Stopped`] if the agent is already shutting down.
     pub async fn leave(&self) -> Result<(), ControlError> {
         self.request(|reply| Control::Leave { reply }).await
     }

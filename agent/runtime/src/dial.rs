@@ -8,10 +8,10 @@ use tokio::time::timeout;
 
 use crate::env::{Env, Stream};
 
-/// The time limit for connecting to one address of a host that has more.
+/// The connect timeout per address, for a host with several addresses.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `HOST:PORT`, with brackets where the host has colons.
+/// Formats `HOST:PORT`, with brackets if the host contains colons.
 pub fn joined(host: &str, port: impl std::fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
@@ -33,14 +33,14 @@ pub async fn connect(env: &Env, address: &str, limit: Duration) -> Result<Box<dy
     connected.map_err(|_| "the connection timed out".to_owned())?.map_err(|error| format!("{address}: {error}"))
 }
 
-/// Whether connections to an address stay on this host. In doubt, they do.
+/// Whether an address belongs to this host. Returns true if in doubt.
 pub fn is_local(address: IpAddr) -> bool {
     let address = address.to_canonical();
     address.is_loopback()
         || !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// Why a connection to a closed port of this host was not opened.
+/// The error message for a denied connection to a closed port of this host.
 pub fn closed_port(port: u16) -> String {
     format!(
         "port {port} of this host belongs to the agent's API or to another service of the mesh: add it to shared_ports \

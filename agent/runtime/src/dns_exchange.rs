@@ -10,7 +10,7 @@ use tokio::net::{TcpStream, UdpSocket};
 /// Queries one DNS server, and retries over TCP if the reply is truncated.
 ///
 /// # Errors
-/// It can't be reached.
+/// The server is unreachable.
 pub async fn query_server(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let reply = query_udp(server, question).await?;
     if is_truncated(&reply) { query_tcp(server, question).await } else { Ok(reply) }
@@ -46,7 +46,7 @@ pub async fn query_tcp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<
     if belongs(question, &reply) { Ok(reply) } else { Err(io::Error::other("the DNS reply does not match the query")) }
 }
 
-/// Whether `reply` is a response with the id of `question`.
+/// Whether `reply` is a response with the ID of `question`.
 fn belongs(question: &[u8], reply: &[u8]) -> bool {
     reply.len() >= HEADER_BYTES && reply[..2] == question[..2] && reply[2] & 0x80 != 0
 }

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// The longest file that is read, in bytes.
+/// The maximum size of a file that is read, in bytes.
 pub const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// When a write reaches the disk.
@@ -13,7 +13,7 @@ pub const FILE_BYTES_MAX: u64 = 4 << 20;
 pub enum Durability {
     /// On disk before the call returns.
     Synced,
-    /// On disk when the system gets to it; never half.
+    /// Flushed to disk by the OS later. The file is still replaced atomically.
     Lazy,
 }
 
@@ -42,7 +42,7 @@ pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<
 
 /// Atomically replaces a file that only its owner may read, and creates its directory if necessary.
 pub fn replace_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // A name alone is in the working folder.
+    // A bare file name is in the working directory.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::create_dir_all(folder)?;
     let mut beside = path.as_os_str().to_owned();

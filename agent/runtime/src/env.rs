@@ -1,4 +1,4 @@
-//! The outside world as traits: clock, randomness, network, disk.
+//! Traits for the environment: clock, randomness, network and disk.
 //!
 //! [`Env::real`] is the operating system. The simulator builds another `Env`,
 //! so a whole agent runs on virtual time with a seeded network. Monotonic time
@@ -20,15 +20,15 @@ pub use agent_http::Stream;
 use rand::Rng;
 use rustix::net::sockopt;
 
-/// The name of this machine.
+/// Returns the hostname.
 pub fn hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// A boxed future, for traits that are used as objects.
+/// A boxed future, for trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Where a listener listens.
+/// A listener's address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenAddress {
     /// TCP; port zero lets the system choose.
@@ -46,27 +46,27 @@ impl fmt::Display for ListenAddress {
     }
 }
 
-/// A stream and, for TCP, who it comes from.
+/// A stream and, for TCP, its peer address.
 pub type AcceptedStream = (Box<dyn Stream>, Option<SocketAddr>);
 
 /// Accepts streams.
 pub trait Listener: Send + Sync {
-    /// The next stream.
+    /// Accepts the next stream.
     fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>>;
 
-    /// Where it really listens, after port zero was resolved.
+    /// The bound address, with port zero resolved.
     fn local_address(&self) -> ListenAddress;
 }
 
 /// Sends and receives datagrams.
 pub trait Datagrams: Send + Sync {
-    /// The next datagram: how many bytes of it were put into `buffer`, and who sent it. What does not fit is cut off.
+    /// Receives a datagram into `buffer`, truncating it to fit. Returns the length and the sender's address.
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>>;
 
-    /// Sends a datagram. That it was taken says nothing about its arrival.
+    /// Sends a datagram. Success does not imply delivery.
     fn send<'a>(&'a self, bytes: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Where it really receives, after port zero was resolved.
+    /// The bound address, with port zero resolved.
     fn local_address(&self) -> SocketAddr;
 }
 
@@ -83,13 +83,13 @@ pub trait Network: Send + Sync {
     /// Listens on `address`.
     ///
     /// # Errors
-    /// As the operating system says: the port is in use, the address is not ours, permission.
+    /// An OS error: the port is in use, the address is not local, or permission is denied.
     fn listen<'a>(&'a self, address: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
-    /// Opens a stream to `to`, however long that takes: whoever asks sets the limit.
+    /// Connects to `to` without a timeout. The caller must set one.
     ///
     /// # Errors
-    /// As the operating system says: nobody listens there, there is no way to it.
+    /// An OS error: the connection was refused, or there is no route.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 
     /// Opens a socket for datagrams on `address`; port zero lets the system choose.
@@ -106,10 +106,10 @@ pub trait Network: Send + Sync {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// The addresses of the host with this name, with `port`.
+    /// Resolves a hostname to addresses with `port`.
     ///
     /// # Errors
-    /// As the operating system says: there is none, or nobody to ask.
+    /// The name has no addresses, or no name server is reachable.
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>>;
 }
 
@@ -125,47 +125,47 @@ pub trait Random: Send + Sync {
     fn u64(&self) -> u64;
 }
 
-/// Everything outside the process that loops use. Cheap to clone.
+/// The interfaces through which event loops reach the environment. Cheap to clone.
 #[derive(Clone)]
 pub struct Env {
     /// Wall time.
     pub clock: Arc<dyn Clock>,
     /// Randomness.
     pub random: Arc<dyn Random>,
-    /// Listeners.
+    /// The network.
     pub network: Arc<dyn Network>,
     started: tokio::time::Instant,
     started_wall_ms: UnixMs,
 }
 
 impl Env {
-    /// An outside world made of these parts, starting now. Call inside a runtime.
+    /// Creates an environment whose time starts now. Must be called inside a runtime.
     pub fn new(clock: Arc<dyn Clock>, random: Arc<dyn Random>, network: Arc<dyn Network>) -> Self {
         let (started, started_wall_ms) = (tokio::time::Instant::now(), clock.wall_ms());
         Env { clock, random, network, started, started_wall_ms }
     }
 
-    /// The operating system.
+    /// Creates the environment of the real operating system.
     pub fn real() -> Self {
         Env::new(Arc::new(SystemClock), Arc::new(SystemRandom), Arc::new(SystemNetwork))
     }
 
-    /// The moment to hand to a machine.
+    /// The current monotonic time, as passed to state machines.
     pub fn now(&self) -> Instant {
         Instant::from_start(self.started.elapsed())
     }
 
-    /// Wall time as it was at the start, and what has passed since: whatever is done to the clock, it never goes back.
+    /// The wall time at startup plus the monotonic time since. It never goes backward, even if the clock is changed.
     pub fn steady_ms(&self) -> UnixMs {
         self.started_wall_ms.saturating_add(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// The tokio deadline of a machine's moment.
+    /// Converts a state machine's instant to a tokio deadline.
     pub fn deadline(&self, at: Instant) -> tokio::time::Instant {
         self.started + at.since_start()
     }
 
-    /// A random UUID (version 4) in text form.
+    /// A random version 4 UUID, as a string.
     pub fn uuid(&self) -> String {
         let bits = (u128::from(self.random.u64()) << 64) | u128::from(self.random.u64());
         uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid().to_string()

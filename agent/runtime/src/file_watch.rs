@@ -12,25 +12,25 @@ use std::path::Path;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::unix::AsyncFd;
 
-/// Room for what the kernel tells at once.
+/// The buffer size for one read of inotify events.
 const BUFFER_BYTES: usize = 4096;
 
 /// Watches one file.
 pub struct FileWatch {
-    /// Nothing where the kernel can't watch.
+    /// `None` if the kernel cannot watch the file.
     events: Option<AsyncFd<OwnedFd>>,
-    /// `None`: all that its folder holds.
+    /// The file name; `None` watches the whole directory.
     name: Option<OsString>,
 }
 
-/// What Kubernetes replaces when files of a volume change, which lead there.
+/// The symlink that Kubernetes replaces when a volume's files change. The files point through it.
 const REPLACED: &[u8] = b"..data";
 
 impl FileWatch {
-    /// Watches the file at `path`, which need not be there yet. Its folder must be.
+    /// Watches the file at `path`. The file need not exist yet, but its directory must.
     ///
     /// # Errors
-    /// The folder is not there or can't be watched.
+    /// The directory does not exist or cannot be watched.
     pub fn new(path: &Path) -> io::Result<FileWatch> {
         let name = path
             .file_name()
@@ -40,10 +40,10 @@ impl FileWatch {
         FileWatch::of(folder, Some(name))
     }
 
-    /// Watches all files of a folder.
+    /// Watches all files in a directory.
     ///
     /// # Errors
-    /// The folder is not there or can't be watched.
+    /// The directory does not exist or cannot be watched.
     pub fn below(folder: &Path) -> io::Result<FileWatch> {
         FileWatch::of(folder, None)
     }
@@ -60,15 +60,15 @@ impl FileWatch {
         Ok(FileWatch { events: Some(events), name })
     }
 
-    /// A file of which no change is noticed.
+    /// A watch that never reports a change.
     pub fn never() -> FileWatch {
         FileWatch { events: None, name: None }
     }
 
-    /// Resolves when the file was written, replaced or removed since the last time.
+    /// Waits until the file has been written, replaced or removed since the last call.
     ///
     /// # Errors
-    /// The kernel tells no more.
+    /// Reading the inotify events failed.
     pub async fn changed(&self) -> io::Result<()> {
         let Some(events) = &self.events else { return std::future::pending().await };
         loop {
@@ -82,7 +82,7 @@ impl FileWatch {
         }
     }
 
-    /// Takes in what the kernel has to tell; whether our file is in it.
+    /// Reads the pending events, and returns whether any concerns the watched file.
     fn read(&self, events: &OwnedFd) -> io::Result<bool> {
         let mut buffer = [MaybeUninit::uninit(); BUFFER_BYTES];
         let mut reader = inotify::Reader::new(events, &mut buffer);

@@ -16,21 +16,21 @@ use if_addrs::IfAddr;
 pub struct Interface {
     /// The interface name.
     pub name: String,
-    /// One of its addresses.
+    /// The IP address.
     pub address: IpAddr,
-    /// The leading bits that its network has in common.
+    /// The network prefix length.
     pub prefix: u8,
     /// The kernel's `IFF_` bits of the interface.
     pub flags: u32,
-    /// Whether the default route leaves through it.
+    /// Whether the default route uses this interface.
     pub default_route: bool,
-    /// Whether only guests of this host are behind it.
+    /// Whether the interface leads only to this host's containers or VMs.
     pub only_guests: bool,
 }
 
 impl Interface {
     fn of(found: &if_addrs::Interface, default_route: Option<&str>) -> Interface {
-        // A second address may have a label of its own, such as eth0:1.
+        // A secondary address may have its own label, such as eth0:1.
         let name = found.name.split(':').next().unwrap_or_default().to_owned();
         Interface {
             address: found.ip(),
@@ -45,7 +45,7 @@ impl Interface {
         }
     }
 
-    /// The address with its network's size, where it is not alone in it.
+    /// The address in CIDR notation, or without a prefix if the prefix covers the whole address.
     pub fn with_prefix(&self) -> String {
         let bits = if self.address.is_ipv4() { 32 } else { 128 };
         if self.prefix == bits { self.address.to_string() } else { format!("{}/{}", self.address, self.prefix) }
@@ -62,10 +62,10 @@ pub fn all() -> Vec<Interface> {
     found.iter().map(|found| Interface::of(found, default_route)).collect()
 }
 
-/// The first IPv4 address of an interface.
+/// Returns the first IPv4 address of an interface.
 ///
 /// # Errors
-/// There is none; the text names those that have one.
+/// The interface has no IPv4 address. The message lists the interfaces that have one.
 pub fn ipv4_of(name: &str) -> Result<IpAddr, String> {
     let mut found = all();
     found.retain(|found| found.address.is_ipv4());
@@ -76,14 +76,14 @@ pub fn ipv4_of(name: &str) -> Result<IpAddr, String> {
     })
 }
 
-/// What the kernel says of an interface; nothing where there is no `/sys`. The first bit is that it is up.
+/// Reads an interface's flags; `None` without `/sys`. The lowest bit means that it is up.
 fn flags(name: &str) -> Option<u32> {
     let text = fs::read_to_string(format!("/sys/class/net/{name}/flags")).ok()?;
     u32::from_str_radix(text.trim().strip_prefix("0x")?, 16).ok()
 }
 
-/// The interface of the first route to everywhere, which has no mask. `routes` is `/proc/net/route`, whose lines that
-/// make no sense are passed over.
+/// Returns the interface of the first default route, which has a zero mask. `routes` is the contents of
+/// `/proc/net/route`; malformed lines are skipped.
 fn default_route(routes: &str) -> Option<&str> {
     routes.lines().skip(1).find_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -95,7 +95,7 @@ fn default_route(routes: &str) -> Option<&str> {
 fn has_only_guests(name: &str) -> bool {
     let interfaces = Path::new("/sys/class/net");
     let entries = |folder: PathBuf| Some(fs::read_dir(folder).ok()?.flatten().map(|entry| entry.file_name()));
-    // A bond or a virtual network has none itself, but is on top of interfaces that do.
+    // A bond or a virtual network has no device itself, but is layered on interfaces that do.
     let leads_out = |port: OsString| {
         let mut entries = entries(interfaces.join(port)).into_iter().flatten();
         entries.any(|entry| entry == "device" || entry.to_string_lossy().starts_with("lower_"))
@@ -103,7 +103,7 @@ fn has_only_guests(name: &str) -> bool {
     entries(interfaces.join(name).join("brif")).is_some_and(|mut ports| !ports.any(leads_out))
 }
 
-/// What decides which address others are told.
+/// Returns the candidates for the advertised address.
 pub fn candidates(interfaces: &[Interface]) -> Vec<HostAddress> {
     let of = |found: &Interface| HostAddress {
         address: found.address,
@@ -124,7 +124,7 @@ mod tests {
         eth2\t00000000\t0101FEA9\t3\t0\t0\t9\t00000000\n";
 
     #[test]
-    fn the_default_route_is_the_first_to_everywhere() {
+    fn the_default_route_is_the_first_with_a_zero_mask() {
         assert_eq!(default_route(ROUTES), Some("eth0"));
         assert_eq!(default_route(""), None);
     }

@@ -12,21 +12,21 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-/// The way to the service manager, if there is one.
+/// The connection to the service manager, if there is one.
 pub struct ServiceManager {
     socket: Option<(UnixDatagram, SocketAddr)>,
 }
 
-/// What the manager may be told.
+/// A notification for the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Everything listens, and joins that were asked for are done.
+    /// All listeners are bound, and the requested joins are complete.
     Ready,
-    /// The configuration is read again; [`State::Ready`] follows.
+    /// The configuration is being reloaded; [`State::Ready`] follows.
     Reloading,
-    /// It is about to end.
+    /// The agent is shutting down.
     Stopping,
-    /// It is alive.
+    /// A watchdog heartbeat.
     Beat,
 }
 
@@ -34,8 +34,8 @@ impl State {
     fn message(self) -> String {
         match self {
             State::Ready => "READY=1\n".to_owned(),
-            // A unit of `Type=notify-reload` takes this for the answer to its signal only if it was said after that: without
-            // the time the manager waits on, and kills the agent in the end.
+            // A `Type=notify-reload` unit accepts this only if its timestamp is later than the reload signal. Without
+            // the timestamp, the manager keeps waiting and eventually kills the agent.
             State::Reloading => format!("RELOADING=1\nMONOTONIC_USEC={}\n", monotonic_us()),
             State::Stopping => "STOPPING=1\n".to_owned(),
             State::Beat => "WATCHDOG=1\n".to_owned(),
@@ -43,17 +43,17 @@ impl State {
     }
 }
 
-/// The clock that the manager compares with its own, in microseconds.
+/// The monotonic clock that the manager compares with its own, in microseconds.
 fn monotonic_us() -> i64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec * 1_000_000 + now.tv_nsec / 1_000
 }
 
 impl ServiceManager {
-    /// The one the environment names.
+    /// Uses the manager in `NOTIFY_SOCKET`, if that is set.
     ///
     /// # Errors
-    /// `NOTIFY_SOCKET` is no address: neither a path nor, after an `@`, an abstract name.
+    /// `NOTIFY_SOCKET` is neither a path nor an `@` followed by an abstract socket name.
     pub fn from_environment() -> Result<ServiceManager, String> {
         match env::var("NOTIFY_SOCKET") {
             Ok(name) if !name.is_empty() => {
@@ -73,7 +73,7 @@ impl ServiceManager {
         Ok(ServiceManager { socket: Some((socket, address)) })
     }
 
-    /// Tells it; a manager that can't be told is no reason to stop.
+    /// Sends a notification. A failure is only logged.
     pub fn tell(&self, state: State) {
         if let Some((socket, address)) = &self.socket
             && let Err(error) = socket.send_to_addr(state.message().as_bytes(), address)
@@ -82,7 +82,7 @@ impl ServiceManager {
         }
     }
 
-    /// When to say [`State::Beat`]: at half the time after which the manager takes this process for stuck; `None` when it does not watch.
+    /// The interval at which to send [`State::Beat`]: half the watchdog timeout. `None` if the watchdog is disabled.
     pub fn beats(&self) -> Option<Interval> {
         self.socket.as_ref()?;
         let number = |name| env::var(name).ok()?.parse::<u64>().ok();
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manager_is_told_by_path_and_by_abstract_name() {
+    fn notifies_over_path_and_abstract_sockets() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let name = format!("lictor-notify-{}", std::process::id());
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_that_is_gone_is_no_harm() {
+    fn a_missing_manager_socket_is_ignored() {
         let manager = ServiceManager::at("/nonexistent/notify").unwrap();
         manager.tell(State::Stopping);
         assert!(ServiceManager { socket: None }.beats().is_none());

@@ -7,12 +7,12 @@ use tokio::process::Child;
 pub struct ProcessGroup(Option<Pid>);
 
 impl ProcessGroup {
-    /// The group of a program that was started with `process_group(0)`.
+    /// Returns the group of a child that was spawned with `process_group(0)`.
     pub fn led_by(program: &Child) -> Self {
         ProcessGroup(program.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)))
     }
 
-    /// What the program leaves running when it ends by itself is meant to run.
+    /// Disarms the guard, so that processes left behind by a child that exited normally keep running.
     pub fn detach(mut self) {
         self.0 = None;
     }
@@ -21,7 +21,7 @@ impl ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(leader) = self.0 {
-            // The group may have ended by itself just now: then there is nothing to kill.
+            // The group may have just exited, in which case there is nothing to kill.
             let _ = kill_process_group(leader, Signal::KILL);
         }
     }

@@ -5,17 +5,17 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Settings of mimalloc, which it reads once, when the process starts: how long memory that was freed is kept, in milliseconds, and
-/// after how many allocations a thread looks for what others freed of its own (10 and 10000 by default).
+/// mimalloc settings, which it reads once at startup: how long freed memory is retained, in milliseconds (default 10),
+/// and after how many allocations a thread collects its blocks that other threads freed (default 10000).
 const GIVE_BACK: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
 
-/// Has the allocator give memory back to the system as soon as it is freed, where nobody has set that otherwise.
+/// Re-executes with the allocator set to return freed memory to the OS immediately, unless it is already configured.
 ///
-/// By default it does so when the thread that freed it allocates again later: an agent that went quiet keeps what its
-/// busiest moment took. Returns only when there is nothing to do or it could not be done.
+/// By default, memory is returned only when the thread that freed it allocates again, so an idle agent keeps its peak
+/// usage. Returns only if there is nothing to do or the exec fails.
 ///
 /// # Errors
-/// The program could not be started again.
+/// The binary could not be re-executed.
 pub fn with_eager_memory_release() -> io::Result<()> {
     if GIVE_BACK.iter().any(|(name, _)| std::env::var_os(name).is_some()) {
         return Ok(());
@@ -25,7 +25,7 @@ pub fn with_eager_memory_release() -> io::Result<()> {
     Err(this_program(name, arguments)?.envs(GIVE_BACK).exec())
 }
 
-/// Begins anew, with the same arguments. Returns only when it could not be done.
+/// Re-executes with the same arguments. Returns only on failure.
 pub fn restart_process() -> io::Error {
     crate::open_files::restore_limit(Some(std::process::id()));
     let mut arguments = std::env::args_os();
@@ -36,7 +36,7 @@ pub fn restart_process() -> io::Error {
     }
 }
 
-/// Gives up the rights of `root` for those of a user. Returns only when it could not be done.
+/// Re-executes as the given user, dropping `root` privileges. Returns only on failure.
 pub fn as_user(user: u32, group: u32, arguments: &[String]) -> io::Error {
     match this_program("lictor".into(), arguments.iter().map(OsString::from)) {
         Ok(mut program) => program.uid(user).gid(group).exec(),
@@ -45,7 +45,7 @@ pub fn as_user(user: u32, group: u32, arguments: &[String]) -> io::Error {
 }
 
 fn this_program(name: OsString, arguments: impl Iterator<Item = OsString>) -> io::Result<Command> {
-    // By its path: `/proc/self/exe` would show up as a process called `exe`.
+    // Use the real path: with `/proc/self/exe`, the process would be named `exe`.
     let mut command = Command::new(std::env::current_exe()?);
     command.arg0(name).args(arguments);
     Ok(command)

@@ -18,7 +18,7 @@ use order::{by_default, by_size, by_type, order, sort};
 /// Replaces every `{{ ... }}` in an address; several results are separated by spaces.
 ///
 /// # Errors
-/// The expression, and which part of it is not known or makes no sense.
+/// An expression is invalid or unsupported. The message quotes it and names the offending part.
 pub fn expand(text: &str, host: &[Interface]) -> Result<String, String> {
     let mut expanded = String::new();
     let mut rest = text;
@@ -35,7 +35,7 @@ pub fn expand(text: &str, host: &[Interface]) -> Result<String, String> {
     Ok(expanded)
 }
 
-/// What one stage hands to the next.
+/// The value passed from one stage to the next.
 enum Value<'a> {
     Interfaces(Vec<&'a Interface>),
     Text(String),
@@ -59,7 +59,7 @@ fn evaluate(expression: &str, host: &[Interface]) -> Result<String, String> {
     }
 }
 
-/// The words of each stage. Quotes hold a word together.
+/// Splits an expression into stages of words. A quoted string is one word.
 fn stages(expression: &str) -> Result<Vec<Vec<String>>, String> {
     let mut stages = Vec::new();
     let mut words = Vec::new();
@@ -89,7 +89,7 @@ fn stages(expression: &str) -> Result<Vec<Vec<String>>, String> {
     Ok(stages)
 }
 
-/// The text up to a closing quote, and what follows.
+/// Parses a string up to its closing quote, and returns it with the remaining text.
 fn quoted(text: &str) -> Option<(String, &str)> {
     let mut word = String::new();
     let mut characters = text.char_indices();
@@ -106,7 +106,7 @@ fn quoted(text: &str) -> Option<(String, &str)> {
     None
 }
 
-/// Where an expression begins.
+/// Evaluates the first stage of an expression.
 fn source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String> {
     let all = |wanted: &dyn Fn(&Interface) -> bool| host.iter().filter(|found| wanted(found)).collect::<Vec<_>>();
     let named = |pattern: &str| regex(pattern).map(|name| all(&|found| name.is_match(&found.name)));
@@ -137,7 +137,7 @@ fn source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String
     })
 }
 
-/// What others can reach, that of the default route first.
+/// Keeps the forwardable addresses of interfaces that are up, with the default route's first.
 fn routed(mut found: Vec<&Interface>) -> Vec<&Interface> {
     found.retain(|found| is_forwardable(found) && found.flags & UP != 0);
     sort(&mut found, &[(by_default, false), (by_type, false), (by_size, false)]);
@@ -149,7 +149,7 @@ fn by_type_and_size(mut found: Vec<&Interface>) -> Vec<&Interface> {
     found
 }
 
-/// One stage behind the source.
+/// Evaluates a stage after the first.
 fn apply<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>, String> {
     match words {
         ["include", key, wanted] => {
@@ -181,7 +181,7 @@ fn apply<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>,
     Ok(Value::Interfaces(found))
 }
 
-/// Drops so many from the front; a negative count keeps so many at the end.
+/// Drops the first `count` items. A negative count keeps that many at the end.
 fn skip(found: &mut Vec<&Interface>, count: isize) -> Result<(), String> {
     let places = count.unsigned_abs();
     let front = if count < 0 { found.len().checked_sub(places) } else { Some(places) };
@@ -195,7 +195,7 @@ fn number<T: FromStr>(word: &str) -> Result<T, String> {
     word.parse().map_err(|_| format!("{word:?} is not a valid number"))
 }
 
-/// What is printed of an address.
+/// Formats one attribute of an address.
 type Attribute = fn(&Interface) -> String;
 
 fn attribute(key: &str) -> Result<Attribute, String> {
@@ -212,7 +212,7 @@ fn address(found: &Interface) -> String {
     found.address.to_string()
 }
 
-/// The lowest address of its network.
+/// The lowest address of the interface's network.
 fn network(found: &Interface) -> IpAddr {
     let prefix = u32::from(found.prefix);
     match found.address {
@@ -227,7 +227,7 @@ fn network(found: &Interface) -> IpAddr {
     }
 }
 
-/// Of nothing, nothing.
+/// Formats the first address, or returns an empty string if there is none.
 fn first(found: &[&Interface], print: Attribute) -> String {
     found.first().map(|found| print(found)).unwrap_or_default()
 }
@@ -236,10 +236,10 @@ fn join(found: &[&Interface], print: Attribute, separator: &str) -> String {
     found.iter().map(|found| print(found)).collect::<Vec<_>>().join(separator)
 }
 
-/// The addresses of this host that an expression of go-sockaddr chooses.
+/// Evaluates a go-sockaddr expression against this host's addresses.
 ///
 /// # Errors
-/// It is no such expression, or chooses in a way that there is not.
+/// The expression is invalid or unsupported.
 pub fn host_addresses(expression: &str) -> Result<String, String> {
     expand(&format!("{{{{ {expression} }}}}"), &super::interfaces::all())
 }

@@ -1,8 +1,7 @@
-//! gRPC checks: `grpc.health.v1.Health/Check` must say `SERVING`.
+//! gRPC checks: `grpc.health.v1.Health/Check` must return `SERVING`.
 //!
-//! The two messages are one field each, so they are coded by hand
-//! (<https://github.com/grpc/grpc/blob/master/doc/health-checking.md>). Errors
-//! read as grpc-go words them.
+//! The two messages have one field each, so they are encoded by hand
+//! (<https://github.com/grpc/grpc/blob/master/doc/health-checking.md>). Error messages match grpc-go's.
 
 use std::time::Duration;
 
@@ -15,10 +14,10 @@ use tokio::time::{Instant, timeout_at};
 use super::h2ping::{OpenError, open};
 use super::{critical, passing};
 
-/// The longest answer that is read, in bytes.
+/// The maximum response size that is buffered, in bytes.
 const ANSWER_BYTES_MAX: usize = 4096;
 
-/// The value of `status` in a `HealthCheckResponse` that means all is well.
+/// The `status` of a healthy service in a `HealthCheckResponse`.
 const SERVING: u64 = 1;
 
 const UNHEALTHY: &str = "gRPC application didn't report service healthy";
@@ -56,7 +55,7 @@ async fn call(
     let mut answer = BytesMut::new();
     while let Some(chunk) = stream.data().await {
         let chunk = chunk.map_err(closed)?;
-        // Room for more is given back even though the rest is not kept.
+        // Release flow control capacity even for bytes that are discarded.
         let _ = stream.flow_control().release_capacity(chunk.len());
         let room = ANSWER_BYTES_MAX - answer.len();
         answer.put_slice(&chunk[..chunk.len().min(room)]);
@@ -113,7 +112,7 @@ fn put_varint(buffer: &mut BytesMut, mut value: u64) {
     buffer.put_u8(value as u8);
 }
 
-/// `HealthCheckResponse { ServingStatus status = 1 }`; fields we do not know are an error, an absent status is zero.
+/// Decodes `HealthCheckResponse { ServingStatus status = 1 }`. Unknown fields are an error; a missing status is zero.
 fn decode(frame: &[u8]) -> Option<u64> {
     let (header, message) = frame.split_at_checked(5)?;
     let length = u32::from_be_bytes(header[1..].try_into().ok()?);
@@ -130,7 +129,7 @@ fn decode(frame: &[u8]) -> Option<u64> {
     }
 }
 
-/// Reads `grpc-status` and `grpc-message` where there are any; zero and none are well.
+/// Returns an error with `grpc-message` if `grpc-status` is present and not zero.
 fn check_status(headers: &HeaderMap) -> Result<(), String> {
     let text = |name: &str| headers.get(name).and_then(|v| v.to_str().ok());
     match text("grpc-status") {
@@ -169,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_coded_as_protobuf_has_them() {
+    fn messages_use_the_protobuf_wire_format() {
         assert_eq!(encode("").as_ref(), b"\0\0\0\0\0");
         assert_eq!(encode("web").as_ref(), b"\0\0\0\0\x05\x0A\x03web");
         let cases: [(&[u8], Option<u64>); 6] = [

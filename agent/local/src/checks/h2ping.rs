@@ -1,4 +1,4 @@
-//! HTTP/2 ping checks: a PING that is answered passes. Also opens the HTTP/2 connections of gRPC checks.
+//! HTTP/2 ping checks, which pass if a PING is acknowledged. Also opens the HTTP/2 connections for gRPC checks.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(super) struct Session {
 /// Opens an HTTP/2 connection to `address`.
 ///
 /// # Errors
-/// As Go words them.
+/// Dialing or a handshake failed. The messages match Go's.
 pub(super) async fn open(
     address: &str,
     tls: Option<(&TlsConnector, &TlsOptions)>,
@@ -40,7 +40,7 @@ pub(super) async fn open(
     }
 }
 
-/// Where opening a connection failed, and how.
+/// The stage at which opening a connection failed, with the error message.
 pub(super) enum OpenError {
     Dial(String),
     Tls(String),
@@ -53,7 +53,7 @@ async fn session<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(stream: S) 
     let ping_pong = connection.ping_pong();
     let mut driver = JoinSet::new();
     driver.spawn(async move {
-        // Its end is seen by whoever waits for an answer.
+        // Pending requests observe a connection error themselves.
         let _ = connection.await;
     });
     Ok(Session { requests, ping_pong, _driver: driver })

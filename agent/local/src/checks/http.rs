@@ -28,12 +28,12 @@ use super::tail::Tail;
 use response::{Head, read_body, read_head};
 use url::Url;
 
-/// The most redirects that are followed.
+/// The maximum number of redirects to follow.
 const REDIRECTS_MAX: usize = 10;
 
 const TIMED_OUT: &str = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
 
-/// What to ask for.
+/// The parameters of an HTTP check.
 pub(super) struct Request<'a> {
     pub(super) url: &'a str,
     pub(super) method: &'a str,
@@ -46,15 +46,15 @@ pub(super) struct Request<'a> {
     pub(super) redactor: &'a Redactor,
 }
 
-/// One request on the way, of which redirects may make several.
+/// One request in a chain of redirects.
 struct Hop<'a> {
     method: &'a str,
     url: Url,
     body: &'a str,
     referer: Option<String>,
-    /// It goes to the host that the check names.
+    /// Whether the request goes to the host in the check definition.
     at_home: bool,
-    /// What an agent's API grants to it.
+    /// The access that an agent's API grants this request.
     api: ApiAccess,
 }
 
@@ -79,14 +79,14 @@ pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Du
     }
 }
 
-/// The verb as Go's client writes it in errors: `Get`, `Post`.
+/// Formats the method as Go's client does in errors: `Get`, `Post`.
 fn go_verb(method: &str) -> String {
     let lower = method.to_ascii_lowercase();
     let mut letters = lower.chars();
     letters.next().map(|first| first.to_ascii_uppercase().to_string() + letters.as_str()).unwrap_or_default()
 }
 
-/// Asks and follows redirects. An error comes with the URL it happened at.
+/// Sends the request and follows redirects. An error includes the URL that failed.
 async fn follow(
     request: &Request<'_>,
     method: &str,
@@ -105,7 +105,7 @@ async fn follow(
         let Some(location) = location else {
             let mut tail = Tail::new(request.output_bytes_max);
             if hop.method != "HEAD" {
-                // What goes wrong from here on is no failure: the status was already told.
+                // A timeout while reading the body does not fail the check: the status is already known.
                 let _ = timeout_at(deadline, read_body(&mut stream, &head, &mut tail)).await;
             }
             return Ok((head, request.redactor.without_fragments(tail.text(), request.output_bytes_max)));
@@ -144,14 +144,14 @@ async fn ask(
         _ => Box::new(stream),
     };
     let mut stream = BufReader::new(stream);
-    // Whoever answers before the end of a body may not take the rest of it.
+    // A server may respond and stop reading before the body is complete, so write errors are ignored.
     if stream.write_all(&message).await.is_ok() {
         let _ = stream.flush().await;
     }
     Ok((read_head(&mut stream).await?, stream))
 }
 
-/// The request as bytes.
+/// Serializes the request.
 fn compose(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
     if !is_token(hop.method) {
         return Err(format!("net/http: invalid method {:?}", hop.method));
@@ -164,7 +164,7 @@ fn compose(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
             return Err(format!("net/http: invalid header field value for {name:?}"));
         }
     }
-    // A proxy drops the headers that `Connection` lists, which could be the mark.
+    // A proxy drops the headers that `Connection` lists, which could include the origin header.
     let is_sent = |(name, _): &(&String, _)| hop.api == ApiAccess::Full || !name.eq_ignore_ascii_case("connection");
     let own = |wanted: &str| request.header.iter().filter(is_sent).find(|(name, _)| name.eq_ignore_ascii_case(wanted));
     let mut lines = vec![format!("{} {} HTTP/1.1", hop.method, hop.url.target)];
@@ -189,7 +189,7 @@ fn compose(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
     for (name, values) in request.header.iter().filter(is_sent) {
         let lower = name.to_ascii_lowercase();
         let is_ours = ["host", "content-length", "transfer-encoding"].contains(&lower.as_str());
-        // A redirect to another host does not take credentials along.
+        // Credentials are not forwarded on a redirect to another host.
         if is_ours || !hop.at_home && (is_credential_name(name) || lower == "www-authenticate") {
             continue;
         }
@@ -198,13 +198,13 @@ fn compose(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
     Ok(format!("{}\r\n\r\n{}", lines.join("\r\n"), hop.body).into_bytes())
 }
 
-/// What methods and names of headers are made of (RFC 9110, section 5.6.2).
+/// Returns whether `text` is a valid method or header name (RFC 9110, section 5.6.2).
 fn is_token(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
 }
 
-/// `user:password` of a URL with its escapes undone. Where Go refuses a percent sign that begins none, here it stays:
-/// passwords have them.
+/// Percent-decodes the `user:password` of a URL. Go rejects a `%` that does not start an escape; this keeps it, because
+/// passwords contain such characters.
 fn percent_decoded(text: &str) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -229,7 +229,7 @@ fn is_redirect(code: u16) -> bool {
     matches!(code, 301 | 302 | 303 | 307 | 308)
 }
 
-/// The request after a redirect: 307 and 308 repeat it, the others ask again with GET and without a body.
+/// Builds the request that follows a redirect: 307 and 308 repeat it, other codes switch to GET without a body.
 fn redirect<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<Hop<'a>, String> {
     let url = hop.url.join(location)?;
     let repeats = matches!(code, 307 | 308);
@@ -240,7 +240,7 @@ fn redirect<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<H
     let mut referer = hop.url.referer();
     // The query may contain a key.
     referer.truncate(referer.find('?').filter(|_| !at_home).unwrap_or(referer.len()));
-    // The target chooses the new address, so that must not get an agent's default token.
+    // The target chooses the new address, so the request must not be granted an agent's default token.
     let api = if url.host == hop.url.host { hop.api } else { hop.api.max(ApiAccess::OwnToken) };
     Ok(Hop { method, url, body, referer: Some(referer).filter(|_| !leaves_https), at_home, api })
 }

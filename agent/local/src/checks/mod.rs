@@ -34,39 +34,39 @@ use crate::plugin::{Plugins, Run};
 
 /// Runs checks.
 pub trait Prober: Send + Sync {
-    /// Runs `spec` once, within its timeout. Dropping the future ends the run and what it started.
+    /// Runs `spec` once, within its timeout. Dropping the future cancels the run and anything it spawned.
     fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, Outcome>;
 
-    /// A prober that follows `enable_agent_tls_for_checks`; `None` if this one makes no TLS connections. Watch handlers
-    /// keep the original, so that they never present the agent's certificate.
+    /// Returns a prober that honors `enable_agent_tls_for_checks`, or `None` if this one makes no TLS connections.
+    /// Watch handlers keep the original, so that they never present the agent's certificate.
     fn with_agent_tls(&self, _: &Arc<agent_tls::AgentTls>) -> Option<Arc<dyn Prober>> {
         None
     }
 }
 
-/// The operating system: real sockets and processes; and the agent's plugins.
+/// Runs checks with real sockets, processes and the agent's plugins.
 #[derive(Clone, Default)]
 pub struct SystemProber {
     tls: Arc<agent_tls::TlsConnector>,
     agent_tls: Option<Arc<agent_tls::AgentTls>>,
     plugins: Option<Arc<Plugins>>,
-    /// Where the engine of containers listens, if that is configured.
+    /// The container engine's socket, if configured.
     engine: Option<PathBuf>,
 }
 
 impl SystemProber {
-    /// A prober that trusts what `tls` trusts.
+    /// Creates a prober that uses `tls` for TLS connections.
     pub fn new(tls: agent_tls::TlsConnector) -> Self {
         SystemProber { tls: Arc::new(tls), ..SystemProber::default() }
     }
 
-    /// A prober that also runs checks with `plugins`.
+    /// Enables plugin checks, run by `plugins`.
     #[must_use]
     pub fn with_plugins(self, plugins: Arc<Plugins>) -> Self {
         SystemProber { plugins: Some(plugins), ..self }
     }
 
-    /// A prober that runs commands in containers of the engine behind this socket.
+    /// Sets the container engine socket for Docker checks.
     #[must_use]
     pub fn with_engine(self, engine: Option<PathBuf>) -> Self {
         SystemProber { engine, ..self }
@@ -137,7 +137,7 @@ async fn probe_http(
     Outcome { status, output: redactor.apply(output) }
 }
 
-/// How long one run may take: what the check says, or 30 seconds for scripts and 10 for all others.
+/// Returns the check's timeout. The default is 30 seconds for scripts and 10 for other checks.
 fn timeout_of(spec: &CheckSpec) -> Duration {
     match (spec.timeout_ms, &spec.kind) {
         (0, CheckKind::Script { .. } | CheckKind::Docker { .. }) => Duration::from_secs(30),

@@ -23,7 +23,7 @@ use super::dial::os_text;
 use super::tail::Tail;
 use super::{critical, script_memory};
 
-/// How long a killed group gets to let go of the output.
+/// How long to wait for a killed process group to close its output.
 const KILLED_GRACE: Duration = Duration::from_secs(1);
 
 /// The output of a script that was killed before it printed anything.
@@ -60,7 +60,7 @@ pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: 
         Ok(Err(error)) => critical(explain(program, &error)),
         Err(_) => {
             drop(group);
-            // What the process printed before it was killed is still in the pipe.
+            // Output written before the kill is still in the pipe.
             let _ = tokio::time::timeout(KILLED_GRACE, run(&mut child, &mut output, &mut tail)).await;
             critical(text::timed_out(timeout, &printed(&tail, output_bytes_max)))
         }
@@ -79,12 +79,12 @@ fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
         .kill_on_drop(true);
     let child = command.spawn()?;
     agent_runtime::open_files::restore_limit(child.id());
-    // `command` holds the writing ends: the pipe ends only when they are closed.
+    // `command` owns the write ends, and the pipe reaches EOF only once they are closed.
     drop(command);
     Ok((child, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
 }
 
-/// Waits until nobody can write any more, then for the exit code.
+/// Reads the output until EOF, then waits for the process to exit.
 async fn run(child: &mut Child, output: &mut pipe::Receiver, tail: &mut Tail) -> io::Result<ExitStatus> {
     let mut chunk = [0; 4096];
     loop {
@@ -96,7 +96,7 @@ async fn run(child: &mut Child, output: &mut pipe::Receiver, tail: &mut Tail) ->
     child.wait().await
 }
 
-/// What an exit code says; a process that was killed has none.
+/// Maps an exit code to a check status. A killed process has no exit code.
 pub(super) fn status_of(code: Option<i32>) -> Status {
     match code {
         Some(0) => Status::Passing,

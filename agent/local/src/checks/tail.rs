@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-/// Keeps the last `bytes_max` bytes of what is pushed.
+/// A buffer that keeps the last `bytes_max` bytes pushed.
 pub(super) struct Tail {
     bytes: VecDeque<u8>,
     bytes_max: usize,
@@ -22,12 +22,12 @@ impl Tail {
         self.bytes.extend(chunk);
     }
 
-    /// How many bytes were pushed.
+    /// The total number of bytes pushed.
     pub(super) fn total(&self) -> u64 {
         self.total
     }
 
-    /// What was kept, with what is not UTF-8 replaced.
+    /// The buffered bytes as a string, with invalid UTF-8 replaced.
     pub(super) fn text(&self) -> String {
         let bytes: Vec<u8> = self.bytes.iter().copied().collect();
         String::from_utf8_lossy(&bytes).into_owned()
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_end_is_kept() {
+    fn keeps_only_the_last_bytes() {
         let mut tail = Tail::new(4);
         for chunk in ["ab", "", "cde", "f"] {
             tail.push(chunk.as_bytes());

@@ -1,4 +1,4 @@
-//! Probes against servers and processes of the test's own.
+//! Runs probes against servers and processes that the tests start.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -40,12 +40,12 @@ fn script(program: &str) -> CheckKind {
     CheckKind::Script { args: ["sh", "-c", program].map(str::to_owned).to_vec() }
 }
 
-/// A port on this host that nobody listens on. The system never hands it out.
+/// A local port with no listener. The OS never assigns it as an ephemeral port.
 fn closed_port() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 1))
 }
 
-/// Answers each request with what `answer` says for its text, and closes.
+/// Starts a server that responds to each request with `answer(request)` and closes the connection.
 async fn serve(answer: impl Fn(&str) -> String + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -58,7 +58,7 @@ async fn serve(answer: impl Fn(&str) -> String + Send + 'static) -> SocketAddr {
     address
 }
 
-/// Takes the first bytes of each client, sends `bytes`, and closes.
+/// Starts a server that reads once from each client, sends `bytes`, and closes the connection.
 async fn serve_bytes(bytes: &'static [u8]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -94,7 +94,7 @@ fn response(status: &str, body: &str) -> String {
 }
 
 #[tokio::test]
-async fn http_status_decides_and_the_line_is_shown_as_it_came() {
+async fn http_status_code_sets_the_result_and_appears_in_the_output() {
     let address = serve(|request| {
         let path = request.split(' ').nth(1).unwrap();
         response(&path[1..].replace('_', " "), "hello\n")
@@ -117,7 +117,7 @@ async fn http_status_decides_and_the_line_is_shown_as_it_came() {
 }
 
 #[tokio::test]
-async fn http_sends_what_the_check_says_and_consuls_headers() {
+async fn http_sends_the_configured_request_with_consuls_default_headers() {
     let seen = Arc::new(Mutex::new(String::new()));
     let sink = seen.clone();
     let address = serve(move |request| {
@@ -154,7 +154,7 @@ async fn http_sends_what_the_check_says_and_consuls_headers() {
 }
 
 #[tokio::test]
-async fn http_follows_redirects_but_not_for_ever() {
+async fn http_follows_redirects_up_to_a_limit() {
     let address = serve(|request| match request.split(' ').nth(1).unwrap() {
         "/loop" => "HTTP/1.1 302 Found\r\nLocation: /loop\r\nContent-Length: 0\r\n\r\n".to_owned(),
         "/a/start" => "HTTP/1.1 302 Found\r\nLocation: end\r\nContent-Length: 0\r\n\r\n".to_owned(),
@@ -186,7 +186,7 @@ async fn http_keeps_the_end_of_a_body() {
 }
 
 #[tokio::test]
-async fn http_errors_read_as_gos() {
+async fn http_errors_match_go() {
     let closed = closed_port();
     let garbage = serve(|_| "garbage\r\n\r\n".to_owned()).await;
     let empty = serve(|_| String::new()).await;
@@ -210,13 +210,13 @@ async fn http_errors_read_as_gos() {
     }
 }
 
-/// A check that takes up to an hour.
+/// Starts a check with a one-hour timeout.
 fn start_for_an_hour(kind: CheckKind) -> JoinHandle<Outcome> {
     let spec = CheckSpec { timeout_ms: 3_600_000, ..CheckSpec::new("c", kind) };
     tokio::spawn(async move { SystemProber::default().probe(&spec).await })
 }
 
-/// Lets that hour pass.
+/// Advances the clock by one hour.
 async fn an_hour_passes() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(3600)).await;
@@ -224,7 +224,7 @@ async fn an_hour_passes() {
 }
 
 #[tokio::test]
-async fn http_gives_up_in_time() {
+async fn http_times_out_without_a_response() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let running = start_for_an_hour(http(url.clone()));
@@ -235,7 +235,7 @@ async fn http_gives_up_in_time() {
     assert_eq!(running.await.unwrap(), critical(format!("Get {url:?}: {expected}")));
 }
 
-/// A TLS server for `foo.example` that answers every request, and roots that trust it.
+/// Starts a TLS server for `foo.example`, and returns its address and roots that trust it.
 async fn serve_tls() -> (SocketAddr, TrustedRoots) {
     let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["foo.example".to_owned()]).unwrap();
     let mut roots = TrustedRoots::none();
@@ -263,7 +263,7 @@ async fn serve_tls() -> (SocketAddr, TrustedRoots) {
 }
 
 #[tokio::test]
-async fn certificates_are_verified_unless_told_otherwise() {
+async fn certificates_are_verified_unless_skip_verify_is_set() {
     let (address, roots) = serve_tls().await;
     let named = TlsOptions { server_name: "foo.example".into(), skip_verify: false };
     let blind = TlsOptions { server_name: String::new(), skip_verify: true };
@@ -320,7 +320,7 @@ async fn tcp_with_tls_needs_the_handshake() {
 async fn udp_passes_unless_the_port_is_closed() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let (open, closed) = (silent.local_addr().unwrap(), closed_port());
-    // Silence is waited out; that a port is closed may take a moment to be told.
+    // A silent port passes after the timeout. The error for a closed port may take a moment to arrive.
     for (address, timeout_ms, expected) in [
         (open, 50, passing(format!("UDP connect {open}: Success"))),
         (closed, 5_000, critical(format!("udp {closed}: connection refused"))),
@@ -332,7 +332,7 @@ async fn udp_passes_unless_the_port_is_closed() {
 }
 
 #[tokio::test]
-async fn scripts_speak_through_their_exit_code() {
+async fn script_exit_code_determines_the_status() {
     let cases = [
         ("echo out; echo err >&2", Passing, "out\nerr\n"),
         ("echo out; exit 1", Warning, "out\n"),
@@ -349,14 +349,14 @@ async fn scripts_speak_through_their_exit_code() {
 }
 
 #[tokio::test]
-async fn of_a_long_output_the_end_is_kept() {
+async fn long_script_output_is_truncated_to_its_tail() {
     let output = run(script("seq 1 3000")).await.output;
     assert!(output.starts_with("Captured 4096 of 13893 bytes\n...\n\n2182\n"), "{}", &output[..60]);
     assert!(output.ends_with("\n3000\n"));
     assert_eq!(output.len(), 4129);
 }
 
-/// Waits until the process that wrote its id into `file` is gone.
+/// Waits until the process whose PID is in `file` has exited.
 async fn wait_until_gone(file: &std::path::Path) {
     let pid: i32 = std::fs::read_to_string(file).unwrap().trim().parse().unwrap();
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
@@ -368,14 +368,14 @@ async fn wait_until_gone(file: &std::path::Path) {
     tokio::time::timeout(Duration::from_secs(10), gone).await.expect("the grandchild was killed");
 }
 
-/// A killed orphan stays a zombie until its new parent, which may be nobody, collects it.
+/// Counts a zombie as gone: a killed orphan stays one until its new parent reaps it, which may never happen.
 fn is_gone(pid: rustix::process::Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
     stat.map_or(true, |stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))
 }
 
 #[tokio::test]
-async fn a_script_that_runs_too_long_is_killed_with_all_it_started() {
+async fn a_timed_out_script_is_killed_with_its_children() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pid");
     let program = format!("echo begin; sleep 1000 & echo $! > {0}.tmp; mv {0}.tmp {0}; wait", file.display());
@@ -389,7 +389,7 @@ async fn a_script_that_runs_too_long_is_killed_with_all_it_started() {
 }
 
 #[tokio::test]
-async fn a_run_that_is_called_off_leaves_no_process() {
+async fn a_canceled_script_leaves_no_process() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pid");
     let program = format!("sleep 1000 & echo $! > {0}.tmp; mv {0}.tmp {0}; wait", file.display());
@@ -402,7 +402,7 @@ async fn a_run_that_is_called_off_leaves_no_process() {
     wait_until_gone(&file).await;
 }
 
-/// How the fake gRPC server answers.
+/// The response of the fake gRPC server.
 #[derive(Clone, Copy)]
 enum Grpc {
     Status(u8),
@@ -462,7 +462,7 @@ async fn grpc_passes_when_the_service_is_serving() {
 }
 
 #[tokio::test]
-async fn an_http2_ping_is_answered_by_http2_servers_only() {
+async fn h2ping_passes_only_for_http2_servers() {
     let server = serve_grpc(Grpc::Status(1)).await;
     let ping = |address: SocketAddr| {
         run(CheckKind::H2ping { address: address.to_string(), use_tls: false, tls: TlsOptions::default() })

@@ -1,4 +1,4 @@
-//! Checks over TLS: certificates that are old, weak or trusted by themselves, and servers that can't be spoken to.
+//! Checks over TLS: old, weak and self-signed certificates, and servers with unsupported protocols.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use tokio::net::TcpListener;
 
 use super::{Prober, SystemProber};
 
-/// Any certificate will do.
+/// Options that skip certificate verification.
 fn blind() -> TlsOptions {
     TlsOptions { server_name: String::new(), skip_verify: true }
 }
@@ -52,21 +52,21 @@ async fn run(kind: CheckKind, trusted: &[CertificateDer<'_>]) -> Outcome {
     SystemProber::new(TlsConnector::trusting(roots)).probe(&CheckSpec::new("c", kind)).await
 }
 
-/// Runs `openssl` in a folder.
+/// Runs `openssl` in a directory.
 fn openssl(folder: &Path, words: &str) {
     let made =
         Command::new("openssl").args(words.split(' ')).current_dir(folder).output().expect("openssl is installed");
     assert!(made.status.success(), "openssl {words}: {}", String::from_utf8_lossy(&made.stderr));
 }
 
-/// A web server of OpenSSL's, which serves what others refuse to.
+/// An `openssl s_server` process, which supports certificates that other servers reject.
 struct OpensslServer {
     process: Child,
     address: SocketAddr,
 }
 
 impl OpensslServer {
-    /// Starts one with `server.pem` and `server.key`.
+    /// Starts the server with `server.pem` and `server.key`.
     fn start(folder: &Path, flags: &[&str]) -> OpensslServer {
         let mut command = Command::new("openssl");
         command.args("s_server -accept 127.0.0.1:0 -cert server.pem -key server.key -www".split(' ')).args(flags);
@@ -84,7 +84,7 @@ impl Drop for OpensslServer {
     }
 }
 
-/// Makes `server.key` and `server.pem`, of X.509 version 1, in a new folder.
+/// Generates `server.key` and an X.509 version 1 `server.pem` in a new directory.
 fn version_1() -> (tempfile::TempDir, PathBuf) {
     let folder = tempfile::tempdir().unwrap();
     openssl(folder.path(), "req -new -newkey rsa:2048 -nodes -keyout server.key -subj /CN=127.0.0.1 -out server.csr");
@@ -93,7 +93,7 @@ fn version_1() -> (tempfile::TempDir, PathBuf) {
     (folder, certificate)
 }
 
-/// Makes `server.key` and `server.pem` for 127.0.0.1, with a key of this kind, in a new folder.
+/// Generates `server.key` of the given type and a `server.pem` for 127.0.0.1 in a new directory.
 fn self_signed(key: &str) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let words = format!("req -x509 -newkey {key} -nodes -keyout server.key -subj /CN=x -days 30 -out server.pem");
@@ -102,10 +102,10 @@ fn self_signed(key: &str) -> tempfile::TempDir {
 }
 
 #[tokio::test]
-async fn any_certificate_passes_where_none_is_verified() {
+async fn any_certificate_passes_with_skip_verify() {
     let (old, _) = version_1();
     let (small, large) = (self_signed("rsa:1024"), self_signed("ec -pkeyopt ec_paramgen_curve:secp521r1"));
-    // Without this OpenSSL itself refuses small keys.
+    // Without this, OpenSSL rejects small keys.
     let any = ["-cipher", "DEFAULT@SECLEVEL=0"];
     for (folder, version) in
         [(&old, "-tls1_3"), (&old, "-tls1_2"), (&small, "-tls1_3"), (&small, "-tls1_2"), (&large, "-tls1_3")]
@@ -118,7 +118,7 @@ async fn any_certificate_passes_where_none_is_verified() {
     }
 }
 
-/// Shows a certificate as it is: rustls itself would not take one of version 1.
+/// Presents a certificate without validating it, because rustls would reject version 1.
 #[derive(Debug)]
 struct Shown(Arc<CertifiedKey>);
 
@@ -128,7 +128,7 @@ impl ResolvesServerCert for Shown {
     }
 }
 
-/// Answers whatever an HTTPS, gRPC or ping check asks for, with this certificate.
+/// Starts a server with this certificate that passes HTTPS, gRPC and HTTP/2 ping checks.
 async fn serve(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>) -> SocketAddr {
     let key = ring::sign::any_supported_type(&key).unwrap();
     let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -152,7 +152,7 @@ async fn serve(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>
 
 async fn answer(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStream>) {
     if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
-        // A check of a connection alone sends nothing.
+        // A TCP check sends nothing.
         if stream.read(&mut [0; 1024]).await.is_ok_and(|read| read > 0) {
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
         }
@@ -169,7 +169,7 @@ async fn answer(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStrea
 }
 
 #[tokio::test]
-async fn every_kind_of_check_takes_an_old_certificate_where_none_is_verified() {
+async fn all_check_types_accept_a_v1_certificate_with_skip_verify() {
     let (folder, certificate) = version_1();
     let key = PrivateKeyDer::from_pem_file(folder.path().join("server.key")).unwrap();
     let address = serve(CertificateDer::from_pem_file(certificate).unwrap(), key).await;
@@ -179,7 +179,7 @@ async fn every_kind_of_check_takes_an_old_certificate_where_none_is_verified() {
     }
 }
 
-/// A certificate for 127.0.0.1 that is marked as an authority's, as `openssl req -x509` makes them.
+/// Generates a self-signed certificate for 127.0.0.1 that is marked as a CA, as `openssl req -x509` does.
 fn authority_of_itself(last_year: i32) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
     let key = KeyPair::generate().unwrap();
     let mut wanted = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
@@ -190,7 +190,7 @@ fn authority_of_itself(last_year: i32) -> (CertificateDer<'static>, PrivateKeyDe
 }
 
 #[tokio::test]
-async fn a_server_whose_own_certificate_is_trusted_passes() {
+async fn a_trusted_self_signed_certificate_passes() {
     let (certificate, key) = authority_of_itself(9999);
     let address = serve(certificate.clone(), key).await;
     for kind in [https, tcp, grpc, h2ping] {
@@ -200,7 +200,7 @@ async fn a_server_whose_own_certificate_is_trusted_passes() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_trusted_itself_has_to_prove_its_name_within_its_dates() {
+async fn a_trusted_self_signed_certificate_needs_a_valid_name_and_dates() {
     let refusal =
         async |last_year, server_name: &str, trusted: fn(&CertificateDer<'static>) -> Vec<CertificateDer<'static>>| {
             let (certificate, key) = authority_of_itself(last_year);
@@ -219,7 +219,7 @@ async fn a_server_that_is_trusted_itself_has_to_prove_its_name_within_its_dates(
 }
 
 #[tokio::test]
-async fn what_can_not_be_verified_is_named() {
+async fn errors_explain_why_a_certificate_cannot_be_verified() {
     let (old, certificate) = version_1();
     let small = self_signed("rsa:1024");
     for (folder, certificate, expected) in [
@@ -242,7 +242,7 @@ async fn what_can_not_be_verified_is_named() {
 }
 
 #[tokio::test]
-async fn what_lictor_does_not_speak_is_named() {
+async fn errors_explain_unsupported_tls_versions_and_cipher_suites() {
     let folder = self_signed("rsa:2048");
     let versions = "remote error: tls: protocol version not supported: the server supports neither TLS 1.2 nor TLS 1.3";
     let suites = "remote error: tls: handshake failure: the server may require a client certificate, or may accept \
@@ -258,18 +258,19 @@ async fn what_lictor_does_not_speak_is_named() {
 }
 
 #[tokio::test]
-async fn the_only_version_of_an_old_server_is_named() {
+async fn the_error_names_the_obsolete_tls_version_of_the_server() {
     for (version, name) in [([3, 0], "SSL 3.0"), ([3, 1], "TLS 1.0"), ([3, 2], "TLS 1.1")] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        // It knows nothing of newer ways to offer versions, and greets with its best (RFC 2246, section 7.4.1.3): a head of a
-        // record and of a message, the version, 32 random bytes, no session, a cipher suite, no compression.
+        // The server ignores newer version negotiation and replies with its highest version (RFC 2246, section
+        // 7.4.1.3): record and message headers, the version, 32 random bytes, no session, a cipher suite, no
+        // compression.
         let greeting = [&[22, 3, 1, 0, 42, 2, 0, 0, 38], &version[..], &[7; 32], &[0, 0, 47, 0]].concat();
         let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
             stream.write_all(&greeting).await.unwrap();
-            // Until the client has gone.
+            // Wait for the client to disconnect.
             let _ = stream.read_to_end(&mut Vec::new()).await;
         });
         let expected = format!("tls: the server offers only {name}, which lictor does not support");

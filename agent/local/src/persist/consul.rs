@@ -6,14 +6,14 @@ use agent_core::local::{Record, TtlState};
 use agent_core::state::tables::Status;
 use serde_json::{Map, Value};
 
-/// What a file says: nothing where it is not Consul's, else the record or why it is none.
+/// A file parser. Returns `None` if the file is not Consul's, and otherwise the record or an error.
 pub(super) type Read = fn(&[u8]) -> Option<Result<Record, String>>;
 
-/// A service.
+/// Parses a service file.
 pub(super) fn service(file: &[u8]) -> Option<Result<Record, String>> {
     let (mut written, token) = parts(file, "Service")?;
     rename(&mut written, "Service", "Name");
-    // Without a proxy they say nothing, and stand there all the same.
+    // Consul writes empty `Proxy` and `Connect` fields even if the service is not a proxy.
     let is_proxy = written.get("Kind").is_some();
     written.retain(|name, _| {
         !matches!(name.as_str(), "CreateIndex" | "ModifyIndex")
@@ -24,13 +24,13 @@ pub(super) fn service(file: &[u8]) -> Option<Result<Record, String>> {
     Some(decoded.map(|spec| Record::Service(Box::new(spec))).map_err(|error| error.to_string()))
 }
 
-/// A check.
+/// Parses a check file.
 pub(super) fn check(file: &[u8]) -> Option<Result<Record, String>> {
     let (known, token) = parts(file, "Check")?;
     let Value::Object(mut written) = serde_json::from_slice::<Value>(file).ok()?["ChkType"].take() else {
         return fixed_check(&known, &token).map(Ok);
     };
-    // What is empty was not written.
+    // Empty values mean that the field was not set.
     written.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)) && *value != 0 && *value != "");
     written.remove("CheckID");
     for (name, ours) in [("CheckID", "ID"), ("Name", "Name"), ("ServiceID", "ServiceID"), ("Notes", "Notes")] {
@@ -53,7 +53,7 @@ fn fixed_check(check: &Map<String, Value>, token: &Value) -> Option<Record> {
     })))
 }
 
-/// The state of a TTL check. Its time is that at which it ends, in milliseconds.
+/// Parses a TTL state file. The record's `ttl_ms` is the absolute expiry time, in milliseconds.
 pub(super) fn state(file: &[u8]) -> Option<Result<Record, String>> {
     let written: Value = serde_json::from_slice(file).ok()?;
     let text = |name: &str| written[name].as_str().map(str::to_owned);
@@ -62,7 +62,7 @@ pub(super) fn state(file: &[u8]) -> Option<Result<Record, String>> {
     Some(Ok(Record::Ttl { id, state, ttl_ms: ends.saturating_mul(1_000) }))
 }
 
-/// The record in a file, and its token. Our own files have a version.
+/// Extracts the record and its token from a file. Returns `None` for lictor's own files, which have a version.
 fn parts(file: &[u8], record: &str) -> Option<(Map<String, Value>, Value)> {
     let Value::Object(mut members) = serde_json::from_slice(file).ok()? else { return None };
     let is_ours = members.contains_key("version");

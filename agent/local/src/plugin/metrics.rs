@@ -5,43 +5,43 @@ use std::sync::{Mutex, PoisonError};
 
 use agent_wasm::{Metric, MetricKind};
 
-/// A value as it is shown.
+/// The current value of a metric series.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PluginMetric {
-    /// `plugin.check.` and the name the plugin gave.
+    /// The plugin's name for the metric, prefixed with `plugin.check.`.
     pub name: String,
-    /// `plugin`, `check`, and those the plugin gave.
+    /// The `plugin` and `check` labels, followed by the plugin's own.
     pub labels: Vec<(String, String)>,
-    /// The latest value of a gauge; of a counter the sum since the agent started.
+    /// The latest value of a gauge, or a counter's total since the agent started.
     pub value: f64,
 }
 
 /// Name and labels of a series.
 type Series = (String, Vec<(String, String)>);
 
-/// What was measured, by check.
+/// The reported metrics, by check.
 #[derive(Default)]
 pub(super) struct Measurements(Mutex<Kept>);
 
 #[derive(Default)]
 struct Kept {
     checks: BTreeMap<String, OfCheck>,
-    /// How many runs have measured something.
+    /// The number of runs that reported metrics.
     runs: u64,
 }
 
-/// What one check measured.
+/// The metrics of one check.
 #[derive(Default)]
 struct OfCheck {
-    /// The number of its latest run.
+    /// The sequence number of the check's latest run.
     run: u64,
     series: BTreeMap<Series, (MetricKind, f64)>,
 }
 
-/// Series kept of one check. A plugin whose labels never repeat is not followed further than that.
+/// The maximum number of series per check. Bounds the cardinality of a plugin whose labels never repeat.
 const SERIES_MAX: usize = 256;
 
-/// Checks whose series are kept. Where nobody asks for metrics, those of checks that are gone make room when there are more.
+/// The maximum number of checks with stored series. If metrics are never scraped, this limit evicts removed checks.
 const CHECKS_MAX: usize = 1024;
 
 impl Measurements {
@@ -69,7 +69,7 @@ impl Measurements {
         }
     }
 
-    /// All series of checks that are `current`; the others are forgotten.
+    /// Returns the series of the checks for which `current` is true, and drops the others.
     pub(super) fn shown(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.checks.retain(|check, _| current(check));
@@ -85,7 +85,7 @@ impl Measurements {
 }
 
 impl Kept {
-    /// The series of a check that runs now. Those of the check that ran longest ago make room.
+    /// Returns the series of a check that just ran. If the store is full, evicts the least recently run check.
     fn of(&mut self, check: &str) -> &mut BTreeMap<Series, (MetricKind, f64)> {
         if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(check) {
             let oldest = self.checks.iter().min_by_key(|(_, kept)| kept.run).map(|(check, _)| check.clone());
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_that_come_and_go_take_no_more_than_their_room() {
+    fn the_number_of_checks_with_metrics_is_bounded() {
         let kept = Measurements::default();
         for number in 0..CHECKS_MAX + 5 {
             kept.take("redis", "stays", vec![metric("depth", MetricKind::Gauge, 1.0)]);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_check_measured_goes_with_it() {
+    fn metrics_of_a_removed_check_are_dropped() {
         let kept = Measurements::default();
         kept.take("redis", "cache", vec![metric("depth", MetricKind::Gauge, 1.0)]);
         assert_eq!(kept.shown(|check| check != "cache"), []);

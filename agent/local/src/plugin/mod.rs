@@ -39,11 +39,11 @@ use agent_tls::TlsConnector;
 use metrics::Measurements;
 use tracing_log::Tracing;
 
-/// What the host of this agent's plugins needs.
+/// Options for the plugin host.
 pub struct HostOptions {
-    /// Where compiled plugins are kept; `None` compiles them anew at every start.
+    /// The cache directory for compiled plugins. With `None`, they are recompiled at every start.
     pub cache: Option<PathBuf>,
-    /// What all runs may take together, in bytes.
+    /// The total memory limit for all runs, in bytes.
     pub memory_bytes_max: u64,
     /// The kinds of code that this agent loads.
     pub platform: Platform,
@@ -51,15 +51,15 @@ pub struct HostOptions {
     pub bundled_directory: PathBuf,
 }
 
-/// The file of a version, with its bytes.
+/// The file of a plugin version.
 pub struct VersionFile {
-    /// Its bytes.
+    /// The file's contents.
     pub component: Vec<u8>,
     /// Whether precompiled native code is allowed: the file is local or has a trusted signature.
     pub may_be_native: bool,
 }
 
-/// Why a version is not loaded.
+/// The reason that a version failed to load.
 pub struct LoadFailure {
     /// The message for the operator.
     pub reason: String,
@@ -76,7 +76,7 @@ impl From<String> for LoadFailure {
 /// The plugins of one agent. Shared by reference.
 pub struct Plugins {
     options: HostOptions,
-    /// Made for the first plugin: an agent without plugins does without an engine.
+    /// Created when the first plugin loads, so that an agent without plugins has no Wasm engine.
     host: OnceCell<Host>,
     slots: ArcSwap<BTreeMap<String, Arc<Slot>>>,
     changes: watch::Sender<()>,
@@ -87,24 +87,24 @@ pub struct Plugins {
     pub discoverers: ArcSwap<Discoverers>,
 }
 
-/// A check that a plugin is to run.
+/// The parameters of a plugin check run.
 pub struct Run<'a> {
-    /// The plugin.
+    /// The plugin name.
     pub plugin: &'a str,
-    /// The check's id.
+    /// The check ID.
     pub check: &'a str,
-    /// What the plugin is told: a JSON object.
+    /// The check's configuration for the plugin, as a JSON object.
     pub config: &'a str,
-    /// The check's own limit of time, if it has one.
+    /// The check's timeout, if set.
     pub timeout: Option<Duration>,
-    /// The check's own limit of output, in bytes, if it has one.
+    /// The check's output limit in bytes, if set.
     pub output_bytes_max: Option<usize>,
     /// The limits that follow from the check's origin.
     pub permit: &'a Permit,
 }
 
 impl<'a> Run<'a> {
-    /// What a check asks of its plugin; nothing when it is of another kind.
+    /// Extracts the parameters from a check. Returns `None` if it is not a plugin check.
     pub fn of(spec: &'a CheckSpec) -> Option<Run<'a>> {
         let CheckKind::Plugin { plugin, config } = &spec.kind else { return None };
         Some(Run {
@@ -119,7 +119,7 @@ impl<'a> Run<'a> {
 }
 
 impl Plugins {
-    /// The plugins that are declared; none of them has a version yet.
+    /// Creates the declared plugins, with no version loaded yet.
     pub fn new(options: HostOptions, declared: PluginDeclarations) -> Arc<Plugins> {
         let changes = watch::Sender::default();
         let slot = |(name, settings): (String, _)| (name.clone(), Slot::new(name, settings, changes.clone()));
@@ -170,7 +170,7 @@ impl Plugins {
         slots.iter().map(|(name, slot)| (name.clone(), slot.schema())).collect()
     }
 
-    /// Runs a check once. Whatever goes wrong is the outcome.
+    /// Runs a check once. A failure is reported as a critical outcome.
     pub async fn probe(&self, run: &Run<'_>) -> Outcome {
         let critical = |output| Outcome { status: Status::Critical, output };
         if let Some(slot) = self.slots().get(run.plugin) {
@@ -189,10 +189,10 @@ impl Plugins {
         }
     }
 
-    /// A plugin with its active version.
+    /// Returns a plugin and its active version.
     ///
     /// # Errors
-    /// It is not declared or not loaded, and why.
+    /// The plugin is not declared or not loaded.
     pub fn serving(&self, name: &str) -> Result<(Arc<Slot>, Arc<LoadedVersion>), String> {
         let Some(slot) = self.slots.load().get(name).cloned() else {
             return Err(format!(
@@ -205,12 +205,12 @@ impl Plugins {
         }
     }
 
-    /// What the checks in `current` measured last. Values of checks that are gone are forgotten.
+    /// Returns the latest metrics of the checks for which `current` is true, and drops those of other checks.
     pub fn measured(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
         self.measured.shown(current)
     }
 
-    /// Memory that runs hold at this moment, in bytes.
+    /// The memory currently used by runs, in bytes.
     pub fn memory_in_use(&self) -> u64 {
         self.host.get().map_or(0, Host::memory_in_use)
     }
@@ -226,10 +226,10 @@ impl Plugins {
         }
     }
 
-    /// Makes a version ready to run.
+    /// Loads a version so that it can run.
     ///
     /// # Errors
-    /// Why it is no component that this agent can run.
+    /// The file is not a component that this agent can run.
     pub async fn load(&self, found: VersionFile) -> Result<Plugin, LoadFailure> {
         let host = self.host.get_or_try_init(|| self.start_host()).await?;
         let loaded = match found.may_be_native {

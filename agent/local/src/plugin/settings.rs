@@ -12,13 +12,13 @@ pub use agent_wasm::Grants;
 use agent_wasm::{DirectoryGrant, Hosts, Limits, NetworkGrant, UrlGrant, environment, exact_path, multicast_group};
 use serde_json::Value;
 
-/// How often a new version is tried beside the old one unless the block says otherwise.
+/// The default number of trial runs of a new version alongside the active one.
 const TRIALS: u32 = 3;
 
-/// The most trials that may be asked for.
+/// The maximum value of `trials`.
 const TRIALS_MAX: u32 = 100;
 
-/// The most plugins of one agent.
+/// The maximum number of plugins per agent.
 const PLUGINS_MAX: usize = 256;
 
 /// The keys of an `allow` block.
@@ -36,14 +36,14 @@ const GRANT_KEYS: &[&str] = &[
     "state",
 ];
 
-/// Where the component of a plugin comes from.
+/// The source of a plugin's component.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// A file of this host; a change of the file is a new version.
+    /// A local file. A change to the file is a new version.
     File(PathBuf),
-    /// This one file of the cluster's store, by the SHA-256 of its bytes.
+    /// A specific file in the cluster's store, identified by its SHA-256.
     Digest(Digest),
-    /// What the cluster publishes under the plugin's name; publishing another is a new version.
+    /// The version currently published in the cluster under the plugin's name.
     Published,
     /// The bundled plugin of the same name, even if another one is published under that name.
     Bundled,
@@ -63,23 +63,23 @@ impl Origin {
     }
 }
 
-/// One plugin as declared.
+/// The settings of one `plugin` block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PluginSettings {
-    /// Where its component comes from.
+    /// The source of the component.
     pub origin: Origin,
-    /// What it may reach.
+    /// The resources that the plugin may access.
     pub grants: Grants,
-    /// What a run may use.
+    /// The resource limits per run.
     pub limits: Limits,
-    /// How many times a new version is tried beside the old one before it serves.
+    /// The number of trial runs alongside the active version before a new version replaces it.
     pub trials: u32,
-    /// The API callers that may use it, instead of the default.
+    /// The API callers that may use the plugin, if not the default.
     pub usable_by: Option<Users>,
 }
 
 impl PluginSettings {
-    /// Who may use the plugin.
+    /// Returns the rules for which callers may use the plugin.
     pub fn access(&self, is_usable_by_hub: bool) -> PluginAccess {
         // Saved state belongs to one check.
         let has_grants = self.grants.exceeds(&Grants { state: true, ..Grants::default() }).is_some();
@@ -90,10 +90,10 @@ impl PluginSettings {
 /// The plugins of one agent, by name.
 pub type PluginDeclarations = BTreeMap<String, PluginSettings>;
 
-/// Reads the `plugin` blocks: each an object of one or more names with their settings.
+/// Parses the `plugin` blocks. Each is an object that maps one or more names to their settings.
 ///
 /// # Errors
-/// What is wrong, with the plugin and the key named.
+/// A block is invalid. The message names the plugin and the key.
 pub fn declared(written: &[Value]) -> Result<PluginDeclarations, String> {
     let mut declared = PluginDeclarations::new();
     for (name, block) in written.iter().filter_map(Value::as_object).flatten() {
@@ -115,10 +115,10 @@ pub fn declared(written: &[Value]) -> Result<PluginDeclarations, String> {
     }
 }
 
-/// Reads what stands in one block.
+/// Parses the body of one block.
 ///
 /// # Errors
-/// What is wrong, with the key named.
+/// The block is invalid. The message names the key.
 pub fn settings(block: &Value) -> Result<PluginSettings, String> {
     let fields = open(block, &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"], "")?;
     let text = |key| fields.string(key).map_err(in_words);
@@ -149,7 +149,7 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
     Ok(PluginSettings { origin, grants, limits, trials, usable_by })
 }
 
-/// Reads an `allow` block.
+/// Parses an `allow` block.
 ///
 /// # Errors
 /// A key or a grant is invalid.
@@ -182,7 +182,7 @@ fn limits(block: &Value) -> Result<Limits, String> {
     let size = |key: &str, default: u64| fields.get(key).map_or(Ok(default), |value| bytes(value, key));
     let time = |key: &str, default: Duration| match fields.get(key) {
         None => Ok(default),
-        // A bound is not guessed at.
+        // Never guess the unit of a limit.
         Some(value) if lacks_unit(value) => {
             Err(format!("limits.{key}: {value} has no unit: write \"{value}ms\" or \"{value}s\""))
         }
@@ -205,7 +205,8 @@ fn limits(block: &Value) -> Result<Limits, String> {
     Ok(limits)
 }
 
-/// The fields of a block, or of a list with one block. A key nobody knows is named with `prefix` and those that are known.
+/// Returns the fields of a block, or of a list with one block. The error for an unknown key shows it with `prefix` and
+/// lists the valid keys.
 fn open<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, String> {
     let block = match block {
         Value::Array(items) if items.len() == 1 => &items[0],
@@ -221,10 +222,10 @@ fn in_words(error: DecodeError) -> String {
     error.to_string()
 }
 
-/// A size in bytes: a number, or a text with one of the units B, KiB, MiB and GiB.
+/// Parses a size in bytes: a number, or a string with the unit B, KiB, MiB or GiB.
 ///
 /// # Errors
-/// It is neither; the text names `key` and shows a right one.
+/// The value is not a size. The message names `key` and gives an example.
 pub fn bytes(value: &Value, key: &str) -> Result<u64, String> {
     let wrong =
         || format!("{key}: {value} is not a size; use a number of bytes, or a string such as \"512KiB\" or \"16MiB\"");
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_read_with_its_grants_and_limits() {
+    fn parses_a_block_with_grants_and_limits() {
         let declared = read(
             r#"plugin "redis" {
               path = "/etc/redis.wasm"
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_plugin_and_key() {
+    fn errors_name_the_plugin_and_key() {
         for (block, expected) in [
             (r#"plugin "Redis" {}"#, r#"plugin "Redis": "Redis" is not a plugin name"#),
             (r#"plugin { path = "x" }"#, r#"plugin "path": "#),

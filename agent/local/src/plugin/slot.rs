@@ -24,7 +24,8 @@ use super::redaction::RunSecrets;
 use super::settings::{Origin, PluginSettings};
 use crate::checks::secrets;
 
-/// Configs whose verdict is remembered for one version. More than an agent has checks with different ones, or they are judged again.
+/// The number of config validation results cached per version. An agent with more distinct configs validates them
+/// again.
 const VERDICTS_MAX: usize = 256;
 
 /// The rollout status of a plugin.
@@ -36,26 +37,26 @@ pub struct State {
     pub code: String,
     /// The candidate version, and how many trials it has passed.
     pub candidate: Option<(String, u32)>,
-    /// The version that was refused last, and why.
+    /// The most recently rejected version, and the reason.
     pub refused: Option<(String, String)>,
     /// The version that the source offered last.
     pub offered: Option<Digest>,
-    /// Why the source can't be read right now.
+    /// The current error from reading the source.
     pub source_error: Option<String>,
-    /// How often the active version was replaced.
+    /// The number of times the active version was replaced.
     pub swapped: u64,
-    /// How often a version was refused.
+    /// The number of times a version was rejected.
     pub refusals: u64,
 }
 
 /// A declared plugin.
 pub struct Slot {
-    /// Its name.
+    /// The plugin name.
     pub name: String,
-    /// As it is declared.
+    /// The declared settings.
     pub settings: PluginSettings,
     serving: Arc<ArcSwapOption<LoadedVersion>>,
-    /// Tells when another version serves.
+    /// Signals a change of the active version.
     swaps: Arc<watch::Sender<()>>,
     state: watch::Sender<State>,
     /// Carries the operator's requests to retry a rejected version, with the flag `force`.
@@ -70,7 +71,7 @@ impl Slot {
         Arc::new(Slot { name, settings, serving: Arc::default(), swaps: Arc::default(), state, retries, changes })
     }
 
-    /// The same plugin declared in another way.
+    /// Returns a slot for the same plugin with new settings.
     pub(super) fn with(&self, settings: PluginSettings) -> Arc<Slot> {
         let (name, serving, swaps) = (self.name.clone(), Arc::clone(&self.serving), Arc::clone(&self.swaps));
         let mut state = self.state();
@@ -97,7 +98,7 @@ impl Slot {
         self.swaps.send_replace(());
     }
 
-    /// Tells from now on when another version serves.
+    /// Subscribes to changes of the active version.
     pub fn swaps(&self) -> watch::Receiver<()> {
         self.swaps.subscribe()
     }
@@ -119,7 +120,7 @@ impl Slot {
         self.retries.send_replace(force);
     }
 
-    /// Receives the calls of [`Slot::retry`] from now on.
+    /// Subscribes to calls of [`Slot::retry`].
     pub fn retries(&self) -> watch::Receiver<bool> {
         self.retries.subscribe()
     }
@@ -139,7 +140,8 @@ impl Slot {
         }
     }
 
-    /// The wanted version if it is active, or why it is not. `None` while it is being fetched, loaded or tested.
+    /// Returns the desired version if it is active, or the reason it is not. `None` while it is being fetched, loaded
+    /// or tested.
     pub fn outcome(&self) -> Option<Result<Digest, String>> {
         let state = self.state();
         let wanted = match self.settings.origin {
@@ -163,7 +165,7 @@ impl Slot {
         }
     }
 
-    /// The name under which the cluster's store has the plugin.
+    /// The plugin's name in the cluster's store.
     pub fn store_name(&self) -> String {
         if self.settings.origin.is_hub() { plugin_store_name(&self.name) } else { self.name.clone() }
     }
@@ -209,11 +211,11 @@ pub struct LoadedVersion {
     verdicts: Mutex<BTreeMap<String, Result<(), String>>>,
 }
 
-/// What a run of a check gave: an outcome, or the reason why there is none; and what it measured.
+/// The result of a check run: its outcome or an error, and its metrics.
 pub type CheckRun = (Result<Outcome, String>, Vec<Metric>);
 
 impl LoadedVersion {
-    /// A version of which nothing was asked yet.
+    /// Creates a version with an empty validation cache.
     pub fn new(plugin: Plugin, digest: Digest) -> Arc<LoadedVersion> {
         let schema = Arc::new(plugin.description().schema.clone());
         Arc::new(LoadedVersion { plugin, digest, schema, verdicts: Mutex::default() })
@@ -224,7 +226,7 @@ impl LoadedVersion {
         self.digest
     }
 
-    /// Runs a check with what `slot` grants.
+    /// Runs a check with the grants of `slot`.
     pub async fn run(&self, slot: &Slot, run: &Run<'_>) -> CheckRun {
         let (values, redactor) = match secrets::read(run.permit).await {
             Ok(secrets) => secrets,
@@ -259,8 +261,9 @@ impl LoadedVersion {
         }
     }
 
-    /// Renders once with what `slot` grants. `subject` names the template in log lines. What was read comes back in any case.
-    /// With `hides_values`, the error omits the plugin's own message, which may quote the data.
+    /// Renders once with the grants of `slot`. `subject` names the template in log lines. The catalog reads are
+    /// returned even on failure. With `hides_values`, the error omits the plugin's own message, which may quote the
+    /// data.
     pub async fn render(
         &self,
         slot: &Slot,
@@ -297,7 +300,7 @@ impl LoadedVersion {
         self.accepts(config)
     }
 
-    /// Whether the config fits the version's schema. Judged once for each config.
+    /// Validates the config against the version's schema, and caches the result.
     fn accepts(&self, config: &str) -> Result<(), String> {
         let mut verdicts = self.verdicts.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(verdict) = verdicts.get(config) {

@@ -6,18 +6,18 @@ use agent_core::plugin::signature::{FILE_MAGIC as SIG_FILE, PublicKey, Signature
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// The longest `.sig` file, in bytes.
+/// The maximum size of a `.sig` file, in bytes.
 pub const SIG_FILE_BYTES_MAX: u64 = 1024;
 
-/// A public key in base 64.
+/// Encodes a public key in base64.
 pub fn key_text(key: &PublicKey) -> String {
     STANDARD.encode(key.0)
 }
 
-/// Reads a public key in base 64.
+/// Parses a base64 public key.
 ///
 /// # Errors
-/// What one looks like.
+/// The string is not 32 bytes in base64.
 pub fn parse_key(text: &str) -> Result<PublicKey, String> {
     let bytes = STANDARD.decode(text.trim()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
     let shown: String = text.chars().take(80).collect();
@@ -26,15 +26,15 @@ pub fn parse_key(text: &str) -> Result<PublicKey, String> {
     })
 }
 
-/// The 64 bytes of a signature in base 64.
+/// Encodes the 64 bytes of a signature in base64.
 pub fn signature_text(signature: &Signature) -> String {
     STANDARD.encode(signature.bytes())
 }
 
-/// Reads a signature from the base 64 of its key and of its 64 bytes.
+/// Parses a signature from its base64 key and its 64 base64-encoded bytes.
 ///
 /// # Errors
-/// Which of the two is none.
+/// The key or the signature is invalid.
 pub fn parse_signature(key: &str, signature: &str) -> Result<Signature, String> {
     let key = parse_key(key)?;
     let bytes = STANDARD.decode(signature.trim()).ok().and_then(|bytes| <[u8; 64]>::try_from(bytes).ok());
@@ -42,15 +42,15 @@ pub fn parse_signature(key: &str, signature: &str) -> Result<Signature, String> 
     Ok(Signature::new(key, &bytes))
 }
 
-/// What a `.sig` file holds.
+/// Returns the contents of a `.sig` file.
 pub fn sig_file(signature: &Signature) -> String {
     format!("{SIG_FILE} {} {}\n", key_text(&signature.key), signature_text(signature))
 }
 
-/// Reads a `.sig` file.
+/// Parses a `.sig` file.
 ///
 /// # Errors
-/// It is none.
+/// The text is not a valid `.sig` file.
 pub fn parse_sig_file(text: &str) -> Result<Signature, String> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match words[..] {
@@ -84,14 +84,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_read_back() {
+    fn keys_and_signatures_round_trip() {
         let signature = SigningKey::from_seed(&[1; 32]).0.sign(&Digest::of(b"file"));
         assert_eq!(parse_sig_file(&sig_file(&signature)), Ok(signature));
         assert_eq!(parse_key(&key_text(&signature.key)), Ok(signature.key));
     }
 
     #[test]
-    fn other_texts_are_refused_with_a_reason() {
+    fn malformed_keys_and_signatures_are_rejected() {
         let key = key_text(&PublicKey([1; 32]));
         for text in ["", "x", SIG_FILE, &format!("{SIG_FILE} {key}"), &format!("{SIG_FILE} {key} {key}")] {
             assert!(parse_sig_file(text).is_err(), "{text}");

@@ -30,20 +30,20 @@ use tracing::field::Empty;
 /// How long a write waits for the leader to create the configured management token.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many commands of one batch are on the way at once: enough that one sync to disk serves many.
+/// The maximum number of in-flight commands per batch. Large enough that many share one disk sync.
 const WRITES_MAX: usize = 32;
 
 /// The catalog of a server.
 pub struct RaftCatalog {
-    /// Writes go here.
+    /// The Raft handle, for writes.
     pub consensus: Consensus,
-    /// What the agents of the data centre understand.
+    /// The feature levels of the datacenter's agents.
     pub levels: Arc<FeatureLevels>,
-    /// Reads come from here.
+    /// The state store, for reads.
     pub store: Arc<Store>,
-    /// Both are counted here.
+    /// Counters for reads and writes.
     pub metrics: Arc<Metrics>,
-    /// Who may write what.
+    /// The ACL resolver that authorizes requests.
     pub access: Arc<AccessControl>,
     /// This server's own node.
     pub node: String,
@@ -56,7 +56,7 @@ impl RaftCatalog {
         Some(RemoteCatalog { pool: &self.pool, address: self.consensus.substitute()?.address })
     }
 
-    /// Writes for an agent, which has proved that it is that of `own_node` if there is one.
+    /// Writes on behalf of an agent. `own_node` is the node that the agent has authenticated as, if any.
     ///
     /// # Errors
     /// [`WriteError`].
@@ -71,7 +71,7 @@ impl RaftCatalog {
         Ok(propose(&self.consensus, &self.levels, &self.metrics, command).await?.reply)
     }
 
-    /// Why a token may not write that, if it may not.
+    /// Returns the reason for denial if the token is not authorized for the command.
     async fn refusal(
         &self,
         command: &Command,
@@ -105,7 +105,7 @@ impl RaftCatalog {
         while !self.store.read(is_bootstrapped) && timeout_at(deadline, &mut changed).await.is_ok() {}
     }
 
-    /// The records of a node as [`Catalog::read`] has them, for an agent that may not see everything.
+    /// Reads a node's records like [`Catalog::read`], filtered by the calling agent's permissions.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -187,7 +187,7 @@ impl Catalog for RaftCatalog {
     fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut leadership = self.consensus.leadership();
-            // A term has one leader, and the terms of leaders are never zero.
+            // A term has at most one leader, and a leader's term is never zero.
             while leadership.leader.is_none() || leadership.term == *seen {
                 leadership = self.consensus.leadership_changed(&leadership).await;
             }
@@ -196,7 +196,7 @@ impl Catalog for RaftCatalog {
     }
 }
 
-/// Writes a batch, the first command alone and the others side by side, and reports what came of each.
+/// Writes the first command of a batch, then the rest concurrently, and reports the result of each.
 pub(super) async fn write_all(
     catalog: Arc<dyn Catalog>,
     id: SyncId,
@@ -222,7 +222,7 @@ pub(super) async fn write_all(
             results[place] = result;
         }
     }
-    // The loop that asked may have ended.
+    // The event loop may have stopped.
     let _ = reports.send(Input::SyncDone { id, results }).await;
 }
 
@@ -243,14 +243,14 @@ async fn write_with(catalog: &dyn Catalog, command: Command, token: &str) -> Syn
     catalog.write(command, token).instrument(span).await
 }
 
-/// The checks that a registration brings, for the log.
+/// The IDs of the checks in a registration, for logging.
 fn check_ids(command: &Command) -> Option<String> {
     let Command::Register(register) = command else { return None };
     let ids: Vec<&str> = register.checks.iter().map(|check| &*check.id).collect();
     (!ids.is_empty()).then(|| ids.join(","))
 }
 
-/// Tells the loop whenever there is a server it may not have written to yet.
+/// Notifies the event loop when the servers change, since a new server may lack this agent's writes.
 pub(super) async fn report_servers(catalog: Arc<dyn Catalog>, reports: mpsc::Sender<Input>) {
     let mut seen = 0;
     loop {

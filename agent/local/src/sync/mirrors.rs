@@ -11,17 +11,17 @@ use agent_core::state::tables::NodeName;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-/// The longest wait before the catalog is read again after it could not be. The first is [`PAUSE`], and each one twice the
-/// last: servers that begin anew have a leader within seconds.
+/// The maximum backoff after a failed catalog read. The backoff starts at [`PAUSE`] and doubles, because restarted
+/// servers elect a leader within seconds.
 const RETRY_MAX: Duration = Duration::from_secs(15);
 
-/// The least time between two reads of one node, so that one which changes all the time costs no more than that.
+/// The minimum interval between reads of one node, which bounds the cost of a node that changes constantly.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What each service and check adds to that: an answer has them all.
+/// The extra interval per service and check, because each response contains all of them.
 const PAUSE_PER_RECORD: Duration = Duration::from_millis(1);
 
-/// One task per mirrored node. Dropping it ends them.
+/// One task per mirrored node. Dropping this aborts the tasks.
 pub(super) struct Mirrors {
     catalog: Arc<dyn Catalog>,
     reports: mpsc::Sender<Input>,
@@ -34,7 +34,7 @@ impl Mirrors {
         Mirrors { catalog, reports, tasks: JoinSet::new(), handles: BTreeMap::new() }
     }
 
-    /// Follows exactly `nodes` from now on.
+    /// Replaces the set of watched nodes with `nodes`.
     pub(super) fn watch(&mut self, nodes: Vec<NodeName>) {
         self.handles.retain(|node, handle| {
             let stays = nodes.contains(node);
@@ -54,7 +54,7 @@ impl Mirrors {
     }
 }
 
-/// Reports what the catalog says of `node` as an [`Input`], now and whenever that changes.
+/// Reports the catalog records of `node` as an [`Input`], initially and on every change.
 pub(super) async fn follow(
     catalog: Arc<dyn Catalog>,
     node: NodeName,
@@ -65,7 +65,7 @@ pub(super) async fn follow(
     loop {
         let read = tokio::select! {
             biased;
-            // Their indexes may have nothing to do with those of the servers before them.
+            // The new servers' indexes may be unrelated to the previous ones.
             () = catalog.servers_changed(&mut servers) => {
                 past = 0;
                 continue;

@@ -15,13 +15,13 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use crate::checks::Prober;
 
-/// How many probes run at once. The others wait their turn; their timeouts begin with it.
+/// The maximum number of concurrent probes. A queued probe's timeout starts only when it runs.
 const PROBES_MAX: usize = 64;
 
-/// The time until a probe is repeated that may have failed for lack of descriptors or threads.
+/// The delay before retrying a probe that may have failed for lack of descriptors or threads.
 const SHORTAGE_PAUSE: Duration = Duration::from_secs(2);
 
-/// The probes of one agent. Dropping it ends them all.
+/// The running probes of one agent. Dropping this aborts them.
 pub(super) struct Runs {
     prober: Arc<dyn Prober>,
     reports: mpsc::Sender<Input>,
@@ -50,7 +50,7 @@ impl Runs {
             tracing::trace!(check = %spec.id, "running a check");
             let outcome = conclusive(&*prober, &spec).await;
             tracing::trace!(check = %spec.id, status = outcome.status.as_str(), "check finished");
-            // The loop that asked may have ended.
+            // The event loop may have stopped.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
         });
         self.handles.insert(run, handle);
@@ -63,7 +63,7 @@ impl Runs {
     }
 }
 
-/// Repeats a probe until its result describes the target, and not a shortage of the agent.
+/// Retries a probe until its result reflects the target rather than resource exhaustion in the agent.
 async fn conclusive(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     loop {
         let is_failure = |outcome: &Outcome| outcome.status != Status::Passing;
@@ -74,7 +74,7 @@ async fn conclusive(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     }
 }
 
-/// Runs a probe; one that panics is a critical result, not a check that never runs again.
+/// Runs a probe and converts a panic into a critical result, so that the check keeps being scheduled.
 async fn contained(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     let mut probe = prober.probe(spec);
     std::future::poll_fn(|context| {

@@ -1,4 +1,4 @@
-//! The loop with everything around it faked: the catalog is a state in memory, the prober says what it is told.
+//! Tests the event loop with an in-memory catalog and a fake prober.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -16,12 +16,12 @@ use super::*;
 #[derive(Default)]
 struct MemoryCatalog {
     state: watch::Sender<State>,
-    /// How often its servers were replaced.
+    /// The number of times the servers were replaced.
     replaced: watch::Sender<u64>,
 }
 
 impl MemoryCatalog {
-    /// New servers, which know nothing.
+    /// Replaces the servers with new ones that have an empty catalog.
     fn forget(&self) {
         self.state.send_replace(State::default());
         self.replaced.send_modify(|count| *count += 1);
@@ -108,7 +108,7 @@ async fn wait_for(handle: &LocalHandle, wanted: (Status, &str)) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_probe_that_panics_is_a_critical_result_and_the_next_one_counts() {
+async fn a_panicking_probe_is_critical_and_the_check_runs_again() {
     let (handle, _task, catalog) = launch(None).await;
     assert_eq!(handle.send(web()).await, Ok(()));
     let defect = "could not run the check because of a bug in the agent; the service's health is unknown";
@@ -120,7 +120,7 @@ async fn a_probe_that_panics_is_a_critical_result_and_the_next_one_counts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_catalog_lost_is_there_again_within_seconds() {
+async fn lost_catalog_records_are_restored_within_seconds() {
     let (handle, _task, catalog) = launch(None).await;
     assert_eq!(handle.send(web()).await, Ok(()));
     wait_for(&handle, (Status::Passing, "fine")).await;
@@ -137,7 +137,7 @@ async fn what_the_catalog_lost_is_there_again_within_seconds() {
 }
 
 #[tokio::test]
-async fn what_the_api_registered_survives_a_restart() {
+async fn api_registrations_survive_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let persist = || Some(RecordStore::new(folder.path()));
     let (handle, task, _catalog) = launch(persist()).await;
@@ -153,7 +153,7 @@ async fn what_the_api_registered_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn a_registration_that_cannot_be_kept_is_told_so() {
+async fn a_registration_that_cannot_be_persisted_returns_an_error() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("services"), "in the way").unwrap();
     let (handle, _task, _catalog) = launch(Some(RecordStore::new(folder.path()))).await;
@@ -163,7 +163,7 @@ async fn a_registration_that_cannot_be_kept_is_told_so() {
 }
 
 #[tokio::test]
-async fn a_definition_that_is_refused_ends_the_loop() {
+async fn a_rejected_config_definition_fails_startup() {
     let kind = CheckKind::Ttl { ttl_ms: 1000 };
     let orphan = CheckSpec { name: "orphan".into(), service_id: "nope".into(), ..CheckSpec::new("o", kind) };
     let config = Definitions { services: Vec::new(), checks: vec![orphan] };

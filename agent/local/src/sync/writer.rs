@@ -1,6 +1,6 @@
 //! Writes local state to disk in order, in a background task. A request completes once its records are written.
 //!
-//! A change that the disk rejects is in effect all the same. It is reported as a shortage and retried until it is saved.
+//! A change that cannot be written still takes effect. It is reported as a disk shortage and retried until it is saved.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use tracing::{debug, error};
 use super::{LocalError, ReplySender};
 use crate::persist::RecordStore;
 
-/// How many steps may wait for the disk before the loop does.
+/// The capacity of the write queue. The event loop waits when it is full.
 const JOBS_MAX: usize = 256;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// One change of what is kept.
+/// A change to the persisted records.
 pub(super) enum Change {
     Store(Record),
     ForgetService(ServiceId),
@@ -29,7 +29,7 @@ pub(super) enum Change {
 }
 
 impl Change {
-    /// The file that it replaces or removes.
+    /// Identifies the file that the change replaces or removes.
     fn target(&self) -> (&'static str, String) {
         match self {
             Change::Store(Record::Service(spec)) => ("service", spec.service.id.clone()),
@@ -41,21 +41,21 @@ impl Change {
     }
 }
 
-/// The changes of one step and who waits for them.
+/// The changes from one step, and the channel for its reply.
 struct Job {
     changes: Vec<Change>,
     answer: Option<ReplySender>,
     result: Result<(), LocalError>,
 }
 
-/// The one writer of the agent's records.
+/// The single writer of the agent's records.
 pub(super) struct StateWriter {
-    /// `None` when nothing is kept.
+    /// `None` when persistence is disabled.
     worker: Option<(mpsc::Sender<Job>, JoinHandle<()>)>,
 }
 
 impl StateWriter {
-    /// Loads what was kept and starts the writer.
+    /// Loads the persisted state and starts the writer.
     pub(super) async fn start(
         persist: Option<RecordStore>,
         env: Env,
@@ -73,7 +73,7 @@ impl StateWriter {
         (StateWriter { worker: Some((jobs, worker)) }, persisted)
     }
 
-    /// Makes the changes of one step, then answers.
+    /// Queues the changes from one step. The reply is sent once they are written.
     pub(super) async fn write(
         &mut self,
         changes: Vec<Change>,
@@ -91,7 +91,7 @@ impl StateWriter {
         }
     }
 
-    /// Returns when everything is written.
+    /// Waits for queued writes, then stops the writer.
     pub(super) async fn stop(self) {
         if let Some((jobs, worker)) = self.worker {
             drop(jobs);
@@ -106,7 +106,7 @@ impl Job {
             error!("could not persist a service or check: {why}");
         }
         if let Some(answer) = self.answer {
-            // Whoever asked may have gone.
+            // The caller may have stopped waiting.
             let _ = answer.send(self.result.and(written.map_err(LocalError::NotPersisted)));
         }
     }
@@ -132,7 +132,7 @@ async fn work(
             retry_at = Instant::now() + RETRY_INTERVAL;
         }
         let (persist, now_ms) = (persist.clone(), env.clock.wall_ms());
-        // One that fails must not keep the others from being tried.
+        // One failed change must not prevent the others from being attempted.
         let apply = move |change: Change| (apply(&persist, &change, now_ms), change);
         let applied = spawn_blocking(move || changes.into_iter().map(apply).collect::<Vec<_>>()).await;
         let mut written = applied.as_ref().map(drop).map_err(ToString::to_string);

@@ -1,9 +1,8 @@
 //! The few functions of `base2histogram` that openraft calls.
 //!
-//! Named in `[patch.crates-io]`: the published crate builds every table width
-//! on first use, 25 MB of memory and 12 ms of start-up that an agent on a small
-//! board cannot spare. This one counts by powers of two, in half a kilobyte,
-//! and is written from openraft's calls alone. Goes away when upstream is lazy.
+//! Replaces the published crate through `[patch.crates-io]`. That crate builds tables of every width on first use,
+//! which costs 25 MB of memory and 12 ms at startup: too much for a small board. This one uses power-of-two buckets in
+//! half a kilobyte, and is written only from openraft's calls. Remove it once upstream builds its tables lazily.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -42,12 +41,12 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// How many values were counted.
+    /// The number of recorded values.
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// The upper end of the bucket below which `per_mille` of the values lie; zero when empty.
+    /// The upper bound of the bucket that contains the quantile `per_mille` / 1000; zero when empty.
     pub fn per_mille(&self, per_mille: u64) -> u64 {
         let total = self.total();
         let wanted = total.saturating_mul(per_mille).div_ceil(1000);
@@ -76,7 +75,7 @@ impl<T> Histogram<T> {
 /// Percentiles of a histogram, each the upper end of a power-of-two bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// How many values were counted.
+    /// The number of recorded values.
     pub samples: u64,
     /// The median.
     pub p50: u64,

@@ -1,4 +1,4 @@
-//! One server over each kind of disk: acknowledged writes, restarts, compaction, refusals.
+//! Tests a single server on each kind of disk: acknowledged writes, restarts, compaction and rejections.
 
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
@@ -63,7 +63,7 @@ async fn an_acknowledged_write_is_published() {
 }
 
 #[tokio::test]
-async fn a_restart_finds_every_acknowledged_write_before_it_answers() {
+async fn a_restart_restores_all_acknowledged_writes_before_serving() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, store) = start_in(dir.path()).await;
     for number in 0..200 {
@@ -79,7 +79,7 @@ async fn a_restart_finds_every_acknowledged_write_before_it_answers() {
 }
 
 #[tokio::test]
-async fn many_writers_are_all_answered() {
+async fn concurrent_writes_all_complete() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, store) = start_in(dir.path()).await;
 
@@ -104,11 +104,11 @@ async fn a_steady_load_is_compacted_and_the_file_stays_small() {
     let value = vec![7; 100 << 10];
     for _ in 0..4 {
         let begun = consensus.stats().applied_index;
-        // More than a snapshot is made for.
+        // Write enough to trigger a snapshot.
         for _ in 0..50 {
             consensus.write(put("k", &value)).await.unwrap();
         }
-        // On a busy machine writes are quicker than the task that asks for it.
+        // On a busy machine, the writes can finish before the compaction task runs.
         while consensus.stats().snapshot_index <= begun {
             tokio::task::yield_now().await;
         }
@@ -180,7 +180,7 @@ async fn without_a_leader_a_write_is_refused_after_the_hold_time() {
 }
 
 #[tokio::test]
-async fn a_server_that_was_shut_down_refuses() {
+async fn reads_and_writes_fail_after_shutdown() {
     let (consensus, _) = start(Arc::new(MemoryDisk::new())).await;
 
     consensus.shutdown().await;
@@ -190,7 +190,7 @@ async fn a_server_that_was_shut_down_refuses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_in_many_pieces_is_the_state_it_was_made_of() {
+async fn a_multi_chunk_snapshot_restores_the_same_state() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, store) = start_in(dir.path()).await;
     for number in 0..20 {

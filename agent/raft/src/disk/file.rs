@@ -1,7 +1,7 @@
-//! The disk of a real server: a queue in front of the thread that owns the `Writer`.
+//! The file-backed disk: a queue in front of the thread that owns the `Writer`.
 //!
-//! The thread drains the queue, writes everything with one sync and responds in order (group commit), so a single write
-//! waits for nothing.
+//! The thread drains the queue, writes everything with one sync and responds in order (group commit). A lone write is
+//! not delayed.
 
 use std::io;
 use std::path::Path;
@@ -18,15 +18,15 @@ use super::storage::Storage;
 use super::writer::Writer;
 use super::{BoxFuture, Bytes, Completion, Disk, DiskState, Health, Op, Spool, StoredSnapshot, closed, is_transient};
 
-/// Ops that may wait in the queue before submitters wait.
+/// The queue capacity in ops. Submitters wait when it is full.
 const QUEUE_MAX: usize = 256;
-/// The same in bytes; a single larger op is still accepted.
+/// The queue capacity in bytes; a single larger op is still accepted.
 const QUEUE_BYTES_MAX: u32 = 8 << 20;
-/// Ops that share a transaction.
+/// The maximum number of ops per transaction.
 const BATCH_OPS_MAX: usize = 256;
-/// Bytes that share a transaction; a single larger op still gets one.
+/// The maximum number of bytes per transaction; a single larger op is still written.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The delay before a read is repeated, for example while the process has no free file descriptor.
+/// The delay before a read is retried, for example while the process has no free file descriptor.
 const READ_RETRY: Duration = Duration::from_secs(1);
 
 enum Request {
@@ -35,7 +35,7 @@ enum Request {
     Close(oneshot::Sender<()>),
 }
 
-/// The files of a server behind a thread of their own.
+/// A server's Raft files, accessed through a dedicated thread.
 #[derive(Debug)]
 pub struct FileDisk {
     requests: mpsc::Sender<Request>,
@@ -46,7 +46,7 @@ pub struct FileDisk {
     dir: Weak<dyn Directory>,
 }
 
-/// Holds [`Op::Committed`] back until a write that costs a sync anyway.
+/// Defers [`Op::Committed`] until the next write that needs a sync anyway.
 ///
 /// It enters the queue with that write. If it overtook a queued truncation, a restart would apply replaced entries.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ impl PendingCommit {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the commit to write before `op`, and `op`; `None` if `op` is held back.
+    /// Returns `op` and the commit to write before it, or `None` if `op` is deferred.
     pub(super) fn combine(&self, op: Op) -> Option<(Option<Op>, Op)> {
         match op {
             Op::Committed(_) => {
@@ -75,18 +75,19 @@ impl PendingCommit {
     }
 }
 
-/// What a log on a disk takes of its host.
+/// Settings for the log's disk and memory use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// How long after it began a batch is synced while several write, so that the writes of that time share one sync: flash
-    /// wears less. Who writes alone waits for nothing.
+    /// How long a batch stays open under concurrent writes, so that they share one sync and reduce flash wear. A lone
+    /// writer is not delayed.
     pub commit_pause: Duration,
-    /// Pages of the file that are kept in memory, in bytes.
+    /// The page cache size, in bytes.
     pub cache_bytes: usize,
 }
 
 impl Default for Tuning {
-    /// Syncs at once. The log is written in order and read from a ring: a cache of more than 2 MiB gains nothing.
+    /// Syncs without delay. The log is written sequentially and read from a ring buffer, so a cache over 2 MiB gains
+    /// nothing.
     fn default() -> Self {
         Tuning { commit_pause: Duration::ZERO, cache_bytes: 2 << 20 }
     }
@@ -144,7 +145,7 @@ impl FileDisk {
         rx.await.map_err(|_| closed())
     }
 
-    /// Any error stops Raft, so a read waits for a transient one to end.
+    /// Runs a read, and retries transient errors because any returned error stops Raft.
     async fn query<T: Send + 'static>(
         &self,
         read: impl Fn(&mut Storage) -> io::Result<T> + Copy + Send + 'static,
@@ -199,7 +200,7 @@ impl Disk for FileDisk {
             self.submit(Op::Sync, Completion::detached()).await;
             let (tx, rx) = oneshot::channel();
             if self.requests.send(Request::Close(tx)).await.is_ok() {
-                // An error means that the thread is gone, and the files with it.
+                // An error means that the thread has exited and closed the files.
                 drop(rx.await);
             }
         })

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{BoxFuture, Bytes, Completion, Disk, DiskState, Op, RoleState, StoredSnapshot};
 
-/// What a disk holds, as plain maps.
+/// The contents of a disk, as plain maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Records {
     log: BTreeMap<u64, Bytes>,
@@ -19,7 +19,7 @@ pub struct Records {
 }
 
 impl Records {
-    /// Does what `op` says.
+    /// Applies `op`.
     pub fn apply(&mut self, op: Op) {
         match op {
             Op::Append(entries) => self.log.extend(entries),
@@ -40,7 +40,7 @@ impl Records {
         }
     }
 
-    /// What is held beside the entries.
+    /// Returns the stored state other than the entries.
     pub fn load(&self) -> DiskState {
         DiskState {
             standing: self.standing,
@@ -76,12 +76,12 @@ impl Records {
     }
 }
 
-/// A disk without a disk.
+/// A disk that stores everything in memory.
 #[derive(Debug, Default)]
 pub struct MemoryDisk(Mutex<Records>);
 
 impl MemoryDisk {
-    /// An empty one.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_replaces_the_one_before() {
+    fn a_snapshot_replaces_the_previous_one() {
         let mut records = Records::default();
         let chunk = |id, number, text: &[u8]| Op::SnapshotChunk { id, number, bytes: text.into() };
         records.apply(chunk(3, 0, b"old"));

@@ -1,13 +1,13 @@
-//! Where the log, the vote and the snapshots are kept: the one trait between Raft and a disk.
+//! Storage for the log, the vote and snapshots: the trait between Raft and a disk.
 //!
-//! A [`Disk`] takes writes in order and says when each is durable. [`mod@file`] stores them in files, [`memory`] nowhere
-//! (`-dev`), and the simulator has a disk that crashes. `docs/storage.md` describes the fault model.
+//! A [`Disk`] accepts writes in order and reports when each is durable. [`mod@file`] stores them in files, [`memory`]
+//! in memory (`-dev`), and the simulator has a disk that crashes. `docs/storage.md` describes the fault model.
 //!
 //! ```text
 //! file (queue, thread) -> writer -> storage -+-> journal        the newest batches
 //!                                            +-> database       the log, in redb
 //!                                            +-> snapshot_file  the state
-//!                                            +-> manifest       vote, standing and database header, in two copies
+//!                                            +-> manifest       vote, role state and database header, in two copies
 //!
 //! open, verify -> legacy, repair -> rebuild           replaces all of these files at once
 //! ```
@@ -72,54 +72,55 @@ pub enum Integrity {
     Damaged,
 }
 
-/// A boxed future, because disks are used as objects.
+/// A boxed future, because disks are used as trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A change of what is kept.
+/// A write operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Adds entries, consecutive and after all that is kept.
+    /// Appends consecutive entries after the last stored one.
     Append(Vec<(u64, Bytes)>),
-    /// Forgets every entry at or after this index.
+    /// Deletes every entry at or after an index.
     Truncate {
-        /// The first index to forget.
+        /// The first index to delete.
         from: u64,
     },
-    /// Forgets every entry up to and including this index.
+    /// Deletes every entry up to and including an index.
     Purge {
-        /// The last index to forget.
+        /// The last index to delete.
         up_to: u64,
-        /// Its log id, to be kept instead.
+        /// The encoded log ID of that entry, which is retained.
         record: Bytes,
     },
     /// Replaces the vote.
     Vote(Bytes),
-    /// Replaces the committed log id. May wait for the next other write: it must never cost a flush of its own.
+    /// Replaces the committed log ID. May be deferred until the next write, because it must never cost a flush of its
+    /// own.
     Committed(Bytes),
-    /// Writes a committed log id that is still waiting.
+    /// Writes a deferred committed log ID.
     Sync,
-    /// Replaces the standing.
+    /// Replaces the role state.
     Standing(RoleState),
-    /// Keeps a piece of the snapshot `id` that is being written.
+    /// Stores a chunk of the snapshot being written.
     SnapshotChunk {
-        /// Which snapshot.
+        /// The snapshot ID.
         id: u64,
-        /// Which piece, from zero.
+        /// The chunk number, from zero.
         number: u32,
-        /// The piece.
+        /// The chunk data.
         bytes: Bytes,
     },
-    /// Makes the snapshot `id`, all of whose chunks were written before, the only one.
+    /// Makes a snapshot current and deletes all others. All of its chunks must already be written.
     Snapshot {
-        /// Which snapshot.
+        /// The snapshot ID.
         id: u64,
-        /// What it is.
+        /// The encoded snapshot metadata.
         record: Bytes,
     },
 }
 
 impl Op {
-    /// About how many bytes this adds to a write.
+    /// The approximate number of bytes that this op adds to a write.
     pub fn size_bytes(&self) -> usize {
         match self {
             Op::Append(entries) => entries.iter().map(|(_, bytes)| bytes.len() + 8).sum(),
@@ -130,12 +131,12 @@ impl Op {
     }
 }
 
-/// Who waits for an [`Op`] to be durable. Answered exactly once: dropping it says that it never will be.
+/// A callback for when an [`Op`] is durable. Called exactly once; dropping it reports a failure.
 #[must_use]
 pub struct Completion(Option<Box<dyn FnOnce(io::Result<()>) + Send>>);
 
 impl Completion {
-    /// Calls `answer` from whatever thread the disk works on.
+    /// Creates a completion that calls `answer` on the disk's thread.
     pub fn new(answer: impl FnOnce(io::Result<()>) + Send + 'static) -> Self {
         Completion(Some(Box::new(answer)))
     }
@@ -145,7 +146,7 @@ impl Completion {
         Completion(None)
     }
 
-    /// Says that the op is durable, or why it is not.
+    /// Reports that the op is durable, or why it failed.
     pub fn complete(mut self, result: io::Result<()>) {
         if let Some(answer) = self.0.take() {
             answer(result);
@@ -179,50 +180,51 @@ pub(crate) fn is_transient(error: &io::Error) -> bool {
     error.kind() != io::ErrorKind::BrokenPipe && !directory::is_damage(error)
 }
 
-/// What a disk holds beside the entries themselves.
+/// The stored state other than the log entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskState {
     /// The vote.
     pub vote: Option<Bytes>,
-    /// The committed log id, at most as new as the truth.
+    /// The committed log ID, which may lag behind the actual one.
     pub committed: Option<Bytes>,
-    /// The log id of the last purged entry.
+    /// The log ID of the last purged entry.
     pub purged: Option<Bytes>,
     /// The newest entry.
     pub last: Option<Bytes>,
-    /// The size of all entries together.
+    /// The total size of all entries.
     pub log_bytes: u64,
-    /// What the snapshot is.
+    /// The encoded snapshot metadata.
     pub snapshot: Option<Bytes>,
-    /// The standing.
+    /// The role state.
     pub standing: RoleState,
 }
 
-/// The current snapshot, as one read found it: a newer one may take its place right after.
+/// The snapshot that was current at the time of a read. A newer one may replace it at any time.
 #[derive(Clone)]
 pub struct StoredSnapshot {
-    /// What it is, as [`Op::Snapshot`] said.
+    /// The encoded metadata from [`Op::Snapshot`].
     pub record: Bytes,
     /// The encoded state.
     pub data: SnapshotData,
 }
 
-/// Keeps what Raft must not forget.
+/// Raft's durable storage.
 ///
 /// Ops take effect in the order of their submission; a read sees every op
 /// submitted before it, durable or not. While the disk accepts no writes, log
 /// operations wait and snapshot operations fail. After damage, everything fails.
 pub trait Disk: Send + Sync + 'static {
-    /// What is kept.
+    /// Loads the stored state.
     ///
     /// # Errors
     /// The disk failed.
     fn load(&self) -> BoxFuture<'_, io::Result<DiskState>>;
 
-    /// Queues `op`; waits only while the queue is full. `done` is told when it is durable.
+    /// Queues `op`, waiting only while the queue is full. `done` is completed when the op is durable.
     fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()>;
 
-    /// The entries from `from` to before `to`, in order: at least one if there is one, then as many as fit `bytes_max`.
+    /// Reads the entries in `from..to`, in order, up to `bytes_max`. The first entry is returned regardless of its
+    /// size.
     ///
     /// # Errors
     /// The disk failed.
@@ -252,7 +254,7 @@ pub trait Disk: Send + Sync + 'static {
         Box::pin(async {})
     }
 
-    /// Makes durable what was submitted, then releases the storage. Later ops fail.
+    /// Makes all submitted ops durable, then releases the storage. Later ops fail.
     fn close(&self) -> BoxFuture<'_, ()>;
 }
 
@@ -263,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dropped_done_says_that_it_failed() {
+    fn a_dropped_completion_reports_failure() {
         let (sender, answers) = mpsc::channel();
 
         drop(Completion::new(move |result| sender.send(result).unwrap()));

@@ -1,4 +1,4 @@
-//! Opens the Raft directory: creates, migrates or repairs it, or says why the server cannot start.
+//! Opens the Raft directory: creates, migrates or repairs it, or reports why the server cannot start.
 
 use std::fs::{self, File};
 use std::io;
@@ -29,7 +29,7 @@ pub fn has_log(data_dir: &Path) -> io::Result<bool> {
     names.try_fold(false, |found, name| Ok(found || data_dir.join(DIRECTORY).join(name).try_exists()?))
 }
 
-/// What opening does with a damaged log.
+/// How to handle a damaged log when opening it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnDamage {
     /// Return [`OpenError::Damaged`].
@@ -37,7 +37,7 @@ pub enum OnDamage {
     Fail,
     /// If the cluster has other voters, set the files aside and start with an empty log. Otherwise fail.
     Repair {
-        /// Whether the configuration implies other voters. Used only if the manifest does not say.
+        /// Whether the configuration implies other voters. Used only if the manifest does not record this.
         expects_other_voters: bool,
     },
 }
@@ -45,7 +45,7 @@ pub enum OnDamage {
 /// Why the Raft file could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has it open.
+    /// Another process has the file open.
     #[error(
         "data dir is in use by another agent: {file} is locked; stop that agent or give this one its own -data-dir"
     )]
@@ -53,7 +53,7 @@ pub enum OpenError {
         /// The file.
         file: PathBuf,
     },
-    /// A newer agent wrote it.
+    /// A newer agent wrote the file.
     #[error(
         "{file} has format version {found}, but this agent reads versions up to {FORMAT_VERSION}: upgrade \
          lictor to the version that wrote the file"
@@ -64,20 +64,20 @@ pub enum OpenError {
         /// Its format version.
         found: u8,
     },
-    /// The operating system refused: permission, no space, a bad path.
+    /// An OS error, such as missing permissions, no space or a bad path.
     #[error("could not open {file}: {source}")]
     Io {
         /// The file or directory.
         file: PathBuf,
-        /// What it said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It is not what an agent wrote.
+    /// The file is corrupt or missing.
     #[error("{file} is damaged: {why}. Run `lictor operator raft verify -data-dir=DIR` for recovery steps")]
     Damaged {
         /// The file.
         file: PathBuf,
-        /// What is wrong.
+        /// A description of the damage.
         why: String,
     },
     /// The thread that writes the log could not be started.
@@ -126,7 +126,7 @@ impl<T> InFile<T> for io::Result<T> {
     }
 }
 
-/// What a directory holds.
+/// The format of a Raft directory's contents.
 pub(super) enum Layout {
     Empty,
     Legacy,

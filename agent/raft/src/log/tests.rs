@@ -1,4 +1,4 @@
-//! openraft's own conformance suite over both disks, and what it does not cover: entries beyond the ring.
+//! Runs openraft's conformance suite on both disks, and tests entries that were evicted from the ring.
 
 use std::time::Duration;
 
@@ -78,7 +78,7 @@ async fn entries_that_left_the_ring_are_read_from_the_disk() {
 }
 
 #[tokio::test]
-async fn small_entries_count_with_all_the_memory_they_take() {
+async fn the_ring_limit_includes_per_entry_overhead() {
     let (mut log, _) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
     let small = |index| Entry { log_id: log_id(1, index), payload: Payload::Blank };
 
@@ -88,7 +88,7 @@ async fn small_entries_count_with_all_the_memory_they_take() {
 }
 
 #[tokio::test]
-async fn a_message_is_bounded_by_bytes_wherever_its_entries_come_from() {
+async fn message_size_is_bounded_for_entries_from_ring_and_disk() {
     let mut log = filled().await;
 
     for from in 1..=8 {
@@ -98,7 +98,7 @@ async fn a_message_is_bounded_by_bytes_wherever_its_entries_come_from() {
 }
 
 #[tokio::test]
-async fn a_truncation_below_the_ring_takes_the_tail_from_ring_and_disk() {
+async fn truncating_below_the_ring_removes_entries_from_ring_and_disk() {
     let mut log = filled().await;
 
     log.truncate_after(Some(log_id(1, 2))).await.unwrap();
@@ -109,7 +109,7 @@ async fn a_truncation_below_the_ring_takes_the_tail_from_ring_and_disk() {
 }
 
 #[tokio::test]
-async fn a_purge_below_the_ring_forgets_the_head() {
+async fn purging_below_the_ring_removes_the_oldest_entries() {
     let mut log = filled().await;
 
     log.purge(log_id(1, 5)).await.unwrap();

@@ -1,4 +1,4 @@
-//! Several servers in one process, over a transport that calls straight through and can be cut.
+//! Runs several servers in one process, over a direct-call transport that can be partitioned.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -18,17 +18,17 @@ use crate::start::{Config, Timing};
 use crate::types::TypeConfig;
 use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, seal};
 
-/// Everyone who can be reached, and how many messages of each kind went through.
+/// The test network: the reachable servers, injected faults, and message counts by kind.
 #[derive(Default)]
 struct Wires {
     servers: Mutex<BTreeMap<String, Weak<Inner>>>,
     cut: Mutex<BTreeSet<String>>,
     frozen: Mutex<BTreeSet<String>>,
-    /// Where servers are that have moved.
+    /// The new addresses of servers that have moved.
     moved: Mutex<BTreeMap<String, SocketAddr>>,
-    /// Whether the others were told where they are.
+    /// Whether the other servers know the new addresses.
     is_told: AtomicBool,
-    /// Whether entries are lost, and heartbeats are not.
+    /// Whether to drop appends while still delivering heartbeats.
     loses_entries: AtomicBool,
     sent: Mutex<BTreeMap<Rpc, u64>>,
 }
@@ -96,7 +96,7 @@ impl Wires {
         (consensus, store)
     }
 
-    /// Three servers that have formed a cluster, the leader first.
+    /// Starts a three-server cluster. The leader is returned first.
     async fn three(self: &Arc<Self>) -> Vec<(Consensus, Arc<Store>)> {
         let mut started = Vec::new();
         for id in ["a", "b", "c"] {
@@ -127,7 +127,7 @@ fn id_of(consensus: &Consensus) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_servers_form_one_cluster_and_a_follower_writes_through_its_leader() {
+async fn three_servers_form_a_cluster_and_a_follower_forwards_writes() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
 
@@ -162,7 +162,7 @@ async fn concurrent_reads_on_a_follower_share_a_round_trip() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_the_leader_is_gone_the_others_go_on_and_it_comes_back_as_a_follower() {
+async fn a_partitioned_leader_is_replaced_and_rejoins_as_a_follower() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     let dead = id_of(&servers[0].0);
@@ -178,7 +178,7 @@ async fn after_the_leader_is_gone_the_others_go_on_and_it_comes_back_as_a_follow
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_that_all_moved_elect_a_leader_once_they_hear_where_the_others_are() {
+async fn moved_servers_elect_a_leader_once_they_learn_the_new_addresses() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     wires.moved.lock().unwrap().extend(["a", "b", "c"].map(|id| (id.to_owned(), elsewhere(id).address)));
@@ -213,7 +213,7 @@ async fn a_follower_that_moved_is_reached_at_once_and_recorded_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_servers_that_changed_addresses_with_each_other_keep_their_votes() {
+async fn two_servers_that_swap_addresses_remain_voters() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     let ids = [1, 2].map(|place| id_of(&servers[place].0));
@@ -231,9 +231,9 @@ async fn two_servers_that_changed_addresses_with_each_other_keep_their_votes() {
     assert!(swapped.iter().all(|server| recorded.contains(server)), "{recorded:?}");
 }
 
-/// As where the id is written in the configuration.
+/// This happens when the node ID is set in the configuration.
 #[tokio::test(start_paused = true)]
-async fn a_server_that_lost_its_disk_and_kept_its_id_does_not_vote_away_what_it_had() {
+async fn a_wiped_server_with_its_old_id_does_not_help_elect_a_stale_leader() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     let ids = [0, 1, 2].map(|place| id_of(&servers[place].0));
@@ -257,7 +257,7 @@ async fn a_server_that_lost_its_disk_and_kept_its_id_does_not_vote_away_what_it_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_does_not_wait_for_a_leader_that_stands_still() {
+async fn a_write_does_not_wait_for_a_frozen_leader() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     wires.frozen.lock().unwrap().insert(id_of(&servers[0].0));
@@ -271,7 +271,7 @@ async fn a_write_does_not_wait_for_a_leader_that_stands_still() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_quorum_a_write_is_refused_or_its_outcome_is_unknown_after_the_hold_time() {
+async fn without_a_quorum_writes_fail_after_the_hold_time() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     wires.cut.lock().unwrap().extend([id_of(&servers[1].0), id_of(&servers[2].0)]);
@@ -287,7 +287,7 @@ async fn without_a_quorum_a_write_is_refused_or_its_outcome_is_unknown_after_the
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_ends_after_the_hold_time_when_the_leader_vanishes_and_nobody_can_be_elected() {
+async fn a_forwarded_write_times_out_if_no_new_leader_can_be_elected() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     wires.frozen.lock().unwrap().extend([id_of(&servers[0].0), id_of(&servers[2].0)]);
@@ -300,7 +300,7 @@ async fn a_write_ends_after_the_hold_time_when_the_leader_vanishes_and_nobody_ca
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_only_voter_needs_no_other_server_to_hear_it() {
+async fn a_single_voter_stays_leader_without_contact_to_non_voters() {
     let wires = Arc::<Wires>::default();
     let (a, _) = wires.start("a", true).await;
     let (b, _) = wires.start("b", false).await;
@@ -316,7 +316,7 @@ async fn the_only_voter_needs_no_other_server_to_hear_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_deposed_and_does_not_know_it_is_none_to_hear() {
+async fn a_heartbeat_from_a_deposed_leader_does_not_count_as_contact() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     let (from, to) = (raft_id(&id_of(&servers[0].0)), raft_id(&id_of(&servers[1].0)));
@@ -339,7 +339,7 @@ async fn a_leader_that_was_deposed_and_does_not_know_it_is_none_to_hear() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_may_take_long_while_a_quorum_hears_its_leader() {
+async fn a_slow_write_does_not_time_out_while_the_leader_has_a_quorum() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     wires.loses_entries.store(true, Ordering::Relaxed);
@@ -355,7 +355,7 @@ async fn a_write_may_take_long_while_a_quorum_hears_its_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_hears_no_leader_and_who_leads_no_quorum_knows_no_leader() {
+async fn isolated_leaders_and_followers_report_no_leader() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     let [leader, follower, _] = [0, 1, 2].map(|place| &servers[place].0);
@@ -380,7 +380,7 @@ async fn who_hears_no_leader_and_who_leads_no_quorum_knows_no_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_server_takes_in_others_and_can_be_removed_in_the_end() {
+async fn a_single_server_can_add_a_voter_and_then_remove_itself() {
     let wires = Arc::<Wires>::default();
     let (a, _) = wires.start("a", true).await;
     a.write(put("k", 1)).await.unwrap();
@@ -402,7 +402,7 @@ async fn a_lone_server_takes_in_others_and_can_be_removed_in_the_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_are_forwarded_and_asking_again_does_no_harm() {
+async fn membership_changes_are_forwarded_and_idempotent() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     let (follower, other) = (&servers[1].0, id_of(&servers[2].0));
@@ -425,7 +425,7 @@ async fn changes_are_forwarded_and_asking_again_does_no_harm() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lead_is_handed_over_on_request() {
+async fn leadership_is_transferred_on_request() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     let to = id_of(&servers[2].0);
@@ -440,7 +440,7 @@ async fn the_lead_is_handed_over_on_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_comes_late_gets_a_snapshot_in_pieces() {
+async fn a_new_server_receives_a_snapshot_in_chunks() {
     let wires = Arc::<Wires>::default();
     let (a, _) = wires.start("a", true).await;
     for number in 0..30 {
@@ -460,7 +460,7 @@ async fn a_server_that_comes_late_gets_a_snapshot_in_pieces() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_that_are_not_for_us_are_refused() {
+async fn misaddressed_and_malformed_messages_are_rejected() {
     let wires = Arc::<Wires>::default();
     let (a, _) = wires.start("a", true).await;
     let to = raft_id("a");
@@ -490,7 +490,7 @@ async fn messages_that_are_not_for_us_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_on_a_follower_right_after_a_write_waits_for_messages_only() {
+async fn a_follower_read_after_a_write_waits_only_for_network_latency() {
     let wires = Arc::<Wires>::default();
     let servers = wires.three().await;
     servers[0].0.write(put("k", 1)).await.unwrap();
@@ -503,7 +503,7 @@ async fn a_read_on_a_follower_right_after_a_write_waits_for_messages_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_that_was_interrupted_goes_on_where_it_stopped_and_is_forgotten_in_the_end() {
+async fn an_interrupted_snapshot_transfer_resumes_until_it_expires() {
     let wires = Arc::<Wires>::default();
     let (a, _) = wires.start("a", true).await;
     let envelope = Envelope { cluster: a.cluster().unwrap(), from: 9, to: raft_id("a") };

@@ -1,4 +1,4 @@
-//! The stored bytes, pinned: a change of these breaks every data dir in the field.
+//! Pins the stored encoding. Changing these bytes breaks every existing data directory.
 
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, Proposal};
@@ -42,7 +42,7 @@ fn stored_bytes_never_change() {
 }
 
 #[test]
-fn what_was_stored_is_read_back() {
+fn records_round_trip() {
     let memberships = [membership(), membership_of(u128::MAX)].map(Payload::Membership);
     for payload in [Payload::Blank, put().payload].into_iter().chain(memberships) {
         let entry = Entry { log_id: log_id(9, 1 << 40), payload };
@@ -55,7 +55,7 @@ fn what_was_stored_is_read_back() {
 }
 
 #[test]
-fn bytes_that_are_no_record_are_an_error() {
+fn truncated_or_newer_records_are_rejected() {
     let whole = encode_entry(&put());
     for cut in 0..whole.len() {
         assert!(decode_entry(&whole[..cut]).is_err(), "cut at {cut}");

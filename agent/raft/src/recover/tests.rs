@@ -1,4 +1,4 @@
-//! The last of three servers is made the only one.
+//! Recovers the last of three servers as a single-server cluster.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,7 +41,7 @@ async fn write(disk: &FileDisk, op: Op) {
     done.await.unwrap().unwrap();
 }
 
-/// The disk of server `a`, one of three, that followed `b` in term 3. The last entry was never known to be committed.
+/// The disk of server `a`, one of three, which followed `b` in term 3. Its last entry is not known to be committed.
 async fn one_of_three(dir: &Path) -> Arc<FileDisk> {
     let disk = FileDisk::open(dir).await.unwrap();
     let payloads = [members(&["a", "b", "c"]), Payload::Blank, put("committed"), put("perhaps")];
@@ -73,7 +73,7 @@ fn keys(state: &State) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn a_survivor_says_what_it_has_and_is_left_as_it_was() {
+async fn examine_reports_the_state_without_changing_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let disk = one_of_three(dir.path()).await;
     let before = disk.load().await.unwrap();
@@ -87,7 +87,7 @@ async fn a_survivor_says_what_it_has_and_is_left_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_recovered_server_leads_alone_with_all_it_had() {
+async fn a_recovered_server_is_the_only_member_and_keeps_all_data() {
     let dir = tempfile::tempdir().unwrap();
     let disk = one_of_three(dir.path()).await;
     Survivor::examine(disk.clone(), "a").await.unwrap().recover(NEW).await.unwrap();
@@ -122,7 +122,7 @@ async fn recovering_twice_or_after_a_snapshot_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_crash_before_the_log_is_forgotten_does_no_harm() {
+async fn a_crash_before_the_log_is_purged_is_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let disk = one_of_three(dir.path()).await;
     Survivor::examine(disk.clone(), "a").await.unwrap().stand_alone(NEW).await.unwrap();
@@ -135,7 +135,7 @@ async fn a_crash_before_the_log_is_forgotten_does_no_harm() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_recovered_is_refused() {
+async fn recovery_rejects_an_empty_disk_and_a_non_member() {
     let dir = tempfile::tempdir().unwrap();
     let empty = FileDisk::open(&dir.path().join("empty")).await.unwrap();
     let error = Survivor::examine(empty, "a").await.unwrap_err();

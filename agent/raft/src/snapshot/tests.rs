@@ -1,4 +1,4 @@
-//! What is read while the next snapshot is being kept.
+//! Tests reading a snapshot while the next one is being stored.
 
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, Proposal, apply};
@@ -9,7 +9,7 @@ use crate::disk::memory::MemoryDisk;
 use crate::disk::{BoxFuture, Completion, DiskState};
 use crate::types::{StoredMembership, log_id};
 
-/// A disk that reads its snapshot, and says that one is durable, only when it is let.
+/// A disk that pauses snapshot reads and snapshot completions until the test releases them.
 #[derive(Default)]
 struct Gated {
     disk: MemoryDisk,
@@ -17,7 +17,7 @@ struct Gated {
     ends: Gate,
 }
 
-/// Closed for tests that step through it; whoever comes says so.
+/// Blocks callers until the test opens it, and signals each arrival.
 struct Gate {
     came: Semaphore,
     may_pass: Semaphore,
@@ -83,7 +83,7 @@ fn meta(index: u64) -> SnapshotMeta {
     }
 }
 
-/// The encoded state after so many writes.
+/// The encoded state after `writes` writes.
 fn state(writes: u64) -> SnapshotData {
     let mut state = State::default();
     for index in 1..=writes {
@@ -98,7 +98,7 @@ fn state(writes: u64) -> SnapshotData {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_read_while_a_newer_one_takes_its_place_is_one_of_the_two() {
+async fn a_snapshot_read_during_replacement_is_consistent() {
     let disk = Arc::new(Gated::default());
     let store = SnapshotStore::load(disk.clone(), Arc::default()).await.unwrap();
     let (old, new) = (state(3), state(9));
@@ -106,7 +106,7 @@ async fn a_snapshot_that_is_read_while_a_newer_one_takes_its_place_is_one_of_the
     store.keep(&meta(3), &old).await.unwrap();
     disk.ends.someone_came().await;
 
-    // The disk reads only after the newer one is there, and the store has not heard of it yet.
+    // The read proceeds only after the newer snapshot is on the disk, but before the store knows of it.
     let reader = tokio::spawn({
         let store = store.clone();
         async move { store.current().await.unwrap().unwrap() }

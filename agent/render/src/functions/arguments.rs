@@ -4,24 +4,24 @@ use std::borrow::Cow;
 
 use crate::language::{Refusal, Text, Value};
 
-/// The arguments of a call. A function asks only for those that its row says it takes.
+/// The arguments of a call. A function reads only those that its table entry declares.
 pub struct Arguments<'a>(pub &'a [Value]);
 
 impl<'a> Arguments<'a> {
-    /// How many there are.
+    /// The number of arguments.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// One of them.
+    /// The argument at `place`.
     pub fn value(&self, place: usize) -> &'a Value {
         self.0.get(place).unwrap_or(&Value::Absent)
     }
 
-    /// A text, as bytes.
+    /// A string argument, as bytes.
     ///
     /// # Errors
-    /// It is something else; the same below.
+    /// The argument has another type. The same applies to the methods below.
     pub fn bytes(&self, place: usize) -> Result<&'a Text, Refusal> {
         match self.value(place) {
             Value::Text(text) => Ok(text),
@@ -29,17 +29,17 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// A text.
+    /// A string argument.
     pub fn text(&self, place: usize) -> Result<Cow<'a, str>, Refusal> {
         self.bytes(place).map(Text::chars)
     }
 
-    /// All from a place on, as texts.
+    /// The arguments from `place` onward, as strings.
     pub fn strings_from(&self, place: usize) -> Result<Vec<String>, Refusal> {
         (place..self.count()).map(|place| Ok(self.text(place)?.into_owned())).collect()
     }
 
-    /// A whole number.
+    /// An integer argument.
     pub fn integer(&self, place: usize) -> Result<i64, Refusal> {
         match self.value(place) {
             Value::Int(number) => Ok(*number),
@@ -48,7 +48,7 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// A list; nothing is an empty one.
+    /// A list argument. Nil is an empty list.
     pub fn list(&self, place: usize) -> Result<&'a [Value], Refusal> {
         match self.value(place) {
             Value::List(items) => Ok(items),
@@ -58,7 +58,7 @@ impl<'a> Arguments<'a> {
     }
 }
 
-/// Go's words for an argument of another type.
+/// Go's error for an argument of the wrong type.
 pub fn wrong_type(expected: &str, value: &Value) -> Refusal {
     Refusal::Call(match value {
         Value::Absent | Value::Nil => format!("invalid value; expected {expected}"),

@@ -13,7 +13,7 @@ use crate::answer::field_text;
 use crate::language::{Key, Refusal, Shape, Text, Value, record_matches};
 use crate::notation::json::value_of;
 
-/// The keys that a template may read, with their values. Each begins with a slash.
+/// The keys that a template may read, with their values. Each key starts with a slash.
 pub type Keys = BTreeMap<String, Text>;
 
 static PAIR: Shape = Shape { name: "memkv.KVPair", fields: &["Key", "Value"] };
@@ -114,7 +114,7 @@ pub const FUNCTIONS: &[Function] = &[
         let count = usize::try_from(given.integer(3)?).unwrap_or(usize::MAX);
         Ok(Value::from(replaced(&given.text(0)?, &given.text(1)?, &given.text(2)?, count)?))
     }),
-    // Lists of pairs stay as they are in confd, whatever its documentation says.
+    // confd does not reverse lists of pairs, despite its documentation.
     function("reverse", 1, |_, given| match given.list(0)? {
         [Value::Record(_), ..] => Ok(given.value(0).clone()),
         items => Ok(Value::list(items.iter().rev().cloned())),
@@ -152,7 +152,7 @@ pub const FUNCTIONS: &[Function] = &[
     variadic("cgetvs", 0, ANY, |_, _| encrypted()),
 ];
 
-/// Functions that newer versions of confd took over from Sprig.
+/// Functions that newer versions of confd adopted from Sprig.
 pub const FROM_SPRIG: &[&str] = &[
     "append",
     "camelcase",
@@ -184,10 +184,10 @@ pub const FROM_SPRIG: &[&str] = &[
     "values",
 ];
 
-/// Functions that confd has under the names of consul-template, and that do the same.
+/// confd functions with the same name and behavior as in consul-template.
 pub const AS_IN_CONSUL_TEMPLATE: &[&str] = &["base64Encode", "toLower", "toUpper"];
 
-/// JSON that has to be of a type, as messages call it.
+/// Parses JSON that must have a given type. `go_type` is that type's name in errors.
 fn json_of(text: &str, go_type: &str, is_of_type: fn(&serde_json::Value) -> bool) -> Result<Value, Refusal> {
     let json: serde_json::Value = serde_json::from_str(text).map_err(|error| go::json_error(text, &error))?;
     match is_of_type(&json) {
@@ -196,7 +196,7 @@ fn json_of(text: &str, go_type: &str, is_of_type: fn(&serde_json::Value) -> bool
     }
 }
 
-/// The first address that a network interface has of a type.
+/// Returns a network interface's first address of the given type.
 fn address_of_interface(scope: &Scope<'_>, name: &str, address_type: &str) -> Result<Value, Refusal> {
     let pattern = go::quote(&format!("^{}$", regex::escape(name)));
     let expression = format!(
@@ -227,8 +227,8 @@ fn divide(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, Ref
     }
 }
 
-/// The names right below a folder; `only_folders` leaves out those that have nothing below them. At the root there are no
-/// folders, as in confd.
+/// Returns the names directly under a directory. `only_folders` omits those without children. As in confd, the root has
+/// no subdirectories.
 fn below(scope: &Scope<'_>, folder: &str, only_folders: bool) -> BTreeSet<String> {
     let folder = clean_path(folder);
     let start = if folder == "/" { folder.clone() } else { format!("{folder}/") };

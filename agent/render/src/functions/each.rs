@@ -9,10 +9,10 @@ use super::{Dialect, Scope};
 use crate::language::memory::Charge;
 use crate::language::{Delimiters, Functions, Key, MissingKey, Refusal, Shape, Template, TemplateError, Value};
 
-/// The function that takes the elements. Only the expression of `for_each` has it.
+/// The function that collects the elements. It is available only in the `for_each` expression.
 const ELEMENTS: &str = "for_each";
 
-/// The elements, and where the file of each goes.
+/// The elements expression and the destination path template.
 #[derive(Debug)]
 pub struct ForEach {
     elements: Template,
@@ -20,10 +20,10 @@ pub struct ForEach {
 }
 
 impl ForEach {
-    /// Reads an expression that gives a list or a map, and a path with actions in it, which see the element as `.`
+    /// Parses an expression that yields a list or a map, and a path template in which `.` is the element.
     ///
     /// # Errors
-    /// What is wrong with either.
+    /// The expression or the path is invalid.
     pub fn parse(expression: &str, destination: &str) -> Result<ForEach, TemplateError> {
         let expression = expression.trim();
         let bare = expression.strip_prefix("{{").and_then(|rest| rest.strip_suffix("}}")).unwrap_or(expression);
@@ -34,10 +34,10 @@ impl ForEach {
         })
     }
 
-    /// The path and the text of each file.
+    /// Renders the path and contents of each file.
     ///
     /// # Errors
-    /// What is wrong with the expression, a path or the template; two files with the same path are, too.
+    /// The expression, a path or the template fails, or two files have the same path.
     pub(super) fn run(
         &self,
         template: &Template,
@@ -51,7 +51,7 @@ impl ForEach {
         let (mut files, mut paths) = (Vec::new(), BTreeSet::new());
         let mut output = Charge::default();
         for element in elements {
-            // No file depends on those before it.
+            // Files must not depend on those rendered before them.
             scope.scratch.clear();
             let path = self.destination.run(&element, missing_key, scope)?;
             let path = String::from_utf8_lossy(&path).into_owned();
@@ -72,7 +72,7 @@ impl ForEach {
     }
 }
 
-/// The functions of consul-template and the one that takes the elements.
+/// The consul-template functions, plus the one that collects the elements.
 struct WithElements;
 
 impl Functions for WithElements {
@@ -85,7 +85,7 @@ impl Functions for WithElements {
     }
 }
 
-/// A run that takes the elements.
+/// The function set that collects the elements while the expression runs.
 struct Taken<'s, 'a> {
     scope: &'s mut Scope<'a>,
     elements: Vec<Value>,
@@ -109,7 +109,7 @@ impl Functions for Taken<'_, '_> {
 
 static ELEMENT: Shape = Shape { name: "element", fields: &["Key", "Value"] };
 
-/// The elements of a list as they are; those of a map with their keys.
+/// Returns a list's items, or a map's entries as key-value records.
 fn elements(given: &Value) -> Result<Vec<Value>, Refusal> {
     let of_map = |(key, value): (&Key, &Value)| Value::record(&ELEMENT, vec![key.value(), value.clone()]);
     match given {
@@ -126,7 +126,7 @@ mod tests {
     use crate::functions::{DependencyValues, Options, render};
     use crate::tests::Machine;
 
-    /// The files of a template, or why there are none.
+    /// Renders the files of a template, or returns the error.
     fn files(expression: &str, destination: &str, text: &str) -> Result<Vec<(String, String)>, String> {
         let for_each = ForEach::parse(expression, destination).map_err(|error| error.to_string())?;
         let template = Template::parse("t", text, &Delimiters::default(), &Dialect::ConsulTemplate)
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told() {
+    fn invalid_expressions_and_destinations_are_reported() {
         let error = |expression, destination| files(expression, destination, "").expect_err("it is wrong");
         assert_eq!(
             error("\"a,a\" | split \",\"", "/x"),

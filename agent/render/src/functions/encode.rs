@@ -17,7 +17,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("base64Encode", 1, |_, given| Ok(Value::from(STANDARD.encode(given.bytes(0)?.bytes())))),
     function("base64URLDecode", 1, |_, given| {
-        // The two alphabets differ in two signs, and neither has the other's.
+        // The two alphabets differ in two characters, and each rejects the other's.
         let swapped = |byte: &u8| match byte {
             b'-' => b'+',
             b'_' => b'/',
@@ -71,12 +71,12 @@ pub const FUNCTIONS: &[Function] = &[
     function("toYAML", 1, |_, given| Ok(Value::from(yaml::write(given.value(0)).trim()))),
 ];
 
-/// Bytes as the digits of hexadecimal numbers.
+/// Encodes bytes as a hexadecimal string.
 pub fn hexadecimal(bytes: &[u8]) -> Value {
     Value::from(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
-/// What a text stands for. An empty one, as there is before data has arrived, is `empty`.
+/// Parses `text` with `read`. An empty string, as seen before data has arrived, yields `empty`.
 fn parsed(
     text: &str,
     empty: Value,
@@ -89,7 +89,7 @@ fn parsed(
     read(text).map_err(|reason| format!("{name}: {reason}").into())
 }
 
-/// A decimal number that may have a sign.
+/// Parses a decimal integer with an optional sign.
 pub fn integer(text: &str) -> Result<Value, String> {
     go::atoi(text).map(Value::Int).map_err(|reason| reason.replacen("Atoi", "ParseInt", 1))
 }

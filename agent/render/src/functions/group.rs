@@ -11,7 +11,7 @@ use crate::answer::{field_text, worst_status};
 use crate::language::{Key, Map, Record, Refusal, Value, shown};
 
 pub const FUNCTIONS: &[Function] = &[
-    // Of the checks that an instance has.
+    // A method on an instance's list of checks.
     function("[].AggregatedStatus", 1, |_, given| {
         let checks = given.list(0)?.iter().map(|check| (field_text(check, "CheckID"), field_text(check, "Status")));
         Ok(Value::from(worst_status(checks)))
@@ -66,10 +66,10 @@ pub const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// An argument that has to be a map.
+/// Returns the argument at `place` as a map.
 ///
 /// # Errors
-/// It is something else.
+/// The argument is not a map.
 pub fn map<'a>(given: &Arguments<'a>, place: usize) -> Result<&'a Map, Refusal> {
     match given.value(place) {
         Value::Map(map) => Ok(map),
@@ -81,7 +81,7 @@ fn text_key(value: &Value) -> Option<Key> {
     if let Value::Text(text) = value { Some(Key::Text(text.clone())) } else { None }
 }
 
-/// Structs by what each belongs to, which may be several keys.
+/// Groups structs by `keys`. A struct may belong to several groups.
 fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value, Refusal> {
     let mut groups: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
     for item in items {
@@ -93,7 +93,7 @@ fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value,
     Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
 }
 
-/// Pairs by the first part of their keys, each group by the rest.
+/// Groups pairs by the first segment of their keys, and indexes each group by the rest.
 fn by_key(pairs: &[Value]) -> Result<Value, Refusal> {
     let mut groups: BTreeMap<Key, BTreeMap<Key, Value>> = BTreeMap::new();
     for pair in pairs {
@@ -109,7 +109,7 @@ fn by_key(pairs: &[Value]) -> Result<Value, Refusal> {
     Ok(Value::map_of(groups.into_iter().map(|(key, group)| (key, Value::map(group))).collect(), empty))
 }
 
-/// Instances by their metadata: the values of several names, joined by underscores.
+/// Groups instances by the values of the named metadata keys, joined with underscores.
 fn by_meta(names: &str, instances: &[Value]) -> Result<Value, Refusal> {
     let mut groups: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
     for instance in instances {
@@ -144,7 +144,7 @@ fn by_meta(names: &str, instances: &[Value]) -> Result<Value, Refusal> {
     Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
 }
 
-/// Whether a list has a value, or a text a part. Whole numbers and those with a fraction are never the same.
+/// Whether a list contains a value, or a string a substring. An integer never equals a float.
 fn is_in(whole: &Value, part: &Value) -> bool {
     match (whole, part) {
         (Value::List(items), part) => items.iter().any(|item| match (item, part) {
@@ -158,14 +158,14 @@ fn is_in(whole: &Value, part: &Value) -> bool {
     }
 }
 
-/// Decides by how many of the first list the second has.
+/// Counts the items of the first list that are in the second, and passes that count and the total to `decide`.
 fn count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, Refusal> {
     let wanted = given.list(0)?;
     let found = wanted.iter().filter(|item| is_in(given.value(1), item)).count();
     Ok(Value::Bool(decide(found, wanted.len())))
 }
 
-/// A map with what another has. What is there already stays, unless it is empty or `overrides` is set.
+/// Merges `from` into a copy of `into`. Existing values are kept unless they are empty or `overrides` is set.
 pub fn merged(into: &Value, from: &Map, overrides: bool) -> Value {
     let Value::Map(known) = into else { return Value::Map(std::sync::Arc::new(from.clone())) };
     let mut entries = known.entries.clone();
@@ -180,10 +180,10 @@ pub fn merged(into: &Value, from: &Map, overrides: bool) -> Value {
     Value::map_of(entries, known.absent.clone())
 }
 
-/// The most parts that a key may have: whoever writes keys must not decide how deep values are.
+/// The maximum number of path segments in a key, so that KV writers cannot create arbitrarily deep values.
 const PARTS_MAX: usize = 100;
 
-/// Values by the parts of their keys.
+/// Values nested by the path segments of their keys.
 #[derive(Default)]
 struct Tree(BTreeMap<String, Branch>);
 

@@ -41,13 +41,13 @@ pub trait Host {
         None
     }
 
-    /// A variable of the environment.
+    /// Returns an environment variable.
     fn variable(&self, name: &str) -> Option<String>;
 
-    /// The name of this machine.
+    /// The hostname.
     fn name(&self) -> String;
 
-    /// Milliseconds since 1970.
+    /// The time in milliseconds since the Unix epoch.
     fn now_ms(&self) -> i64;
 
     /// A random number.
@@ -79,32 +79,32 @@ pub trait Host {
         Err(NO_CRYPTOGRAPHY.to_owned())
     }
 
-    /// What a program prints that is run with these arguments.
+    /// Runs a program with these arguments and returns its output.
     ///
     /// # Errors
-    /// It can't be started, fails, or takes too long.
+    /// The program cannot be started, fails, or times out.
     fn plugin(&self, program: &str, arguments: &[String]) -> Result<Vec<u8>, String>;
 
-    /// The addresses that an expression of go-sockaddr chooses.
+    /// Evaluates a go-sockaddr expression and returns the selected addresses.
     ///
     /// # Errors
-    /// It is no such expression.
+    /// The expression is invalid.
     fn addresses(&self, expression: &str) -> Result<String, String>;
 
-    /// The addresses of a host, sorted; none when it is not known.
+    /// Resolves a hostname to its sorted addresses; empty if the name is unknown.
     fn resolve(&self, name: &str) -> Vec<String>;
 
-    /// The instances of a service in DNS, sorted: each with its port, priority and weight.
+    /// Looks up SRV records and returns the sorted targets, each with its port, priority and weight.
     fn resolve_service(&self, name: &str) -> Vec<(String, [u16; 3])>;
 
-    /// Whether there is a file at a path.
+    /// Whether a file exists at `path`.
     fn file_exists(&self, path: &str) -> bool;
 
-    /// Prints for whoever looks for a mistake in a template.
+    /// Prints debugging output from a template.
     fn print(&self, text: &[u8]);
 }
 
-/// A host with nothing to tell, for tests and fuzzing.
+/// A host that returns only empty values, for tests and fuzzing.
 pub struct NullHost;
 
 impl Host for NullHost {
@@ -143,33 +143,33 @@ impl Host for NullHost {
     fn print(&self, _: &[u8]) {}
 }
 
-/// A file that a template writes beside its own, once all that it reads is known.
+/// An additional file that a template writes, once all its dependencies are available.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileToWrite {
-    /// Where.
+    /// The file path.
     pub path: String,
-    /// Its owner, by name or number; empty for whoever runs the template.
+    /// The owner's name or ID; empty for the user that renders the template.
     pub user: String,
-    /// Its group, likewise.
+    /// The group's name or ID; empty for the default.
     pub group: String,
-    /// Its mode.
+    /// The file mode.
     pub mode: u32,
-    /// Whether the text is added to what is there.
+    /// Whether to append to the existing file.
     pub appends: bool,
-    /// The text.
+    /// The contents.
     pub text: Vec<u8>,
 }
 
 /// The result of a render.
 #[derive(Debug, Default)]
 pub struct Rendering {
-    /// What was printed. It only counts when nothing is missing.
+    /// The rendered output. Valid only if no dependency is missing.
     pub printed: Vec<u8>,
-    /// With `for_each`: the path and the text of each file, in place of what was printed.
+    /// With `for_each`: the path and contents of each file, instead of `printed`.
     pub each: Option<Vec<(String, Vec<u8>)>>,
-    /// All that was read.
+    /// All dependencies that were read.
     pub used: BTreeSet<Dependency>,
-    /// What was read and is not known.
+    /// The dependencies that were read but have no value yet.
     pub missing: BTreeSet<Dependency>,
     /// Files to be written.
     pub files: Vec<FileToWrite>,
@@ -178,11 +178,11 @@ pub struct Rendering {
 /// The settings and restrictions of template functions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Whether a key that a map does not have is a mistake.
+    /// Whether a missing map key is an error.
     pub error_on_missing_key: bool,
-    /// Functions that may not be called, by patterns with `*`.
+    /// Patterns of forbidden functions, with `*` as a wildcard.
     pub denied: Vec<String>,
-    /// The folder that files have to be in; empty for any.
+    /// The directory that must contain the files; empty for any.
     pub sandbox: String,
     /// Whether the Vault functions are available.
     pub has_vault: bool,
@@ -192,11 +192,11 @@ pub struct Options {
     pub destination: String,
 }
 
-/// Runs a template with what is known.
+/// Renders a template with the dependency values fetched so far.
 ///
 /// # Errors
-/// What is wrong with it. While something is missing, that counts as not ready instead: a template need not guard against
-/// data that is still on its way.
+/// The template failed. While a dependency is missing, a failure counts as not ready instead, so templates need not
+/// guard against data that has not arrived.
 pub fn render(
     template: &Template,
     for_each: Option<&ForEach>,
@@ -220,10 +220,10 @@ pub fn render(
     Ok(rendering)
 }
 
-/// Runs a template of confd's with all keys that it may read.
+/// Renders a confd template with all the keys that it may read.
 ///
 /// # Errors
-/// What is wrong with it; a key that is not there is, too.
+/// The template failed, for example on a missing key.
 pub fn render_keys(template: &Template, keys: &Keys, host: &dyn Host) -> Result<Vec<u8>, TemplateError> {
     let options = Options::default();
     let mut scope = Scope::new(Dialect::Confd, &NO_FACTS, keys, host, &options);
@@ -237,7 +237,7 @@ static NO_KEYS: Keys = Keys::new();
 pub struct Scope<'a> {
     dialect: Dialect,
     facts: &'a DependencyValues,
-    /// Of confd.
+    /// The keys for confd templates.
     keys: &'a Keys,
     host: &'a dyn Host,
     options: &'a Options,
@@ -268,7 +268,7 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Whose templates are read: that decides which functions there are.
+/// The template dialect, which determines the available functions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     /// consul-template's.
@@ -360,17 +360,17 @@ const METHODS: &[Function] = &[
     }),
 ];
 
-/// A row of a family's table.
+/// An entry in a family's function table.
 struct Function {
     name: &'static str,
-    /// The fewest arguments that it takes.
+    /// The minimum number of arguments.
     least: usize,
-    /// The most.
+    /// The maximum number of arguments.
     most: usize,
     run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, Refusal>,
 }
 
-/// A function with as many arguments as it takes.
+/// Defines a function with a fixed number of arguments.
 const fn function(
     name: &'static str,
     arguments: usize,
@@ -379,7 +379,7 @@ const fn function(
     Function { name, least: arguments, most: arguments, run }
 }
 
-/// A function that takes between two numbers of arguments.
+/// Defines a function that takes `least` to `most` arguments.
 const fn variadic(
     name: &'static str,
     least: usize,
@@ -411,7 +411,7 @@ mod tests {
     use crate::language::Key;
     use crate::notation::{json, toml, yaml};
 
-    /// Values that are easily forgotten: none, the largest, letters of several bytes, texts that mean something elsewhere.
+    /// Edge case values: nil, extreme numbers, multibyte characters, and strings with special syntax.
     fn odd_values() -> Vec<Value> {
         let map = Value::map([(Key::from("é"), Value::from("b"))].into());
         let texts = ["", "éé/b", "2006 года .000", "%070000d", "[\\", "a,b", "$1", "{a: [b]}"].map(Value::from);
@@ -421,14 +421,14 @@ mod tests {
         texts.into_iter().chain(numbers).chain(others).chain(lists).collect()
     }
 
-    /// A panic would end the agent.
+    /// A panic would crash the agent.
     #[test]
     fn no_function_panics() {
         let (values, facts, options) = (odd_values(), DependencyValues::new(), Options::default());
         let families = FAMILIES.iter().chain(sprig::FAMILIES).copied().chain([confd::FUNCTIONS]);
         for function in families.flatten() {
             for count in function.least..=function.most.min(function.least.max(3)) {
-                // All there are of up to two arguments; of more, those that stand beside each other as well.
+                // Try all combinations of up to two arguments. Further arguments take neighboring values.
                 let all = values.len().pow(u32::try_from(count.min(2)).expect("at most two"));
                 for number in 0..all {
                     let value = |place| {

@@ -5,7 +5,7 @@ use agent_compat::go;
 use super::{Function, function, variadic};
 use crate::language::{Refusal, Value, shown};
 
-/// In a pipeline the first number comes last: `5 | subtract 2` is three.
+/// The first operand is the last argument, to suit pipelines: `5 | subtract 2` is 3.
 pub const FUNCTIONS: &[Function] = &[
     function("add", 2, |_, given| calculate("add", given.value(1), given.value(0))),
     function("divide", 2, |_, given| calculate("divide", given.value(1), given.value(0))),
@@ -44,7 +44,7 @@ fn unknown(name: &str, value: &Value) -> Refusal {
     format!("{name}: unknown type for {} ({})", go::quote(&shown(value)), value.type_name()).into()
 }
 
-/// Whole numbers stay whole, and wrap around where they have no room, as in Go.
+/// Integer operands give an integer result, which wraps on overflow as in Go.
 fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, Refusal> {
     let (Some(one_float), Some(other_float)) = (as_float(one), as_float(other)) else {
         return Err(unknown(name, if as_float(one).is_none() { one } else { other }));

@@ -34,7 +34,7 @@ pub const FUNCTIONS: &[Function] = &[
         "" => Ok(Value::from("")),
         path => {
             let key = Dependency::key(path)?;
-            // A template that reads a key waits until it is there.
+            // A template that reads a key waits until the key exists.
             Ok(scope.read(key.clone()).filter(|value| *value != Value::Nil).unwrap_or_else(|| scope.wait_for(key)))
         }
     }),
@@ -65,7 +65,7 @@ pub const FUNCTIONS: &[Function] = &[
         scope.read_list(Dependency::services(&given.strings_from(0)?.concat())?)
     }),
     function("tree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, false)),
-    // What belongs to other products or editions says so, instead of being unknown.
+    // Functions of other products or editions return a specific error instead of being undefined.
     variadic("exportedServices", 0, ANY, |_, _| enterprise()),
     variadic("importedServices", 0, ANY, |_, _| enterprise()),
     variadic("partitions", 0, ANY, |_, _| enterprise()),
@@ -86,7 +86,7 @@ fn nomad() -> Result<Value, Refusal> {
 }
 
 impl Scope<'_> {
-    /// What is known of a dependency. Nothing makes the run incomplete.
+    /// Records a dependency and returns its value. If there is none yet, marks the render as incomplete.
     pub(super) fn read(&mut self, dependency: Dependency) -> Option<Value> {
         let known = self.facts.get(&dependency).cloned();
         if known.is_none() {
@@ -100,7 +100,7 @@ impl Scope<'_> {
         Ok(self.read(dependency).unwrap_or_else(|| Value::list([])))
     }
 
-    /// Leaves the run incomplete until there is something else to know.
+    /// Marks the render as incomplete until `dependency` changes.
     fn wait_for(&mut self, dependency: Dependency) -> Value {
         self.rendering.missing.insert(dependency);
         Value::from("")
@@ -115,17 +115,17 @@ fn instances(scope: &mut Scope<'_>, given: &Arguments<'_>, is_mesh: bool) -> Res
     scope.read_list(Dependency::service(&written, is_mesh)?)
 }
 
-/// Whether a key stands right below the prefix.
+/// Whether a key is a direct child of the prefix.
 fn is_direct(key: &str) -> bool {
     !key.is_empty() && !key.contains('/')
 }
 
-/// Whether it is a key and no folder.
+/// Whether this is a key rather than a directory.
 fn is_key(key: &str) -> bool {
     !key.is_empty() && !key.ends_with('/')
 }
 
-/// The keys with a prefix. `must_be_some` waits until there is one.
+/// Returns the pairs under a prefix. With `must_be_some`, the render waits until there is at least one.
 fn pairs(scope: &mut Scope<'_>, prefix: &str, wanted: fn(&str) -> bool, must_be_some: bool) -> Result<Value, Refusal> {
     if prefix.is_empty() {
         return Ok(Value::list([]));

@@ -17,7 +17,7 @@ pub const FUNCTIONS: &[Function] = &[
     variadic("spew_printf", 1, ANY, |scope, given| Ok(show(scope, &formatted(given)?))),
 ];
 
-/// Prints beside the template, once: not while data is on its way.
+/// Prints debugging output, but only once all dependencies are available, so that it is not repeated.
 fn show(scope: &Scope<'_>, text: &[u8]) -> Value {
     if scope.rendering.missing.is_empty() {
         // Standard output is often the log.
@@ -26,7 +26,7 @@ fn show(scope: &Scope<'_>, text: &[u8]) -> Value {
     Value::from("")
 }
 
-/// All arguments, a line or more for each.
+/// Dumps all arguments, each on one or more lines.
 fn dumped(given: &Arguments<'_>) -> String {
     let mut out = String::new();
     for value in given.0 {
@@ -47,7 +47,7 @@ fn dump(value: &Value, depth: usize, out: &mut String) {
         Value::List(items) => {
             out.push_str(&open);
             if !items.is_empty() {
-                // Writing to a text can't fail.
+                // Writing to a `String` cannot fail.
                 let _ = write!(out, "(len={0} cap={0}) ", items.len());
             }
             block(items.iter(), depth, out, |item, out| dump(item, depth + 1, out));
@@ -87,7 +87,7 @@ fn dump_text(text: &str, length: usize, out: &mut String) {
     out.push_str(&quote(text));
 }
 
-/// Items in braces, each on lines of its own.
+/// Writes items in braces, each starting on a new line.
 fn block<I>(
     items: impl ExactSizeIterator<Item = I>,
     depth: usize,
@@ -135,7 +135,7 @@ fn formatted(given: &Arguments<'_>) -> Result<Vec<u8>, Refusal> {
     Ok(printf(plain.as_bytes(), &values))
 }
 
-/// A value in one line, with the types of all that is in it.
+/// Writes a value on one line, with the types of all nested values.
 fn typed(value: &Value, out: &mut String) {
     let _ = write!(out, "({})", value.type_name());
     let separated = |place: usize, out: &mut String| {

@@ -5,7 +5,7 @@ use agent_compat::go::{Fault, format_time, strconv_error};
 use super::{ANY, FileToWrite, Function, function, variadic};
 use crate::language::Value;
 
-/// `timestamp` without a layout: RFC 3339.
+/// The default layout of `timestamp`: RFC 3339.
 const RFC_3339: &str = "2006-01-02T15:04:05Z07:00";
 
 pub const FUNCTIONS: &[Function] = &[
@@ -29,7 +29,7 @@ pub const FUNCTIONS: &[Function] = &[
         }
         let arguments: Vec<String> =
             words.iter().map(|word| word.trim().to_owned()).filter(|word| !word.is_empty()).collect();
-        // With data missing, the program would be asked about nothing.
+        // Do not run the program while dependencies are missing, because its arguments would be incomplete.
         if !scope.rendering.missing.is_empty() {
             return Ok(Value::from(""));
         }

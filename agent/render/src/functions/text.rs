@@ -8,7 +8,7 @@ use super::{Function, function};
 use crate::language::memory::{self, text_bytes_max};
 use crate::language::{Refusal, Value};
 
-/// The memory of one part of a text that has been split.
+/// The memory charged for each part of a split string.
 pub const PART_BYTES: usize = 64;
 
 pub const FUNCTIONS: &[Function] = &[
@@ -53,7 +53,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// Refuses a text that is longer than any template may hold, before it takes the memory.
+/// Rejects a result that would exceed the string size limit, before it is allocated.
 fn within_limit(length: usize) -> Result<(), Refusal> {
     match length > text_bytes_max() {
         true => Err(format!("the result has more than {} bytes, which is the limit", text_bytes_max()).into()),
@@ -61,10 +61,10 @@ fn within_limit(length: usize) -> Result<(), Refusal> {
     }
 }
 
-/// Texts with a separator between them.
+/// Joins strings with a separator.
 ///
 /// # Errors
-/// An item is no text, or the whole is too long; likewise below.
+/// An item is not a string, or the result is too long. The length limit also applies to the functions below.
 pub fn joined(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, Refusal> {
     let mut out = Vec::new();
     for (place, item) in items.iter().enumerate() {
@@ -80,14 +80,14 @@ pub fn joined(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, Refusal> {
     Ok(out)
 }
 
-/// A text with so many parts of it replaced.
+/// Replaces the first `count` occurrences of `from` with `to`.
 pub fn replaced(text: &str, from: &str, to: &str, count: usize) -> Result<String, Refusal> {
     let found = text.matches(from).count().min(count);
     within_limit(text.len().saturating_add(found.saturating_mul(to.len())))?;
     Ok(text.replacen(from, to, count))
 }
 
-/// A text with all replaced that an expression finds. `$1` stands for what its first group has found.
+/// Replaces all matches of a regular expression. `$1` in `to` expands to the first capture group.
 pub fn replaced_by_pattern(pattern: &str, text: &str, to: &str) -> Result<String, Refusal> {
     let (pattern, mut length) = (expression(pattern)?, text.len());
     let (mut refused, references) = (Ok(()), to.matches('$').count());
@@ -104,7 +104,7 @@ pub fn replaced_by_pattern(pattern: &str, text: &str, to: &str) -> Result<String
     refused.map(|()| new)
 }
 
-/// The parts of a text; none of an empty one. An empty separator parts its characters.
+/// Splits a string. An empty string has no parts, and an empty separator splits into characters.
 pub fn split(text: &str, separator: &str) -> Vec<String> {
     match (text, separator) {
         _ if text.is_empty() || !memory::admits(text.matches(separator).count() * PART_BYTES) => Vec::new(),
@@ -113,15 +113,15 @@ pub fn split(text: &str, separator: &str) -> Vec<String> {
     }
 }
 
-/// A regular expression.
+/// Compiles a regular expression.
 ///
 /// # Errors
-/// In the words of Go, with it.
+/// The expression is invalid. The message matches Go's and quotes the expression.
 pub fn expression(written: &str) -> Result<Regex, Refusal> {
     go::regex(&translate(written)).map_err(|reason| format!("error parsing regexp: {reason}: `{written}`").into())
 }
 
-/// The first letter of each word in upper case. An apostrophe within a word begins no other.
+/// Capitalizes the first letter of each word. An apostrophe within a word does not start a new word.
 pub fn title(text: &str) -> String {
     let mut in_word = false;
     let mut out = String::with_capacity(text.len());

@@ -11,10 +11,10 @@ use super::print::print_all;
 use super::value::{Key, Value};
 use super::{Refusal, printf};
 
-/// What such a function does.
+/// The signature of a built-in function.
 type Function = fn(&[Value]) -> Result<Value, Refusal>;
 
-/// The functions by name: how many arguments they take at least, and whether they take more.
+/// The functions, sorted by name, each with its minimum number of arguments and whether it accepts more.
 const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
     ("call", 1, true, |values| Err(format!("non-function of type {}", values[0].type_name()).into())),
     ("eq", 1, true, eq),
@@ -38,7 +38,7 @@ const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
     ("urlquery", 0, true, |values| Ok(Value::from(go::escape_query(&joined(values))))),
 ];
 
-/// Whether there is one of this name, `and` and `or` among them.
+/// Whether `name` is a built-in function, including `and` and `or`.
 pub fn knows(name: &str) -> bool {
     matches!(name, "and" | "or") || find(name).is_some()
 }
@@ -47,7 +47,7 @@ fn find(name: &str) -> Option<&'static (&'static str, usize, bool, Function)> {
     FUNCTIONS.binary_search_by(|(known, ..)| known.cmp(&name)).ok().map(|place| &FUNCTIONS[place])
 }
 
-/// Calls one.
+/// Calls a built-in function.
 ///
 /// # Errors
 /// As [`Refusal`].
@@ -108,7 +108,7 @@ fn index(values: &[Value]) -> Result<Value, Refusal> {
     })
 }
 
-/// A place within something of a length.
+/// Converts an index and checks it against `length`.
 fn place(index: &Value, length: usize) -> Result<usize, Refusal> {
     let place = bound(index)?;
     match place < length {
@@ -162,7 +162,7 @@ fn println(values: &[Value]) -> Result<Value, Refusal> {
     Ok(Value::from(out))
 }
 
-/// All values as one text.
+/// Formats all values as one string.
 fn joined(values: &[Value]) -> String {
     String::from_utf8_lossy(&print_all(values)).into_owned()
 }

@@ -4,13 +4,13 @@ use std::cmp::Ordering;
 
 use super::value::Value;
 
-/// Why two values can't be compared, in Go's words.
+/// Go's error for values that cannot be compared.
 const INCOMPATIBLE: &str = "incompatible types for comparison";
 
-/// Whether two values are the same.
+/// Whether two values are equal.
 ///
 /// # Errors
-/// They are of different kinds, or of one that is never compared.
+/// The values have different kinds, or a kind that is not comparable.
 pub fn equal(one: &Value, other: &Value) -> Result<bool, String> {
     match (one, other) {
         (Value::Absent | Value::Nil, Value::Absent | Value::Nil) => Ok(true),
@@ -23,7 +23,7 @@ pub fn equal(one: &Value, other: &Value) -> Result<bool, String> {
     }
 }
 
-/// Which of two values comes first.
+/// Returns the ordering of two values.
 ///
 /// # Errors
 /// As [`equal`].

@@ -5,20 +5,20 @@ use agent_compat::go;
 use super::tree::Span;
 use super::value::Text;
 
-/// A word of an action.
+/// A token of an action.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Token {
     /// A keyword, a constant or the name of a function.
     Name(String),
     /// `.Name`
     Field(String),
-    /// `$name`, without its sign; empty for `$`.
+    /// `$name`, without the `$`; empty for a bare `$`.
     Variable(String),
-    /// A text in quotes.
+    /// A quoted string.
     Text(Text),
-    /// A whole number, or a character.
+    /// An integer or a character constant.
     Int(i64),
-    /// A whole number above those that have a sign.
+    /// An integer too large for `i64`.
     Uint(u64),
     /// A number with a fraction or an exponent.
     Float(f64),
@@ -36,32 +36,32 @@ pub enum Token {
     Open,
     /// `)`
     Close,
-    /// Any other sign.
+    /// Any other punctuation character.
     Sign(char),
-    /// What can't be read, and why. Nothing follows it.
+    /// A lexing error and its message. Always the last token.
     Error(String),
 }
 
-/// A word and where it stands.
+/// A token and its position.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SpannedToken {
-    /// The word.
+    /// The token.
     pub token: Token,
-    /// Where it stands.
+    /// The position in the source.
     pub at: Span,
-    /// Whether space stands before it.
+    /// Whether whitespace precedes the token.
     pub is_apart: bool,
 }
 
-/// Reads the words of an action from `start` on. Returns them with the place behind the closing delimiter, and whether space
-/// that follows is to be left out. A mistake is the last word, since what stands before it may be wrong as well.
+/// Tokenizes an action from `start`. Returns the tokens, the offset after the closing delimiter, and whether to trim
+/// the following whitespace. An error is returned as the last token, because an earlier token may be wrong too.
 pub fn words(source: &str, start: usize, closing: &str) -> (Vec<SpannedToken>, usize, bool) {
     let mut lexer = Lexer { source, at: start };
     let mut found = Vec::new();
     let mut depth = 0_usize;
     loop {
         let spaces = lexer.rest().len() - lexer.rest().trim_start_matches(is_space).len();
-        // The dash of ` -}}` belongs to the delimiter only behind a space.
+        // The dash in ` -}}` is part of the delimiter only after whitespace.
         let trims =
             spaces > 0 && lexer.rest()[spaces..].strip_prefix('-').is_some_and(|rest| rest.starts_with(closing));
         lexer.at += spaces;
@@ -89,7 +89,7 @@ pub fn words(source: &str, start: usize, closing: &str) -> (Vec<SpannedToken>, u
     }
 }
 
-/// What Go's templates take for space.
+/// Whether Go's templates treat the character as whitespace.
 pub fn is_space(letter: char) -> bool {
     matches!(letter, ' ' | '\t' | '\r' | '\n')
 }
@@ -141,7 +141,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// A name behind `skipped` bytes.
+    /// Reads a name that starts after `skipped` bytes.
     fn name(&mut self, skipped: usize, closing: &str) -> Result<String, String> {
         let rest = &self.rest()[skipped..];
         let length = rest.find(|letter| !is_alphanumeric(letter)).unwrap_or(rest.len());
@@ -178,7 +178,7 @@ impl<'a> Lexer<'a> {
     fn character(&mut self) -> Result<Token, String> {
         let rest = self.rest();
         let unfinished = || "unterminated character constant".to_owned();
-        // What follows a backslash does not end it.
+        // An escaped character does not end the constant.
         let inner = rest[1..].strip_prefix('\\').map_or(&rest[1..], |escaped| {
             let mut letters = escaped.chars();
             letters.next();
@@ -223,7 +223,8 @@ impl<'a> Lexer<'a> {
     }
 }
 
-/// A number as Go writes them: with underscores, in hexadecimal, octal or binary, with a fraction or exponent.
+/// Parses a Go number literal, which may have underscores, a hexadecimal, octal or binary prefix, a fraction or an
+/// exponent.
 fn number_of(written: &str) -> Option<Token> {
     let unsigned = written.strip_prefix(['+', '-']).unwrap_or(written);
     if !unsigned.starts_with(|letter: char| letter.is_ascii_digit() || letter == '.') {
@@ -244,7 +245,7 @@ fn is_alphanumeric(letter: char) -> bool {
     letter == '_' || letter.is_alphabetic() || letter.is_numeric()
 }
 
-/// A character as Go's `%#U` writes it.
+/// Formats a character like Go's `%#U`.
 fn unicode(letter: char) -> String {
     format!("U+{:04X} '{letter}'", u32::from(letter))
 }

@@ -26,9 +26,9 @@ use parser::Templates;
 /// The strings that open and close an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delimiters {
-    /// `{{` unless told otherwise.
+    /// `{{` by default.
     pub left: String,
-    /// `}}` unless told otherwise.
+    /// `}}` by default.
     pub right: String,
 }
 
@@ -41,26 +41,26 @@ impl Default for Delimiters {
 /// The behavior when a map does not contain a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MissingKey {
-    /// Nothing, which is printed as `<no value>`.
+    /// No value, which is printed as `<no value>`.
     #[default]
     Absent,
-    /// The zero value of its type: an empty text in a map of texts.
+    /// The zero value of the element type, such as an empty string in a map of strings.
     Zero,
-    /// A mistake.
+    /// An error.
     Refused,
 }
 
-/// Why a template can't be read or run, with its name and line as Go writes them.
+/// A parse or execution error, with the template name and line in Go's format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct TemplateError(pub(crate) String);
 
-/// Why a function gave nothing.
+/// The error of a function call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It can't be called so: too few arguments, or one of another type.
+    /// The call is invalid: the arguments have the wrong number or type.
     Call(String),
-    /// It was called, and failed.
+    /// The function ran and failed.
     Failed(String),
 }
 
@@ -76,19 +76,19 @@ impl From<&str> for Refusal {
     }
 }
 
-/// Functions beyond those of the language itself.
+/// Functions in addition to the built-in ones.
 pub trait Functions {
-    /// Whether there is one of this name.
+    /// Whether a function with this name exists.
     fn knows(&self, name: &str) -> bool;
 
-    /// Calls one. Methods of an object are named `object.Method`; those of lists and times, which are given them, `[].Method`
-    /// and `time.Method`.
+    /// Calls a function. An object's methods are named `object.Method`. Methods of lists and times are named
+    /// `[].Method` and `time.Method`, and take the receiver as an argument.
     ///
     /// # Errors
     /// As [`Refusal`].
     fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal>;
 
-    /// The function that runs a template of the same source and gives what that prints; empty for none.
+    /// The name of the function that runs a template from the same source and returns its output; empty for none.
     fn execute_template(&self) -> &'static str {
         ""
     }
@@ -104,7 +104,7 @@ pub trait Functions {
     }
 }
 
-/// A template that has been read.
+/// A parsed template.
 #[derive(Debug)]
 pub struct Template {
     name: String,
@@ -113,10 +113,10 @@ pub struct Template {
 }
 
 impl Template {
-    /// Reads a template. Its name stands in messages.
+    /// Parses a template. `name` appears in error messages.
     ///
     /// # Errors
-    /// The first mistake, with its line; a function that nobody knows is one.
+    /// The first syntax error or undefined function, with its line.
     pub fn parse(
         name: &str,
         source: impl Into<String>,
@@ -131,10 +131,10 @@ impl Template {
         Ok(Template { name: name.to_owned(), source, templates })
     }
 
-    /// What it prints.
+    /// Executes the template and returns its output.
     ///
     /// # Errors
-    /// What is wrong, with its line and column.
+    /// Execution failed. The message includes the line and column.
     pub fn run(
         &self,
         data: &Value,

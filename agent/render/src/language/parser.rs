@@ -8,19 +8,19 @@ use super::lexer::{SpannedToken, Token, is_space, words};
 use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
 use super::{Delimiters, TemplateError};
 
-/// How deep actions and brackets may nest.
+/// The maximum nesting depth of actions and parentheses.
 const DEPTH_MAX: usize = 100;
 
-/// Names with a meaning of their own where an action begins.
+/// The keywords that can start an action.
 const KEYWORDS: [&str; 10] = ["block", "break", "continue", "define", "else", "end", "if", "range", "template", "with"];
 
-/// Pieces by the name of the template that they make up.
+/// The nodes of each template, by name.
 pub type Templates = BTreeMap<String, Vec<Node>>;
 
-/// Reads a template and those that it defines. `knows` tells which functions there are.
+/// Parses a template and the templates it defines. `knows` reports whether a function exists.
 ///
 /// # Errors
-/// The first mistake, with its line.
+/// The first error, with its line.
 pub fn parse(
     name: &str,
     source: &str,
@@ -48,10 +48,10 @@ pub fn parse(
     Ok(parser.defined)
 }
 
-/// A place and what is wrong there.
+/// A source offset and an error message.
 type Mistake = (usize, String);
 
-/// What ended a run of pieces.
+/// The terminator of a node list.
 #[derive(Debug, PartialEq)]
 enum Close {
     Source,
@@ -63,23 +63,23 @@ struct Parser<'a> {
     source: &'a str,
     delimiters: &'a Delimiters,
     knows: &'a dyn Fn(&str) -> bool,
-    /// How far the source has been read.
+    /// The current offset in the source.
     at: usize,
-    /// Whether the last action takes away the space behind it.
+    /// Whether the last action trims the whitespace after it.
     trims: bool,
-    /// The words of the action being read, and the next of them.
+    /// The tokens of the current action. `next` is the index of the next one.
     words: Vec<SpannedToken>,
     next: usize,
-    /// Those that are known here. The first is `$`.
+    /// The variables in scope. The first is `$`.
     variables: Vec<String>,
-    /// The loops around this place.
+    /// The number of enclosing loops.
     loops: usize,
     depth: usize,
     defined: Templates,
 }
 
 impl Parser<'_> {
-    /// Pieces up to an `end` or `else` that belongs to what is around them, or to the end of the source.
+    /// Parses nodes up to the enclosing block's `end` or `else`, or to the end of the source.
     fn pieces(&mut self, is_inner: bool) -> Result<(Vec<Node>, Close), Mistake> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
@@ -113,7 +113,7 @@ impl Parser<'_> {
         Ok((pieces, end))
     }
 
-    /// Takes the text before the next action, and reads the words of that. Whether there is one.
+    /// Consumes the text before the next action and tokenizes that action. Returns whether there is one.
     fn text(&mut self, pieces: &mut Vec<Node>) -> Result<bool, Mistake> {
         loop {
             let mut start = self.at;
@@ -164,7 +164,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    /// The keyword that comes next.
+    /// The next token, if it is a keyword.
     fn keyword(&self) -> Option<String> {
         match &self.words.get(self.next)?.token {
             Token::Name(name) if KEYWORDS.contains(&name.as_str()) => Some(name.clone()),
@@ -193,7 +193,7 @@ impl Parser<'_> {
             }
             "template" => self.call(place).map(Some),
             "define" => self.define().map(|()| None),
-            // What is left is `block`: `end` and `else` never come here.
+            // Only `block` remains: `end` and `else` never reach this point.
             _ => self.block(place).map(Some),
         }
     }
@@ -229,7 +229,7 @@ impl Parser<'_> {
         Ok(Node::Call { name, data: Some(data), at })
     }
 
-    /// The pieces of a template of its own, which sees no variables from around it.
+    /// Parses the body of a nested template definition, which cannot see the enclosing variables.
     fn apart(&mut self, place: usize, context: &str) -> Result<Vec<Node>, Mistake> {
         let variables = std::mem::replace(&mut self.variables, vec![String::new()]);
         let loops = std::mem::take(&mut self.loops);
@@ -242,7 +242,8 @@ impl Parser<'_> {
         }
     }
 
-    /// One that only has space in it does not take the place of one that has more. Two that have more are a mistake.
+    /// Defines a template. A whitespace-only definition does not replace an existing one. Two nonempty definitions are
+    /// an error.
     fn add(&mut self, name: &str, nodes: Vec<Node>, place: usize) -> Result<(), Mistake> {
         let is_empty = |nodes: &[Node]| {
             nodes.iter().all(|node| matches!(node, Node::Text(at) if self.source[at.start..at.end].trim().is_empty()))
@@ -267,7 +268,7 @@ impl Parser<'_> {
         }
     }
 
-    /// What `if`, `with` and `range` have in common.
+    /// Parses the part common to `if`, `with` and `range`.
     fn branch(&mut self, keyword: &str) -> Result<Branch, Mistake> {
         let known = self.variables.len();
         let test = self.pipeline(keyword)?;
@@ -287,7 +288,7 @@ impl Parser<'_> {
         Ok(Branch { test, then, otherwise })
     }
 
-    /// What follows an `else`, which may be another `if` or `with`: both end with one `end`.
+    /// Parses an `else` branch, which may be another `if` or `with` that shares the same `end`.
     fn otherwise(&mut self, keyword: &str) -> Result<Vec<Node>, Mistake> {
         match (keyword, self.keyword().as_deref()) {
             ("if", Some("if")) => {
@@ -321,7 +322,7 @@ impl Parser<'_> {
         Ok(vec![node])
     }
 
-    /// Commands up to the end of the action or to a closing bracket.
+    /// Parses commands up to the end of the action or a closing parenthesis.
     fn pipeline(&mut self, context: &str) -> Result<Pipeline, Mistake> {
         let start = self.place();
         let (variables, assigns) = self.declared(context)?;
@@ -348,7 +349,7 @@ impl Parser<'_> {
         Ok(Pipeline { variables, assigns, commands, at: Span::new(start, self.end_of_last()) })
     }
 
-    /// The variables before `:=` or `=`. A loop may have two.
+    /// Parses the variables before `:=` or `=`. A loop may have two.
     fn declared(&mut self, context: &str) -> Result<(Vec<String>, bool), Mistake> {
         let mut ahead = self.next;
         let mut names = Vec::new();
@@ -394,7 +395,7 @@ impl Parser<'_> {
         Ok(Command { operands })
     }
 
-    /// A term with the fields that stand right behind it.
+    /// Parses a term and the field accesses directly after it.
     fn operand(&mut self) -> Result<Operand, Mistake> {
         let term = self.term()?;
         let behind = self.place();
@@ -456,7 +457,7 @@ impl Parser<'_> {
                 }
                 let pipeline = self.pipeline("parenthesized pipeline")?;
                 self.depth -= 1;
-                // The lexer has seen to it that every bracket is closed.
+                // The lexer guarantees that every parenthesis is closed.
                 let end = self.words.get(self.next).map_or(pipeline.at.end, |word| word.at.end);
                 self.next += 1;
                 let at = Span::new(word.at.start, end);
@@ -471,7 +472,7 @@ impl Parser<'_> {
         Ok(Operand { kind, at: word.at })
     }
 
-    /// Refuses words behind the end of something.
+    /// Fails if the action has remaining tokens.
     fn no_more(&self, context: &str) -> Result<(), Mistake> {
         if self.next < self.words.len() { Err(self.unexpected(context)) } else { Ok(()) }
     }
@@ -491,7 +492,7 @@ impl Parser<'_> {
         (self.place(), format!("unexpected {word} in {context}"))
     }
 
-    /// Where the next word stands, or the end of the action.
+    /// The offset of the next token, or of the end of the action.
     fn place(&self) -> usize {
         self.words.get(self.next).map_or_else(|| self.end_of_words(), |word| word.at.start)
     }
@@ -500,7 +501,7 @@ impl Parser<'_> {
         self.words.last().map_or(self.at, |word| word.at.end)
     }
 
-    /// Where the word before the next one ends.
+    /// The end offset of the previous token.
     fn end_of_last(&self) -> usize {
         self.next.checked_sub(1).and_then(|last| self.words.get(last)).map_or(self.at, |word| word.at.end)
     }

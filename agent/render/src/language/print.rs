@@ -4,7 +4,7 @@ use agent_compat::go::{Notation, format_float, format_time};
 
 use super::value::{Key, Value};
 
-/// Prints what an action gives. Nothing at all is `<no value>`.
+/// Prints the result of an action. Nil is printed as `<no value>`.
 pub fn print(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Absent | Value::Nil => out.extend_from_slice(b"<no value>"),
@@ -12,7 +12,7 @@ pub fn print(value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-/// Prints several values as Go's `fmt.Sprint` does: with a space between two that are no texts.
+/// Prints several values like Go's `fmt.Sprint`, with a space between two values if neither is a string.
 #[must_use]
 pub fn print_all(values: &[Value]) -> Vec<u8> {
     let mut out = Vec::new();
@@ -26,7 +26,7 @@ pub fn print_all(values: &[Value]) -> Vec<u8> {
     out
 }
 
-/// A value as text.
+/// Formats a value as a string.
 #[must_use]
 pub fn shown(value: &Value) -> String {
     let mut out = Vec::new();
@@ -34,7 +34,7 @@ pub fn shown(value: &Value) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Prints a value within others.
+/// Prints a value that is nested in another.
 pub fn print_within(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Absent | Value::Nil => out.extend_from_slice(b"<nil>"),
@@ -57,10 +57,10 @@ pub fn print_within(value: &Value, out: &mut Vec<u8>) {
             });
             out.push(b']');
         }
-        // What Go has a method `String` for prints what that gives.
+        // A type with a `String` method in Go prints that method's result.
         Value::Record(record) if let Some(text) = record.get("String") => print_within(text, out),
         Value::Record(record) => {
-            // A pointer to a struct, as most are, says so.
+            // Most structs are pointers, which Go prints with `&`.
             out.extend_from_slice(if record.shape.name.starts_with('*') { b"&{" } else { b"{" });
             separated(record.values.iter(), out, print_within);
             out.push(b'}');

@@ -6,10 +6,10 @@ use super::memory::text_bytes_max;
 use super::print::{print_key, print_within, separated};
 use super::value::Value;
 
-/// The widest field and the most digits, as in Go.
+/// The maximum width and precision, as in Go.
 const WIDTH_MAX: usize = 1_000_000;
 
-/// Replaces each verb by the next value. What does not fit is said in the text, as in Go.
+/// Replaces each verb with the next value. Mismatches are reported in the output, as in Go.
 #[must_use]
 pub fn printf(format: &[u8], values: &[Value]) -> Vec<u8> {
     let mut printer = Printer { values, next: 0, reordered: false, out: Vec::new() };
@@ -25,7 +25,7 @@ pub fn printf(format: &[u8], values: &[Value]) -> Vec<u8> {
     printer.out
 }
 
-/// What stands between `%` and the verb.
+/// The flags, width and precision between `%` and the verb.
 #[derive(Clone, Copy, Default)]
 struct Layout {
     minus: bool,
@@ -40,13 +40,13 @@ struct Layout {
 struct Printer<'a> {
     values: &'a [Value],
     next: usize,
-    /// Whether a verb chose its value by number: then all may be left over.
+    /// Whether a verb selected its argument by index. If so, unused arguments are not reported.
     reordered: bool,
     out: Vec<u8>,
 }
 
 impl Printer<'_> {
-    /// Prints a verb. Returns what follows it.
+    /// Prints one verb and returns the rest of the format.
     fn verb<'t>(&mut self, text: &'t [u8]) -> &'t [u8] {
         let mut layout = Layout::default();
         let mut rest = text;
@@ -86,7 +86,7 @@ impl Printer<'_> {
         rest
     }
 
-    /// `[n]` chooses the value that comes next.
+    /// Parses an optional `[n]`, which selects the next argument.
     fn chosen<'t>(&mut self, text: &'t [u8]) -> &'t [u8] {
         let Some(inner) = text.strip_prefix(b"[") else { return text };
         let Some(end) = inner.iter().position(|byte| *byte == b']') else { return text };
@@ -96,7 +96,7 @@ impl Printer<'_> {
         &inner[end + 1..]
     }
 
-    /// A number, or `*` for the next value.
+    /// Parses a width or precision: a number, or `*` for the next argument.
     fn size<'t>(&mut self, text: &'t [u8]) -> (Option<usize>, &'t [u8]) {
         if let Some(rest) = text.strip_prefix(b"*") {
             let size = match self.values.get(self.next) {
@@ -126,7 +126,7 @@ fn number(digits: &[u8]) -> Option<usize> {
     std::str::from_utf8(digits).ok()?.parse().ok().map(|size: usize| size.min(WIDTH_MAX))
 }
 
-/// A value with its type, for what is wrong.
+/// Prints a value with its type, for error output.
 fn typed(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Absent | Value::Nil => out.extend_from_slice(b"<nil>"),
@@ -226,7 +226,7 @@ fn float(number: f64, verb: char, layout: &Layout) -> Option<Vec<u8>> {
     Some(signed(number.is_sign_negative(), &written, layout))
 }
 
-/// A sign before the zeros that fill a field up.
+/// Writes the sign, followed by any zero padding and the digits.
 fn signed(negative: bool, digits: &str, layout: &Layout) -> Vec<u8> {
     let sign = match (negative, layout.plus, layout.space) {
         (true, ..) => "-",
@@ -238,7 +238,7 @@ fn signed(negative: bool, digits: &str, layout: &Layout) -> Vec<u8> {
     format!("{sign}{}", zeros_before(digits, width)).into_bytes()
 }
 
-/// Digits filled up to a width. The standard library stops at 65,535.
+/// Pads digits with zeros to `width`. The standard library's formatting is limited to a width of 65,535.
 fn zeros_before(digits: &str, width: usize) -> String {
     format!("{}{digits}", "0".repeat(width.saturating_sub(digits.len())))
 }
@@ -262,9 +262,10 @@ fn text_of(bytes: &[u8], verb: char, layout: &Layout) -> Option<Vec<u8>> {
     }
 }
 
-/// Fills a field up to its width, counted in characters.
+/// Pads a field to its width, counted in characters.
 fn pad(written: &[u8], layout: Layout, out: &mut Vec<u8>) {
-    // It is refused once it is done: a long list of wide fields must not take all memory before that.
+    // Oversized output is rejected only at the end. Stop here so that a long list of wide fields cannot exhaust memory
+    // first.
     if out.len() > text_bytes_max() {
         return;
     }

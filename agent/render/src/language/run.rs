@@ -9,13 +9,13 @@ use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
 use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, too_deep};
 use super::{Functions, MissingKey, Refusal, Template, TemplateError, builtin, print};
 
-/// How deep templates and actions may run within each other.
+/// The maximum nesting depth of template calls and actions.
 const DEPTH_MAX: usize = 250;
 
-/// How many pieces a run may go through: more than any file needs, and done within seconds.
+/// The maximum number of steps per run. More than any file needs, and reached within seconds.
 const STEPS_MAX: u64 = 50_000_000;
 
-/// The most characters of the source that a message shows.
+/// The maximum number of source characters quoted in an error.
 const SHOWN_MAX: usize = 200;
 
 pub fn run(
@@ -40,7 +40,7 @@ pub fn run(
     Ok(run.printed)
 }
 
-/// Where a loop goes on.
+/// Loop control flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flow {
     On,
@@ -52,9 +52,9 @@ struct Run<'t, 'f> {
     template: &'t Template,
     missing_key: MissingKey,
     functions: &'f mut dyn Functions,
-    /// The template that runs now.
+    /// The name of the executing template.
     name: &'t str,
-    /// The variables that are known here, the latest last.
+    /// The variables in scope, innermost last.
     variables: Vec<(&'t str, Value)>,
     printed: Vec<u8>,
     depth: usize,
@@ -86,7 +86,7 @@ impl<'t> Run<'t, '_> {
         Err(TemplateError(format!("template: {file}:{line}:{column}: executing {running} at <{shown}>: {reason}")))
     }
 
-    /// Prints the template of a name, with variables of its own.
+    /// Executes the named template in a new variable scope.
     fn template(&mut self, name: &str, data: &Value, at: Span) -> Result<(), TemplateError> {
         let Some((name, nodes)) = self.template.templates.get_key_value(name) else {
             return self.fail(at, format!("template {} not defined", go::quote(name)));
@@ -147,7 +147,7 @@ impl<'t> Run<'t, '_> {
         Ok(Flow::On)
     }
 
-    /// Stops what never ends.
+    /// Counts a step and enforces the step, output and memory limits.
     fn step(&mut self, at: Span) -> Result<(), TemplateError> {
         self.steps += 1;
         if self.steps > STEPS_MAX {
@@ -242,7 +242,7 @@ impl<'t> Run<'t, '_> {
         Ok(flow)
     }
 
-    /// A loop's only variable is the element; of two, the first is its place.
+    /// A single loop variable is the element. With two, the first is the index or key.
     fn set_loop_variables(&mut self, test: &'t Pipeline, index: Value, element: &Value) {
         match &test.variables[..] {
             [] => {}
@@ -276,7 +276,7 @@ impl<'t> Run<'t, '_> {
         Ok(value)
     }
 
-    /// A command's value. `last` is that of the command before, which becomes its last argument.
+    /// Evaluates a command. `last` is the previous command's result, which becomes the last argument.
     fn command(&mut self, command: &'t Command, dot: &Value, last: Option<Value>) -> Result<Value, TemplateError> {
         let Some((first, rest)) = command.operands.split_first() else { return Ok(Value::Absent) };
         let end = rest.last().map_or(first.at.end, |operand| operand.at.end);
@@ -343,7 +343,7 @@ impl<'t> Run<'t, '_> {
         Ok(value)
     }
 
-    /// The field that several names lead to, or what its method gives for the arguments.
+    /// Evaluates a field chain, whose last name may be a method that takes the arguments.
     fn method(
         &mut self,
         operand: &'t Operand,
@@ -385,7 +385,7 @@ impl<'t> Run<'t, '_> {
         Ok(arguments)
     }
 
-    /// A function's value. Of its places, the first is that of its name and the other has the arguments too.
+    /// Calls a function. `at` holds the span of its name and the span of the whole call.
     fn function(
         &mut self,
         name: &str,
@@ -404,7 +404,7 @@ impl<'t> Run<'t, '_> {
         self.call(name, name, at, &arguments)
     }
 
-    /// The first argument that decides. Those behind it are not looked at.
+    /// Evaluates `and` or `or`: returns the first argument that decides the result, without evaluating the rest.
     fn and_or(
         &mut self,
         name: &str,
@@ -474,7 +474,7 @@ impl<'t> Run<'t, '_> {
     }
 }
 
-/// The function that is a method of a value.
+/// Returns the function name for a value's method.
 fn method_of(value: &Value, name: &str) -> Option<String> {
     match value {
         Value::Object(object) => Some(format!("{object}.{name}")),
@@ -484,7 +484,7 @@ fn method_of(value: &Value, name: &str) -> Option<String> {
     }
 }
 
-/// A field of a struct, or what a map has for its name.
+/// Looks up a struct field or a map entry.
 fn field(value: &Value, name: &str, missing_key: MissingKey) -> Result<Value, String> {
     match value {
         Value::Absent if missing_key == MissingKey::Refused => {

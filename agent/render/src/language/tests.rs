@@ -1,4 +1,4 @@
-//! The language against what Go makes of the same templates: `tests/cases/template/language.txt`.
+//! Compares template output with Go's, as recorded in `tests/cases/template/language.txt`.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ fn run(source: &str) -> Result<String, String> {
 }
 
 #[test]
-fn templates_print_what_they_print_in_go() {
+fn template_output_matches_go() {
     let mut wrong = Vec::new();
     for case in cases(CASES) {
         let got = run(&case.template);
@@ -55,12 +55,12 @@ fn templates_print_what_they_print_in_go() {
 }
 
 #[test]
-fn a_loop_over_a_number_counts() {
+fn range_over_an_integer_counts_from_zero() {
     assert_eq!(run("{{ range 3 }}{{ . }}{{ end }}"), Ok("012".to_owned()), "as since Go 1.22");
 }
 
 #[test]
-fn what_never_ends_is_stopped() {
+fn unbounded_recursion_growth_and_nesting_are_rejected() {
     let deep = run("{{ define \"a\" }}{{ template \"a\" }}{{ end }}{{ template \"a\" }}").expect_err("it calls itself");
     assert!(deep.contains("exceeded maximum template depth (250)"), "{deep}");
     let endless = run("{{ $x := \"ab\" }}{{ range 100 }}{{ $x = twice $x }}{{ end }}").expect_err("it doubles a text");
@@ -73,12 +73,12 @@ fn what_never_ends_is_stopped() {
 
 proptest! {
     #[test]
-    fn no_text_panics(source in "(\\{\\{-? ?|-?\\}\\}|if |range |end|else|define \"a\"|template \"a\"|\\$x|:=|\\(|\\)|\\.a|\"b\"|1|\\||printf| |x|é|'|\\\\|`|/\\*|\\*/){0,24}") {
+    fn arbitrary_templates_do_not_panic(source in "(\\{\\{-? ?|-?\\}\\}|if |range |end|else|define \"a\"|template \"a\"|\\$x|:=|\\(|\\)|\\.a|\"b\"|1|\\||printf| |x|é|'|\\\\|`|/\\*|\\*/){0,24}") {
         let _ = run(&source);
     }
 
     #[test]
-    fn no_format_panics(format in "(%[-+# 0]{0,2}[0-9]{0,6}(\\.[0-9]{0,6})?(\\[[0-9]{1,2}\\])?[*vdsqxXUcbOfegtT%é]|a|%){0,3}") {
+    fn arbitrary_printf_formats_do_not_panic(format in "(%[-+# 0]{0,2}[0-9]{0,6}(\\.[0-9]{0,6})?(\\[[0-9]{1,2}\\])?[*vdsqxXUcbOfegtT%é]|a|%){0,3}") {
         let values = [Value::Int(i64::MIN), Value::Float(-0.1), Value::from("é"), Value::texts(["a", "b"]), Value::Nil];
         for first in 0..values.len() {
             let _ = printf(format.as_bytes(), &values[first..]);

@@ -2,28 +2,28 @@
 
 use super::value::Text;
 
-/// A part of the template's source, in bytes.
+/// A byte range in the template's source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span {
-    /// Where it begins.
+    /// The start offset.
     pub start: usize,
-    /// Where it ends.
+    /// The end offset.
     pub end: usize,
-    /// The place that messages name: its start, or that of the method that is called.
+    /// The offset reported in errors: the start, or that of the called method.
     pub mark: usize,
 }
 
 impl Span {
-    /// From a place to another.
+    /// Creates a span from `start` to `end`.
     pub fn new(start: usize, end: usize) -> Span {
         Span { start, end, mark: start }
     }
 }
 
-/// A piece of a template.
+/// A node of the syntax tree.
 #[derive(Debug, PartialEq)]
 pub enum Node {
-    /// Text that is printed as it stands.
+    /// Literal text.
     Text(Span),
     /// `{{ pipeline }}`: printed, unless it sets a variable.
     Action(Pipeline),
@@ -37,9 +37,9 @@ pub enum Node {
     Call {
         /// The template's name.
         name: String,
-        /// What becomes its data.
+        /// The data passed to the template.
         data: Option<Pipeline>,
-        /// The action.
+        /// The span of the action.
         at: Span,
     },
     /// `{{ break }}`.
@@ -48,47 +48,47 @@ pub enum Node {
     Continue,
 }
 
-/// What follows when a value is there, and what when it is not.
+/// The condition and bodies of an `if`, `with` or `range`.
 #[derive(Debug, PartialEq)]
 pub struct Branch {
-    /// The value.
+    /// The condition, or the value to iterate over.
     pub test: Pipeline,
-    /// Printed when it is there, or for each of its elements.
+    /// The body that runs if the value is true, or for each element.
     pub then: Vec<Node>,
-    /// Printed when it is not: what `else` says.
+    /// The `else` body.
     pub otherwise: Vec<Node>,
 }
 
-/// Commands of which each is given the value of the one before.
+/// A sequence of commands, each of which receives the previous one's result.
 #[derive(Debug, PartialEq)]
 pub struct Pipeline {
-    /// The variables that take its value.
+    /// The variables that receive the result.
     pub variables: Vec<String>,
-    /// Whether they exist already: `=` in place of `:=`.
+    /// Whether the variables already exist: `=` instead of `:=`.
     pub assigns: bool,
     /// The commands.
     pub commands: Vec<Command>,
-    /// All of it.
+    /// The span of the whole pipeline.
     pub at: Span,
 }
 
 /// A value, or a function or method with its arguments.
 #[derive(Debug, PartialEq)]
 pub struct Command {
-    /// At least one.
+    /// The operands; at least one.
     pub operands: Vec<Operand>,
 }
 
-/// An operand and where it stands.
+/// An operand and its position.
 #[derive(Debug, PartialEq)]
 pub struct Operand {
-    /// What it is.
+    /// The kind of operand.
     pub kind: Kind,
-    /// Where it stands.
+    /// The position in the source.
     pub at: Span,
 }
 
-/// What may stand in a command.
+/// The kinds of operand in a command.
 #[derive(Debug, PartialEq)]
 pub enum Kind {
     /// `.`
@@ -97,17 +97,17 @@ pub enum Kind {
     Nil,
     /// `true` or `false`.
     Bool(bool),
-    /// A text in quotes.
+    /// A quoted string.
     Text(Text),
-    /// A whole number, or a character.
+    /// An integer or a character constant.
     Int(i64),
-    /// A whole number above those that have a sign.
+    /// An integer too large for `i64`.
     Uint(u64),
     /// A number with a fraction or an exponent.
     Float(f64),
     /// `.Name.Name`
     Field(Vec<String>),
-    /// `$name.Name`, without its sign.
+    /// `$name.Name`, without the `$`.
     Variable(String, Vec<String>),
     /// `(…).Name` or `function.Name`
     Chain(Box<Operand>, Vec<String>),
@@ -118,7 +118,7 @@ pub enum Kind {
 }
 
 impl Operand {
-    /// Whether it gives the same in every run, so that nothing can be handed to it.
+    /// Whether the operand is a literal or `.`, which cannot receive a piped value.
     pub fn is_constant(&self) -> bool {
         match self.kind {
             Kind::Dot | Kind::Nil | Kind::Bool(_) | Kind::Text(_) | Kind::Int(_) | Kind::Uint(_) | Kind::Float(_) => {

@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::memory::{self, Charge};
 
-/// The memory of a text beside its bytes, and of an entry of a map beside its key and value.
+/// The memory overhead of a string, and of a map entry.
 const TEXT_OVERHEAD_BYTES: usize = 32;
 const ENTRY_BYTES: usize = 96;
 
 /// The printed size of a number, or of the punctuation around a value.
 const SCALAR_BYTES: usize = 8;
 
-/// Text, which may hold any bytes: what is in the key/value store comes out as it went in.
+/// A string that may contain any bytes, so that KV values are rendered unchanged.
 #[derive(Clone)]
 pub struct Text {
     bytes: Arc<[u8]>,
@@ -44,7 +44,7 @@ impl Text {
         &self.bytes
     }
 
-    /// The characters; what is no UTF-8 is replaced.
+    /// The contents as a `str`, with invalid UTF-8 replaced.
     #[must_use]
     pub fn chars(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.bytes)
@@ -104,7 +104,7 @@ impl Drop for Text {
 pub enum Key {
     /// A number, such as a port.
     Int(i64),
-    /// A text.
+    /// A string.
     Text(Text),
 }
 
@@ -124,7 +124,7 @@ impl Key {
         }
     }
 
-    /// The key as a name.
+    /// The key as a string.
     #[must_use]
     pub fn name(&self) -> Cow<'_, str> {
         match self {
@@ -134,10 +134,10 @@ impl Key {
     }
 }
 
-/// How deep values may nest. What goes through them calls itself for each level, and a stack that overflows ends the agent.
+/// The maximum nesting depth of values. Traversals are recursive, and a stack overflow would crash the agent.
 pub const DEPTH_MAX: usize = 500;
 
-/// Several values.
+/// A list of values.
 #[derive(Clone, Debug, PartialEq)]
 pub struct List {
     items: Vec<Value>,
@@ -157,9 +157,9 @@ impl Deref for List {
 /// Values by key, sorted as Go prints them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Map {
-    /// What is in it.
+    /// The entries.
     pub entries: BTreeMap<Key, Value>,
-    /// What a key that is not in it gives: the zero value of Go's type.
+    /// The value of a missing key: the zero value of the Go type.
     pub absent: Value,
     depth: usize,
     printed_bytes: usize,
@@ -167,7 +167,7 @@ pub struct Map {
     pub(super) identity: Identity,
 }
 
-/// Tells maps with equal contents apart, as their addresses do in Go. Comparisons ignore it.
+/// Distinguishes maps with equal contents, as their addresses do in Go. Comparisons ignore it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Identity(pub(super) u64);
 
@@ -185,10 +185,10 @@ impl PartialEq for Identity {
 }
 
 impl Map {
-    /// Sets a value, unless it would be nested too deep.
+    /// Inserts a value.
     ///
     /// # Errors
-    /// That it would.
+    /// The value would be nested too deeply.
     pub fn insert(&mut self, key: Key, value: Value) -> Result<(), String> {
         let depth = self.depth.max(1 + value.depth());
         if depth > DEPTH_MAX {
@@ -208,7 +208,7 @@ impl Map {
     }
 }
 
-/// What is said of values that nest too deep.
+/// The error message for values that are nested too deeply.
 pub fn too_deep() -> String {
     format!("the value is nested more than {DEPTH_MAX} levels deep")
 }
@@ -222,10 +222,10 @@ pub struct Shape {
     pub fields: &'static [&'static str],
 }
 
-/// A struct of Go's: fields with fixed names.
+/// A Go struct: fields with fixed names.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// Its type.
+    /// The struct type.
     pub shape: &'static Shape,
     /// The values of its fields, in the same order.
     pub values: Vec<Value>,
@@ -256,7 +256,7 @@ fn printed_bytes_around<'a>(values: impl IntoIterator<Item = &'a Value>) -> usiz
     values.into_iter().map(Value::printed_bytes).fold(SCALAR_BYTES, usize::saturating_add)
 }
 
-/// Anything that a template can hold. Cheap to clone.
+/// A template value. Cheap to clone.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// No value at all, such as the data of a template that is given none. Its fields are absent too.
@@ -265,25 +265,25 @@ pub enum Value {
     Nil,
     /// `true` or `false`.
     Bool(bool),
-    /// A signed number.
+    /// A signed integer.
     Int(i64),
-    /// A number that is never negative.
+    /// An unsigned integer.
     Uint(u64),
-    /// A number with a fraction.
+    /// A floating-point number.
     Float(f64),
-    /// A text.
+    /// A string.
     Text(Text),
-    /// Several values.
+    /// A list.
     List(Arc<List>),
-    /// Values by key.
+    /// A map.
     Map(Arc<Map>),
     /// A struct.
     Record(Arc<Record>),
-    /// A moment, in milliseconds since 1970.
+    /// A time, in milliseconds since the Unix epoch.
     Time(i64),
-    /// The whole numbers from the first to before the second, for loops.
+    /// A half-open range of integers, for loops.
     Numbers(i64, i64),
-    /// Something that has only methods, which are functions named `object.Method`.
+    /// An object that has only methods, which are functions named `object.Method`.
     Object(&'static str),
 }
 
@@ -297,19 +297,19 @@ impl Value {
         Value::List(Arc::new(List { items, depth, printed_bytes, _charge: charge }))
     }
 
-    /// A list of texts.
+    /// A list of strings.
     #[must_use]
     pub fn texts<T: AsRef<[u8]>>(items: impl IntoIterator<Item = T>) -> Value {
         Value::list(items.into_iter().map(Value::from))
     }
 
-    /// A map of anything.
+    /// A map whose missing keys yield nil.
     #[must_use]
     pub fn map(entries: BTreeMap<Key, Value>) -> Value {
         Value::map_of(entries, Value::Nil)
     }
 
-    /// A map whose absent keys give `absent`.
+    /// A map whose missing keys yield `absent`.
     #[must_use]
     pub fn map_of(entries: BTreeMap<Key, Value>, absent: Value) -> Value {
         let depth = depth_around(entries.values());
@@ -328,7 +328,7 @@ impl Value {
         Value::Record(Arc::new(Record { shape, values, depth, printed_bytes, _charge }))
     }
 
-    /// About how long the value is when printed. Shared parts count each time, so this can far exceed its memory.
+    /// The approximate printed size. Shared parts count each time, so this can far exceed the value's memory use.
     pub(super) fn printed_bytes(&self) -> usize {
         match self {
             Value::Text(text) => text.bytes().len() + SCALAR_BYTES,
@@ -341,7 +341,7 @@ impl Value {
         }
     }
 
-    /// How many lists, maps and structs are within each other.
+    /// The nesting depth of lists, maps and structs.
     #[must_use]
     pub fn depth(&self) -> usize {
         match self {
@@ -352,7 +352,7 @@ impl Value {
         }
     }
 
-    /// Whether `if` takes it for true: whatever is not empty, zero or nothing.
+    /// Whether `if` treats the value as true: anything that is not empty, zero or nil.
     #[must_use]
     pub fn is_true(&self) -> bool {
         match self {
@@ -368,7 +368,7 @@ impl Value {
         }
     }
 
-    /// Go's name of its type, for messages.
+    /// The Go type name, for messages.
     #[must_use]
     pub fn type_name(&self) -> &'static str {
         match self {
@@ -400,7 +400,7 @@ impl<T: AsRef<[u8]>> From<T> for Value {
     }
 }
 
-/// Whether a value is a struct of a type.
+/// Whether a value is a struct of the type `shape`.
 #[must_use]
 pub fn record_matches(value: &Value, shape: &'static Shape) -> bool {
     matches!(value, Value::Record(record) if std::ptr::eq(record.shape, shape))

@@ -6,26 +6,26 @@ use agent_compat::go::{self, Notation, format_float};
 
 use crate::language::{Key, Value, memory};
 
-/// How JSON is written.
+/// JSON output options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Style {
-    /// A line for each member, indented by two.
+    /// Whether to put each element on its own line, indented by two spaces.
     pub is_pretty: bool,
-    /// Escapes `<`, `>` and `&`, for texts within HTML.
+    /// Whether to escape `<`, `>` and `&`, for embedding in HTML.
     pub escapes_html: bool,
 }
 
 impl Style {
-    /// As Go's `Marshal`.
+    /// Matches Go's `Marshal`.
     pub const COMPACT: Style = Style { is_pretty: false, escapes_html: true };
-    /// As Go's `MarshalIndent`.
+    /// Matches Go's `MarshalIndent`.
     pub const PRETTY: Style = Style { is_pretty: true, escapes_html: true };
 }
 
-/// A value as JSON.
+/// Encodes a value as JSON.
 ///
 /// # Errors
-/// It has a number that JSON can't write.
+/// The value contains NaN or an infinity.
 pub fn write(value: &Value, style: Style) -> Result<String, String> {
     let mut writer = Writer { style, depth: 0, out: String::new() };
     writer.value(value)?;
@@ -68,7 +68,7 @@ impl Writer {
         Ok(())
     }
 
-    /// What follows a member's name.
+    /// Writes the colon and value after a field name.
     fn member(&mut self, item: &Value) -> Result<(), String> {
         self.out.push_str(if self.style.is_pretty { ": " } else { ":" });
         self.value(item)
@@ -128,7 +128,7 @@ impl Writer {
     }
 }
 
-/// As JavaScript writes numbers: with an exponent only when it is very large or small.
+/// Formats a number like JavaScript: with an exponent only if it is very large or small.
 fn float(number: f64) -> Result<String, String> {
     if !number.is_finite() {
         let shown = format_float(number, Notation::Shorter, None);
@@ -141,10 +141,10 @@ fn float(number: f64) -> Result<String, String> {
     })
 }
 
-/// The value that a JSON text stands for. All its numbers are floats, as in Go.
+/// Parses JSON into a value. All numbers are floats, as in Go.
 ///
 /// # Errors
-/// In the words of Go's decoder.
+/// The JSON is invalid. The message matches Go's decoder.
 pub fn read(text: &str) -> Result<Value, String> {
     // An upper bound for the parser's tree, which the limit does not count.
     let tree_bytes = text.matches([',', '[']).count() * 64 + text.matches('{').count() * 512;
@@ -155,7 +155,7 @@ pub fn read(text: &str) -> Result<Value, String> {
     Ok(value_of(&value))
 }
 
-/// The same of JSON that has been read.
+/// Converts parsed JSON to a value.
 #[must_use]
 pub fn value_of(json: &serde_json::Value) -> Value {
     match json {

@@ -4,10 +4,10 @@ use agent_compat::go::{Notation, format_float};
 
 use crate::language::Value;
 
-/// A map as TOML.
+/// Encodes a map as TOML.
 ///
 /// # Errors
-/// It is no map or struct, or has something in it that TOML has no notation for.
+/// The value is not a map or struct, or contains a value that TOML cannot represent.
 pub fn write(value: &Value) -> Result<String, String> {
     let mut out = String::new();
     let members = members(value).ok_or("toml: top-level values must be Go maps or structs")?;
@@ -15,7 +15,7 @@ pub fn write(value: &Value) -> Result<String, String> {
     Ok(out.trim().to_owned())
 }
 
-/// What a map or struct has, by name.
+/// Returns the entries of a map or the fields of a struct.
 fn members(value: &Value) -> Option<Vec<(String, Value)>> {
     match value {
         Value::Map(map) => {
@@ -29,13 +29,13 @@ fn members(value: &Value) -> Option<Vec<(String, Value)>> {
     }
 }
 
-/// Writes the plain members of a table, then the tables within it.
+/// Writes a table's plain values, then its nested tables.
 fn table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut String) -> Result<(), String> {
     let indent = "  ".repeat(path.len());
     let is_table = |value: &Value| matches!(value, Value::Map(_) | Value::Record(_));
     let are_tables = |value: &Value| matches!(value, Value::List(items) if items.first().is_some_and(is_table));
     for (name, value) in members.iter().filter(|(_, value)| !is_table(value) && !are_tables(value)) {
-        // There is no notation for nothing.
+        // TOML cannot represent nil.
         if !matches!(value, Value::Nil | Value::Absent) {
             out.push_str(&format!("{indent}{} = ", key(name)));
             plain(value, out)?;
@@ -52,7 +52,7 @@ fn table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut String) 
         let (open, close) = if are_tables(value) { ("[[", "]]") } else { ("[", "]") };
         for item in inner {
             let members = self::members(&item).ok_or("toml: array mixes tables with other values")?;
-            // Tables within tables follow without an empty line, lists of them do not.
+            // An empty line precedes top-level tables and arrays of tables, but not nested tables.
             if !out.is_empty() && (path.len() == 1 || open == "[[") {
                 out.push('\n');
             }

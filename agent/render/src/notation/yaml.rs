@@ -8,16 +8,16 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 
 use crate::language::{Key, Value, shown};
 
-/// Lines are folded at the first space behind this column.
+/// Lines are folded at the first space after this column.
 const WIDTH: usize = 80;
 
-/// The most values in a text, those that it repeats by an alias counted each time.
+/// The maximum number of values in a document. Aliased values count each time they appear.
 const VALUES_MAX: usize = 1 << 20;
 
-/// How deep values may nest.
+/// The maximum nesting depth.
 const DEPTH_MAX: usize = 100;
 
-/// A value as YAML, with a line break at its end.
+/// Encodes a value as YAML, with a trailing newline.
 #[must_use]
 pub fn write(value: &Value) -> String {
     let mut out = String::new();
@@ -34,7 +34,7 @@ pub fn write(value: &Value) -> String {
     out
 }
 
-/// What a map or struct has, in the order that the library gives it: numbers in keys count as numbers.
+/// Returns the entries of a map or the fields of a struct, in `yaml.v2`'s order: numbers within keys sort numerically.
 fn members(value: &Value) -> Option<Vec<(String, Value)>> {
     match value {
         Value::Map(map) => {
@@ -57,7 +57,7 @@ fn members(value: &Value) -> Option<Vec<(String, Value)>> {
     }
 }
 
-/// Compares texts with the numbers in them by their size. Letters come after everything else.
+/// Compares strings in natural order: embedded numbers by value, and letters after all other characters.
 fn natural(one: &str, other: &str) -> Ordering {
     let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
     let Some(place) = one.iter().zip(&other).position(|(one, other)| one != other) else {
@@ -78,7 +78,7 @@ fn natural(one: &str, other: &str) -> Ordering {
         letters[place..place + count].iter().fold(0, read)
     };
     let before = one[..place].iter().rev().take_while(|letter| letter.is_ascii_digit());
-    // Behind other digits, a zero is one of them and does not make the number small.
+    // After other digits, a zero continues the number instead of being a leading zero.
     let goes_on = (first == '0' || second == '0') && before.clone().any(|digit| *digit != '0');
     let (mine, theirs) = (digits(&one), digits(&other));
     let value = |letters: &[char], count| {
@@ -94,7 +94,7 @@ fn natural(one: &str, other: &str) -> Ordering {
 
 fn write_members(members: &[(String, Value)], indent: usize, out: &mut String) {
     for (place, (name, item)) in members.iter().enumerate() {
-        // The first stands where its owner begins: behind a dash, or at the start of a line.
+        // The first entry may continue its parent's line, after a dash.
         if place > 0 || out.is_empty() || out.ends_with('\n') {
             out.push_str(&" ".repeat(indent));
         }
@@ -161,7 +161,7 @@ fn scalar(value: &Value, indent: usize, column: usize, out: &mut String) {
     }
 }
 
-/// How a text may be written.
+/// The quoting style of a string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Style {
     Plain,
@@ -202,7 +202,7 @@ fn style(text: &str, is_key: bool) -> Style {
     if has_lines {
         return if is_key || text.ends_with(' ') { Style::Double } else { Style::Literal };
     }
-    // What would be read as something else than a text is in double quotes.
+    // Double-quote a string that would otherwise be parsed as another type.
     if !matches!(resolved(text), Value::Text(_)) || is_base_sixty(text) || is_date(text) {
         return Style::Double;
     }
@@ -213,7 +213,7 @@ fn style(text: &str, is_key: bool) -> Style {
     }
 }
 
-/// `1:30` is ninety in YAML 1.1.
+/// Detects base 60 numbers: `1:30` is 90 in YAML 1.1.
 fn is_base_sixty(text: &str) -> bool {
     let unsigned = text.trim_start_matches(['+', '-']);
     let mut parts = unsigned.split(':');
@@ -226,7 +226,7 @@ fn is_base_sixty(text: &str) -> bool {
     starts && !rest.is_empty() && rest.iter().all(is_sixtieth)
 }
 
-/// Such as `2001-01-01`, with or without a time.
+/// Detects dates such as `2001-01-01`, with or without a time.
 fn is_date(text: &str) -> bool {
     let digits = |part: Option<&str>, longest| {
         part.is_some_and(|part| (1..=longest).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit()))
@@ -281,7 +281,7 @@ fn write_text(text: &str, indent: usize, column: usize, out: &mut String) {
     }
 }
 
-/// Breaks a line at a lone space behind the width.
+/// Folds a line at a single space after the maximum width.
 fn folded(text: &str, indent: usize, mut column: usize, out: &mut String) {
     let letters: Vec<char> = text.chars().collect();
     for (place, letter) in letters.iter().enumerate() {
@@ -336,10 +336,10 @@ fn double(text: &str, indent: usize, column: usize, may_break: bool, out: &mut S
     out.push('"');
 }
 
-/// The value that a YAML text stands for: its first document.
+/// Parses the first document of a YAML string.
 ///
 /// # Errors
-/// What is wrong, with its line.
+/// The YAML is invalid. The message includes the line.
 pub fn read(text: &str) -> Result<Value, String> {
     let mut builder = Builder::default();
     for event in Parser::new_from_str(text) {
@@ -355,10 +355,10 @@ pub fn read(text: &str) -> Result<Value, String> {
     Ok(Value::Nil)
 }
 
-/// A list or map that is being read.
+/// A list or map that is being parsed.
 enum Open {
     List(Vec<Value>),
-    /// What it has so far, and the key that waits for its value.
+    /// The entries so far, the key awaiting its value, and the values merged with `<<`.
     Map(BTreeMap<Key, Value>, Option<Key>, Vec<Value>),
 }
 
@@ -432,7 +432,7 @@ impl Builder {
     }
 }
 
-/// What `<<` takes over from a map, or from several.
+/// Returns the entries that `<<` merges from a map or a list of maps.
 fn merged_entries(value: &Value) -> Vec<(Key, Value)> {
     match value {
         Value::Map(map) => map.entries.iter().map(|(key, item)| (key.clone(), item.clone())).collect(),
@@ -441,7 +441,7 @@ fn merged_entries(value: &Value) -> Vec<(Key, Value)> {
     }
 }
 
-/// How many values it is made of.
+/// Counts a value and all values nested in it.
 fn size(value: &Value) -> usize {
     match value {
         Value::List(items) => 1 + items.iter().map(size).sum::<usize>(),
@@ -458,7 +458,7 @@ fn key(value: &Value) -> Key {
     }
 }
 
-/// What a text without quotes stands for.
+/// Resolves an unquoted scalar to a typed value.
 fn resolved(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Nil,

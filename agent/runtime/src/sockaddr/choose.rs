@@ -8,14 +8,14 @@ use regex::Regex;
 
 use super::{Interface, number};
 
-/// What an address is chosen by.
+/// A predicate on an address.
 pub(super) type Test = Box<dyn Fn(&Interface) -> bool>;
 
 fn test(test: impl Fn(&Interface) -> bool + 'static) -> Test {
     Box::new(test)
 }
 
-/// The tests of a selector. Alternatives that go-sockaddr goes through one after the other are a test each.
+/// Returns a selector's predicates. Alternatives that go-sockaddr evaluates in sequence get one predicate each.
 pub(super) fn criteria(key: &str, wanted: &str) -> Result<Vec<Test>, String> {
     match key.to_ascii_lowercase().as_str() {
         "name" => regex(wanted).map(|name| vec![test(move |found| name.is_match(&found.name))]),
@@ -42,14 +42,15 @@ fn is_type(wanted: &str) -> Result<Test, String> {
     Ok(test(move |found| if found.address.is_ipv4() { ipv4 } else { ipv6 }))
 }
 
-/// Bits that the kernel has for an interface.
+/// The kernel's interface flags.
 pub(super) const UP: u32 = 0x1;
 pub(super) const BROADCAST: u32 = 0x2;
 pub(super) const LOOPBACK: u32 = 0x8;
 const POINT_TO_POINT: u32 = 0x10;
 pub(super) const MULTICAST: u32 = 0x1000;
 
-/// Whether the interface has all of these flags or the address is of one of these kinds: some names stand for both.
+/// Matches an interface that has all the flags, or an address of any of the kinds. Some names mean both a flag and a
+/// kind.
 fn has_flags(wanted: &str) -> Result<Test, String> {
     let mut bits = 0;
     let mut kinds: Vec<fn(&Interface) -> bool> = Vec::new();
@@ -88,12 +89,12 @@ fn is_global_unicast(found: &Interface) -> bool {
     !(is_loopback(found) || is_link_local(found) || address.is_unspecified() || address.is_multicast())
 }
 
-/// Routers pass it on.
+/// Whether routers forward packets to the address.
 pub(super) fn is_forwardable(found: &Interface) -> bool {
     !is_in(found, NOT_FORWARDABLE)
 }
 
-/// RFC 6890 has a purpose for it: the only sense in which go-sockaddr calls an address private.
+/// Whether the address is special-purpose under RFC 6890, which is go-sockaddr's definition of private.
 pub(super) fn is_special(found: &Interface) -> bool {
     is_in(found, SPECIAL_PURPOSE)
 }
@@ -117,7 +118,7 @@ fn lies_in(found: &Interface, range: Cidr) -> bool {
     Cidr::new(found.address, found.prefix).is_some_and(|network| range.covers(network))
 }
 
-/// Blocks of addresses by the RFC that sets them aside, in the width that go-sockaddr gives them.
+/// Address blocks by the RFC that reserves them, with go-sockaddr's prefix lengths.
 pub(super) const RFCS: &[(&str, &[&str])] = &[
     ("1122", &["0.0.0.0/8", "127.0.0.0/8"]),
     ("1918", &["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]),
@@ -170,7 +171,7 @@ pub(super) const NOT_FORWARDABLE: &[&str] = &[
     "fe80::/10",
 ];
 
-/// A pattern as Go reads it.
+/// Compiles a regular expression with Go's syntax.
 pub(super) fn regex(pattern: &str) -> Result<Regex, String> {
     go::regex(pattern).map_err(|error| format!("{pattern:?} is not a regular expression: {error}"))
 }

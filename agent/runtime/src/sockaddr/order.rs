@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use super::Interface;
 
-/// A way to order addresses, and whether it is turned round.
+/// A comparison function, and whether it is reversed.
 pub(super) type Order = (fn(&Interface, &Interface) -> Ordering, bool);
 
 pub(super) fn order(key: &str) -> Result<Order, String> {
@@ -32,7 +32,7 @@ fn by_name(one: &Interface, other: &Interface) -> Ordering {
     one.name.cmp(&other.name)
 }
 
-/// Big networks first.
+/// Larger networks first.
 pub(super) fn by_size(one: &Interface, other: &Interface) -> Ordering {
     if same_family(one, other) { one.prefix.cmp(&other.prefix) } else { Ordering::Equal }
 }
@@ -45,9 +45,9 @@ fn same_family(one: &Interface, other: &Interface) -> bool {
     one.address.is_ipv4() == other.address.is_ipv4()
 }
 
-/// Sorts as the Go of Consul 1.8 does up to twelve items: in steps of six, then one by one. Addresses of different
-/// families may be equal to each other and not alike to others: what comes out hangs on how it is done, and Rust's own
-/// sort takes no such order.
+/// Sorts as the Go version in Consul 1.8 does for up to 12 items: one pass with a gap of 6, then an insertion sort.
+/// Addresses of different families may compare as equal, so the order is not total. The result therefore depends on the
+/// algorithm, and Rust's own sort requires a total order.
 pub(super) fn sort(found: &mut [&Interface], orders: &[Order]) {
     let is_less = |one: &Interface, other: &Interface| {
         let compared = orders.iter().map(|(compare, descending)| {

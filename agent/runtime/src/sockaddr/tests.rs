@@ -1,4 +1,4 @@
-//! Expressions and what Consul 1.8.7 made of them on a host with these addresses.
+//! Expressions and their results in Consul 1.8.7 on a host with these addresses.
 
 use agent_compat::cidr::Cidr;
 use proptest::collection::vec;
@@ -32,7 +32,7 @@ fn host() -> Vec<Interface> {
 }
 
 #[test]
-fn sources_find_what_go_sockaddr_finds() {
+fn sources_match_go_sockaddr() {
     for (expression, expected) in [
         (
             "GetAllInterfaces | join \"address\" \" \"",
@@ -56,7 +56,7 @@ fn sources_find_what_go_sockaddr_finds() {
 }
 
 #[test]
-fn stages_choose_and_order_as_go_sockaddr_does() {
+fn filter_and_sort_stages_match_go_sockaddr() {
     for (stages, expected) in [
         ("include \"name\" \"^l\" | attr \"address\"", "127.0.0.1"),
         ("include \"name\" `^eth\\d$` | limit 1 | attr \"ADDRESS\"", "10.1.2.3"),
@@ -90,13 +90,13 @@ fn stages_choose_and_order_as_go_sockaddr_does() {
 }
 
 #[test]
-fn what_stands_around_expressions_stays() {
+fn text_around_expressions_is_preserved() {
     assert_eq!(expand("{{ GetPublicIP }} 127.0.0.1", &host()), Ok("8.8.4.4 127.0.0.1".to_owned()));
     assert_eq!(expand("127.0.0.1", &host()), Ok("127.0.0.1".to_owned()));
 }
 
 #[test]
-fn what_is_not_known_is_named() {
+fn errors_name_the_unsupported_or_invalid_part() {
     for (expression, part) in [
         ("GetMoon", "\"GetMoon\" is not supported"),
         ("GetAllInterfaces | math \"network\" \"+1\" | attr \"address\"", "\"math network +1\" is not supported"),
@@ -122,7 +122,7 @@ fn what_is_not_known_is_named() {
 }
 
 #[test]
-fn every_block_of_addresses_is_one() {
+fn every_address_block_is_valid_cidr() {
     let blocks = RFCS.iter().flat_map(|(_, blocks)| *blocks).chain(NOT_FORWARDABLE);
     assert!(blocks.map(|block| Cidr::parse(block)).all(|network| network.is_some()));
 }
@@ -134,7 +134,7 @@ fn check(expression: &str, expected: &str) {
 
 proptest! {
     #[test]
-    fn no_text_breaks_it(
+    fn arbitrary_expressions_do_not_panic(
         source in r#"GetAllInterfaces|GetPrivateIPs|GetInterfaceIP "e"|[\PC]{0,12}"#,
         stages in vec(r#"\| ?(include|exclude|sort|limit|offset|unique|attr|join)( ?["`]?[\PC]{0,8}["`]?){0,3}"#, 0..4),
         words in vec(r#"include "(name|type|network|size|flags|rfc|address|port)" "[\PC]{0,8}""#, 0..3),

@@ -18,42 +18,42 @@ use super::metrics::{Metrics, RECEIVED_MAX};
 use super::names::Naming;
 use crate::env::BoxFuture;
 
-/// How long values are gathered before they are sent.
+/// How long values are batched before they are sent.
 const GATHER: Duration = Duration::from_millis(100);
 
 /// How often gauges are sent.
 const GAUGES: Duration = Duration::from_secs(10);
 
-/// How long a collector may take to be found and to take what it is sent.
+/// The timeout for resolving a collector's address and sending to it.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long sending must succeed before an outage is over. The first datagram to a closed port always succeeds.
 const RECOVERY: Duration = Duration::from_secs(60);
 
-/// The largest datagram that no network on the way cuts up, in bytes.
+/// The maximum datagram size that avoids IP fragmentation, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 1400;
 
 /// The protocol of a collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Datagrams of lines; labels are parts of the name.
+    /// Lines over UDP. Labels become part of the name.
     Statsd,
-    /// The same lines on a connection.
+    /// The same lines over TCP.
     Statsite,
-    /// Datagrams of lines with tags: these and the labels.
+    /// Lines over UDP, tagged with these tags and the labels.
     Dogstatsd(Vec<String>),
 }
 
-/// Where metrics are sent.
+/// A destination for metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collector {
-    /// What it understands.
+    /// The protocol.
     pub kind: Kind,
-    /// Its host and port.
+    /// The host and port.
     pub address: String,
 }
 
-/// A value, and how it is counted: `c`, `ms` or `g`.
+/// A value and its statsd type: `c`, `ms` or `g`.
 #[derive(Clone, Debug)]
 pub(super) struct Measure {
     pub name: String,
@@ -62,7 +62,7 @@ pub(super) struct Measure {
     pub unit: &'static str,
 }
 
-/// Sends what `metrics` gets from now on, and the gauges that `look` finds.
+/// Sends the values that `metrics` records from now on, and the gauges that `look` returns.
 pub async fn send(
     metrics: Arc<Metrics>,
     collectors: Vec<Collector>,
@@ -91,7 +91,7 @@ pub async fn send(
     }
 }
 
-/// The way to a collector.
+/// The connection to a collector.
 struct Link {
     collector: Collector,
     socket: Option<Socket>,
@@ -154,7 +154,7 @@ async fn connect(collector: &Collector) -> io::Result<Socket> {
     Ok(Socket::Datagrams(socket))
 }
 
-/// The lines of all measures that are shown, in packets.
+/// Formats the measures that are not filtered out, and packs the lines into packets.
 fn packets(measures: &[Measure], kind: &Kind, naming: &Naming) -> Vec<String> {
     let mut packets = vec![String::new()];
     for line in measures.iter().filter_map(|measure| line(measure, kind, naming)) {
@@ -167,7 +167,7 @@ fn packets(measures: &[Measure], kind: &Kind, naming: &Naming) -> Vec<String> {
     packets
 }
 
-/// A route as collectors know it from Consul: `/v1/kv/` is `v1.kv._`.
+/// Formats a route as Consul reports it: `/v1/kv/` is `v1.kv._`.
 fn route(path: &str) -> String {
     let parts = path.trim_start_matches('/').split('/');
     let parts: Vec<&str> = parts.map(|part| if part.is_empty() { "_" } else { part }).collect();
@@ -176,7 +176,7 @@ fn route(path: &str) -> String {
 
 fn line(measure: &Measure, kind: &Kind, naming: &Naming) -> Option<String> {
     let Measure { name, labels, value, unit } = measure;
-    // Collectors that know tags have the host as one.
+    // Collectors that support tags identify the host by a tag, not in the name.
     let is_flat = !matches!(kind, Kind::Dogstatsd(_));
     let mut line = if *unit == "g" && is_flat { naming.gauge(name)? } else { naming.value(name)? };
     let labels =
@@ -185,7 +185,7 @@ fn line(measure: &Measure, kind: &Kind, naming: &Naming) -> Option<String> {
     if is_flat {
         labels.iter().for_each(|(_, value)| line.extend([".", value]));
     }
-    // Those end a name.
+    // These characters would terminate the name.
     line = line.replace([':', '|', '@', '#', ' ', '\n'], "_");
     // Writing to a String can't fail.
     let _ = write!(line, ":{value:.6}|{unit}");
@@ -218,7 +218,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_udp_port_is_one_outage() {
-        // A connected socket rejects datagrams from everyone else, and keeps its port from other tests.
+        // A connected socket rejects datagrams from other senders, and reserves its port against other tests.
         let closed = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let address = closed.local_addr().expect("it is bound");
         closed.connect(address).await.expect("it connects");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_collector_is_told_in_its_words() {
+    async fn each_collector_receives_its_own_format() {
         let naming = Naming { host: "box".to_owned(), ..Naming::default() };
         let metrics = Arc::new(Metrics::new(Env::real().clock, naming, &["unknown", "/v1/kv/"]));
         let (statsd, dogstatsd) = (UdpSocket::bind("127.0.0.1:0").await, UdpSocket::bind("127.0.0.1:0").await);

@@ -20,9 +20,9 @@ pub type Labels = Vec<(Cow<'static, str>, String)>;
 /// The current value of a gauge.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Gauge {
-    /// Its name without prefix and host.
+    /// The name, without prefix and host.
     pub name: Cow<'static, str>,
-    /// Its labels.
+    /// The labels.
     pub labels: Labels,
     /// The value.
     pub value: f64,
@@ -74,7 +74,7 @@ struct AggregateView {
     labels: BTreeMap<Cow<'static, str>, String>,
 }
 
-/// A number as Go prints it: whole ones without a fraction.
+/// Serializes a number as Go does: integers have no fraction.
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands a reference")]
 fn number<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     if value.fract() == 0.0 && value.abs() < 1e15 {
@@ -83,7 +83,7 @@ fn number<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> 
     serializer.serialize_f64(*value)
 }
 
-/// An interval that began at `start_ms`.
+/// Builds the interval that started at `start_ms`.
 pub(super) fn interval(
     start_ms: UnixMs,
     gauges: Vec<(SeriesName, f64)>,
@@ -116,13 +116,13 @@ fn aggregate((SeriesName { name, labels }, values): (SeriesName, Aggregate)) -> 
     }
 }
 
-/// Series of one name belong together in both forms.
+/// Sorts series so that those with the same name are adjacent, as both formats require.
 fn sorted<T>(mut series: Vec<(SeriesName, T)>) -> Vec<(SeriesName, T)> {
     series.sort_by(|(a, _), (b, _)| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
     series
 }
 
-/// Go's default print of a UTC time, to the second.
+/// Formats a UTC time like Go's default format, to the second.
 fn timestamp(at_ms: UnixMs) -> String {
     let at_ms = i64::try_from(at_ms).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(at_ms).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
@@ -162,7 +162,7 @@ struct Text {
 }
 
 impl Text {
-    /// Opens the family of `name` unless it is open, and returns its Prometheus name.
+    /// Starts the metric family of `name` unless it is the current one, and returns its Prometheus name.
     fn family(&mut self, name: &str, kind: &str) -> String {
         let name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
         if self.family != name {

@@ -25,29 +25,29 @@ use super::outputs::Outputs;
 use super::syslog::SyslogOptions;
 use crate::env::Clock;
 
-/// Lines waiting for the writer thread before new ones are dropped.
+/// The capacity of the writer thread's queue. New lines are dropped when it is full.
 const QUEUE_LINES: usize = 4096;
 
-/// Lines waiting for one follower of the monitor before new ones are dropped (Consul's figure).
+/// The queue capacity per monitor subscriber, as in Consul. New lines are dropped when it is full.
 const FOLLOWER_LINES: usize = 512;
 
-/// How much is logged. Ordered from little to much.
+/// A log level, ordered from least to most verbose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// Something failed.
     Error,
-    /// Odd but working.
+    /// Something is unexpected, but still works.
     Warn,
-    /// An operator would want to know.
+    /// Events of interest to operators.
     Info,
-    /// For finding out why.
+    /// Details for troubleshooting.
     Debug,
     /// Everything.
     Trace,
 }
 
 impl Level {
-    /// Reads a level as flags and files write it, whatever the case (`err` is Consul's old word).
+    /// Parses a level from a flag or file, ignoring case. `err` is Consul's old name for `error`.
     pub fn parse(text: &str) -> Option<Level> {
         match text.to_ascii_uppercase().as_str() {
             "TRACE" => Some(Level::Trace),
@@ -91,16 +91,16 @@ impl Level {
     }
 }
 
-/// Where lines go and which.
+/// The log level and outputs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {
     /// The least important level that is written.
     pub level: Level,
-    /// One JSON object a line.
+    /// Whether to write one JSON object per line.
     pub json: bool,
-    /// Also write to files called after this one and the time they were begun; a path that ends in `/` is a folder.
+    /// Also write to files named after this path and their creation time. A path that ends in `/` is a directory.
     pub file: Option<PathBuf>,
-    /// What files are called when only their folder is given.
+    /// The file name stem to use when only a directory is given.
     pub stem: String,
     /// Start a new file past this size in bytes, zero for never.
     pub rotate_bytes: u64,
@@ -108,12 +108,12 @@ pub struct LogOptions {
     pub rotate_ms: u64,
     /// How many old files to keep: negative for all but the current, zero for all.
     pub rotate_files_max: i64,
-    /// Also send them to the log daemon of this machine.
+    /// Also send lines to the local syslog daemon.
     pub syslog: Option<SyslogOptions>,
 }
 
 impl LogOptions {
-    /// Lines of this level for people, and for the console alone.
+    /// Options for text output at `level`, to the console only.
     pub fn console(level: Level, stem: &str) -> LogOptions {
         LogOptions {
             level,
@@ -128,7 +128,7 @@ impl LogOptions {
     }
 }
 
-/// The log of this process: changes its level and follows it.
+/// A handle to the process's log, for changing its level and subscribing to it.
 #[derive(Clone)]
 pub struct LogStream {
     shared: Arc<Shared>,
@@ -137,7 +137,7 @@ pub struct LogStream {
 struct Shared {
     clock: Arc<dyn Clock>,
     level: AtomicU8,
-    /// The most that the console or a follower wants, so that lines nobody wants cost one load.
+    /// The most verbose level that the console or a subscriber needs, so that a disabled line costs one atomic load.
     most: AtomicU8,
     json: bool,
     writer: mpsc::SyncSender<Line>,
@@ -155,7 +155,7 @@ enum Line {
     Text(Level, String),
     /// Not for the log file.
     Console(String),
-    /// Write everything before this, then say so.
+    /// Writes all earlier lines, then signals the sender.
     Flush(mpsc::Sender<()>),
 }
 
@@ -199,17 +199,17 @@ impl LogStream {
         Ok((LogStream { shared: Arc::clone(&shared) }, LogLayer { shared }))
     }
 
-    /// Changes what is written from now on.
+    /// Changes the log level.
     pub fn set_level(&self, level: Level) {
         self.shared.level.store(level as u8, Ordering::Relaxed);
         self.shared.weigh(&mut self.shared.followers());
     }
 
-    /// Lines from now on at `level` and above. Dropping the receiver stops following.
+    /// Subscribes to lines at `level` and above. Dropping the receiver unsubscribes.
     pub fn follow(&self, level: Level, json: bool) -> tokio::sync::mpsc::Receiver<String> {
         let (lines, receiver) = tokio::sync::mpsc::channel(FOLLOWER_LINES);
         if let Some(record) = self.shared.left_out(level, STATIC_MAX_LEVEL) {
-            // A new channel has room.
+            // A new channel has spare capacity.
             lines.try_send(record.line(json, "")).ok();
         }
         let mut followers = self.shared.followers();
@@ -219,16 +219,16 @@ impl LogStream {
         receiver
     }
 
-    /// Writes a text as it is, and to the console alone: the start-up banner is no line of the log.
+    /// Writes text verbatim to the console only, for the startup banner.
     pub fn print(&self, text: &str) {
         self.shared.write(Line::Console(text.to_owned()));
     }
 
-    /// Returns when every line so far has been written.
+    /// Blocks until all queued lines have been written.
     pub fn flush(&self) {
         let (done, written) = mpsc::channel();
         if self.shared.writer.send(Line::Flush(done)).is_ok() {
-            // An error means the writer is gone, and with it anything to wait for.
+            // An error means that the writer has exited, so there is nothing to wait for.
             let _ = written.recv();
         }
     }
@@ -243,14 +243,14 @@ impl Shared {
         self.followers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Forgets followers that are gone, and what only they wanted.
+    /// Removes closed subscribers and recomputes the most verbose level needed.
     fn weigh(&self, followers: &mut Vec<Follower>) {
         followers.retain(|follower| !follower.lines.is_closed());
         let wanted = followers.iter().map(|follower| follower.level as u8).max().unwrap_or(0);
         self.most.store(wanted.max(self.level.load(Ordering::Relaxed)), Ordering::Relaxed);
     }
 
-    /// What to tell whoever wants lines that this build has not got (the feature `terse`).
+    /// Returns a warning if the requested level is compiled out of this build (feature `terse`).
     fn left_out(&self, wanted: Level, most: LevelFilter) -> Option<Record> {
         let most = Level::of(most.into_level()?);
         let (wanted, most) = (wanted.word(), (wanted > most).then(|| most.word())?);
@@ -261,18 +261,18 @@ impl Shared {
         Some(self.warning(message))
     }
 
-    /// What the log has to say of itself.
+    /// Creates a warning about the log itself.
     fn warning(&self, message: String) -> Record {
         let fields = Fields { message, pairs: Vec::new() };
         Record { at_ms: self.clock.wall_ms(), level: Level::Warn, module: "agent".to_owned(), fields }
     }
 
-    /// Hands the line to whoever follows at its level.
+    /// Sends the line to the subscribers whose level includes it.
     fn pass_on(&self, record: &Record) {
         let mut followers = self.followers();
         let mut gone = false;
         for follower in followers.iter().filter(|follower| record.level <= follower.level) {
-            // A follower that can't keep up misses lines.
+            // A slow subscriber misses lines.
             gone |= matches!(follower.lines.try_send(record.line(follower.json, "")), Err(TrySendError::Closed(_)));
         }
         if gone {
@@ -295,10 +295,10 @@ impl Shared {
     }
 }
 
-/// Other crates log for their own developers: only their warnings are shown, and of openraft, which warns of every
-/// ordinary election, only its errors.
+/// Filters out the developer logs of other crates. Only their warnings and errors are shown, and only errors for
+/// openraft, which warns about every ordinary election.
 fn is_ours(level: Level, target: &str) -> bool {
-    // They warn of what others do: a member that is away, a client that breaks off.
+    // These warn about the behavior of peers, such as an unreachable member or a client that disconnects.
     let is_talkative = ["openraft", "hickory"].iter().any(|library| target.starts_with(library));
     let least = if is_talkative { Level::Error } else { Level::Warn };
     target.starts_with("agent") || level <= least
@@ -391,7 +391,7 @@ struct Fields {
 }
 
 impl Fields {
-    /// Adds those of the span around, but for names that are there already.
+    /// Adds the fields of an enclosing span, except for names that are already present.
     fn inherit(&mut self, around: Option<&Fields>) {
         for (name, value) in around.into_iter().flat_map(|around| &around.pairs) {
             if self.pairs.iter().all(|(own, _)| own != name) {
@@ -462,13 +462,13 @@ impl Record {
     }
 }
 
-/// A line as the log has it, of a command that has no log.
+/// Formats a line in the log's format, for a command that has no log.
 pub fn line(at_ms: u64, level: Level, module: &str, message: &str, pairs: Vec<(&'static str, String)>) -> String {
     let fields = Fields { message: message.to_owned(), pairs };
     Record { at_ms, level, module: module.to_owned(), fields }.text("")
 }
 
-/// Keeps one event on one line, so nothing from outside can forge another.
+/// Keeps an event on one line, so that external input cannot forge another.
 fn escape(message: &str) -> String {
     message.replace('\n', "\\n").replace('\r', "\\r")
 }
@@ -492,7 +492,7 @@ impl Writer {
                 Line::Text(level, text) => self.write(level, &text),
                 Line::Console(text) => self.show(&text),
                 Line::Flush(done) => {
-                    // Nobody to tell when the console is gone or the caller gave up.
+                    // Ignore errors: the console may be closed, or the caller may have stopped waiting.
                     let _ = self.console.flush();
                     let _ = done.send(());
                 }
@@ -501,7 +501,7 @@ impl Writer {
     }
 
     fn show(&mut self, text: &str) {
-        // A closed console must not stop the log file, nor the agent.
+        // A closed console must not stop the log file or the agent.
         let _ = self.console.write_all(text.as_bytes()).and_then(|()| self.console.flush());
     }
 

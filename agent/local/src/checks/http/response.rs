@@ -11,31 +11,31 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 use crate::checks::dial::os_text;
 use crate::checks::tail::Tail;
 
-/// The largest head, in bytes.
+/// The maximum size of the status line and headers, in bytes.
 const HEAD_BYTES_MAX: u64 = 1 << 20;
 
-/// The most of a body that is read, in bytes.
+/// The maximum number of body bytes to read.
 const BODY_BYTES_MAX: u64 = 1 << 20;
 
-/// How much of a line that makes no sense is shown, in characters.
+/// The maximum number of characters of a malformed line to quote in an error.
 const SHOWN_MAX: usize = 80;
 
-/// How many answers may say that the answer is still to come.
+/// The limit on informational (1xx) responses.
 const INTERIM_MAX: usize = 5;
 
-/// The head of an answer.
+/// The status line and headers of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Head {
-    /// The three digits.
+    /// The status code.
     pub(super) code: u16,
-    /// Code and reason as they came.
+    /// The status code and reason phrase, as received.
     pub(super) status: String,
-    /// Where a redirect leads.
+    /// The redirect target.
     pub(super) location: Option<String>,
     body: Body,
 }
 
-/// Where the body ends.
+/// How the body is delimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Body {
     Length(u64),
@@ -43,10 +43,10 @@ enum Body {
     UntilClosed,
 }
 
-/// Reads a head, and past those that only say that it takes longer.
+/// Reads a response head, skipping informational (1xx) responses.
 ///
 /// # Errors
-/// In Go's words: the connection ended, or what came is not HTTP.
+/// The connection closed, or the response is not HTTP. The messages match Go's.
 pub(super) async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, String> {
     for _ in 0..INTERIM_MAX {
         let head = read_one(stream).await?;
@@ -95,7 +95,7 @@ async fn read_one(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Stri
 
 async fn read_line(stream: &mut (impl AsyncBufRead + Unpin), bytes: &mut Vec<u8>) -> Result<(), String> {
     match stream.read_until(b'\n', bytes).await {
-        // TLS says so when the connection ends without a farewell.
+        // TLS reports `UnexpectedEof` when the peer closes without `close_notify`.
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(format!("read: {}", os_text(&error))),
         Ok(_) | Err(_) => Ok(()),
     }
@@ -105,7 +105,7 @@ fn broken(why: String) -> String {
     format!("net/http: HTTP/1.x transport connection broken: {why}")
 }
 
-/// Version, code, and code with reason, of a status line.
+/// Parses a status line into the version, the code, and the code with its reason phrase.
 fn read_status(line: &str) -> Result<((u8, u8), u16, String), String> {
     let line = line.trim_end_matches(['\r', '\n']);
     let shown = |text: &str| text.chars().take(SHOWN_MAX).collect::<String>();
@@ -120,7 +120,7 @@ fn read_status(line: &str) -> Result<((u8, u8), u16, String), String> {
     Ok((version.ok_or_else(|| format!("malformed HTTP version {:?}", shown(protocol)))?, code, status.to_owned()))
 }
 
-/// Names and values. A line that begins with a space goes on with the value before it.
+/// Parses header names and values. A line that starts with whitespace continues the previous value.
 fn read_headers(bytes: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
     let mut headers: Vec<(&[u8], Vec<u8>)> = Vec::new();
     for line in bytes.split(|byte| *byte == b'\n') {
@@ -138,7 +138,7 @@ fn read_headers(bytes: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
     headers
 }
 
-/// A URL whose letters outside ASCII, in whatever encoding, are escaped.
+/// Percent-encodes the non-ASCII bytes of a URL, whatever their encoding.
 fn in_ascii(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for byte in bytes {
@@ -150,8 +150,8 @@ fn in_ascii(bytes: &[u8]) -> String {
     text
 }
 
-/// Reads the body that follows `head` into `tail`, up to a limit. What goes wrong on the way only ends it: the status was
-/// already told.
+/// Reads the body that follows `head` into `tail`, up to a limit. Errors only end the read, because the status is
+/// already known.
 pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &Head, tail: &mut Tail) {
     let mut stream = stream.take(BODY_BYTES_MAX);
     match head.body {
@@ -162,7 +162,7 @@ pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &H
             if read_line(&mut stream, &mut line).await.is_err() {
                 return;
             }
-            // What follows a semicolon is about the chunk. An empty line ends the one before.
+            // Chunk extensions follow a semicolon. An empty line terminates the previous chunk.
             let size = String::from_utf8_lossy(&line);
             let size = size.split(';').next().unwrap_or_default().trim();
             match u64::from_str_radix(size, 16) {
@@ -187,7 +187,7 @@ async fn pass_on(stream: &mut (impl AsyncBufRead + Unpin), length: u64, tail: &m
 mod tests {
     use super::*;
 
-    /// What is read of an answer: status, location, body.
+    /// Parses a response into its status, location and body.
     async fn read(answer: &[u8]) -> Result<(String, Option<String>, String), String> {
         let mut stream = answer;
         let head = read_head(&mut stream).await?;
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn odd_headers_hide_nothing() {
+    async fn malformed_headers_are_tolerated() {
         for headers in [
             "Server : x\r\nContent-Length : 2",
             "Server: a\r\n  b\r\n\tc\r\nContent-Length: 2",
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn status_lines_are_taken_as_go_takes_them() {
+    async fn status_lines_are_parsed_as_in_go() {
         for (line, expected) in [
             ("HTTP/1.1 200", Ok("200")),
             ("HTTP/1.1 200 ", Ok("200 ")),
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_that_is_cut_off_is_none() {
+    async fn a_truncated_or_oversized_response_head_is_an_error() {
         for (answer, error) in [
             ("", "EOF"),
             ("HTTP/1.1 200 OK\r\nServer: x\r\n", &broken("unexpected EOF".to_owned())),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_ends_where_the_head_says() {
+    async fn headers_determine_the_body_length() {
         for (answer, expected) in [
             ("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n\r\nhi", "hi"),
             ("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhi", "hi"),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_location_is_read_in_any_encoding() {
+    async fn non_ascii_bytes_in_a_location_header_are_escaped() {
         let answer = b"HTTP/1.1 302 Found\r\nlocation : /pl\xe4in \"x\"\r\n\r\n";
         let found = read(answer).await.expect("an answer");
         assert_eq!(found.1.as_deref(), Some("/pl%E4in \"x\""));

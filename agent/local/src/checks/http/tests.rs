@@ -1,4 +1,5 @@
-//! HTTP checks of devices that answer as Go's client takes it, and hyper's does not. What passes here passes in Consul.
+//! HTTP checks against devices whose responses Go's client accepts and hyper's rejects. Checks that pass here also pass
+//! in Consul.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,15 +14,15 @@ use tokio::task::JoinSet;
 use super::percent_decoded;
 use crate::checks::{Prober, SystemProber};
 
-/// A device that stops when it is dropped.
+/// A mock HTTP device that stops when dropped.
 struct Device {
     port: u16,
-    /// The heads of all requests.
+    /// The heads of all requests received.
     seen: Arc<Mutex<Vec<String>>>,
     _loop: JoinSet<()>,
 }
 
-/// A device on all addresses of this host that sends `answer` of the first line of a request.
+/// Starts a device on all local addresses. `answer` maps a request line to the response.
 async fn device(answer: impl Fn(&str) -> Vec<u8> + Send + 'static) -> Device {
     let listener = TcpListener::bind("0.0.0.0:0").await.expect("a free port");
     let port = listener.local_addr().expect("it is bound").port();
@@ -67,7 +68,7 @@ async fn check(url: &str, header: &[(&str, &str)]) -> Outcome {
 }
 
 #[tokio::test]
-async fn a_device_with_odd_headers_is_healthy() {
+async fn a_response_with_malformed_headers_passes() {
     let many = "X: y\r\n".repeat(500);
     for headers in ["Server : x\r\n", "Server: a\r\n  b\r\n", "Server: \u{1}\u{7f}\r\n", "X Y: \u{e9}\r\n", &many] {
         let answer = format!("HTTP/1.1 200 OK\r\n{headers}Content-Length: 2\r\n\r\nhi").into_bytes();
@@ -79,7 +80,7 @@ async fn a_device_with_odd_headers_is_healthy() {
 }
 
 #[tokio::test]
-async fn addresses_are_taken_as_people_write_them() {
+async fn unescaped_urls_are_accepted_and_escaped() {
     let device = device(|_| b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_vec()).await;
     for (written, sent) in [
         ("?cmd=state", "/?cmd=state"),
@@ -96,7 +97,7 @@ async fn addresses_are_taken_as_people_write_them() {
 }
 
 #[tokio::test]
-async fn redirects_lead_to_odd_addresses_too() {
+async fn redirects_to_unescaped_and_relative_urls_are_followed() {
     for (location, sent) in [("/get state", "/get%20state"), ("?cmd=\"x\"", "/start?cmd=%22x%22"), ("a/../b", "/b")] {
         let device = device(move |line| match line.starts_with("GET /start HTTP") {
             true => format!("HTTP/1.1 302 Found\r\nLocation : {location}\r\n\r\n").into_bytes(),
@@ -109,7 +110,7 @@ async fn redirects_lead_to_odd_addresses_too() {
 }
 
 #[tokio::test]
-async fn headers_leave_in_the_letters_of_the_check() {
+async fn header_names_keep_their_configured_case() {
     let device = device(|_| b"HTTP/1.1 200 OK\r\n\r\n".to_vec()).await;
     let header = [("SOAPAction", "\"urn:state\""), ("x-key", "k"), ("user-agent", "me")];
     assert_eq!(check(&device.url("/"), &header).await.status, Status::Passing);
@@ -122,7 +123,7 @@ async fn headers_leave_in_the_letters_of_the_check() {
 }
 
 #[tokio::test]
-async fn a_header_cannot_hold_another_line() {
+async fn header_values_with_line_breaks_are_rejected() {
     let device = device(|_| b"HTTP/1.1 200 OK\r\n\r\n".to_vec()).await;
     for name in ["Host", "X-Key", "Content-Length"] {
         let outcome = check(&device.url("/"), &[(name, "a\r\nX-Other: b")]).await;
@@ -133,7 +134,7 @@ async fn a_header_cannot_hold_another_line() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_another_host_does_not_take_secrets_along() {
+async fn a_redirect_to_another_host_drops_credentials() {
     let device = device(|line| {
         let port = line.split(['/', ' ']).nth(2).expect("a path");
         match line.contains("/end") {

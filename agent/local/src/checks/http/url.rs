@@ -3,24 +3,24 @@
 //! Characters that are invalid in a request line (spaces, quotes, non-ASCII) are escaped, as browsers do. Error
 //! messages match Go's.
 
-/// What a URL says of where to ask, and for what.
+/// A parsed URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Url {
-    /// Lower case; empty if there is none.
+    /// The scheme in lowercase; empty if there is none.
     pub(super) scheme: String,
     /// `user:password`, as written.
     pub(super) user: Option<String>,
-    /// The host, an IPv6 address in brackets, with the port if there is one.
+    /// The host and optional port. An IPv6 address keeps its brackets.
     pub(super) host: String,
     /// Path and query, ready to be sent.
     pub(super) target: String,
 }
 
 impl Url {
-    /// Reads a whole URL.
+    /// Parses a URL.
     ///
     /// # Errors
-    /// Why it is none.
+    /// The URL is malformed.
     pub(super) fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
         if text.bytes().any(|byte| byte.is_ascii_control()) {
@@ -46,10 +46,10 @@ impl Url {
         Ok(Url { scheme: scheme.to_ascii_lowercase(), user, host: host.to_owned(), target: target(behind) })
     }
 
-    /// Where a redirect to `location` leads from here (RFC 3986, section 5).
+    /// Resolves the redirect target `location` against this URL (RFC 3986, section 5).
     ///
     /// # Errors
-    /// Why that is no URL.
+    /// `location` is not a valid URL.
     pub(super) fn join(&self, location: &str) -> Result<Url, String> {
         let location = location.trim();
         if split_scheme(location).is_some() {
@@ -78,12 +78,12 @@ impl Url {
         }
     }
 
-    /// The port, if one is written.
+    /// The port, if specified.
     pub(super) fn port(&self) -> Option<&str> {
         self.host[self.host_name().len()..].strip_prefix(':').filter(|port| !port.is_empty())
     }
 
-    /// The URL without who asks: what a redirect's target may know of.
+    /// The URL without credentials, for the `Referer` header.
     pub(super) fn referer(&self) -> String {
         format!("{}://{}{}", self.scheme, self.host, self.target)
     }
@@ -109,7 +109,7 @@ fn check_host(host: &str) -> Result<(), String> {
     }
 }
 
-/// Path and query with a slash in front and everything escaped that a request line can't hold.
+/// Builds the request target: the escaped path and query, with a leading slash.
 fn target(text: &str) -> String {
     let mut target = String::with_capacity(text.len() + 1);
     if !text.starts_with('/') {
@@ -119,7 +119,7 @@ fn target(text: &str) -> String {
     target
 }
 
-/// The text of bytes of which none but ASCII's harmless ones stay as they are.
+/// Percent-encodes bytes that are invalid in a request line. Existing escapes are preserved.
 pub(super) fn escaped(bytes: &[u8]) -> String {
     let is_hex = |at: usize| bytes.get(at).is_some_and(u8::is_ascii_hexdigit);
     let mut text = String::with_capacity(bytes.len());
@@ -135,7 +135,7 @@ pub(super) fn escaped(bytes: &[u8]) -> String {
     text
 }
 
-/// RFC 3986, section 5.2.4. Dots in a query stay.
+/// Removes dot segments from the path (RFC 3986, section 5.2.4). The query is unchanged.
 fn without_dots(path: &str) -> String {
     let (path, query) = path.split_at(path.find('?').unwrap_or(path.len()));
     let mut kept: Vec<&str> = Vec::new();
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_people_write_can_be_sent() {
+    fn lenient_urls_parse_to_valid_request_targets() {
         for (text, host, target) in [
             ("http://h", "h", "/"),
             ("HTTP://h:80/a", "h:80", "/a"),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_in_gos_words() {
+    fn parse_errors_match_go() {
         for (text, error) in [
             ("http://h/a\u{1}b", "net/url: invalid control character in URL"),
             ("127.0.0.1:1/x", "first path segment in URL cannot contain colon"),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_lead_where_they_say() {
+    fn redirect_locations_resolve_against_the_base_url() {
         let from = Url::parse("https://u:p@h:1/a/b?q").expect("a URL");
         for (location, expected) in [
             ("/c d", "https://h:1/c%20d"),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_and_ports_come_apart() {
+    fn splits_host_and_port() {
         for (text, name, port) in [
             ("http://h", "h", None),
             ("http://h:", "h", None),

@@ -1,4 +1,4 @@
-//! The file under bad luck: power cuts at every write, a full disk, missing files.
+//! Fault tests for the file-backed disk: power cuts at every write, a full disk, missing files.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -33,7 +33,7 @@ async fn start(files: &FileSystem) -> Result<(Consensus, Arc<Store>), StartError
     Ok((Consensus::start(config).await?, store))
 }
 
-/// The key of the write `number`; they sort by it.
+/// The key for write `number`. Keys sort in write order.
 fn key(number: u64) -> String {
     format!("{number:06}")
 }
@@ -42,14 +42,15 @@ fn put(number: u64, size: usize) -> Command {
     Command::Kv(KvOp::Set(KvWrite { key: key(number), value: vec![number as u8; size].into(), flags: number }))
 }
 
-/// What a new server begins with.
+/// Returns the files of a newly initialized server.
 async fn empty() -> FileSystem {
     let files = FileSystem::default();
     files.open_disk(Duration::ZERO).await.unwrap().close().await;
     files
 }
 
-/// Writes one by one and in groups, more than the journal holds, with a snapshot in the middle, and counts what was acknowledged.
+/// Writes singly and in groups, more than the journal holds, with a snapshot midway. Returns the number of acknowledged
+/// writes.
 async fn workload(files: &FileSystem) -> u64 {
     let Ok((consensus, _)) = start(files).await else { return 0 };
     let mut acknowledged = 0;
@@ -63,7 +64,7 @@ async fn workload(files: &FileSystem) -> u64 {
             .collect();
         sent += group;
         if group == 3 {
-            // A disk that has failed refuses it, as the writes will show.
+            // A failed disk rejects the snapshot, and the writes then fail too.
             consensus.inner.raft.trigger().snapshot().await.ok();
         }
         for write in writes {
@@ -77,7 +78,8 @@ async fn workload(files: &FileSystem) -> u64 {
     acknowledged
 }
 
-/// Opens what a power cut left and checks that it is a prefix of the writes with everything that was acknowledged.
+/// Opens the files left by a power cut, and checks that they hold a prefix of the writes that includes all acknowledged
+/// ones.
 async fn check_survivor(images: &FileSystem, acknowledged: u64, context: &str) {
     let (consensus, store) = start(images).await.expect(context);
     let state = store.snapshot();
@@ -177,7 +179,7 @@ async fn writes_do_not_resume_on_files_that_lost_an_acknowledged_entry() {
 }
 
 #[tokio::test]
-async fn who_writes_alone_waits_for_nobody_and_others_share_a_sync() {
+async fn a_lone_write_is_not_delayed_and_concurrent_writes_share_a_sync() {
     let pause = Duration::from_secs(1);
     let files = empty().await;
     let disk = files.open_disk(pause).await.unwrap();
@@ -187,7 +189,7 @@ async fn who_writes_alone_waits_for_nobody_and_others_share_a_sync() {
     submit(&disk, append(1)).await;
     assert!(began.elapsed() < pause && files.syncs() == before + 1);
 
-    // While one is being written, two others come: there is company.
+    // Queue two more writes while one is in progress, so that the writer sees concurrency.
     let waiting = {
         let _held = files.hold();
         let (sender, answers) = std::sync::mpsc::channel();
@@ -209,7 +211,7 @@ async fn who_writes_alone_waits_for_nobody_and_others_share_a_sync() {
 }
 
 #[tokio::test]
-async fn the_database_takes_what_the_journal_has_when_that_is_full_or_the_log_is_read() {
+async fn the_journal_is_flushed_to_the_database_when_full_or_on_a_read() {
     let files = empty().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     let entry = |index| (index, Bytes::from(vec![index as u8; 60_000]));
@@ -229,7 +231,7 @@ async fn the_database_takes_what_the_journal_has_when_that_is_full_or_the_log_is
 }
 
 #[tokio::test]
-async fn a_journal_of_another_database_is_not_read() {
+async fn a_journal_from_another_database_is_rejected() {
     let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let disk = FileDisk::open(one.path()).await.unwrap();
     submit(&disk, Op::Append(vec![(1, Bytes::from([1]))])).await;
@@ -242,7 +244,7 @@ async fn a_journal_of_another_database_is_not_read() {
 }
 
 #[tokio::test]
-async fn a_journal_that_is_missing_is_no_empty_one() {
+async fn a_missing_journal_is_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     FileDisk::open(dir.path()).await.unwrap().close().await;
     std::fs::remove_file(dir.path().join("raft/journal")).unwrap();
@@ -255,7 +257,7 @@ async fn a_journal_that_is_missing_is_no_empty_one() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_no_database_is_refused() {
+async fn an_invalid_database_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("raft")).unwrap();
     std::fs::write(dir.path().join("raft/raft.redb"), b"not a database").unwrap();
@@ -266,7 +268,7 @@ async fn a_file_that_is_no_database_is_refused() {
 }
 
 #[tokio::test]
-async fn half_a_first_start_is_forgotten() {
+async fn an_interrupted_initialization_is_discarded() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("raft")).unwrap();
     std::fs::write(dir.path().join("raft/new.log.redb"), b"half a database").unwrap();
@@ -277,7 +279,7 @@ async fn half_a_first_start_is_forgotten() {
 }
 
 #[tokio::test]
-async fn a_data_dir_that_cannot_be_made_says_which() {
+async fn the_error_names_a_data_dir_that_cannot_be_created() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("file"), b"").unwrap();
 
@@ -292,7 +294,7 @@ async fn submit(disk: &FileDisk, op: Op) {
     answer.await.unwrap().unwrap();
 }
 
-/// A snapshot in two pieces whose text is `text`.
+/// The ops that store `text` as a two-chunk snapshot.
 fn snapshot(id: u64, text: &[u8]) -> [Op; 3] {
     let (first, second) = text.split_at(2);
     let chunk = |number, bytes: &[u8]| Op::SnapshotChunk { id, number, bytes: bytes.into() };
@@ -300,7 +302,7 @@ fn snapshot(id: u64, text: &[u8]) -> [Op; 3] {
 }
 
 #[tokio::test]
-async fn a_snapshot_whose_end_was_not_written_leaves_the_one_before() {
+async fn an_incomplete_snapshot_leaves_the_previous_one_in_place() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(dir.path()).await.unwrap();
     for op in snapshot(3, b"whole") {
@@ -309,7 +311,7 @@ async fn a_snapshot_whose_end_was_not_written_leaves_the_one_before() {
     let [first, ..] = snapshot(9, b"half");
     submit(&disk, first).await;
     disk.close().await;
-    // The power fails after the file got its name, before the database knows.
+    // Simulate a power cut after the file is renamed but before the database records it.
     std::fs::write(dir.path().join("raft/snapshot-12"), b"nobody was told").unwrap();
 
     let disk = FileDisk::open(dir.path()).await.unwrap();
@@ -322,7 +324,7 @@ async fn a_snapshot_whose_end_was_not_written_leaves_the_one_before() {
 }
 
 #[tokio::test]
-async fn the_first_purge_after_a_start_gives_back_what_the_log_took() {
+async fn the_first_purge_after_startup_shrinks_the_log_file() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(dir.path()).await.unwrap();
     for index in 1..200 {

@@ -41,7 +41,7 @@ pub const FUNCTIONS: &[Function] = &[
     alias("trimall", "trimAll"),
 ];
 
-/// A function under another name. It is looked up while this is compiled, and so is a name that does not exist.
+/// Defines an alias. It is resolved at compile time, so an unknown name fails the build.
 const fn alias(name: &'static str, of: &str) -> Function {
     let families = [convert::FUNCTIONS, date::FUNCTIONS, dict::FUNCTIONS, list::FUNCTIONS, text::FUNCTIONS];
     let mut family = 0;
@@ -59,7 +59,7 @@ const fn alias(name: &'static str, of: &str) -> Function {
     panic!("unknown function")
 }
 
-/// Texts can't be compared with `==` while something is compiled.
+/// Compares byte strings, because `==` on them is not available in `const` context.
 const fn is_same(one: &[u8], other: &[u8]) -> bool {
     let mut place = 0;
     while place < one.len() && place < other.len() && one[place] == other[place] {

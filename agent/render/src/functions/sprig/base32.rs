@@ -2,7 +2,7 @@
 
 const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 
-/// Encodes bytes: five of them are eight letters.
+/// Encodes bytes, five to every eight characters.
 pub fn encode(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(5) * 8);
     for group in bytes.chunks(5) {
@@ -16,7 +16,7 @@ pub fn encode(bytes: &[u8]) -> String {
     out
 }
 
-/// Decodes a text. Line breaks in it are skipped.
+/// Decodes a string, skipping line breaks.
 ///
 /// # Errors
 /// `illegal base32 data at input byte N`.
@@ -49,7 +49,7 @@ mod tests {
 
     use super::*;
 
-    /// The examples of RFC 4648.
+    /// The test vectors from RFC 4648.
     #[test]
     fn every_length_is_encoded() {
         for (text, encoded) in [
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named_by_their_place() {
+    fn errors_report_the_input_offset() {
         for (text, at) in
             [("my======", 0), ("MZXW6YT1", 7), ("MZXW6YTBOI", 8), ("M=======", 0), ("MY======MY======", 0)]
         {
@@ -77,7 +77,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_was_encoded_is_decoded(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
+        fn arbitrary_bytes_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
             prop_assert_eq!(decode(encode(&bytes).as_bytes()), Ok(bytes));
         }
     }

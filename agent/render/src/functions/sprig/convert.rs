@@ -107,12 +107,12 @@ fn written(value: &Value, style: json::Style) -> Result<Value, Refusal> {
     Ok(Value::from(json::write(value, style)?))
 }
 
-/// What can't be written is empty, as Sprig says; the functions with `must` refuse it.
+/// Returns an empty string if the value cannot be encoded, as in Sprig. The `must` variants fail instead.
 fn written_or_empty(value: &Value, style: json::Style) -> Result<Value, Refusal> {
     Ok(written(value, style).unwrap_or_else(|_| Value::from("")))
 }
 
-/// The checksum Adler-32 of RFC 1950.
+/// The Adler-32 checksum (RFC 1950).
 fn adler32(bytes: &[u8]) -> u32 {
     let (sum, sums) = bytes.iter().fold((1, 0), |(sum, sums), byte| {
         let sum = (sum + u32::from(*byte)) % 65_521;
@@ -128,7 +128,7 @@ fn divided(one: &Value, other: &Value, divide: fn(i64, i64) -> i64) -> Result<Va
     }
 }
 
-/// A value as a whole number. What is none is 0.
+/// Converts a value to an integer, or to 0 if it is not convertible.
 pub fn whole(value: &Value) -> i64 {
     match value {
         Value::Int(number) => *number,
@@ -148,7 +148,7 @@ fn float(value: &Value) -> f64 {
     }
 }
 
-/// Go's name for what a value is like.
+/// Go's name for the value's kind.
 fn kind(value: &Value) -> &'static str {
     match value {
         Value::Absent | Value::Nil => "invalid",
@@ -159,7 +159,7 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// The last part of a path.
+/// The last component of a path.
 pub fn base(path: &str) -> String {
     match path.trim_end_matches('/') {
         "" if path.is_empty() => ".".to_owned(),
@@ -168,7 +168,7 @@ pub fn base(path: &str) -> String {
     }
 }
 
-/// All but the last part of a path.
+/// A path without its last component.
 pub fn dir(path: &str) -> String {
     go::clean_path(path.rfind('/').map_or("", |place| &path[..=place]))
 }

@@ -11,7 +11,7 @@ use crate::language::{Refusal, Value};
 /// Go's zero time, the start of the year 1, in milliseconds since 1970.
 const ZERO: i64 = -62_135_596_800_000;
 
-/// The units of `durationRound`. A month has 30 days there, and a year 365.
+/// The units of `durationRound`. A month has 30 days and a year 365.
 const UNITS: &[(i64, &str)] =
     &[(365 * 24 * HOUR, "y"), (30 * 24 * HOUR, "mo"), (24 * HOUR, "d"), (HOUR, "h"), (MINUTE, "m"), (SECOND, "s")];
 
@@ -45,7 +45,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("unixEpoch", 1, |_, given| Ok(Value::from(moment(given.value(0))?.div_euclid(1_000).to_string()))),
 ];
 
-/// A moment in milliseconds since 1970. A number has seconds.
+/// Converts a value to milliseconds since the Unix epoch. A number is interpreted as seconds.
 fn moment(value: &Value) -> Result<i64, Refusal> {
     match value {
         Value::Time(at) => Ok(*at),
@@ -54,12 +54,12 @@ fn moment(value: &Value) -> Result<i64, Refusal> {
     }
 }
 
-/// Nanoseconds that have passed since a moment.
+/// The nanoseconds elapsed since `at`.
 fn since(scope: &Scope<'_>, at: i64) -> i64 {
     scope.host.now_ms().saturating_sub(at).saturating_mul(MILLISECOND)
 }
 
-/// The largest unit of a duration with its number. What is left of smaller units is cut off.
+/// Formats a duration in its largest unit, truncating the remainder.
 fn rounded(nanoseconds: i64) -> String {
     match UNITS.iter().find(|(size, _)| nanoseconds.unsigned_abs() >= size.unsigned_abs()) {
         Some((size, unit)) => format!("{}{unit}", nanoseconds / size),

@@ -6,7 +6,7 @@ use super::super::text::{PART_BYTES, joined};
 use super::super::{ANY, Function, function, variadic};
 use crate::language::{Key, Refusal, Value, memory, shown};
 
-/// The longest list that a function makes.
+/// The maximum length of a generated list.
 const ITEMS_MAX: i64 = 1 << 20;
 
 pub const FUNCTIONS: &[Function] = &[
@@ -95,14 +95,15 @@ pub const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// So many parts of a text at most; the last has the rest. An empty separator parts its characters.
+/// Splits a string into at most `most` parts; the last contains the remainder. An empty separator splits into
+/// characters.
 fn parts<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Iterator<Item = &'t str> {
-    // Rust finds an empty text before the first character too, and behind the last.
+    // Rust also matches an empty separator before the first character and after the last.
     let (most, skipped) = if separator.is_empty() { (most.min(text.chars().count()) + 1, 1) } else { (most, 0) };
     text.splitn(most, separator).skip(skipped)
 }
 
-/// Parts by the names `_0`, `_1` and so on.
+/// Builds a map of the parts with the keys `_0`, `_1` and so on.
 fn numbered<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, Refusal> {
     let mut named = BTreeMap::new();
     for (place, part) in parts.enumerate().take_while(|(place, _)| memory::admits(place * PART_BYTES)) {
@@ -114,10 +115,10 @@ fn numbered<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, Refusal> 
     Ok(Value::map_of(named, Value::from("")))
 }
 
-/// Numbers from a start to before an end.
+/// Returns the numbers from `start` up to but excluding `end`.
 ///
 /// # Errors
-/// There would be too many.
+/// The list would be too long.
 pub fn steps(start: i64, end: i64, step: i64) -> Result<Vec<Value>, Refusal> {
     if step == 0 || (end > start) != (step > 0) {
         return Ok(Vec::new());

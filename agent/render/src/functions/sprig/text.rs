@@ -131,8 +131,8 @@ pub const FUNCTIONS: &[Function] = &[
     function("wrapWith", 3, |_, given| Ok(Value::from(wrapped(&given.text(2)?, size(given, 0)?, &given.text(1)?)?))),
 ];
 
-/// The part of a text that begins at an offset, with `...` for what is left out. They count as part of the width; a text
-/// for which it has no room stays as it is.
+/// Abbreviates a string from `offset`, replacing omitted text with `...`, which counts toward `width`. If `width` is
+/// too small for that, the string is unchanged.
 fn abbreviated(text: &str, offset: usize, width: usize) -> String {
     let count = text.chars().count();
     if count <= width || width < 4 || offset > 0 && width < 7 {
@@ -141,25 +141,25 @@ fn abbreviated(text: &str, offset: usize, width: usize) -> String {
     let part = |start: usize, length: usize| text.chars().skip(start).take(length).collect::<String>();
     let kept = width - 3;
     match offset.min(count - kept) {
-        // Dots in place of so few characters would save nothing.
+        // Replacing so few characters with dots would save nothing.
         0..=4 => format!("{}...", part(0, kept)),
         start if start == count - kept => format!("...{}", part(start, kept)),
         start => format!("...{}...", part(start, kept - 3)),
     }
 }
 
-/// A number that is not negative; a negative one counts as 0.
+/// Returns an integer argument, with negative values clamped to 0.
 fn size(given: &Arguments<'_>, place: usize) -> Result<usize, Refusal> {
     Ok(usize::try_from(given.integer(place)?).unwrap_or(0))
 }
 
-/// Each value in quotes, with a space between them. Nothing is left out.
+/// Quotes each value and joins them with spaces. Nil values are skipped.
 fn quoted(given: &Arguments<'_>, quote: fn(&str) -> String) -> String {
     let values = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent));
     values.map(|value| quote(&shown(value))).collect::<Vec<_>>().join(" ")
 }
 
-/// Every line, the empty ones too, behind so many spaces.
+/// Indents every line, including empty ones.
 fn indented(given: &Arguments<'_>) -> Result<String, Refusal> {
     let (spaces, text) = (size(given, 0)?, given.text(1)?);
     if spaces.saturating_mul(text.matches('\n').count() + 1) > text_bytes_max() {
@@ -197,7 +197,7 @@ fn words(name: &str) -> Vec<String> {
     words
 }
 
-/// Breaks lines at spaces, so that none has more characters than that.
+/// Wraps lines at spaces, to `width` characters.
 fn wrapped(text: &str, width: usize, end: &str) -> Result<String, Refusal> {
     let mut out = String::new();
     let mut column = 0;

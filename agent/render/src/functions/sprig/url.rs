@@ -20,7 +20,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// The parts of a URL by name. Those that it does not have are empty.
+/// Parses a URL into its named parts. Missing parts are empty.
 fn parts(url: &str) -> Result<[(&'static str, String); 9], String> {
     if url.contains(|letter: char| letter.is_ascii_control()) {
         return Err("net/url: invalid control character in URL".to_owned());
@@ -49,7 +49,7 @@ fn parts(url: &str) -> Result<[(&'static str, String); 9], String> {
     ])
 }
 
-/// The scheme of a URL, and what follows its colon.
+/// Splits a URL into its scheme and the rest after the colon.
 fn scheme(url: &str) -> Result<(&str, &str), &'static str> {
     let is_scheme = |text: &str| {
         text.starts_with(|letter: char| letter.is_ascii_alphabetic())
@@ -63,7 +63,7 @@ fn scheme(url: &str) -> Result<(&str, &str), &'static str> {
     }
 }
 
-/// The name and the port of a host. An IPv6 address is in brackets there.
+/// Splits a host into its name and port. An IPv6 address is in brackets.
 fn host_parts(host: &str) -> Result<(&str, &str), String> {
     let (name, behind) = match host.strip_prefix('[') {
         Some(rest) => rest.split_once(']').ok_or("missing ']' in host")?,
@@ -76,13 +76,13 @@ fn host_parts(host: &str) -> Result<(&str, &str), String> {
     }
 }
 
-/// Refuses what would end the user's name and password early.
+/// Rejects characters that would terminate the userinfo early.
 fn checked_userinfo(userinfo: &str) -> Result<&str, &'static str> {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(letter);
     if userinfo.chars().all(is_plain) { Ok(userinfo) } else { Err("net/url: invalid userinfo") }
 }
 
-/// A URL of its parts. The host may also be given as `hostname` and `port`.
+/// Builds a URL from its parts. The host may also be given as `hostname` and `port`.
 fn joined(parts: &BTreeMap<Key, Value>) -> Result<String, Refusal> {
     let part = |name: &str| match parts.get(&Key::from(name)) {
         None | Some(Value::Nil | Value::Absent) => Ok(Cow::Borrowed("")),
@@ -102,7 +102,7 @@ fn joined(parts: &BTreeMap<Key, Value>) -> Result<String, Refusal> {
         url.extend([&scheme, ":"]);
     }
     if opaque.is_empty() {
-        // A file has no host, and two slashes all the same. So has a path that would be taken for a host without them.
+        // A file URL has two slashes despite having no host. So does a path that would otherwise be parsed as a host.
         let is_named = !host.is_empty() || !userinfo.is_empty();
         if is_named || !scheme.is_empty() && !path.is_empty() || path.starts_with("//") {
             url.push_str("//");
@@ -122,7 +122,7 @@ fn joined(parts: &BTreeMap<Key, Value>) -> Result<String, Refusal> {
         url.extend(["?", &query]);
     }
     if !fragment.is_empty() {
-        // Go leaves a question mark there as it is.
+        // Go does not escape a question mark in the fragment.
         url.extend(["#", &go::escape_path(&fragment).replace("%3F", "?")]);
     }
     Ok(url)
@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_taken_apart_means_the_same_put_together(url in "([a-z]{1,2}:)?(//)?[]a1:/?#@é%4\\[]{0,12}") {
+        fn urls_round_trip_through_parse_and_join(url in "([a-z]{1,2}:)?(//)?[]a1:/?#@é%4\\[]{0,12}") {
             if let Ok(parts) = parts(&url) {
                 let joined = joined(&parts.clone().into_iter().map(|(name, part)| (Key::from(name), Value::from(part))).collect());
                 let joined = joined.expect("all are texts");

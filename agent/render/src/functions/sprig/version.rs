@@ -27,18 +27,18 @@ pub const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// A version, or the part of one that a constraint gives.
+/// A version, or a partial version in a constraint.
 struct Version<'t> {
     /// Major, minor and patch.
     numbers: [u64; 3],
-    /// How many of them are given. The others are 0; in a constraint, they stand for any number.
+    /// How many numbers are specified. The others are 0, and match any number in a constraint.
     given: usize,
     prerelease: &'t str,
     metadata: &'t str,
 }
 
 impl fmt::Display for Version<'_> {
-    /// With all three numbers.
+    /// Always writes all three numbers.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [major, minor, patch] = self.numbers;
         write!(f, "{major}.{minor}.{patch}")?;
@@ -55,12 +55,12 @@ fn version(text: &str) -> Result<Version<'_>, Refusal> {
     Version::read(text, false).ok_or_else(|| "invalid semantic version".into())
 }
 
-/// Whether a version meets a constraint: one of the lists between `||`. `None` if it can't be read.
+/// Whether a version satisfies any `||` alternative of a constraint. `None` if the constraint is invalid.
 fn meets(constraint: &str, version: &Version<'_>) -> Option<bool> {
     constraint.split("||").try_fold(false, |meets, list| Some(meets_all(list, version)? || meets))
 }
 
-/// Whether a version meets all comparisons of a list; `None` likewise.
+/// Whether a version satisfies all comparisons in a list. `None` if the list is invalid.
 fn meets_all(list: &str, version: &Version<'_>) -> Option<bool> {
     let mut words = list.split([' ', ',']).filter(|word| !word.is_empty()).peekable();
     words.peek()?;
@@ -83,7 +83,7 @@ fn meets_all(list: &str, version: &Version<'_>) -> Option<bool> {
 }
 
 impl<'t> Version<'t> {
-    /// Reads a version that may begin with `v` and lack numbers at its end. A constraint may have wildcards for them.
+    /// Parses a version that may start with `v` and omit trailing numbers. A constraint may use wildcards for them.
     fn read(text: &'t str, is_constraint: bool) -> Option<Self> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let (text, metadata) = match text.split_once('+') {
@@ -110,7 +110,7 @@ impl<'t> Version<'t> {
             if is_wildcard {
                 given = given.or(Some(count));
             }
-            // What follows a wildcard is any number too.
+            // Numbers after a wildcard are wildcards too.
             *numbers.get_mut(count)? = if given.is_none() { number } else { 0 };
             count += 1;
         }
@@ -118,7 +118,7 @@ impl<'t> Version<'t> {
         Some(Version { numbers, given: given.unwrap_or(count), prerelease, metadata })
     }
 
-    /// Which of two versions is newer. Metadata does not count.
+    /// Compares two versions, ignoring metadata.
     fn order(&self, other: &Version<'_>) -> Ordering {
         self.numbers.cmp(&other.numbers).then_with(|| match (self.prerelease, other.prerelease) {
             ("", "") => Ordering::Equal,
@@ -128,12 +128,12 @@ impl<'t> Version<'t> {
         })
     }
 
-    /// Whether this meets a comparison; `None` if there is no such operator.
+    /// Whether this version satisfies a comparison. `None` if the operator is unknown.
     fn meets(&self, operator: &str, bound: &Version<'_>) -> Option<bool> {
         let given = bound.given;
         let begins_with = |count: usize| self.numbers[..count] == bound.numbers[..count];
         let order = self.order(bound);
-        // `1.2` stands for all versions that begin so: 1.2.3 is neither newer nor older.
+        // `1.2` matches all versions with that prefix, so 1.2.3 is neither newer nor older.
         let order_to_all = if given == 3 { order } else { self.numbers[..given].cmp(&bound.numbers[..given]) };
         let meets = match operator {
             "" | "=" if given == 3 => order.is_eq(),
@@ -143,14 +143,14 @@ impl<'t> Version<'t> {
             ">=" | "=>" => order.is_ge(),
             "<" => order.is_lt(),
             "<=" | "=<" => order_to_all.is_le(),
-            // The first number that is not 0 says what is compatible.
+            // The first nonzero number determines compatibility.
             "^" => {
                 let first = bound.numbers[..given].iter().position(|number| *number > 0);
                 order.is_ge() && begins_with(first.map_or(given, |place| place + 1))
             }
             _ => return None,
         };
-        // A version before a release only meets what names one.
+        // A prerelease satisfies only a bound that has a prerelease.
         Some(meets && (self.prerelease.is_empty() || !bound.prerelease.is_empty()))
     }
 }
@@ -159,7 +159,7 @@ fn is_number(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// A part of a prerelease as what it is ordered by: numbers by size, and before all else.
+/// The sort key of a prerelease identifier. Numbers sort numerically, and before all other identifiers.
 fn identifier(part: &str) -> (bool, usize, &str) {
     if is_number(part) { (false, part.len(), part) } else { (true, 0, part) }
 }
@@ -174,9 +174,9 @@ mod tests {
         meets(constraint, &version(text).ok()?)
     }
 
-    /// The equivalents in the README of Masterminds/semver, at their ends.
+    /// Tests the boundaries of the ranges in the README of Masterminds/semver.
     #[test]
-    fn constraints_have_the_documented_ends() {
+    fn constraints_have_the_documented_bounds() {
         for (constraint, inside, outside) in [
             ("1.2 - 1.4.5", ["1.2.0", "1.4.5"], ["1.1.9", "1.4.6"]),
             ("2.3.4 - 4.5", ["2.3.4", "4.5.9"], ["2.3.3", "4.6.0"]),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn prereleases_are_met_by_what_names_one() {
+    fn prereleases_satisfy_only_constraints_with_a_prerelease() {
         for (constraint, version, expected) in [
             (">=1.2.3", "1.3.0-beta", false),
             (">=1.2.3-0", "1.3.0-beta", true),
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_read_leniently() {
+    fn versions_are_parsed_leniently() {
         for (text, expected) in [
             ("1.2.3-alpha.1+123", Some(([1, 2, 3], "alpha.1", "123"))),
             ("v1.2", Some(([1, 2, 0], "", ""))),
@@ -244,7 +244,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(constraint in "[-<>=~^!|, .x*v+a0-2]{0,12}", text in "[0-2]([.][0-2]){0,2}(-[.a0-2]{1,4})?") {
+        fn arbitrary_constraints_do_not_panic(constraint in "[-<>=~^!|, .x*v+a0-2]{0,12}", text in "[0-2]([.][0-2]){0,2}(-[.a0-2]{1,4})?") {
             let _ = checked(&constraint, &text);
         }
     }

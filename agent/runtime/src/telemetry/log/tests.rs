@@ -1,4 +1,4 @@
-//! What stands in the log, and who reads it.
+//! Tests log formats and subscribers.
 
 use super::*;
 
@@ -38,7 +38,7 @@ fn logged(options: &LogOptions, emit: impl FnOnce(&LogStream)) -> String {
 }
 
 #[test]
-fn a_line_looks_like_consuls() {
+fn text_lines_match_consuls_format() {
     let text = logged(&options(Level::Info, false), |_| {
         tracing::info!(target: "agent_daemon::agent", network = "tcp", error = "a b", "Started HTTP server");
         tracing::debug!(target: "agent_daemon::agent", "hidden");
@@ -61,7 +61,7 @@ fn a_json_line_has_consuls_keys() {
 }
 
 #[test]
-fn the_banner_is_for_the_console_alone() {
+fn the_banner_is_written_only_to_the_console() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = Some(folder.path().join("agent.log"));
     let text = logged(&LogOptions { file, ..options(Level::Info, true) }, |stream| {
@@ -81,7 +81,7 @@ fn a_message_cannot_forge_a_second_line() {
 }
 
 #[test]
-fn a_follower_sees_more_than_the_console() {
+fn a_subscriber_can_use_a_more_verbose_level_than_the_console() {
     let mut seen = None;
     let text = logged(&options(Level::Info, false), |stream| {
         let mut lines = stream.follow(Level::Debug, false);
@@ -93,7 +93,7 @@ fn a_follower_sees_more_than_the_console() {
 }
 
 #[test]
-fn what_only_a_follower_wanted_is_not_wanted_once_it_is_gone() {
+fn a_subscribers_level_is_disabled_after_it_is_dropped() {
     logged(&options(Level::Info, false), |stream| {
         let lines = stream.follow(Level::Debug, false);
         assert!(stream.shared.wants(Level::Debug, "agent_endpoints"));
@@ -104,7 +104,7 @@ fn what_only_a_follower_wanted_is_not_wanted_once_it_is_gone() {
 }
 
 #[test]
-fn a_follower_that_does_not_read_holds_nobody_up() {
+fn a_stalled_subscriber_does_not_block_logging() {
     let mut seen = 0;
     let text = logged(&options(Level::Info, false), |stream| {
         let mut lines = stream.follow(Level::Info, false);
@@ -119,7 +119,7 @@ fn a_follower_that_does_not_read_holds_nobody_up() {
 }
 
 #[test]
-fn absent_fields_leave_no_trace() {
+fn absent_fields_are_omitted() {
     let text = logged(&options(Level::Info, false), |_| {
         let (service, check) = (None::<&str>, Some("c 1"));
         tracing::info!(target: "agent_local::sync", service, check, "Synced check");
@@ -128,7 +128,7 @@ fn absent_fields_leave_no_trace() {
 }
 
 #[test]
-fn a_build_without_the_lines_that_are_wanted_says_so() {
+fn a_log_level_that_is_compiled_out_causes_a_warning() {
     let (stream, _) = LogStream::build(&options(Level::Info, false), Arc::new(Fixed), Box::new(io::sink())).unwrap();
     let left_out = |wanted, most| stream.shared.left_out(wanted, most);
 
