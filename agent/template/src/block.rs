@@ -6,28 +6,28 @@ use agent_compat::duration;
 use agent_compat::go::parse_bool;
 use serde_json::{Map, Value};
 
-/// A block and where it stands, for messages.
+/// A configuration block and its path, which is used in error messages.
 #[derive(Clone, Debug, Default)]
 pub struct Block {
-    /// Such as `template.exec`; empty for the whole configuration.
+    /// The dotted path, such as `template.exec`. Empty for the root.
     path: String,
     keys: Map<String, Value>,
-    /// The names of keys that were asked for.
+    /// The keys that have been requested, for "did you mean" hints.
     known: Vec<&'static str>,
 }
 
 impl Block {
-    /// The whole configuration.
+    /// Creates the root block.
     pub fn new(keys: Map<String, Value>) -> Block {
         Block { path: String::new(), keys, known: Vec::new() }
     }
 
-    /// How messages call a key.
+    /// Returns the full name of a key, for error messages.
     pub fn name(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
-    /// Takes a value out. `null` is none.
+    /// Removes and returns a value. `null` counts as absent.
     fn take(&mut self, key: &'static str) -> Option<Value> {
         self.known.push(key);
         self.keys.remove(key).filter(|value| !value.is_null())
@@ -37,10 +37,10 @@ impl Block {
         Err(format!("{} must be {expected}, not {got}", self.name(key)))
     }
 
-    /// A text. Numbers and booleans count as theirs.
+    /// Takes a string. Numbers and booleans are converted to strings.
     ///
     /// # Errors
-    /// It is something else; likewise below.
+    /// The value has the wrong type or format.
     pub fn text(&mut self, key: &'static str) -> Result<Option<String>, String> {
         match self.take(key) {
             None => Ok(None),
@@ -50,7 +50,7 @@ impl Block {
         }
     }
 
-    /// A boolean, which may be in quotes.
+    /// Takes a boolean, which may be quoted.
     ///
     /// # Errors
     /// As [`Block::text`].
@@ -63,7 +63,7 @@ impl Block {
         }
     }
 
-    /// A whole number that is not negative, which may be in quotes.
+    /// Takes a non-negative integer, which may be quoted.
     ///
     /// # Errors
     /// As [`Block::text`].
@@ -76,7 +76,7 @@ impl Block {
         }
     }
 
-    /// A mode of a file: `0644` as HCL reads it, or in quotes.
+    /// Takes a file mode: an HCL number such as `0644`, or a string of octal digits.
     ///
     /// # Errors
     /// As [`Block::text`].
@@ -93,7 +93,7 @@ impl Block {
         }
     }
 
-    /// A mode in octal digits, with or without quotes, as TOML has it.
+    /// Takes a file mode whose digits are octal whether quoted or not, for TOML files.
     ///
     /// # Errors
     /// As [`Block::text`].
@@ -105,7 +105,7 @@ impl Block {
         }
     }
 
-    /// A duration such as `5s`.
+    /// Takes a duration such as `5s`.
     ///
     /// # Errors
     /// As [`Block::text`].
@@ -121,7 +121,7 @@ impl Block {
         }
     }
 
-    /// Several texts. A single one counts as a list.
+    /// Takes a list of strings. A single string counts as a one-element list.
     ///
     /// # Errors
     /// As [`Block::text`].
@@ -140,7 +140,7 @@ impl Block {
         }
     }
 
-    /// A block within this one. Several of the same name are one; the later ones win.
+    /// Takes a nested block. Repeated blocks are merged, and later values win.
     ///
     /// # Errors
     /// As [`Block::text`].
@@ -156,7 +156,7 @@ impl Block {
         Ok(Some(Block { path: self.name(key), keys, known: Vec::new() }))
     }
 
-    /// All blocks of a name.
+    /// Takes all blocks with this name.
     ///
     /// # Errors
     /// As [`Block::text`].
@@ -170,10 +170,10 @@ impl Block {
         blocks.collect()
     }
 
-    /// All blocks of a name by their labels: `name "label" { }`.
+    /// Takes all blocks of the form `name "label" { }`, with their labels.
     ///
     /// # Errors
-    /// As [`Block::text`]; one without a label.
+    /// As [`Block::text`], or a block has no label.
     pub fn labeled(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
         let mut found = Vec::new();
@@ -191,7 +191,7 @@ impl Block {
         Ok(found)
     }
 
-    /// An object of any kind as JSON; an empty one when there is none.
+    /// Takes an arbitrary object as JSON text. Returns `{}` if the key is absent.
     ///
     /// # Errors
     /// As [`Block::text`].
@@ -204,7 +204,7 @@ impl Block {
         }
     }
 
-    /// Whether something under this name is a plain value and no block.
+    /// Returns whether the key holds a string rather than a block.
     pub fn is_plain(&self, key: &str) -> bool {
         matches!(self.keys.get(key), Some(Value::String(_)))
     }
@@ -214,10 +214,10 @@ impl Block {
         self.keys.keys().map(|key| self.name(key)).collect()
     }
 
-    /// Refuses what nobody took.
+    /// Rejects keys that have not been read.
     ///
     /// # Errors
-    /// The first such key, with the one that was probably meant.
+    /// Names the first unknown key and suggests a similar known one.
     pub fn finish(self) -> Result<(), String> {
         let Some(key) = self.keys.iter().find(|(_, value)| !value.is_null()).map(|(key, _)| key) else { return Ok(()) };
         let close =
@@ -227,7 +227,7 @@ impl Block {
     }
 }
 
-/// What HCL makes of a block that stands once or several times.
+/// Returns the occurrences of a block. HCL yields an array if a block is repeated.
 fn parts(value: &Value) -> &[Value] {
     match value {
         Value::Array(items) => items,
@@ -235,7 +235,7 @@ fn parts(value: &Value) -> &[Value] {
     }
 }
 
-/// Adds what `more` says to `keys`: blocks are merged, `template` blocks collected, all else replaced.
+/// Merges `more` into `keys`. Blocks are merged, `template` blocks are appended, and other values are replaced.
 pub fn merge(keys: &mut Map<String, Value>, more: Map<String, Value>) {
     for (key, value) in more {
         let merged = match (keys.remove(&key), value) {
@@ -259,7 +259,7 @@ fn is_block(value: &Value) -> bool {
     parts(value).iter().all(Value::is_object)
 }
 
-/// How many letters have to be changed to make one word of another.
+/// Returns the Levenshtein distance between two words.
 fn distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();

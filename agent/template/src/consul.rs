@@ -4,43 +4,43 @@ use std::time::Duration;
 
 use super::block::Block;
 
-/// How to reach Consul's API. Nothing means that the environment decides.
+/// The connection settings for the Consul API. Unset fields fall back to environment variables.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Consul {
-    /// Where the agent listens.
+    /// The agent's address.
     pub address: Option<String>,
     /// The ACL token.
     pub token: Option<String>,
-    /// A file with the token.
+    /// A file that contains the ACL token.
     pub token_file: Option<String>,
-    /// `user:password` for a proxy before the agent.
+    /// Basic auth credentials (`user:password`) for a proxy in front of the agent.
     pub auth: Option<String>,
-    /// Whether it speaks TLS.
+    /// Whether to use TLS.
     pub https: Option<bool>,
-    /// Whether its certificate is checked.
+    /// Whether to verify the agent's certificate.
     pub verify: Option<bool>,
-    /// Our certificate.
+    /// The client certificate file.
     pub cert: Option<String>,
-    /// Its key.
+    /// The client key file.
     pub key: Option<String>,
-    /// A file of trusted certificates.
+    /// The CA certificate file.
     pub ca_cert: Option<String>,
-    /// A folder of them.
+    /// A directory of CA certificates.
     pub ca_path: Option<String>,
-    /// The name that the agent has to prove.
+    /// The name to verify the agent's certificate against.
     pub server_name: Option<String>,
-    /// How often it is tried again.
+    /// The retry policy.
     pub retry: Retry,
 }
 
-/// How often something is tried again, and when.
+/// A retry policy with exponential backoff.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Retry {
-    /// How often; 0 for as often as it takes.
+    /// The maximum number of retries, or 0 for no limit.
     pub attempts: u64,
-    /// How long before the first time, twice as long each time after.
+    /// The delay before the first retry. It doubles with each retry.
     pub backoff: Duration,
-    /// The longest it waits; 0 for any time.
+    /// The maximum delay, or 0 for no limit.
     pub max_backoff: Duration,
 }
 
@@ -51,7 +51,7 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// How long to wait after so many failures in a row; `None` when it is given up.
+    /// Returns the delay after `failures` consecutive failures, or `None` if the retries are exhausted.
     pub fn wait(&self, failures: u64) -> Option<Duration> {
         if self.attempts > 0 && failures > self.attempts {
             return None;
@@ -61,10 +61,10 @@ impl Retry {
     }
 }
 
-/// The `retry` block within a block.
+/// Parses the `retry` block nested in `block`.
 ///
 /// # Errors
-/// The invalid key, and the cause.
+/// A key is invalid. The message names the key and the cause.
 pub fn retry(block: &mut Block) -> Result<Retry, String> {
     let usual = Retry::default();
     let Some(mut retry) = block.block("retry")? else { return Ok(usual) };
@@ -78,10 +78,10 @@ pub fn retry(block: &mut Block) -> Result<Retry, String> {
     Ok(if enabled { found } else { Retry { attempts: 1, backoff: Duration::ZERO, ..found } })
 }
 
-/// The block `consul`.
+/// Parses the `consul` block.
 ///
 /// # Errors
-/// The key that can't be used, and why.
+/// A key is invalid. The message names the key and the cause.
 pub fn consul(mut block: Block) -> Result<Consul, String> {
     let auth = match block.block("auth")? {
         Some(mut auth) => {
@@ -96,7 +96,7 @@ pub fn consul(mut block: Block) -> Result<Consul, String> {
         None => None,
     };
     let retry = retry(&mut block)?;
-    // What it says about connections is right for a hundred of them to one host; ours are few and short.
+    // Ignored: these settings tune large connection pools, and our connections are few and short-lived.
     drop(block.block("transport")?);
     let mut consul = Consul { auth, retry, ..Consul::default() };
     if let Some(mut ssl) = block.block("ssl")? {
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_tried_again_later_each_time() {
+    fn backoff_doubles_up_to_the_maximum_until_retries_are_exhausted() {
         let retry = Retry { attempts: 3, backoff: Duration::from_secs(1), max_backoff: Duration::from_secs(3) };
         let waits: Vec<Option<u64>> = (1..=4).map(|failures| retry.wait(failures).map(|wait| wait.as_secs())).collect();
         assert_eq!(waits, [Some(1), Some(2), Some(3), None]);

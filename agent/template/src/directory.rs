@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use agent_compat::go::io_error;
 
-/// The most files and folders that are looked at.
+/// The maximum number of directory entries to visit.
 const ENTRIES_MAX: usize = 10_000;
 
-/// All files below a folder, by name, and what could not be read. Anything else than a folder stands for itself.
+/// Returns all files under a directory, sorted by path, and any read errors. If `path` is not a directory, returns
+/// `path` itself.
 pub fn files_below(path: &Path, follows_links: bool) -> (Vec<PathBuf>, Vec<String>) {
     let (mut found, mut wrong, mut seen) = (Vec::new(), Vec::new(), 0);
     if fs::metadata(path).is_ok_and(|found| !found.is_dir()) {
@@ -25,7 +26,7 @@ pub fn files_below(path: &Path, follows_links: bool) -> (Vec<PathBuf>, Vec<Strin
         };
         for path in entries.flatten().map(|entry| entry.path()) {
             seen += 1;
-            // A link may lead back to where it stands.
+            // Symlinks can form a cycle.
             if seen > ENTRIES_MAX {
                 wrong.push(format!("{}: the directory has more than {ENTRIES_MAX} files", folder.display()));
                 return (found, wrong);
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_are_followed_where_that_is_wanted() {
+    fn symlinks_are_followed_only_on_request() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = |name: &str| folder.path().join(name);
         fs::create_dir_all(path("a/b")).expect("new folders");

@@ -6,35 +6,35 @@ use rustix::process::Signal;
 
 use super::block::Block;
 
-/// A program to run.
+/// A command to run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Exec {
-    /// The program and its arguments. A single text is for a shell.
+    /// The program and its arguments. A single string is a shell command line.
     pub command: Vec<String>,
-    /// How long it may take; 0 for any time.
+    /// The timeout, or 0 for none.
     pub timeout: Duration,
-    /// The most that is waited before it is signalled, so that not all machines do it at once.
+    /// The maximum random delay before signaling the process, so that hosts do not all act at once.
     pub splay: Duration,
-    /// What tells it about a change; without one it is started anew.
+    /// The signal that notifies the process of a change. If unset, the process is restarted.
     pub reload_signal: Option<Signal>,
-    /// What asks it to end.
+    /// The signal that asks the process to exit.
     pub kill_signal: Signal,
-    /// How long it then gets.
+    /// The grace period after `kill_signal`.
     pub kill_timeout: Duration,
-    /// Its environment.
+    /// The environment of the process.
     pub env: Environment,
 }
 
-/// Which variables a program gets.
+/// Selects the environment variables of a child process.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Environment {
-    /// None of ours.
+    /// Whether to inherit no variables from this process.
     pub pristine: bool,
-    /// These in any case, as `NAME=value`.
+    /// Variables that are always set, as `NAME=value`.
     pub custom: Vec<String>,
-    /// Ours by patterns; empty for all.
+    /// Patterns of the variables to inherit. If empty, all are inherited.
     pub allowlist: Vec<String>,
-    /// Those that it never gets.
+    /// Patterns of the variables never to inherit.
     pub denylist: Vec<String>,
 }
 
@@ -52,10 +52,10 @@ impl Default for Exec {
     }
 }
 
-/// A block that says what runs; nothing when it is off. `timeout` holds unless the block has one.
+/// Parses an `exec` block. Returns `None` if it is disabled or has no command. `timeout` is the default timeout.
 ///
 /// # Errors
-/// The key that can't be used, and why; the same below.
+/// A key is invalid. The message names the key and the cause.
 pub fn exec(mut block: Block, timeout: Duration) -> Result<Option<Exec>, String> {
     let usual = Exec::default();
     let enabled = block.bool("enabled")?.unwrap_or(true);
@@ -89,7 +89,7 @@ pub fn exec(mut block: Block, timeout: Duration) -> Result<Option<Exec>, String>
     Ok((enabled && found.command.iter().any(|word| !word.is_empty())).then_some(found))
 }
 
-/// A signal by name; an empty name is none.
+/// Takes a signal name from a block. An empty name means no signal.
 pub fn signal(block: &mut Block, key: &'static str, usual: Option<Signal>) -> Result<Option<Signal>, String> {
     match block.text(key)?.as_deref() {
         None => Ok(usual),
@@ -101,7 +101,7 @@ pub fn signal(block: &mut Block, key: &'static str, usual: Option<Signal>) -> Re
     }
 }
 
-/// A signal by its name, with or without `SIG`.
+/// Parses a signal name, with or without the `SIG` prefix.
 fn signal_of(name: &str) -> Option<Signal> {
     let name = name.to_uppercase();
     Some(match name.strip_prefix("SIG").unwrap_or(&name) {

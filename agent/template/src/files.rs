@@ -12,30 +12,30 @@ use agent_runtime::accounts;
 
 use super::switch::ReplacedFile;
 
-/// The mode of a file that was not there and for which none is configured.
+/// The default mode of a new file.
 const USUAL_MODE: u32 = 0o644;
 
-/// Where a text goes, and as what.
+/// A destination file and its attributes.
 #[derive(Clone, Debug)]
 pub struct Target {
     /// The path.
     pub path: PathBuf,
-    /// The mode; that of the file before unless it is set.
+    /// The file mode. Defaults to that of the existing file.
     pub mode: Option<u32>,
-    /// The owner, by name or number; likewise.
+    /// The owner, by name or ID. Defaults to that of the existing file.
     pub user: String,
-    /// The group; likewise.
+    /// The group, by name or ID. Defaults to that of the existing file.
     pub group: String,
-    /// Whether folders are made on the way there.
+    /// Whether to create missing parent directories.
     pub create_dirs: bool,
-    /// Whether the file before is kept beside it, as `.bak`.
+    /// Whether to keep the previous file with a `.bak` suffix.
     pub backup: bool,
 }
 
-/// Writes a text. Returns whether the file has changed by that.
+/// Writes `text` to the target. Returns whether the file changed.
 ///
 /// # Errors
-/// What could not be done, with the path. The file before is still there then.
+/// A file operation failed. The message includes the path. The previous file is left in place.
 pub fn write(target: &Target, text: &[u8]) -> Result<bool, String> {
     match stage(target, text)? {
         Some(staged) => staged.install().map(|()| true),
@@ -43,18 +43,18 @@ pub fn write(target: &Target, text: &[u8]) -> Result<bool, String> {
     }
 }
 
-/// A file that is complete but not in its place. It goes when this is dropped.
+/// A fully written temporary file that is not installed yet. It is removed on drop.
 pub struct StagedFile {
     target: Target,
-    /// Where the links of the target lead to.
+    /// The target path with symlinks resolved.
     path: PathBuf,
-    /// The new file, beside that.
+    /// The temporary file, in the same directory as `path`.
     beside: PathBuf,
-    /// Whether there is a file that it replaces.
+    /// Whether a file already exists at `path`.
     replaces: bool,
 }
 
-/// Writes a text beside the file that it is to replace. Nothing where that would change nothing.
+/// Writes `text` to a temporary file next to the target. Returns `None` if the target is already up to date.
 ///
 /// # Errors
 /// As [`write`].
@@ -64,7 +64,7 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
     let said = |error: io::Error| named(io_error(&error));
     let user = accounts::user(&target.user).map_err(named)?;
     let group = accounts::group(&target.group).map_err(named)?;
-    // A link stays one: what it leads to is replaced.
+    // Preserve a symlink by replacing the file that it points to.
     let path = fs::canonicalize(&target.path).unwrap_or_else(|_| target.path.clone());
     let before = match fs::metadata(&path) {
         Ok(before) if before.is_dir() => return Err(format!("{shown}: is a directory")),
@@ -94,7 +94,7 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
     let owner = user.or(before.as_ref().map(MetadataExt::uid));
     let owning_group = group.or(before.as_ref().map(MetadataExt::gid));
     if let Err(error) = fchown(&file, owner, owning_group) {
-        // Whoever may not give a file away keeps it, unless another owner is configured.
+        // Lacking permission to preserve the owner is not an error, unless an owner or group is configured.
         if user.is_some() || group.is_some() {
             return Err(said(error));
         }
@@ -106,17 +106,17 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
 }
 
 impl StagedFile {
-    /// The file that it is to replace.
+    /// The path of the file to replace.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where the new file is until then.
+    /// The path of the temporary file.
     pub fn staged_path(&self) -> &Path {
         &self.beside
     }
 
-    /// Hands it over to be replaced together with others, which keep the file before as `old` meanwhile.
+    /// Converts this for replacement as part of a group, during which the previous file is kept as `old`.
     pub fn into_replaced(mut self) -> ReplacedFile {
         let mut old = self.beside.as_os_str().to_owned();
         old.push(".old");
@@ -124,7 +124,7 @@ impl StagedFile {
         ReplacedFile { path: self.path.clone(), new: Some(new), old: self.replaces.then(|| old.into()) }
     }
 
-    /// Replaces the file by the new one.
+    /// Moves the staged file into place.
     ///
     /// # Errors
     /// As [`write`].
@@ -134,13 +134,13 @@ impl StagedFile {
             back_up(&self.path).map_err(said)?;
         }
         match fs::rename(&self.beside, &self.path) {
-            // A file that is mounted by itself, as into a container, can only be written to.
+            // A bind-mounted file, as in a container, can only be overwritten in place.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 fs::copy(&self.beside, &self.path).map(drop).map_err(said)?;
             }
             done => done.map_err(said)?,
         }
-        // The name is durable with the folder. Some file systems can't sync one, and keep it anyway.
+        // Sync the directory to make the rename durable. Some file systems can't, and persist it anyway.
         let _ = File::open(folder_of(&self.path)).and_then(|folder| folder.sync_all());
         Ok(())
     }
@@ -149,7 +149,7 @@ impl StagedFile {
 impl Drop for StagedFile {
     fn drop(&mut self) {
         if !self.beside.as_os_str().is_empty() {
-            // Once it is in its place there is nothing to remove.
+            // The file no longer exists if it has been installed.
             let _ = fs::remove_file(&self.beside);
         }
     }
@@ -159,7 +159,7 @@ fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// A name beside a file that nobody else has.
+/// Returns a unique temporary path in the same directory as `path`.
 fn beside(path: &Path) -> PathBuf {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -167,7 +167,7 @@ fn beside(path: &Path) -> PathBuf {
     path.with_file_name(format!(".{name}.{}.{count}", std::process::id()))
 }
 
-/// Gives the file before a second name. There is always one backup, also while it is replaced.
+/// Hard-links the current file as `.bak`. Any previous backup is replaced atomically.
 fn back_up(path: &Path) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".bak");
@@ -176,8 +176,8 @@ fn back_up(path: &Path) -> io::Result<()> {
     fs::rename(&beside, PathBuf::from(name))
 }
 
-/// Where a file goes that a template writes beside its own, and with what text. A path that leads out of the sandbox is refused, also
-/// through a link.
+/// Returns the target and contents of an additional file that a template writes. Rejects paths that escape the sandbox,
+/// including through symlinks.
 ///
 /// # Errors
 /// As [`write`].
@@ -207,17 +207,17 @@ pub fn extra(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), Str
     Ok((target, text))
 }
 
-/// Refuses a path that is not in a folder once all links on the way are followed. Returns the path without links.
+/// Resolves the symlinks in `path` and checks that the result is inside `sandbox`. Returns the resolved path.
 ///
 /// # Errors
-/// It leads out, or the folder is not there.
+/// The path escapes the sandbox, or the sandbox directory does not exist.
 pub fn within(path: &str, sandbox: &str) -> Result<PathBuf, String> {
     let path = Path::new(path);
     if sandbox.is_empty() {
         return Ok(path.to_owned());
     }
     let folder = fs::canonicalize(sandbox).map_err(|error| format!("sandbox_path {sandbox}: {}", io_error(&error)))?;
-    // What is not there yet has no links in it: the nearest folder that is there decides, and no step may lead up from it.
+    // Missing components can't be symlinks, so resolve the nearest existing ancestor and reject any `..` after it.
     let mut existing = path.to_owned();
     let mut missing = Vec::new();
     let mut climbs = false;
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_leads_to_the_file_that_is_replaced() {
+    fn writing_to_a_symlink_replaces_its_target() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (real, link) = (folder.path().join("real"), folder.path().join("link"));
         fs::write(&real, "1").expect("a new file");
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_t_be_written_is_said_with_its_path() {
+    fn write_errors_include_the_path() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let shown = folder.path().display().to_string();
         let refused = write(&target(folder.path().to_owned()), b"1").expect_err("it is a folder");
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leaves_the_sandbox() {
+    fn paths_outside_the_sandbox_are_rejected() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (inside, outside) = (folder.path().join("in"), folder.path().join("out"));
         fs::create_dir(&inside).expect("a new folder");

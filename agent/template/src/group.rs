@@ -22,40 +22,40 @@ use super::runner::{Report, Runner};
 use super::settings::{Group, TemplateSettings};
 use super::switch::{ReplacedFile, Switch, recover};
 
-/// How often a health check is looked at after a reload.
+/// The interval at which the health check is polled after a reload.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long to wait before asking for a turn again.
+/// The delay before retrying to acquire the reload lock.
 const LOCK_RETRY: Duration = Duration::from_secs(5);
 
-/// Where the keys are by which agents take turns, each group's below its name.
+/// The KV prefix of the reload locks. Each group appends its name.
 const LOCK_PREFIX: &str = "lictor/reload";
 
-/// What the members of a group have made last.
+/// The latest rendered output of each template in a group.
 #[derive(Debug, Default)]
 struct Latest {
     products: BTreeMap<usize, Product>,
-    /// Whether something is there that no task has taken.
+    /// Whether there is output that no task has picked up yet.
     is_new: bool,
 }
 
-/// A group as it is run.
+/// The runtime state of a group.
 struct Running {
-    /// The places of its templates in the configuration.
+    /// The indexes of the group's templates in the configuration.
     places: Vec<usize>,
     latest: Arc<Mutex<Latest>>,
-    /// Whether its program may not know the files that are there, since the last run was interrupted.
+    /// Whether a reload is needed even if no file changes, because the previous run was interrupted.
     owes_reload: bool,
     is_busy: bool,
 }
 
-/// What has come of a group's new files.
+/// The result of replacing a group's files.
 pub struct Replacement {
-    /// The group.
+    /// The group name.
     pub name: String,
-    /// The places of its templates.
+    /// The indexes of the group's templates.
     pub places: Vec<usize>,
-    /// Whether a file has changed, or why all are as before.
+    /// Whether any file changed, or the error that left all files unchanged.
     pub outcome: Result<bool, String>,
 }
 
@@ -67,10 +67,10 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Puts files back that an earlier run was about to replace.
+    /// Creates the groups, rolling back any replacement that an earlier run left unfinished.
     ///
     /// # Errors
-    /// They can't be put back.
+    /// The rollback failed.
     pub async fn new(runner: &Runner) -> Result<Groups, String> {
         let mut groups = BTreeMap::new();
         for name in runner.settings.groups.keys().filter(|_| !runner.is_dry) {
@@ -92,7 +92,7 @@ impl Groups {
         Ok(Groups { groups, tasks: JoinSet::new(), stopping: watch::Sender::new(false) })
     }
 
-    /// Takes in what a member has made. Once all have made something, their files are replaced.
+    /// Records a template's output. The group's files are replaced once all of its templates have output.
     pub fn take(&mut self, runner: &Runner, name: &str, place: usize, product: Product) {
         if let Some(running) = self.groups.get(name) {
             let mut latest = running.latest.lock().unwrap_or_else(PoisonError::into_inner);
@@ -102,7 +102,7 @@ impl Groups {
         self.resume(runner, name);
     }
 
-    /// Tries again to replace the files of a group.
+    /// Retries replacing the files of a group.
     pub fn repeat(&mut self, runner: &Runner, name: &str) {
         if let Some(running) = self.groups.get(name).filter(|running| !running.is_busy) {
             running.latest.lock().unwrap_or_else(PoisonError::into_inner).is_new = true;
@@ -110,7 +110,7 @@ impl Groups {
         self.resume(runner, name);
     }
 
-    /// Begins with the files of a group, if there is something new and it has nothing else to do.
+    /// Starts replacing a group's files if there is new output and no replacement is in progress.
     pub fn resume(&mut self, runner: &Runner, name: &str) {
         let Some(running) = self.groups.get_mut(name).filter(|running| !running.is_busy) else { return };
         {
@@ -141,9 +141,9 @@ impl Groups {
         });
     }
 
-    /// Waits until a group has replaced its files, or could not. [`Groups::resume`] is to follow.
+    /// Waits for a replacement to succeed or fail. The caller must then call [`Groups::resume`].
     pub async fn next(&mut self) -> Replacement {
-        // A task that has panicked says so itself.
+        // A task that panicked has already reported it.
         let Some(Ok((name, outcome))) = self.tasks.join_next().await else { return pending().await };
         let mut places = Vec::new();
         if let Some(running) = self.groups.get_mut(&name) {
@@ -154,19 +154,19 @@ impl Groups {
         Replacement { name, places, outcome }
     }
 
-    /// Ends all tasks: at once those that wait for their turn, the others when they are done.
+    /// Stops all tasks. Tasks waiting for the reload lock stop immediately, and the others finish first.
     pub async fn stop(mut self) {
         self.stopping.send_replace(true);
         while self.tasks.join_next().await.is_some() {}
     }
 }
 
-/// What messages call a group. A template with `for_each` may be one by itself.
+/// Returns a group's name for use in messages. A `for_each` template may form its own group.
 pub fn called(name: &str) -> String {
     if name.starts_with("for_each ") { name.to_owned() } else { format!("group {name}") }
 }
 
-/// Where it is noted that the files of a group are being replaced: beside the first of them.
+/// Returns the path of a group's replacement journal, which is next to the group's first file.
 fn journal(first: &TemplateSettings, group: &str) -> PathBuf {
     let name = format!(".{}.template-group", as_file_name(group));
     match base_directory(&first.destination) {
@@ -175,7 +175,7 @@ fn journal(first: &TemplateSettings, group: &str) -> PathBuf {
     }
 }
 
-/// A group on its way to new files.
+/// A task that replaces a group's files.
 struct Work {
     name: String,
     group: Group,
@@ -190,17 +190,17 @@ struct Work {
 }
 
 impl Work {
-    /// Replaces the files. Returns whether one has changed.
+    /// Replaces the files. Returns whether any changed.
     async fn run(&self) -> Result<bool, String> {
         let Some(limit) = self.group.reload_limit else { return self.replace().await };
-        // Nobody takes turns to do nothing.
+        // Don't take the lock if there is nothing to do.
         if self.stage().await?.iter().all(Changes::is_empty) && !self.owes_reload {
             return Ok(false);
         }
         self.in_turn(limit).await
     }
 
-    /// Replaces the files while fewer than `limit` other agents do.
+    /// Replaces the files while holding one of the `limit` slots of the reload lock.
     async fn in_turn(&self, limit: usize) -> Result<bool, String> {
         let prefix = format!("{LOCK_PREFIX}/{}", self.name);
         let mut stopping = self.stopping.clone();
@@ -231,11 +231,11 @@ impl Work {
                 replacing.await
             }
         };
-        // The session ends by itself if this fails.
+        // If this fails, the session expires on its own.
         if let Err(reason) = keys.release().await {
             self.warn(&format!("could not release the reload lock: {reason}"));
         }
-        // Nobody needs the key between turns.
+        // The key is not needed while the lock is free.
         let _ = keys.clean_up().await;
         replaced
     }
@@ -251,7 +251,7 @@ impl Work {
         match taken {
             Ok(()) => Ok(keys),
             Err(reason) => {
-                // Likewise.
+                // If this fails, the session expires on its own.
                 let _ = keys.abandon().await;
                 Err(reason)
             }
@@ -262,7 +262,7 @@ impl Work {
         (self.report)(Level::Warn, &format!("{}: {message}", called(&self.name)));
     }
 
-    /// What changes with the latest products, once all checks agree.
+    /// Stages the latest output and runs the check commands. Returns the pending changes.
     async fn stage(&self) -> Result<Vec<Changes>, String> {
         let products = {
             let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
@@ -309,7 +309,7 @@ impl Work {
         Err(format!("{reason}; {after}"))
     }
 
-    /// Tells the group's program, and looks at its health check for a while.
+    /// Runs the reload command, then polls the health check for `health_timeout`.
     async fn reload(&self) -> Result<(), String> {
         if let Some(reload) = &self.group.reload {
             let done = run_line(reload, self.group.timeout, &self.variables).await;

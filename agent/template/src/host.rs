@@ -21,19 +21,19 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-/// How long a plugin may take.
+/// The timeout for commands that the `plugin` function runs.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the server for names may take.
+/// The timeout for DNS queries.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most that a plugin may print, in bytes.
+/// The maximum size of a plugin's output, in bytes.
 const PRINTED_MAX: u64 = 16 << 20;
 
 /// The real host. Its methods block.
 #[derive(Clone)]
 pub struct SystemHost {
-    /// Chooses addresses by an expression of go-sockaddr.
+    /// Evaluates a go-sockaddr expression to select addresses.
     pub addresses: fn(&str) -> Result<String, String>,
     /// The memory limit of the process, in bytes.
     pub memory_limit: Option<u64>,
@@ -97,16 +97,16 @@ impl Host for SystemHost {
         let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         let (done, ended) = mpsc::channel();
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        // Both are read while it runs, or it would wait for us.
+        // Drain both pipes while the plugin runs, or it could block on a full one.
         let readers = Builder::new().spawn(move || read(stderr)).and_then(|errors| {
-            // Nobody waits any more for a plugin that was too slow.
+            // The receiver is gone if the plugin timed out.
             Builder::new().spawn(move || drop(done.send(read(stdout)))).map(|_| errors)
         });
         let printed = ended.recv_timeout(PLUGIN_TIMEOUT);
         if printed.is_err()
             && let Some(group) = group
         {
-            // It may have ended just now.
+            // The process may have just exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
         let status = child.wait().map_err(|error| failed(&io_error(&error)))?;
@@ -147,12 +147,12 @@ impl Host for SystemHost {
 
     fn print(&self, text: &[u8]) {
         let mut out = std::io::stdout().lock();
-        // Nobody may be reading.
+        // Standard output may be closed.
         let _ = out.write_all(text).and_then(|()| out.flush());
     }
 }
 
-/// The SRV records of a name, from the first server that this machine asks.
+/// Looks up the SRV records of `name` on the first name server in `/etc/resolv.conf`.
 fn service_records(name: &str) -> Option<Vec<(String, [u16; 3])>> {
     let config = std::fs::read_to_string("/etc/resolv.conf").ok()?;
     let mut servers =
@@ -175,7 +175,7 @@ fn service_records(name: &str) -> Option<Vec<(String, [u16; 3])>> {
 fn read(from: Option<impl Read>) -> Vec<u8> {
     let mut read = Vec::new();
     if let Some(from) = from {
-        // What breaks off is the end.
+        // Treat a read error as the end of the output.
         let _ = from.take(PRINTED_MAX + 1).read_to_end(&mut read);
     }
     read
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plugin_gives_what_it_prints_or_says_why_not() {
+    fn a_plugin_returns_its_stdout_or_an_error() {
         let host = SystemHost { addresses: |_| Err("none".to_owned()), memory_limit: None };
         let run = |line: &str| host.plugin("sh", &["-c".to_owned(), line.to_owned()]);
         assert_eq!(run("echo a; yes | head -c 300000 >&2"), Ok(b"a\n".to_vec()));

@@ -17,33 +17,33 @@ use super::retries::{Retries, is_shortage};
 use super::runner::Runner;
 use super::settings::TemplateSettings;
 
-/// How many files are written at a time. Each waits for the disk.
+/// The maximum number of concurrent file writes. Each blocks on the disk.
 const WRITES_MAX: usize = 16;
 
-/// What has become of a session's templates so far.
+/// The write and command state of a session's templates.
 pub struct Output<'a> {
     runner: &'a Runner,
-    /// Whether each has been written or found as it should be.
+    /// Whether each template's file has been written or found up to date.
     done: Vec<bool>,
     groups: Groups,
     retries: Retries,
-    /// The writes to repeat; that of a group by its first member.
+    /// The writes to retry. A group's write is tracked under its first template.
     rewrites: Retries,
-    /// What those writes have to write, except in groups.
+    /// The output for those retries, except for groups.
     unwritten: BTreeMap<usize, Arc<Product>>,
     /// The receipts of files that are in place, but whose command has not succeeded yet.
     pending_receipts: BTreeMap<usize, Digest>,
 }
 
 impl<'a> Output<'a> {
-    /// Nothing has been written. Puts files back that an earlier run was about to replace together.
+    /// Creates the initial state, rolling back any group replacement that an earlier run left unfinished.
     ///
     /// # Errors
-    /// They can't be put back.
+    /// The rollback failed.
     pub async fn new(runner: &'a Runner) -> Result<Output<'a>, String> {
         let done = vec![false; runner.settings.templates.len()];
         let mut retries = Retries::default();
-        // A command that failed under the previous runner is still owed. A missing receipt has the same effect.
+        // A command that failed under the previous runner must still be retried. A missing receipt has the same effect.
         if let Some(states) = &runner.states {
             for (place, (state, template)) in states.all().iter().zip(&runner.settings.templates).enumerate() {
                 retries.record(place, state.command_error.is_empty() || template.receipts.is_some());
@@ -58,15 +58,16 @@ impl<'a> Output<'a> {
         self.done.iter().all(|done| *done)
     }
 
-    /// Writes what was rendered, then runs the commands for that; groups begin with theirs. Returns whether a file has changed.
+    /// Writes rendered output and runs the commands. Group members only start their group's replacement. Returns
+    /// whether any file changed.
     ///
     /// # Errors
-    /// What went wrong with a template whose mistakes end everything.
+    /// A template with `error_fatal` failed.
     pub async fn take(&mut self, made: Vec<(usize, Product)>) -> Result<bool, String> {
         if self.runner.states.as_ref().is_some_and(|states| states.is_frozen()) {
             return Ok(false);
         }
-        // Of a template that was rendered twice meanwhile, the last file counts: they are written at the same time.
+        // Writes run concurrently, so keep only the latest output of a template that was rendered twice.
         let mut single = BTreeMap::new();
         for (place, product) in made {
             let template = &self.runner.settings.templates[place];
@@ -82,10 +83,10 @@ impl<'a> Output<'a> {
         self.write(single).await
     }
 
-    /// A mistake ends everything, unless the template says that the others go on.
+    /// Records a template's error.
     ///
     /// # Errors
-    /// The mistake.
+    /// Returns the error if the template has `error_fatal` set.
     pub fn failed(&self, place: usize, reason: String) -> Result<(), String> {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.clone(), true));
@@ -93,7 +94,7 @@ impl<'a> Output<'a> {
         self.escalate(place, reason)
     }
 
-    /// Reports a template that is in quarantine. That is never fatal, so that the other templates run.
+    /// Reports a quarantined template. This is never fatal, so that the other templates keep running.
     pub fn disabled(&self, place: usize, reason: &str) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.to_owned(), true));
@@ -131,7 +132,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Records the result of a retry. A later rendering or check that has failed keeps its error.
+    /// Records the result of a retry, without overwriting the error of a later render or check.
     fn note_retried(&self, place: usize, result: &Result<(), String>) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| {
@@ -198,7 +199,7 @@ impl<'a> Output<'a> {
                 }
             }
         }
-        // In the order of the configuration, whichever was written first.
+        // Run commands in configuration order, not in the order the writes finished.
         changed.sort();
         self.pending_receipts.extend(owed.into_iter().filter(|(place, _)| changed.contains(place)));
         self.run_commands(&changed).await?;
@@ -211,12 +212,12 @@ impl<'a> Output<'a> {
         self.execute(changed, |output, place, result| output.note_written(place, Some(result))).await
     }
 
-    /// When to call [`Output::retry`].
+    /// Returns when to call [`Output::retry`] next.
     pub fn next_retry(&self) -> Option<Instant> {
         self.retries.next().into_iter().chain(self.rewrites.next()).min()
     }
 
-    /// Repeats the failed writes and commands whose backoff is over. Returns whether a file has changed.
+    /// Retries the failed writes and commands whose backoff has elapsed. Returns whether any file changed.
     ///
     /// # Errors
     /// As [`Output::take`].
@@ -224,7 +225,7 @@ impl<'a> Output<'a> {
         let (mut single, runner) = (BTreeMap::new(), self.runner);
         let is_frozen = runner.states.as_ref().is_some_and(|states| states.is_frozen());
         for place in self.rewrites.due() {
-            // The write of a group takes time, and must not be due again meanwhile.
+            // A group's write is asynchronous and must not become due again while it runs.
             self.rewrites.record(place, is_frozen);
             match self.unwritten.remove(&place) {
                 _ if is_frozen => {}
@@ -240,7 +241,7 @@ impl<'a> Output<'a> {
     /// Runs the commands of these templates. A failure does not prevent the remaining commands.
     async fn execute(&mut self, places: &[usize], note: fn(&Self, usize, &Result<(), String>)) -> Result<(), String> {
         let runner = self.runner;
-        // Templates with the same command need it once.
+        // Run a command only once if several templates share it.
         let mut ran: BTreeMap<&[String], Result<(), String>> = BTreeMap::new();
         let mut outcome = Ok(());
         for place in places {
@@ -269,12 +270,12 @@ impl<'a> Output<'a> {
         outcome
     }
 
-    /// Waits until a group has replaced its files, or could not. May be dropped at any time: nothing is lost by that.
+    /// Waits for a group's replacement to succeed or fail. This is cancel-safe.
     pub async fn next_group(&mut self) -> Replacement {
         self.groups.next().await
     }
 
-    /// Runs the commands for what a group has replaced. Returns whether a file has changed.
+    /// Handles the result of a group's replacement and runs its commands. Returns whether any file changed.
     ///
     /// # Errors
     /// As [`Output::take`].
@@ -295,12 +296,12 @@ impl<'a> Output<'a> {
                 false
             }
         };
-        // Not before: a command reads the files that it runs for.
+        // Resume only now, because the commands read the group's files.
         self.groups.resume(self.runner, &name);
         Ok(is_changed)
     }
 
-    /// Ends what groups are doing.
+    /// Stops the groups' tasks.
     pub async fn stop(self) {
         self.groups.stop().await;
     }
@@ -311,8 +312,8 @@ fn now() -> String {
     agent_compat::go::format_time(ms, "2006-01-02T15:04:05.000Z07:00")
 }
 
-/// Replaces the file of a template once its check agrees. Returns whether one has changed.
-/// If it `is_owed`, the check also runs on an unchanged file.
+/// Replaces a template's file once its check passes. Returns whether any file changed. If `is_owed` is set, the check
+/// also runs on an unchanged file.
 async fn checked(template: TemplateSettings, product: Arc<Product>, is_owed: bool) -> Result<bool, String> {
     let (check, destination) = (template.check.clone().unwrap_or_default(), template.destination.clone());
     let staged =

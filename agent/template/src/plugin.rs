@@ -18,11 +18,11 @@ use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
 
 /// A template that a plugin renders.
 pub struct PluginTemplate {
-    /// Its place in the configuration.
+    /// The template's index in the configuration.
     pub place: usize,
-    /// The plugin.
+    /// The plugin name.
     pub plugin: String,
-    /// Its name in the log.
+    /// The template's name in log messages.
     pub subject: String,
     /// The input of the plugin.
     pub request: RenderRequest,
@@ -42,7 +42,7 @@ pub trait PluginRenderer: Send + Sync {
     fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<Read>)>;
 }
 
-/// Renders, and tells what came of it, until nobody listens.
+/// Renders the template on every change and sends each result, until the receiver closes.
 pub async fn render(
     template: PluginTemplate,
     plugins: Arc<dyn PluginRenderer>,
@@ -53,7 +53,7 @@ pub async fn render(
 ) {
     let (updates_tx, mut updates) = mpsc::channel(64);
     let mut tasks: BTreeMap<Arc<Dependency>, Task> = BTreeMap::new();
-    // What is followed already: a change of it is heard of.
+    // The dependencies whose watches are established, so that changes to them are reported.
     let mut known: BTreeSet<Arc<Dependency>> = BTreeSet::new();
     let mut data_errors = DataErrors::default();
     let mut publish = |update: Option<&Update>, reads: &BTreeSet<Arc<Dependency>>| {
@@ -74,14 +74,14 @@ pub async fn render(
                 tokio::spawn(follow(Arc::clone(&data), Arc::clone(&new), Arc::clone(&options), updates_tx.clone()));
             tasks.insert(new, Task(task.abort_handle()));
         }
-        // What changed between the run and now is only seen by another run: the result counts once all is followed.
+        // Data may change before its watch starts, so send a result only once every dependency is watched.
         if reads.is_subset(&known) && tx.send((template.place, made)).await.is_err() {
             return;
         }
         let swapped = async {
             match &mut swaps {
                 Some(swaps) => {
-                    // A plugin that is declared no more is never swapped.
+                    // The plugin is no longer declared, so its version never changes.
                     if swaps.changed().await.is_err() {
                         pending().await
                     }
@@ -111,7 +111,7 @@ pub async fn render(
     }
 }
 
-/// What a plugin read, as templates call it.
+/// Converts a plugin's read to a template dependency.
 fn dependency(read: &Read) -> Dependency {
     match read.clone() {
         Read::Instances { service: name, tag, passing, datacenter } => {

@@ -11,23 +11,23 @@ use super::plugin::PluginTemplate;
 use super::quarantine::Quarantines;
 use super::settings::{Settings, TemplateSettings};
 
-/// The templates as they are run.
+/// The parsed templates, ready to run.
 pub(crate) struct Prepared {
     pub renderer: Renderer,
-    /// The places in the configuration of those that the renderer runs.
+    /// The configuration index of each template in `renderer`.
     pub places: Vec<usize>,
     pub by_plugin: Vec<PluginTemplate>,
-    /// Those that can't be read, with the reason, where the others go on.
+    /// Templates that failed to load with a non-fatal error, and the errors.
     pub unusable: Vec<(usize, String)>,
     pub quarantines: Quarantines,
-    /// Those in quarantine, with the reason.
+    /// Quarantined templates, and the reasons.
     pub disabled: Vec<(usize, String)>,
 }
 
 /// Reads and parses the templates of a runner without plugins. Blocks.
 ///
 /// # Errors
-/// The mistake that would stop the runner at its start.
+/// Returns the error that would stop the runner at startup.
 pub fn check_templates(settings: &Settings) -> Result<(), String> {
     prepare(settings, None).map(drop)
 }
@@ -60,7 +60,7 @@ pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -
     Ok(prepared)
 }
 
-/// A template as the renderer runs it.
+/// Reads and parses a template for the renderer.
 pub(crate) fn source(settings: &TemplateSettings) -> Result<Source, String> {
     parse(settings, &contents(settings)?)
 }
@@ -75,7 +75,7 @@ fn parse(settings: &TemplateSettings, text: &str) -> Result<Source, String> {
     Ok(Source { template: template.map_err(said)?, for_each, options: settings.options.clone(), wait: settings.wait })
 }
 
-/// A template that a plugin renders.
+/// Prepares a template that a plugin renders.
 fn by_plugin(
     place: usize,
     settings: &TemplateSettings,
@@ -99,7 +99,7 @@ fn by_plugin(
     })
 }
 
-/// The text of a template, from its file or the configuration.
+/// Returns the text of a template, from its file or from the configuration.
 pub(crate) fn contents(settings: &TemplateSettings) -> Result<String, String> {
     if settings.source.is_empty() {
         return Ok(settings.contents.clone());

@@ -17,29 +17,29 @@ use super::program::{filled, run_line};
 use super::settings::TemplateSettings;
 use super::switch::ReplacedFile;
 
-/// The mode of files that a plugin makes beside the first.
+/// The mode of additional plugin files and of `for_each` file lists.
 const USUAL_MODE: u32 = 0o644;
 
-/// How long a template's check may take.
+/// The timeout of a template's check command.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a template has made.
+/// The rendered output of a template.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Product {
-    /// The files that the template is there for, with their paths.
+    /// The paths and contents of the template's destination files.
     own: Vec<(String, Vec<u8>)>,
-    /// Other files.
+    /// Additional files that the template writes.
     files: Vec<FileToWrite>,
 }
 
 impl Product {
-    /// What a template has printed: one file, or one for each element.
+    /// Converts a template's output: one file, or one per `for_each` element.
     pub fn of_template(rendering: Rendering, destination: &str) -> Product {
         let own = rendering.each.unwrap_or_else(|| vec![(destination.to_owned(), rendering.printed)]);
         Product { own, files: rendering.files }
     }
 
-    /// What a plugin has made: the file without a path goes to the destination, the others below it.
+    /// Converts a plugin's output. A file without a path goes to `destination`, and the others go under it.
     pub fn of_plugin(made: Vec<File>, destination: &str) -> Product {
         let mut product = Product::default();
         for file in made {
@@ -54,16 +54,16 @@ impl Product {
         product
     }
 
-    /// Prints what would be written.
+    /// Prints the destination files for a dry run.
     pub fn print(&self) {
         let mut out = io::stdout().lock();
         for (path, text) in &self.own {
-            // Nobody may be reading.
+            // Standard output may be closed.
             let _ = writeln!(out, "> {path}").and_then(|()| out.write_all(text)).and_then(|()| out.flush());
         }
     }
 
-    /// Identifies the paths and contents of all files.
+    /// Returns a digest of the paths and contents of all files.
     pub fn digest(&self) -> Digest {
         let others = self.files.iter().map(|file| (&file.path, &file.text));
         let files = self.own.iter().map(|(path, text)| (path, text)).chain(others);
@@ -71,18 +71,18 @@ impl Product {
         Digest::of_chunks(digests.iter().map(|digest| &digest.as_bytes()[..]))
     }
 
-    /// The files of its own that have a path: without one, a template is there for the other files.
+    /// Returns the destination files that have a path. A template without a destination writes only additional files.
     fn own(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
         self.own.iter().filter(|(path, _)| !path.is_empty())
     }
 }
 
-/// What messages call a template: its file and where it goes.
+/// Formats a template's source and destination for messages.
 pub fn shown(template: &TemplateSettings) -> String {
     format!("{:?} => {:?}", template.name(), template.destination)
 }
 
-/// As what a file of a template is written.
+/// Returns the write target for one of a template's files.
 fn target(template: &TemplateSettings, path: &str) -> Target {
     Target {
         path: path.into(),
@@ -94,10 +94,10 @@ fn target(template: &TemplateSettings, path: &str) -> Target {
     }
 }
 
-/// Writes all that a template has made, each file by itself. Returns whether one has changed.
+/// Writes all of a template's files, one at a time. Returns whether any changed.
 ///
 /// # Errors
-/// What could not be done, with the path; the same below.
+/// A file can't be written. The message includes the path.
 pub fn write(template: &TemplateSettings, product: &Product) -> Result<bool, String> {
     let mut changed = write_others(template, product)?;
     for (path, text) in product.own() {
@@ -106,8 +106,8 @@ pub fn write(template: &TemplateSettings, product: &Product) -> Result<bool, Str
     Ok(changed)
 }
 
-/// Rejects the product of a confined template if a file would leave the sandbox, be hidden or keep a setuid bit.
-/// Hidden names belong to staged files and to the journals of groups.
+/// Rejects the output of a confined template if a file would leave the sandbox, be hidden or keep a setuid bit. Hidden
+/// names are reserved for staged files and group journals.
 fn confine(template: &TemplateSettings, product: &Product) -> Result<(), String> {
     if !template.is_confined {
         return Ok(());
@@ -131,7 +131,7 @@ fn confine(template: &TemplateSettings, product: &Product) -> Result<(), String>
     Ok(())
 }
 
-/// Writes the files that a template makes beside its own. It is the first step of every write outside a group.
+/// Writes a template's additional files. This is the first step of every write outside a group.
 pub fn write_others(template: &TemplateSettings, product: &Product) -> Result<bool, String> {
     confine(template, product)?;
     let mut changed = false;
@@ -142,7 +142,7 @@ pub fn write_others(template: &TemplateSettings, product: &Product) -> Result<bo
     Ok(changed)
 }
 
-/// The new files that a template is there for. Those that would not change are left out.
+/// Stages a template's destination files, skipping those that are unchanged.
 pub fn stage_own(template: &TemplateSettings, product: &Product) -> Result<Vec<StagedFile>, String> {
     let mut staged = Vec::new();
     for (path, text) in product.own() {
@@ -151,53 +151,53 @@ pub fn stage_own(template: &TemplateSettings, product: &Product) -> Result<Vec<S
     Ok(staged)
 }
 
-/// Runs the template's check on a new file.
+/// Runs a template's check on a staged file.
 ///
 /// # Errors
-/// What the check says against it.
+/// The check failed.
 pub async fn check_staged(check: &str, staged: &StagedFile) -> Result<(), String> {
     let (new, path) = (staged.staged_path().display().to_string(), staged.path().display().to_string());
     check_file(check, &new, &path).await
 }
 
-/// Runs a template's check on the file `new`, which is meant for `path`.
+/// Runs a template's check on the file `new`, which is to replace `path`.
 ///
 /// # Errors
-/// The check has failed.
+/// The check failed.
 pub async fn check_file(check: &str, new: &str, path: &str) -> Result<(), String> {
     let command = filled(check, new, path)?;
     let done = run_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
     done.map_err(|reason| format!("check command {} failed for {path}: {reason}", quote(check)))
 }
 
-/// What is to be replaced together with the files of other templates.
+/// A template's pending file changes, which are applied together with those of its group.
 #[derive(Default)]
 pub struct Changes {
-    /// New files that the template's check is for.
+    /// The staged destination files. The template's check runs on these.
     pub own: Vec<StagedFile>,
-    /// Other new files.
+    /// The other staged files.
     pub others: Vec<StagedFile>,
-    /// Files of elements that are gone.
+    /// The files of `for_each` elements that no longer exist.
     pub gone: Vec<PathBuf>,
 }
 
 impl Changes {
-    /// Whether everything stays as it is.
+    /// Returns whether there are no changes.
     pub fn is_empty(&self) -> bool {
         self.own.is_empty() && self.others.is_empty() && self.gone.is_empty()
     }
 
-    /// What is to be done with each file.
+    /// Converts the changes to file replacements and removals.
     pub fn into_replaced(self) -> impl Iterator<Item = ReplacedFile> {
         let new = self.own.into_iter().chain(self.others).map(StagedFile::into_replaced);
         new.chain(self.gone.into_iter().map(ReplacedFile::gone))
     }
 }
 
-/// All that changes with a product. Nothing has been replaced yet.
+/// Stages all changes for a template's output without replacing any file.
 ///
 /// # Errors
-/// What can't be written, with its path.
+/// A file can't be staged. The message includes the path.
 pub fn stage_all(template: &TemplateSettings, product: &Product) -> Result<Changes, String> {
     let mut changes = Changes::default();
     if !template.for_each.is_empty() {
@@ -216,14 +216,14 @@ pub fn stage_all(template: &TemplateSettings, product: &Product) -> Result<Chang
     Ok(changes)
 }
 
-/// The folder that all files of a `for_each` stay in, whatever elements are called, and the rest of their destination.
+/// Splits a `for_each` destination into the fixed directory that must contain all its files, and the templated rest.
 pub fn base_directory(destination: &str) -> Option<(&str, &str)> {
     let fixed = destination.split("{{").next().unwrap_or_default();
     let end = fixed.rfind('/')?;
     (end > 0).then(|| destination.split_at(end + 1))
 }
 
-/// Refuses paths that an element's name has led elsewhere.
+/// Rejects paths that escape the base directory through an element's name.
 fn stay_in_folder(template: &TemplateSettings, product: &Product) -> Result<(), String> {
     let (folder, _) = base_directory(&template.destination).unwrap_or((".", ""));
     if template.create_dest_dirs {
@@ -235,11 +235,11 @@ fn stay_in_folder(template: &TemplateSettings, product: &Product) -> Result<(), 
     Ok(())
 }
 
-/// The files that an earlier run made for elements that are gone now, and the new list of all files if it has changed. That
-/// list lies beside them.
+/// Returns the staged list of generated files if it changed, and the files of elements that no longer exist. The list
+/// is stored next to the generated files.
 fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<StagedFile>, Vec<PathBuf>), String> {
     let (folder, rest) = base_directory(&template.destination).unwrap_or((".", &template.destination));
-    // Others may make files in the same folder.
+    // Other templates may write to the same directory.
     let name = as_file_name(&format!("{rest} {}", template.for_each));
     let list = Path::new(folder).join(format!(".{name}.for_each"));
     let said = |reason: String| format!("{}: {reason}", list.display());
@@ -270,10 +270,10 @@ fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<Staged
     Ok((stage(&target, &text)?, gone))
 }
 
-/// The most letters of a text that stand in a file's name.
+/// The maximum number of characters that `as_file_name` keeps.
 const NAME_MAX: usize = 40;
 
-/// A text as a part of a file's name. One that is changed by that has a part of its digest behind it, so that no two are the same.
+/// Sanitizes `text` for use in a file name. If that alters it, a digest prefix is appended to keep names distinct.
 pub fn as_file_name(text: &str) -> String {
     let plain = |letter: char| if letter.is_alphanumeric() || "._-".contains(letter) { letter } else { '-' };
     let name: String = text.chars().map(plain).take(NAME_MAX).collect();
@@ -288,7 +288,7 @@ mod tests {
     use crate::settings::of_agent;
     use crate::switch::Switch;
 
-    /// The file of each element, as a template of an agent makes them in a folder.
+    /// Stages one file per element in `folder`, as an agent's `for_each` template would.
     fn staged(folder: &Path, for_each: &str, names: &[&str], others: Vec<FileToWrite>) -> Vec<ReplacedFile> {
         let destination = format!("{}/{{{{ . }}}}", folder.display());
         let keys = json!({"template": {"contents": "x", "for_each": for_each, "destination": destination}});
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn two_templates_share_a_folder_and_each_removes_its_own_files() {
+    fn templates_that_share_a_directory_remove_only_their_own_files() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let folder = folder.path();
         let replace = |for_each: &str, names: &[&str]| {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_template_adds_to_a_file_is_added_in_a_group_too() {
+    fn appending_to_a_file_works_in_a_group() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("log");
         fs::write(&path, "1").expect("a new file");
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_of_all_files_is_before_the_first_action() {
+    fn the_base_directory_ends_before_the_first_action() {
         assert_eq!(base_directory("/etc/sites/a-{{ . }}/x"), Some(("/etc/sites/", "a-{{ . }}/x")));
         assert_eq!(base_directory("sites/{{ . }}"), Some(("sites/", "{{ . }}")));
         assert_eq!((base_directory("/{{ . }}"), base_directory("{{ . }}/x")), (None, None));

@@ -13,10 +13,10 @@ use tokio::process::{Child, Command};
 
 use super::exec::{Environment, Exec};
 
-/// Variables that programs get beside ours.
+/// Environment variables that child processes get in addition to the inherited ones.
 pub type Variables = Vec<(String, String)>;
 
-/// Runs a line of a shell to its end.
+/// Runs a shell command line to completion.
 ///
 /// # Errors
 /// The command cannot be started, fails or times out.
@@ -24,10 +24,10 @@ pub async fn run_line(line: &str, timeout: Duration, variables: &Variables) -> R
     run(&Exec { command: vec![line.to_owned()], timeout, ..Exec::default() }, variables).await
 }
 
-/// A command with `{{.src}}` and `{{.dest}}` replaced, as confd writes them.
+/// Expands `{{.src}}` and `{{.dest}}` in a command, as confd does.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The command is not a valid template.
 pub fn filled(command: &str, src: &str, dest: &str) -> Result<String, String> {
     let template = Template::parse("command", command, &Delimiters::default(), &Dialect::Confd);
     let data = [("src", src), ("dest", dest)].map(|(name, value)| (Key::from(name), Value::from(value)));
@@ -65,14 +65,14 @@ pub fn spawn(
     }
 }
 
-/// The words of a command line that a shell would only split.
+/// Splits a command line into words. Returns `None` if it uses shell syntax.
 fn plain_words(line: &str) -> Option<Vec<&str>> {
     let is_plain = line.chars().all(|letter| letter.is_alphanumeric() || " _-./:,=@+%".contains(letter));
     let words: Vec<&str> = line.split_whitespace().collect();
     (is_plain && !words.first()?.contains('=')).then_some(words)
 }
 
-/// The variables that a program gets.
+/// Builds the environment of a child process.
 fn environment(chosen: &Environment, variables: &Variables) -> Variables {
     let of = |patterns: &[String], name: &str| patterns.iter().any(|pattern| matches(pattern, name));
     let ours = std::env::vars_os()
@@ -97,10 +97,10 @@ fn explain(exec: &Exec, error: &std::io::Error) -> String {
     Script { args: exec.command.clone(), shell: false }.explain(error)
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 ///
 /// # Errors
-/// It can't be started, fails, or takes too long; then it is killed with all that it has started.
+/// The command can't be started, fails or times out. On a timeout, its whole process group is killed.
 pub async fn run(exec: &Exec, variables: &Variables) -> Result<(), String> {
     let (mut child, _) = spawn(exec, variables, 1, |command, _| _ = command.stdin(Stdio::null()).process_group(0))?;
     let group = ProcessGroup::led_by(&child);
@@ -119,7 +119,7 @@ pub async fn run(exec: &Exec, variables: &Variables) -> Result<(), String> {
     }
 }
 
-/// The exit code of a program. One that was ended by a signal has 128 and its number, as in a shell.
+/// Returns the exit code of a process, or 128 plus the signal number if a signal killed it, as in a shell.
 pub fn code_of(status: ExitStatus) -> u8 {
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
     u8::try_from(code).unwrap_or(u8::MAX)

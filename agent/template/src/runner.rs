@@ -27,7 +27,7 @@ use super::supervised::SupervisedProcess;
 use super::vault::Vault;
 use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
 
-/// How much may be learned before it is taken in.
+/// The capacity of the update queues.
 const UPDATES_MAX: usize = 1_024;
 
 /// The signals that stop a runner that has no supervised process.
@@ -72,7 +72,7 @@ pub struct Renderers {
 pub struct Runner {
     /// The configuration.
     pub settings: Arc<Settings>,
-    /// Prints what would be written, and runs nothing.
+    /// Whether to print the output instead of writing files and running commands.
     pub is_dry: bool,
     /// The source of catalog and KV data.
     pub data: Arc<dyn DataSource>,
@@ -80,17 +80,17 @@ pub struct Runner {
     pub host: SystemHost,
     /// Additional environment variables for commands.
     pub variables: Variables,
-    /// Where messages go.
+    /// The log callback.
     pub report: Report,
-    /// Plugins, within an agent.
+    /// The renderer plugins. Only set inside an agent.
     pub renderers: Option<Renderers>,
-    /// The status of each template, within an agent.
+    /// The status of each template. Only set inside an agent.
     pub states: Option<Arc<TemplateStates>>,
-    /// Notified once all files are written, outside an agent.
+    /// The service manager to notify once all files are written. Only set outside an agent.
     pub manager: Option<ServiceManager>,
 }
 
-/// What a session follows while it runs.
+/// The renderer and dependency watches of a running session.
 struct Followed {
     renderer: Renderer,
     /// As in [`Prepared`].
@@ -233,7 +233,7 @@ impl Runner {
         }
     }
 
-    /// The state before the first render.
+    /// Creates the watch state for the first render.
     fn followed(&self, prepared: Prepared, options: Arc<QueryOptions>, tx: mpsc::Sender<Update>) -> Followed {
         let vault = self.settings.vault.clone().map(Vault::new).map(|vault| {
             let task = tokio::spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
@@ -244,7 +244,7 @@ impl Runner {
         Followed { renderer, places, quarantines, tasks, data_errors, options, vault, tx, begun: TokioInstant::now() }
     }
 
-    /// Runs the templates that have to be, and follows what they read now. Returns what they have made.
+    /// Renders the templates that are due and updates their watches. Returns the output.
     async fn step(
         &self,
         followed: &mut Followed,
@@ -254,7 +254,7 @@ impl Runner {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
         let (host, now) = (self.host.clone(), Instant::from_start(followed.begun.elapsed()));
         let mut quarantines = std::mem::take(&mut followed.quarantines);
-        // Templates may run programs and take a while.
+        // Rendering blocks, because templates may run commands.
         let stepped = spawn_blocking(move || {
             let step = renderer.step_guarded(now, &host, |position| quarantines.enter(position));
             (renderer, quarantines, step)
@@ -291,7 +291,7 @@ impl Runner {
         Ok(step.rendered.into_iter().map(|(place, rendering)| self.made(places[place], rendering)).collect())
     }
 
-    /// Gives each template the error of its first failing dependency, or none.
+    /// Sets each template's data error to that of its first failing dependency, or clears it.
     fn publish_data_errors(&self, followed: &mut Followed) {
         let Followed { renderer, places, data_errors, .. } = followed;
         data_errors.retain(|dependency| !renderer.readers_of(dependency).is_empty());
@@ -305,7 +305,8 @@ impl Runner {
         states.set_data_errors(places.iter().copied().zip(errors));
     }
 
-    /// Starts the program once all files are there, and tells it when they have changed. Returns why the session is over, if it is.
+    /// Starts the supervised process once all files exist, or schedules a reload if they changed. Returns the exit
+    /// reason if the session is over.
     fn tell_program(&self, program: &mut Option<SupervisedProcess>, is_changed: bool) -> Result<Option<Exit>, String> {
         if let Some(exec) = self.settings.exec.as_ref().filter(|_| program.is_none() && !self.is_dry) {
             *program = Some(SupervisedProcess::start(exec, &self.variables, &self.report)?);
@@ -372,7 +373,7 @@ fn must_stop(control: Option<Control>, program: Option<&SupervisedProcess>) -> b
     program.inspect(|program| program.signal(signal)).is_none() && STOP_SIGNALS.contains(&signal)
 }
 
-/// Reloads the supervised process. Returns why the session is over, if it is.
+/// Reloads the supervised process. Returns the exit reason if the session is over.
 async fn reload(
     program: &mut Option<SupervisedProcess>,
     controls: &mut mpsc::Receiver<Control>,
@@ -383,7 +384,7 @@ async fn reload(
     }
 }
 
-/// The exit code of the supervised program, once it ends.
+/// Waits for the supervised process to exit and returns its exit code.
 async fn ended(program: &mut Option<SupervisedProcess>) -> u8 {
     match program {
         Some(program) => program.ended().await,

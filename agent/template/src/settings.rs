@@ -20,25 +20,25 @@ use super::product::base_directory;
 use super::vault::VaultSettings;
 use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
 
-/// What log files and lines in syslog are called after.
+/// The default name for log files and the syslog tag.
 const NAME: &str = "consul-template";
 
-/// Everything that is configured.
+/// The complete consul-template configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// How to reach Consul's API.
+    /// The connection settings for the Consul API.
     pub consul: Consul,
-    /// How to reach Vault. Without it, the Vault functions fail.
+    /// The connection settings for Vault. If unset, the Vault functions fail.
     pub vault: Option<VaultSettings>,
     /// The templates.
     pub templates: Vec<TemplateSettings>,
     /// Groups of templates whose files are replaced together, by name.
     pub groups: BTreeMap<String, Group>,
-    /// The program that is supervised.
+    /// The supervised process.
     pub exec: Option<Exec>,
-    /// Whether to end once everything has been rendered.
+    /// Whether to exit once all templates have been rendered.
     pub once: bool,
-    /// Whether to read the templates and end.
+    /// Whether to only parse the templates and exit.
     pub parse_only: bool,
     /// The acceptable lag of a stale response; zero disables stale reads.
     pub max_stale: Duration,
@@ -48,7 +48,7 @@ pub struct Settings {
     pub reload_signal: Option<Signal>,
     /// The signal that stops the command.
     pub kill_signal: Option<Signal>,
-    /// Where its process id is written.
+    /// The path of the PID file.
     pub pid_file: Option<String>,
     /// The log level and destinations.
     pub log: LogOptions,
@@ -61,63 +61,63 @@ pub struct Settings {
 pub struct Group {
     /// The command that runs after the files are replaced.
     pub reload: Option<String>,
-    /// How long that may take.
+    /// The timeout of the reload command.
     pub timeout: Duration,
-    /// The id of a check of the agent that must not fail then.
+    /// The ID of an agent health check that must not be critical after the reload.
     pub health_check: Option<String>,
     /// How long after the reload the health check is evaluated.
     pub health_timeout: Duration,
-    /// How many agents replace the files of this group at a time; any number unless it is set.
+    /// The maximum number of agents that replace this group's files at once. Unlimited if unset.
     pub reload_limit: Option<usize>,
 }
 
 /// A `template` block.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TemplateSettings {
-    /// The plugin that renders; empty for the template itself.
+    /// The renderer plugin, or empty for the built-in template language.
     pub renderer: String,
     /// The plugin's configuration, as a JSON object.
     pub config: String,
-    /// An expression that gives a list or a map: there is a file for each element. Empty for one file.
+    /// An expression that yields a list or map, with one file rendered per element. Empty for a single file.
     pub for_each: String,
-    /// The group that it belongs to; empty for none.
+    /// The name of the template's group, or empty for none.
     pub group: String,
-    /// What has to succeed before the file is replaced. `{{.src}}` stands for the new file.
+    /// The command that must succeed before the file is replaced. `{{.src}}` expands to the staged file.
     pub check: Option<String>,
-    /// The file with the template; empty when it is in the configuration.
+    /// The path of the template file, or empty for an inline template.
     pub source: String,
-    /// The template itself, otherwise.
+    /// The text of an inline template.
     pub contents: String,
     /// The output path.
     pub destination: String,
     /// Whether missing parent directories are created.
     pub create_dest_dirs: bool,
-    /// The mode of the file.
+    /// The file mode.
     pub perms: Option<u32>,
-    /// Its owner, by name or number.
+    /// The file owner, by name or ID.
     pub user: String,
-    /// Its owning group.
+    /// The file group.
     pub owning_group: String,
     /// Whether the previous file is kept as `.bak`.
     pub backup: bool,
-    /// What runs after a change.
+    /// The command to run after the file changes.
     pub exec: Option<Exec>,
     /// Whether an error stops the runner.
     pub error_fatal: bool,
-    /// What begins and ends an action.
+    /// The action delimiters.
     pub delimiters: Delimiters,
-    /// What functions may do.
+    /// The render options, including restrictions on template functions.
     pub options: Options,
     /// Whether the destination must also stay in the sandbox. Templates from a hub set it.
     pub is_confined: bool,
     /// Makes the commands also run for an unchanged file, until they have succeeded. Templates from a hub set it.
     pub receipts: Option<crate::Receipts>,
-    /// How long changes are collected.
+    /// The minimum and maximum time to batch changes before rendering.
     pub wait: Option<Wait>,
 }
 
 impl TemplateSettings {
-    /// What messages call it.
+    /// Returns the template's name for use in messages.
     pub fn name(&self) -> &str {
         match (self.renderer.as_str(), self.source.as_str()) {
             ("", "") => "(dynamic)",
@@ -130,7 +130,7 @@ impl TemplateSettings {
 /// Reads configuration files and directories. `flags` take precedence.
 ///
 /// # Errors
-/// The file, and the line where one can be named.
+/// The configuration is unreadable or invalid. The message names the file and, if known, the line.
 pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, String> {
     let mut keys = Map::new();
     for path in paths {
@@ -144,7 +144,7 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
             let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
             let read = hcl::parse(&text).map_err(|error| format!("{shown}: {error}"))?;
             let read = read.as_object().cloned().unwrap_or_default();
-            // Each file by itself first, so that a message can name it.
+            // Validate each file on its own first, so that errors can name the file.
             decode(read.clone()).map_err(|reason| located(&shown.to_string(), &text, &reason))?;
             merge(&mut keys, read);
         }
@@ -153,7 +153,7 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
     with_groups(decode(keys)?)
 }
 
-/// A message with the line of the key that it begins with.
+/// Prefixes an error with the file name and the line of the key that the error starts with.
 fn located(file: &str, text: &str, reason: &str) -> String {
     let path = reason.split([' ', ':']).next().unwrap_or_default();
     let key = path.rsplit('.').next().unwrap_or_default();
@@ -170,10 +170,10 @@ fn located(file: &str, text: &str, reason: &str) -> String {
 /// Decodes the templates of an agent's configuration. Their errors are never fatal, and retries are unlimited.
 ///
 /// # Errors
-/// The key that can't be used, and why.
+/// A key is invalid. The message names the key and the cause.
 pub fn of_agent(keys: Map<String, Value>) -> Result<Settings, String> {
     let mut settings = with_groups(decode(keys)?)?;
-    // An uplink may be away for longer than any number of attempts.
+    // A WAN outage can outlast any number of retries.
     settings.consul.retry.attempts = 0;
     settings.vault.iter_mut().for_each(|vault| vault.retry.attempts = 0);
     for template in &mut settings.templates {
@@ -182,12 +182,12 @@ pub fn of_agent(keys: Map<String, Value>) -> Result<Settings, String> {
     Ok(settings)
 }
 
-/// The settings of all files together, with the group of every template.
+/// Validates the group of each template in the merged settings, and gives ungrouped `for_each` templates their own.
 fn with_groups(mut settings: Settings) -> Result<Settings, String> {
     let groups = &mut settings.groups;
     for template in &mut settings.templates {
         if template.group.is_empty() && !template.for_each.is_empty() {
-            // The files of its elements are replaced together too.
+            // The files of all elements are also replaced together.
             template.group = format!("for_each {} => {}", template.for_each, template.destination);
             groups.insert(template.group.clone(), Group::default());
         } else if !template.group.is_empty() && !groups.contains_key(&template.group) {
@@ -197,7 +197,7 @@ fn with_groups(mut settings: Settings) -> Result<Settings, String> {
     Ok(settings)
 }
 
-/// The settings that a configuration means.
+/// Decodes a parsed configuration.
 fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     let mut all = Block::new(keys);
     let mut warnings = Vec::new();
@@ -256,7 +256,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     Ok(settings)
 }
 
-/// What is logged: on standard error, with `log_file` and `syslog` there too.
+/// Decodes the log options. Logs go to standard error, and also to `log_file` and `syslog` if set.
 fn log(all: &mut Block) -> Result<LogOptions, String> {
     let written = all.text("log_level")?.unwrap_or_else(|| "warn".to_owned());
     let level = match written.to_lowercase().as_str() {
@@ -289,7 +289,7 @@ fn log(all: &mut Block) -> Result<LogOptions, String> {
     Ok(options)
 }
 
-/// `wait { min = "5s" max = "10s" }`, or `wait = "5s:10s"`.
+/// Decodes `wait { min = "5s" max = "10s" }` or `wait = "5s:10s"`.
 fn wait(block: &mut Block) -> Result<Option<Wait>, String> {
     if block.is_plain("wait") {
         let written = block.text("wait")?.unwrap_or_default();
@@ -306,10 +306,10 @@ fn wait(block: &mut Block) -> Result<Option<Wait>, String> {
     Ok((enabled && !min.is_zero()).then_some(Wait { min, max }))
 }
 
-/// Reads `min:max`. Without a maximum it is four times the minimum.
+/// Parses `min:max`. The maximum defaults to 4 times the minimum.
 ///
 /// # Errors
-/// One of them is no duration, or the maximum is the smaller one.
+/// A duration is invalid, or the maximum is less than the minimum.
 fn wait_of(written: &str) -> Result<Option<Wait>, String> {
     let (min, max) = written.split_once(':').map_or((written, None), |(min, max)| (min, Some(max)));
     let read =
@@ -343,7 +343,7 @@ fn group(mut block: Block) -> Result<Group, String> {
     Ok(found)
 }
 
-/// What templates inherit.
+/// The global defaults that templates inherit.
 struct Defaults {
     wait: Option<Wait>,
     delimiters: Delimiters,
@@ -428,10 +428,10 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
     }
 }
 
-/// `source:destination:command`, as the flag `-template` takes it.
+/// Parses the value of the `-template` flag, `source:destination:command`.
 ///
 /// # Errors
-/// There is no source.
+/// The source is empty.
 pub fn template_flag(written: &str) -> Result<Value, String> {
     let mut parts = written.splitn(3, ':');
     let source = parts.next().unwrap_or_default();
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_documentation_is_read() {
+    fn parses_the_documentation_example() {
         let text = r#"
             consul {
               address = "127.0.0.1:8500"
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_the_file_the_line_and_the_key() {
+    fn errors_name_the_file_line_and_key() {
         for (text, expected) in [
             (
                 "template {\n  contents = \"x\"\n  for_each = \"services\"\n  destination = \"/etc/a\"\n}",
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_never_gives_up_its_templates() {
+    fn agent_templates_have_no_fatal_errors_and_retry_forever() {
         let keys = json!({"template": {"contents": "x", "destination": "x"}}).as_object().cloned();
         let settings = of_agent(keys.expect("an object")).expect("it is right");
         assert!(!settings.templates[0].error_fatal);

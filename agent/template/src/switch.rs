@@ -10,19 +10,19 @@ use std::path::{Path, PathBuf};
 use agent_compat::go::io_error;
 use serde::{Deserialize, Serialize};
 
-/// A file that is replaced.
+/// A file to replace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedFile {
-    /// The file.
+    /// The destination path.
     pub path: PathBuf,
-    /// Where the new one is until then; nothing when the file is removed.
+    /// The path of the staged file, or `None` if the file is to be removed.
     pub new: Option<PathBuf>,
-    /// Where the one before is kept; nothing when there was none.
+    /// The path of the backup, or `None` if there was no previous file.
     pub old: Option<PathBuf>,
 }
 
 impl ReplacedFile {
-    /// A file that is removed.
+    /// Describes a file to remove.
     pub fn gone(path: PathBuf) -> ReplacedFile {
         let mut old = path.file_name().unwrap_or_default().to_owned();
         old.push(".gone");
@@ -32,39 +32,39 @@ impl ReplacedFile {
     }
 }
 
-/// One step. Each can be repeated.
+/// An idempotent step of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
     /// Writes the journal.
     Note,
-    /// Gives the file before a second name.
+    /// Backs up the previous file.
     Keep(ReplacedFile),
-    /// Puts the new file in its place, or removes the one before.
+    /// Moves the new file into place, or removes the previous file.
     Install(ReplacedFile),
-    /// Puts the file before back.
+    /// Restores the previous file.
     Restore(ReplacedFile),
     /// Removes the journal.
     Forget,
-    /// Removes what was kept.
+    /// Removes the backup and the staged file.
     Clean(ReplacedFile),
 }
 
-/// Several files on their way.
+/// A transaction that replaces several files.
 pub struct Switch {
     journal: PathBuf,
     files: Vec<ReplacedFile>,
 }
 
 impl Switch {
-    /// Files that are to be replaced together. Nothing has happened yet.
+    /// Creates a transaction without touching the disk.
     pub fn new(journal: PathBuf, files: Vec<ReplacedFile>) -> Switch {
         Switch { journal, files }
     }
 
-    /// Puts all new files in their places.
+    /// Moves all new files into place.
     ///
     /// # Errors
-    /// What could not be done. All files are as before then.
+    /// A file operation failed. The transaction is then rolled back.
     pub fn execute(&self) -> Result<(), String> {
         self.run(self.forward()).map_err(|reason| match self.roll_back() {
             Ok(()) => reason,
@@ -72,15 +72,15 @@ impl Switch {
         })
     }
 
-    /// Puts all files before back.
+    /// Restores all previous files.
     ///
     /// # Errors
-    /// What could not be done. The journal stays, and the next start tries again.
+    /// A file operation failed. The journal remains, so the rollback is retried at the next start.
     pub fn roll_back(&self) -> Result<(), String> {
         self.run(self.back())
     }
 
-    /// Forgets the files before.
+    /// Commits the transaction by removing the journal and the backups.
     ///
     /// # Errors
     /// The journal can't be removed.
@@ -128,7 +128,7 @@ impl Switch {
             Step::Keep(file) => {
                 let Some(old) = &file.old else { return Ok(()) };
                 missing_is_fine(fs::remove_file(old))?;
-                // Not every file system has files with two names.
+                // Some file systems do not support hard links.
                 if fs::hard_link(&file.path, old).is_err() {
                     fs::copy(&file.path, old)?;
                     fs::File::open(old)?.sync_all()?;
@@ -144,9 +144,9 @@ impl Switch {
             }
             Step::Restore(file) => {
                 match &file.old {
-                    // Without what was kept, the file before is still in its place.
+                    // If the backup is missing, the previous file is still in place.
                     Some(old) => missing_is_fine(fs::rename(old, &file.path))?,
-                    // There was none, so a new file that has left its first place is removed.
+                    // There was no previous file, so remove the new one if it has been installed.
                     None if !file.new.as_ref().is_some_and(|new| new.exists()) => {
                         missing_is_fine(fs::remove_file(&file.path))?
                     }
@@ -165,10 +165,10 @@ impl Switch {
     }
 }
 
-/// Puts the files before back if a switch was interrupted. Returns whether one was.
+/// Rolls back an interrupted transaction. Returns whether there was one.
 ///
 /// # Errors
-/// The journal can't be read, or a file not be put back.
+/// The journal can't be read, or a file can't be restored.
 pub fn recover(journal: &Path) -> Result<bool, String> {
     let said = |reason: String| format!("{}: {reason}", journal.display());
     let text = match fs::read(journal) {
@@ -190,7 +190,7 @@ fn missing_is_fine(done: io::Result<()>) -> io::Result<()> {
 
 fn sync_folder(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    // Some file systems can't sync a folder, and keep names anyway.
+    // Some file systems can't sync a directory, and persist renames anyway.
     let _ = fs::File::open(folder)?.sync_all();
     Ok(())
 }
@@ -201,7 +201,7 @@ mod tests {
 
     use super::*;
 
-    /// Two files that are there and one that is not, each with a new one beside it, and one that is to go.
+    /// Creates a transaction that replaces two files, creates one and removes one.
     fn begun() -> (TempDir, Switch) {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let file = |name: &str, is_there: bool| {
@@ -219,7 +219,7 @@ mod tests {
         (folder, switch)
     }
 
-    /// What is in the files, and which others there are.
+    /// Returns the contents of the four files and the number of directory entries.
     fn found(folder: &TempDir) -> (Vec<Option<String>>, usize) {
         let text = |name: &&str| fs::read_to_string(folder.path().join(name)).ok();
         let count = fs::read_dir(folder.path()).expect("it is there").count();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_that_is_killed_at_any_step_leaves_the_files_before() {
+    fn a_switch_killed_at_any_step_is_rolled_back() {
         let steps = begun().1.forward().len();
         for killed in 1..=steps {
             let (folder, switch) = begun();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn going_back_can_be_killed_at_any_step_too() {
+    fn a_rollback_killed_at_any_step_is_completed_by_recovery() {
         let steps = begun().1.back().len();
         for killed in 0..=steps {
             let (folder, switch) = begun();
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn once_it_is_finished_the_new_files_stay() {
+    fn a_finished_switch_keeps_the_new_files() {
         let steps = begun().1.end().len();
         for killed in 1..=steps {
             let (folder, switch) = begun();
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_fails_leaves_the_files_before() {
+    fn a_failed_switch_restores_the_previous_files() {
         let (folder, switch) = begun();
         fs::remove_file(folder.path().join("c.new")).expect("it is there");
         let reason = switch.execute().expect_err("a file is missing");

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// The polling interval for files that inotify cannot watch.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The largest file that a template reads, in bytes.
+/// The maximum size of a file that a template reads, in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The source of the data that templates read.
@@ -51,7 +51,7 @@ pub trait DataSource: Send + Sync {
         None
     }
 
-    /// Resolves when calls begin to use another token, which may read other records.
+    /// Resolves when requests switch to another token, which may have different permissions.
     fn token_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
@@ -75,7 +75,7 @@ impl DataSource for RemoteSource {
     }
 }
 
-/// A task that ends when this is dropped.
+/// A task that is aborted on drop.
 pub struct Task(pub AbortHandle);
 
 impl Drop for Task {
@@ -106,7 +106,7 @@ impl QueryOptions {
     }
 }
 
-/// Why a dependency could not be read. Contains no secret.
+/// The error from reading a dependency. Contains no secrets.
 #[derive(Debug)]
 pub struct Reason {
     /// The message.
@@ -148,7 +148,7 @@ pub enum Update {
 
 /// Reports the value of a dependency and each change, until the receiver closes or the retries are exhausted.
 ///
-/// Thousands of these wait at a time: what is only needed while asking is in a box, and gone while waiting.
+/// Thousands of these futures can be idle at once, so the query state is boxed and freed between queries.
 pub async fn follow(
     data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
@@ -170,7 +170,7 @@ async fn follow_with_token(
     options: Arc<QueryOptions>,
     updates: &mpsc::Sender<Update>,
 ) {
-    // Before the first answer, so that no change falls in between.
+    // Subscribe before the first query, so that no change is missed.
     let changes = data.changes(&dependency);
     let turns = Arc::clone(&options);
     let mut watcher =
@@ -181,7 +181,7 @@ async fn follow_with_token(
         if let (Some(changes), Some(_)) = (&mut watcher.changes, watcher.index) {
             changes.await;
         }
-        // What waits for the answer to change must not keep others from asking.
+        // Blocking queries take no permit, so that they can't starve other queries.
         let turn = match watcher.changes {
             Some(_) => turns.turns.acquire().await.ok(),
             None => None,
@@ -198,20 +198,20 @@ struct Watcher {
     data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
     options: Arc<QueryOptions>,
-    /// How often it could not be had, in a row.
+    /// The number of consecutive failures.
     failures: u64,
-    /// That of the last answer; nothing before the first.
+    /// The index of the last response, or `None` before the first.
     index: Option<u64>,
-    /// Tells when there is something to ask for.
+    /// Change notifications from the data source.
     changes: Option<Watch>,
     /// The blocking query, if the source has no change notifications.
     query: Option<Box<BlockingQuery<Value>>>,
-    /// Tells when the file changes.
+    /// The watch for a file dependency.
     watch: Option<Box<FileWatch>>,
 }
 
 impl Watcher {
-    /// Asks once, and tells what came of it. Returns whether to go on.
+    /// Runs one query and reports the result. Returns whether to continue.
     async fn turn(&mut self, updates: &mpsc::Sender<Update>) -> bool {
         let reason = match self.next().await {
             Ok(value) => {
@@ -222,27 +222,27 @@ impl Watcher {
             Err(reason) => reason,
         };
         self.failures += 1;
-        // A file may appear at any time; looking costs nothing.
+        // A file may appear at any time and is cheap to poll, so retry forever.
         let wait = match *self.dependency {
             Dependency::File { .. } => Some(FILE_POLL_INTERVAL),
             _ => self.options.retry.wait(self.failures),
         };
         let dependency = Arc::clone(&self.dependency);
         let Some(wait) = wait else {
-            // Whoever listens no more needs not know.
+            // The receiver may be gone.
             let _ = updates.send(Update::RetriesExhausted(dependency, reason)).await;
             return false;
         };
         let is_heard = updates.send(Update::Failed(dependency, reason, wait)).await.is_ok();
         if is_heard {
             tokio::time::sleep(wait).await;
-            // Asked from the beginning: whoever tells of changes is not waited for after a failure.
+            // Reset the state, so that the retry does not wait for a change notification.
             (self.index, self.query) = (None, None);
         }
         is_heard
     }
 
-    /// The value once it has changed; nothing when the time is over without that.
+    /// Returns the next value, or `None` if it is unchanged.
     async fn next(&mut self) -> Result<Option<Value>, Reason> {
         match &*self.dependency {
             Dependency::File { path, sandbox } => {
@@ -289,7 +289,7 @@ impl Watcher {
         Value::list(found)
     }
 
-    /// What is in a file, at once the first time and whenever it was written after that.
+    /// Returns the contents of a file: immediately on the first call, and then after each write.
     async fn next_file(&mut self, path: String, sandbox: String) -> Result<Value, String> {
         if let Some(watch) = self.watch.take() {
             if watch.changed().await.is_err() {
@@ -298,7 +298,7 @@ impl Watcher {
         } else if self.index.is_some() {
             tokio::time::sleep(FILE_POLL_INTERVAL).await;
         }
-        // Watched before it is read, so that no change falls in between.
+        // Start watching before reading, so that no change is missed.
         self.watch = FileWatch::new(Path::new(&path)).ok().map(Box::new);
         let read = tokio::task::spawn_blocking(move || read_file(&path, &sandbox)).await;
         let text = read.map_err(|error| error.to_string())??;
@@ -307,7 +307,7 @@ impl Watcher {
     }
 }
 
-/// The API request for any dependency except a file or a Vault secret.
+/// Builds the API request for any dependency except a file or a Vault secret.
 pub async fn request(client: &Client, dependency: &Arc<Dependency>) -> Result<Request<Value>, Error> {
     let node = match &**dependency {
         Dependency::Node { name, .. } if name.is_empty() => client.agent().info().await?.node_name,

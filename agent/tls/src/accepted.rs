@@ -19,38 +19,39 @@ use tokio_rustls::{Accept, TlsAcceptor};
 use super::begun::PrefixedStream;
 use super::certificate::names;
 
-/// How every client that speaks TLS begins: a record with a handshake.
+/// The content type of a TLS handshake record, which is the first byte that every TLS client sends.
 const HANDSHAKE: u8 = 0x16;
 
-/// What happens to clients that speak no TLS.
+/// The policy for plaintext clients.
 #[derive(Clone, Copy, Debug)]
 pub enum PlainText {
-    /// They read this, and are closed.
+    /// Send this message and close the connection.
     Refused(&'static str),
-    /// They are served all the same.
+    /// Serve the client without TLS.
     Served,
 }
 
-/// What a client has proven. Known once something of it was read.
+/// The verified identity of a client. Available after the first successful read from the connection.
 #[derive(Clone, Debug, Default)]
 pub struct VerifiedNames(Arc<OnceLock<Vec<String>>>);
 
 impl VerifiedNames {
-    /// The DNS names and URIs in its certificate, which one of our authorities has signed; `None` if it has shown none.
+    /// Returns the DNS names and URIs in the client's certificate, which a trusted CA has signed. Returns `None` if the
+    /// client presented no certificate.
     pub fn names(&self) -> Option<&[String]> {
         self.0.get().map(Vec::as_slice)
     }
 
     fn set(&self, certificate: &CertificateDer<'_>) {
-        // There is one handshake.
+        // There is only one handshake per connection.
         let _ = self.0.set(names(certificate));
     }
 }
 
-/// A connection that came in.
+/// An accepted connection.
 pub struct InboundStream {
     state: State,
-    /// When the handshake must be over; `None` once it is.
+    /// The handshake deadline, or `None` once the handshake is over.
     deadline: Option<Pin<Box<Sleep>>>,
     config: Option<Arc<ServerConfig>>,
     plain_text: PlainText,
@@ -58,21 +59,21 @@ pub struct InboundStream {
 }
 
 enum State {
-    /// Nothing has come yet.
+    /// No bytes have been received yet.
     Silent(Box<dyn Stream>),
     Handshake(Box<Accept<PrefixedStream>>),
-    /// The answer to a client that speaks no TLS, and how much of it is sent.
+    /// Sending the rejection message to a plaintext client. Holds the number of bytes sent.
     Refusing(PrefixedStream, usize),
     Open(Box<TlsStream<PrefixedStream>>),
-    /// Without TLS.
+    /// A plaintext connection.
     Plain(PrefixedStream),
-    /// The client was refused, and may still be sending.
+    /// The client was rejected and may still be sending.
     Refused(PrefixedStream),
     Over,
 }
 
 impl InboundStream {
-    /// A connection of which nothing was read yet. Without `config` whoever speaks TLS is closed.
+    /// Wraps a connection that has not been read from yet. Without `config`, TLS clients are disconnected.
     pub fn new(
         stream: Box<dyn Stream>,
         config: Option<Arc<ServerConfig>>,
@@ -83,12 +84,12 @@ impl InboundStream {
         InboundStream { state: State::Silent(stream), deadline, config, plain_text, proof: VerifiedNames::default() }
     }
 
-    /// What the client will have proven.
+    /// Returns a handle to the client's verified names, which the handshake fills in.
     pub fn proof(&self) -> VerifiedNames {
         self.proof.clone()
     }
 
-    /// What the first byte of a client leads to.
+    /// Selects the next state from the client's first byte.
     fn begun(&mut self, begun: PrefixedStream) -> io::Result<State> {
         Ok(match (begun.first.first().copied(), self.config.take()) {
             (None, _) => State::Plain(begun),
@@ -103,7 +104,7 @@ impl InboundStream {
         })
     }
 
-    /// What to read from and write to, after the handshake.
+    /// Drives the handshake, then returns the stream to read from and write to.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Stream>>> {
         if let Some(deadline) = &mut self.deadline
             && deadline.as_mut().poll(context).is_ready()
@@ -168,7 +169,7 @@ impl InboundStream {
 
 impl AsyncRead for InboundStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // Whoever was refused is read to the end, so that it reads why.
+        // Keep draining a rejected client, so that it can read the rejection message.
         if let State::Refused(begun) = &mut self.state {
             return Pin::new(begun).poll_read(context, into);
         }

@@ -25,42 +25,42 @@ use super::{Defect, Expiry, TlsConnector, WanTls};
 pub use settings::{AgentTlsSettings, RpcLimits};
 use sources::{ActiveTls, NO_SERVER_CA, Outgoing, Sources};
 
-/// What is asked of those who connect.
+/// The authentication required of incoming connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Demand {
-    /// Nothing: they may also come without TLS.
+    /// No authentication. Plaintext connections are also accepted.
     #[default]
     Nothing,
-    /// A certificate, whatever it names.
+    /// A trusted certificate with any name.
     Certificate,
-    /// A certificate that names what they are: only servers take part in Raft.
+    /// A certificate that names the agent's role. Only servers can take part in Raft.
     Role,
 }
 
-/// A certificate of the data centre's own authority, all of it as PEM.
+/// A certificate issued by the datacenter's built-in CA. Certificates and the key are PEM-encoded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    /// This agent's certificate, and the authority's behind it: who joins knows that one by its digest alone.
+    /// This agent's certificate followed by the CA's. The CA is included because a joining agent knows only its digest.
     pub chain: String,
-    /// The key of the first.
+    /// The private key of this agent's certificate.
     pub key: String,
-    /// The authority, which all agents trust.
+    /// The CA certificate, which all agents trust.
     pub authority: String,
-    /// Who else has one of this authority.
+    /// The servers that have a certificate from this CA.
     pub holders: CaCoverage,
 }
 
-/// Which servers have a certificate of an authority. They get it one after the other.
+/// The servers that have a certificate from a CA. Servers obtain theirs one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CaCoverage {
-    /// All that may be asked: they are asked over TLS alone.
+    /// All servers that may be contacted, so connections to servers always use TLS.
     AllServers,
-    /// All that ran when the authority was made.
+    /// The servers that were running when the CA was created.
     InitialServers,
 }
 
 impl fmt::Debug for IssuedCertificate {
-    /// Without the key.
+    /// Omits the private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let IssuedCertificate { chain, key: _, authority, holders } = self;
         write!(f, "{chain} of {authority}, which {holders:?} have")
@@ -78,10 +78,10 @@ pub struct AgentTls {
 }
 
 impl AgentTls {
-    /// Reads the files when the agent starts. `issued` is the certificate from its data directory.
+    /// Loads the TLS files at agent startup. `issued` is the certificate stored in the data directory.
     ///
     /// # Errors
-    /// The file that can't be used, and why; or what is missing.
+    /// A file is unusable, or a required setting is missing.
     pub async fn open(settings: AgentTlsSettings, issued: Option<IssuedCertificate>) -> Result<AgentTls, String> {
         AgentTls::open_with_clock(settings, issued, Arc::new(SystemClock)).await
     }
@@ -102,17 +102,17 @@ impl AgentTls {
         Ok(AgentTls { in_use: watch::Sender::new(Arc::new(in_use)), ..AgentTls::default() })
     }
 
-    /// Reads the files again, for new connections.
+    /// Reloads the TLS files. Only new connections are affected.
     ///
     /// # Errors
-    /// As [`AgentTls::open`]; or other agents would reject the new certificate. Nothing has changed then.
+    /// As [`AgentTls::open`], or other agents would reject the new certificate. The old configuration stays in use.
     pub async fn load(&self, settings: &AgentTlsSettings) -> Result<(), String> {
         let _changing = self.changing.lock().await;
         self.publish(self.rebuild(settings).await?);
         Ok(())
     }
 
-    /// Checks that [`AgentTls::load`] would succeed, and changes nothing.
+    /// Checks that [`AgentTls::load`] would succeed, without changing anything.
     ///
     /// # Errors
     /// As [`AgentTls::load`].
@@ -120,10 +120,10 @@ impl AgentTls {
         self.rebuild(settings).await.map(drop)
     }
 
-    /// Presents this certificate from now on, unless there are files, and trusts its CA.
+    /// Installs an issued certificate and trusts its CA. A certificate from a file takes precedence.
     ///
     /// # Errors
-    /// It can't be used. Nothing has changed then.
+    /// The certificate is unusable. The old configuration stays in use.
     pub async fn hold(&self, issued: IssuedCertificate) -> Result<(), String> {
         let _changing = self.changing.lock().await;
         self.publish(build(Sources { issued: Some(issued), ..self.current().sources.clone() }).await?);
@@ -180,7 +180,7 @@ impl AgentTls {
         crate::validity_of(&self.current().sources.issued.as_ref()?.chain)
     }
 
-    /// When the certificates in use expire.
+    /// Returns the expiry times of the certificates in use.
     pub fn expiry(&self) -> Expiry {
         self.current().expiry
     }
@@ -210,7 +210,7 @@ impl AgentTls {
         reading.await.map_err(|error| error.to_string())?
     }
 
-    /// The verified identity of a caller; `None` where the settings put no restriction on it.
+    /// Returns the verified identity of a caller, or `None` if the settings do not restrict it.
     pub fn principal(&self, proof: &VerifiedNames) -> Option<Principal> {
         let in_use = self.current();
         let AgentTlsSettings { datacenter, domain, .. } = &in_use.sources.settings;
@@ -223,12 +223,12 @@ impl AgentTls {
         }
     }
 
-    /// Marked as changed whenever new connections differ from those that are open.
+    /// Subscribes to TLS configuration changes, which make open connections outdated.
     pub fn changes(&self) -> Changes {
         Changes(self.in_use.subscribe(), Arc::clone(&self.changed))
     }
 
-    /// Wraps an incoming connection, with or without TLS. The proof is known after the first read.
+    /// Wraps an incoming TLS or plaintext connection. The verified names are available after the first read.
     pub fn accept(&self, stream: Box<dyn Stream>) -> (Box<dyn Stream>, VerifiedNames) {
         let Some(config) = self.current().incoming.clone() else { return (stream, VerifiedNames::default()) };
         let accepted = InboundStream::new(stream, Some(config), self.limits().handshake_timeout, PlainText::Served);
@@ -236,7 +236,7 @@ impl AgentTls {
         (Box::new(accepted), proof)
     }
 
-    /// Opens a connection to a server, with TLS if the settings ask for it.
+    /// Opens a connection to a server, with TLS if the settings call for it.
     ///
     /// # Errors
     /// The server is unreachable, or the handshake failed.
@@ -245,7 +245,8 @@ impl AgentTls {
         connect(network, to, &in_use.outgoing, &in_use.sources.settings).await
     }
 
-    /// Opens a TLS connection to request a certificate. It presents none, because an expired one would fail the handshake.
+    /// Opens a TLS connection for requesting a certificate. No client certificate is presented, because an expired one
+    /// would fail the handshake.
     ///
     /// # Errors
     /// As [`AgentTls::connect`].
@@ -293,18 +294,18 @@ async fn connect(
     }
 }
 
-/// Tells when connections should be opened anew.
+/// Signals when connections should be reopened to use a new TLS configuration.
 #[derive(Clone, Debug)]
 pub struct Changes(watch::Receiver<Arc<ActiveTls>>, Arc<Notify>);
 
 impl Changes {
-    /// Whether that is so.
+    /// Returns whether the configuration has changed.
     pub fn has_changed(&self) -> bool {
-        // An error means that nobody can change anything any more.
+        // An error means that the sender is gone, so nothing can change anymore.
         self.0.has_changed().unwrap_or(false)
     }
 
-    /// Resolves when it is.
+    /// Waits for the next configuration change.
     pub async fn next(&mut self) {
         loop {
             let changed = self.1.notified();

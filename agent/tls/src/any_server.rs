@@ -4,7 +4,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-/// All that a server may sign with. The shortest of a kind comes first: a small RSA key has no room for the others.
+/// All signature schemes that a server may use. Shorter hashes come first, because a small RSA key can't fit the longer
+/// ones.
 const SCHEMES: [SignatureScheme; 13] = [
     SignatureScheme::ECDSA_NISTP256_SHA256,
     SignatureScheme::ECDSA_NISTP384_SHA384,
@@ -21,10 +22,10 @@ const SCHEMES: [SignatureScheme; 13] = [
     SignatureScheme::RSA_PKCS1_SHA1,
 ];
 
-/// Reads no certificate, so that none can be too old, too weak or too odd.
+/// Never parses the certificate, so expired, weak and malformed certificates are all accepted.
 ///
-/// Signatures are not verified either: they would show that the server holds the key of the certificate it sent, and
-/// whoever is in its place can send one of his own.
+/// Signatures are not verified either. They would only prove that the server holds the key of the certificate it sent,
+/// and an impostor can send its own certificate.
 #[derive(Debug)]
 pub struct AnyServer;
 

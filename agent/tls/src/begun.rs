@@ -8,11 +8,11 @@ use agent_runtime::env::Stream;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A stream whose first bytes were read already, and are read again.
+/// A stream that replays bytes that were already read from it.
 pub struct PrefixedStream {
-    /// Those that were read.
+    /// The bytes to replay.
     pub first: Bytes,
-    /// The rest.
+    /// The underlying stream.
     pub stream: Box<dyn Stream>,
 }
 

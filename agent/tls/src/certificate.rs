@@ -9,12 +9,12 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
 
-/// When the certificates of a port expire.
+/// The expiry times of a port's certificates.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Expiry {
-    /// The certificate that it presents.
+    /// The expiry of the port's own certificate.
     pub certificate_ms: Option<UnixMs>,
-    /// The first of the CAs that it trusts.
+    /// The earliest expiry among the trusted CAs.
     pub ca_ms: Option<UnixMs>,
 }
 
@@ -23,9 +23,9 @@ pub struct Expiry {
 pub struct Certificate {
     /// The X.509 version: 1 to 3.
     pub version: u32,
-    /// The start of its validity.
+    /// The start of the validity period.
     pub from_ms: UnixMs,
-    /// The end of its validity.
+    /// The end of the validity period.
     pub until_ms: UnixMs,
     /// The size of its key, if that is an RSA key.
     pub rsa_bits: Option<usize>,
@@ -42,7 +42,7 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Reads one; `None` when it is malformed.
+    /// Parses a DER certificate. Returns `None` if it is malformed.
     pub fn read(der: &[u8]) -> Option<Certificate> {
         let parsed = parse(der)?;
         let unix_ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000);
@@ -63,10 +63,10 @@ impl Certificate {
         })
     }
 
-    /// Checks that it is valid at this time.
+    /// Checks that the certificate is valid at `now`.
     ///
     /// # Errors
-    /// Not yet, or no longer.
+    /// The certificate is not yet valid or has expired.
     pub fn check_dates(&self, now: UnixTime) -> Result<(), CertificateError> {
         match now.as_secs().saturating_mul(1000) {
             now_ms if now_ms < self.from_ms => Err(CertificateError::NotValidYet),
@@ -76,12 +76,13 @@ impl Certificate {
     }
 }
 
-/// Whether a certificate may sign others. Before version 3 there are no basic constraints to forbid it.
+/// Returns whether a certificate can act as a CA. Versions before 3 have no basic constraints to forbid it.
 pub fn may_sign(der: &[u8]) -> bool {
     Certificate::read(der).is_some_and(|certificate| certificate.is_ca || certificate.version < 3)
 }
 
-/// The validity of the first certificate in a PEM text, in Unix milliseconds; `None` when there is none.
+/// Returns the validity period of the first certificate in a PEM string, in Unix milliseconds, or `None` if there is no
+/// certificate.
 pub fn validity_of(pem: &str) -> Option<(UnixMs, UnixMs)> {
     let certificate = Certificate::read(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?)?;
     Some((certificate.from_ms, certificate.until_ms))
@@ -115,14 +116,14 @@ mod tests {
 
     use super::*;
 
-    /// The first second of a day in 2000 or later.
+    /// Returns midnight UTC of a date in 2000 or later.
     fn day(year: i16, month: i8, day: i8) -> UnixTime {
         let start = DateTime::new(year, month, day, 0, 0, 0, 0).unwrap().to_zoned(TimeZone::UTC).unwrap();
         UnixTime::since_unix_epoch(Duration::from_secs(start.timestamp().as_second().try_into().unwrap()))
     }
 
     #[test]
-    fn the_dates_hold_for_both_ways_to_write_them() {
+    fn validity_is_parsed_from_utc_time_and_generalized_time() {
         // Years from 2050 on have four digits.
         for last_year in [2026, 2049, 2050, 9999] {
             let mut wanted = CertificateParams::new(vec!["a.test".to_owned()]).unwrap();
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_is_no_certificate() {
+    fn truncated_certificates_are_rejected() {
         let made = CertificateParams::new(vec!["a.test".to_owned()]).unwrap();
         let made = made.self_signed(&KeyPair::generate().unwrap()).unwrap();
         for length in 0..made.der().len() {

@@ -21,28 +21,28 @@ use super::roots::TrustedRoots;
 use super::system_roots::SystemRoots;
 use super::trusted_server::TrustedServer;
 
-/// A connection that speaks TLS.
+/// A client TLS connection.
 pub type Session = TlsStream<FirstBytes<TcpStream>>;
 
 /// A client's trusted CAs and certificate. Reads the system's CA bundle when it is first needed.
 #[derive(Debug, Default)]
 pub struct TlsConnector {
-    /// `None` trusts `system_roots`.
+    /// The trusted roots. If `None`, `system_roots` is used.
     roots: Option<Arc<TrustedRoots>>,
     system_roots: OnceCell<Arc<SystemRoots>>,
     identity: Option<OwnCertificate>,
     protocols: Protocols,
-    /// The name that servers must have unless the options give one; empty for the host that is dialed.
+    /// The expected server name, unless the options override it. If empty, the dialed host is used.
     server_name: String,
 }
 
 impl TlsConnector {
-    /// Trusts these instead of the system's.
+    /// Creates a connector that trusts `roots` instead of the system roots.
     pub fn trusting(roots: TrustedRoots) -> Self {
         TlsConnector { roots: Some(Arc::new(roots)), ..TlsConnector::default() }
     }
 
-    /// Connects with an agent's own TLS settings. Without `roots` it trusts the system's.
+    /// Creates a connector from an agent's own TLS settings. Without `roots`, it trusts the system roots.
     pub(super) fn of_agent(
         roots: Option<Arc<TrustedRoots>>,
         identity: Option<OwnCertificate>,
@@ -52,16 +52,16 @@ impl TlsConnector {
         TlsConnector { roots, system_roots: OnceCell::new(), identity, protocols, server_name }
     }
 
-    /// Shows a certificate to servers that ask for one.
+    /// Sets the certificate to present to servers that request one.
     #[must_use]
     pub fn with_client_certificate(self, identity: OwnCertificate) -> Self {
         TlsConnector { identity: Some(identity), ..self }
     }
 
-    /// Finishes a handshake over `stream` with the server that was dialled as `host`, offering the protocols `alpn`.
+    /// Performs the TLS handshake over `stream` with the server dialed as `host`, offering the `alpn` protocols.
     ///
     /// # Errors
-    /// As Go words them; what only lictor can't do in plain words.
+    /// The handshake failed. Messages match Go's, except for limitations that only lictor has.
     pub async fn connect(
         &self,
         stream: TcpStream,
@@ -71,13 +71,13 @@ impl TlsConnector {
     ) -> Result<Session, String> {
         let mut config = self.config(options).await?;
         config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
-        // The configuration is for this session alone.
+        // The configuration is used for only one session.
         config.resumption = Resumption::disabled();
         let host = if self.server_name.is_empty() { host } else { &self.server_name };
         Ok(handshake(Arc::new(config), stream, host, options).await?)
     }
 
-    /// How to connect to servers that have to prove who they are.
+    /// Builds a client configuration that verifies servers.
     ///
     /// # Errors
     /// As [`TlsConnector::config`].
@@ -85,10 +85,10 @@ impl TlsConnector {
         self.config(&TlsOptions::default()).await.map(Arc::new)
     }
 
-    /// How to connect to servers that have to prove who they are, unless `options` say that anybody will do.
+    /// Builds a client configuration that verifies servers, unless `options` disables verification.
     ///
     /// # Errors
-    /// Our key can't be used, or does not belong to our certificate.
+    /// The client key is unusable or does not match the client certificate.
     pub async fn config(&self, options: &TlsOptions) -> Result<ClientConfig, String> {
         let algorithms = ring::default_provider().signature_verification_algorithms;
         let builder = self.protocols.client().map_err(|error| error.to_string())?.dangerous();
@@ -110,8 +110,8 @@ impl TlsConnector {
     }
 }
 
-/// Finishes a handshake over `stream` with the server that was dialled as `host`. It has to prove that name, or the one in
-/// `options`.
+/// Performs the TLS handshake over `stream` with the server dialed as `host`. The server is verified against the name
+/// in `options`, or against `host` if there is none.
 ///
 /// # Errors
 /// As [`TlsConnector::connect`].
@@ -128,11 +128,11 @@ pub async fn handshake<S: Stream>(
 
 fn server_name(host: &str, options: &TlsOptions) -> Result<ServerName<'static>, String> {
     let name = if options.server_name.is_empty() { host } else { &options.server_name };
-    // `fe80::1%eth0`: the server knows nothing of our interfaces.
+    // Strip the zone from addresses such as `fe80::1%eth0`. It is meaningless to the server.
     let bare = name.split_once('%').map_or(name, |(address, _)| address);
     match ServerName::try_from(bare.to_owned()) {
         Ok(name) => Ok(name),
-        // A name that can't be proven need not be where nothing is. Of an address the server is not told.
+        // An invalid name is acceptable if verification is off. Use an IP address, so that no SNI is sent.
         Err(_) if options.skip_verify => Ok(ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4])))),
         Err(_) => Err(format!("tls: invalid server name {name:?}")),
     }

@@ -27,10 +27,10 @@ impl From<HandshakeError> for String {
 
 const EXPIRED: &str = "x509: certificate has expired or is not yet valid";
 
-/// Where a server's greeting says which version it chose: after the heads of the record and of the message.
+/// The offset of the chosen version in a `ServerHello`, after the record and handshake headers.
 const VERSION_AT: usize = 9;
 
-/// Says why there is no session with the server `name`, whose answer begins with `first`.
+/// Describes a failed handshake with the server `name`. `first` holds the first bytes of its response.
 pub fn explain(error: &io::Error, first: &[u8], name: &ServerName<'_>) -> HandshakeError {
     let Some(inner) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         let cause = if error.kind() == io::ErrorKind::UnexpectedEof { "EOF".to_owned() } else { go::io_error(error) };
@@ -54,10 +54,10 @@ fn refused(error: &CertificateError, name: &ServerName<'_>) -> String {
         NotValidYetContext, Other, UnknownIssuer,
     };
     match error {
-        // An authority of the same name has another key, as after `tls ca create` was run again.
+        // `BadSignature` means a CA with the same name but another key, as after rerunning `tls ca create`.
         UnknownIssuer | BadSignature => "x509: certificate signed by unknown authority".to_owned(),
         Expired | NotValidYet => EXPIRED.to_owned(),
-        // A clock that is wrong is the usual reason on small hosts.
+        // Include the current time, because a wrong clock is the usual cause on small hosts.
         ExpiredContext { time, not_after } => {
             format!("{EXPIRED}: current time {} is after {}", date(*time), date(*not_after))
         }
@@ -91,7 +91,7 @@ fn version(first: &[u8]) -> String {
     }
 }
 
-/// What the server said. It can't choose what is not offered, so the two alerts about that say what is.
+/// Describes an alert from the server. The two negotiation alerts also explain what lictor supports.
 fn told(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::ProtocolVersion => {

@@ -16,20 +16,20 @@ use super::certificate::Certificate;
 pub(super) const UNSUPPORTED_KEY: &str =
     "the key type is not supported: use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
-/// Who we are to those who ask: a certificate, those that lead from it to an authority, and its key.
+/// A certificate chain and private key to present to peers.
 #[derive(Debug)]
 pub struct OwnCertificate {
-    /// Ours first.
+    /// The certificate chain, leaf first.
     pub chain: Vec<CertificateDer<'static>>,
-    /// Of the first.
+    /// The private key of the leaf certificate.
     pub key: PrivateKeyDer<'static>,
 }
 
 impl OwnCertificate {
-    /// Reads it from a file of certificates and a file with the key.
+    /// Reads the chain and the key from PEM files.
     ///
     /// # Errors
-    /// A file that can't be used.
+    /// A file is unreadable or invalid.
     pub fn read(certificate: &str, key: &str) -> Result<OwnCertificate, String> {
         let chain = certificates(certificate)?;
         if chain.is_empty() {
@@ -48,20 +48,20 @@ impl OwnCertificate {
         Ok(Arc::new(CertifiedKey::new(self.chain.clone(), key).into()))
     }
 
-    /// The fields of the first certificate.
+    /// Parses the leaf certificate.
     pub(super) fn leaf(&self) -> Option<Certificate> {
         Certificate::read(self.chain.first()?)
     }
 
-    /// When the first certificate of the chain expires.
+    /// Returns the expiry time of the leaf certificate.
     pub(super) fn until_ms(&self) -> Option<UnixMs> {
         self.leaf().map(|leaf| leaf.until_ms)
     }
 
-    /// Takes it from the texts of such files.
+    /// Parses the chain and the key from PEM strings.
     ///
     /// # Errors
-    /// They are none.
+    /// The chain is empty, or either string is invalid.
     pub fn of_pem(chain: &str, key: &str) -> Result<OwnCertificate, String> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
@@ -72,10 +72,10 @@ impl OwnCertificate {
     }
 }
 
-/// The certificates in a file, of which there may be none.
+/// Reads all certificates from a PEM file. The result may be empty.
 ///
 /// # Errors
-/// A file that can't be used.
+/// The file is unreadable or invalid.
 pub fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let pem = read(file)?;
     CertificateDer::pem_slice_iter(&pem)
@@ -98,12 +98,12 @@ fn private_key(file: &str) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(&read(file)?).map_err(|error| format!("could not read the key in {file}: {error}"))
 }
 
-/// The bytes of a PEM file, without what an editor put around them.
+/// Reads a PEM file, removing any byte order mark and converting UTF-16 to UTF-8.
 fn read(file: &str) -> Result<Vec<u8>, String> {
     let bytes = std::fs::read(file).map_err(|error| format!("open {file}: {}", go::io_error(&error)))?;
     Ok(match text::decode(&bytes) {
         Ok(text) => text.into_owned().into_bytes(),
-        // Names in other encodings may stand between the blocks.
+        // The text between PEM blocks may contain names in other encodings.
         Err(_) => bytes,
     })
 }

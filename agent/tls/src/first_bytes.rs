@@ -6,10 +6,10 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// As far as the version in a server's greeting, in bytes.
+/// The number of bytes to record: up to and including the version in a `ServerHello`.
 const LENGTH: usize = 11;
 
-/// Passes everything on as it is.
+/// A transparent stream wrapper that records the first bytes read.
 #[derive(Debug)]
 pub struct FirstBytes<S> {
     stream: S,
@@ -22,7 +22,7 @@ impl<S> FirstBytes<S> {
         FirstBytes { stream, bytes: [0; LENGTH], count: 0 }
     }
 
-    /// What is remembered; less than all of it when less was read.
+    /// Returns the bytes recorded so far.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes[..self.count]
     }

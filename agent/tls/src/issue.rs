@@ -31,58 +31,58 @@ use super::keys::{PublicKey, key_pair};
 pub struct CertificateWithKey {
     /// The certificate.
     pub certificate: String,
-    /// Its key.
+    /// The private key.
     pub key: String,
 }
 
-/// When a certificate holds, in Unix milliseconds.
+/// The validity period of a certificate, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Validity {
-    /// From then on.
+    /// The start of the period.
     pub from_ms: UnixMs,
-    /// Until then.
+    /// The end of the period.
     pub until_ms: UnixMs,
 }
 
-/// What an agent's or an operator's certificate proves.
+/// The names in an agent's or operator's certificate.
 #[derive(Clone, Debug, Default)]
 pub struct Names {
-    /// What it is called, such as `server.dc1.consul`.
+    /// The subject common name, such as `server.dc1.consul`.
     pub common_name: String,
-    /// The names of its host; the common name is one only if it is here.
+    /// The DNS subject alternative names. The common name is not added automatically.
     pub dns_names: Vec<String>,
-    /// The addresses of its host.
+    /// The IP subject alternative names.
     pub addresses: Vec<IpAddr>,
-    /// Names in the form of URIs.
+    /// The URI subject alternative names.
     pub uris: Vec<String>,
 }
 
-/// A key whose owner asks for a certificate.
+/// A key pair for which a certificate is requested.
 pub struct NewKey(KeyPair);
 
 impl NewKey {
-    /// Makes one.
+    /// Generates a key pair.
     ///
     /// # Errors
-    /// The system has no randomness.
+    /// The system random number generator failed.
     pub fn generate() -> Result<NewKey, String> {
         KeyPair::generate().map(NewKey).map_err(words)
     }
 
-    /// Takes one from its text.
+    /// Parses a PEM private key.
     ///
     /// # Errors
-    /// It is none.
+    /// The text is not a valid key.
     pub fn of_pem(text: &str) -> Result<NewKey, String> {
         KeyPair::from_pem(text).map(NewKey).map_err(words)
     }
 
-    /// Its text, which is secret.
+    /// Returns the private key as PEM. The result is secret.
     pub fn pem(&self) -> String {
         self.0.serialize_pem()
     }
 
-    /// What others may know of it, as DER.
+    /// Returns the public key as DER.
     pub fn public(&self) -> Vec<u8> {
         self.0.subject_public_key_info()
     }
@@ -90,16 +90,16 @@ impl NewKey {
     /// Signs a message.
     ///
     /// # Errors
-    /// The system has no randomness.
+    /// The system random number generator failed.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, String> {
         self.0.sign(message).map_err(words)
     }
 }
 
-/// Makes an authority that signs for these domains alone, or for all when there are none.
+/// Creates a CA that is name-constrained to `domains`, or unconstrained if the list is empty.
 ///
 /// # Errors
-/// A domain that is none.
+/// A domain is invalid.
 pub fn authority(name: &str, domains: &[String], validity: Validity) -> Result<CertificateWithKey, String> {
     authority_with_uri(name, None, domains, validity)
 }
@@ -129,19 +129,19 @@ pub fn authority_with_uri(
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// An authority that was read from its files.
+/// A CA certificate and key that can sign certificates.
 pub struct SigningCa {
     certificate: CertificateDer<'static>,
-    /// Its name, as DER.
+    /// The CA's subject name, as DER.
     subject: Vec<u8>,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl SigningCa {
-    /// Takes a certificate and its key, both as PEM.
+    /// Parses a CA certificate and its key from PEM.
     ///
     /// # Errors
-    /// What is wrong with either.
+    /// The certificate or the key is invalid.
     pub fn read(certificate: &[u8], key: &[u8]) -> Result<SigningCa, String> {
         let found = CertificateDer::from_pem_slice(certificate);
         let certificate = found.map_err(|error| format!("the CA file contains no certificate: {error}"))?;
@@ -155,19 +155,19 @@ impl SigningCa {
         Ok(SigningCa { certificate, subject: fields.subject, issuer: Issuer::new(issuer, key) })
     }
 
-    /// Signs a certificate for these names, with a new key. It proves them as a server and as a client.
+    /// Issues a certificate for `names` with a new key. It is valid for both server and client authentication.
     ///
     /// # Errors
-    /// A name that is none, or one that this authority may not sign; or the authority's key is another one's.
+    /// A name is invalid or not permitted for this CA, or the CA's key does not match its certificate.
     pub fn issue(&self, names: &Names, validity: Validity) -> Result<CertificateWithKey, String> {
         let key = KeyPair::generate().map_err(words)?;
         Ok(CertificateWithKey { certificate: self.certify(&key, names, validity)?, key: key.serialize_pem() })
     }
 
-    /// The same for a key that only its owner has: `public_key` is its other half, as DER.
+    /// Issues a certificate for an existing `public_key`, given as DER.
     ///
     /// # Errors
-    /// As [`SigningCa::issue`], and for a key of an unknown kind.
+    /// As [`SigningCa::issue`], or the key type is unsupported.
     pub fn sign(&self, public_key: &[u8], names: &Names, validity: Validity) -> Result<String, String> {
         let key = PublicKey::read(public_key).ok_or("could not issue the certificate: unsupported public key type")?;
         self.certify(&key, names, validity)
@@ -205,7 +205,7 @@ impl SigningCa {
         signed.map(CertificateDer::from).ok_or_else(|| "the certificate could not be signed".to_owned())
     }
 
-    /// Looks at a new certificate as whoever trusts this authority will.
+    /// Verifies a newly issued certificate as a peer that trusts this CA would.
     fn check(&self, certificate: &CertificateDer<'_>, names: &Names, validity: Validity) -> Result<(), String> {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone()).map_err(|error| format!("the CA certificate is invalid: {error}"))?;
@@ -228,7 +228,7 @@ impl SigningCa {
     }
 }
 
-/// The fields of a certificate for a server and a client.
+/// Builds the parameters of a leaf certificate for server and client authentication.
 fn leaf_params(names: &Names, validity: Validity) -> Result<CertificateParams, String> {
     let mut wanted = params(&names.common_name, validity)?;
     for name in &names.dns_names {
@@ -262,8 +262,8 @@ fn words(error: rcgen::Error) -> String {
     format!("could not issue the certificate: {error}")
 }
 
-/// Signs a certificate again with other names. rcgen cannot encode repeated or multi-valued name parts, and an issuer
-/// name must match the CA's subject byte for byte.
+/// Re-signs a certificate with the given issuer and subject names. rcgen cannot encode repeated or multi-valued name
+/// parts, and an issuer name must match the CA's subject byte for byte.
 fn with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair) -> Option<Vec<u8>> {
     let mut fields = der::elements(der::elements(draft)?.first()?)?;
     let [_version, _serial, algorithm, draft_issuer, _validity, draft_subject, ..] = &mut fields[..] else {

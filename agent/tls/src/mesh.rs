@@ -15,23 +15,23 @@ use super::clock::now;
 use super::sites::{AnyAgent, names_by, names_on};
 use super::{OwnCertificate, TrustedRoots, validity_of};
 
-/// What a service proves, and whom it believes.
+/// A service's mTLS configuration and trusted roots.
 pub struct MeshTls {
-    /// For services that connect.
+    /// The configuration for inbound connections.
     pub incoming: Arc<ServerConfig>,
-    /// For services that are connected to.
+    /// The configuration for outbound connections.
     pub outgoing: Arc<ClientConfig>,
     roots: MeshRoots,
 }
 
-/// The roots of one mesh, each with its expiry: path validation does not check that of a trust anchor.
+/// The roots of one mesh, each with its expiry time, because path validation does not check a trust anchor's expiry.
 pub struct MeshRoots(Vec<(TrustedRoots, UnixMs)>);
 
 impl MeshRoots {
-    /// Takes them as PEM.
+    /// Parses PEM root certificates.
     ///
     /// # Errors
-    /// One is damaged.
+    /// A certificate is malformed.
     pub fn new<'a>(roots: impl IntoIterator<Item = &'a str>) -> Result<MeshRoots, String> {
         let read = |pem: &str| {
             let root = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string())?;
@@ -44,10 +44,10 @@ impl MeshRoots {
         roots.into_iter().map(read).collect::<Result<_, String>>().map(MeshRoots)
     }
 
-    /// The names that a certificate is valid for.
+    /// Verifies a chain and returns the leaf's names.
     ///
     /// # Errors
-    /// No root has signed it; or it has expired.
+    /// No current root has signed the certificate, or it has expired.
     pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
         let now_ms = clock.wall_ms();
         let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
@@ -60,10 +60,10 @@ impl MeshRoots {
 }
 
 impl MeshTls {
-    /// Takes certificates and a key as PEM.
+    /// Builds the configuration from a PEM chain, key and roots.
     ///
     /// # Errors
-    /// They are damaged.
+    /// A certificate or the key is malformed.
     pub fn new<'a>(
         chain: &str,
         key: &str,
@@ -77,7 +77,7 @@ impl MeshTls {
         Ok(MeshTls { incoming: Arc::new(incoming), outgoing: Arc::new(outgoing), roots })
     }
 
-    /// The names that a certificate is valid for.
+    /// Verifies a chain and returns the leaf's names.
     ///
     /// # Errors
     /// As [`MeshRoots::names`].
@@ -86,7 +86,7 @@ impl MeshTls {
     }
 }
 
-/// The names that a certificate gives itself: nothing is proven by them.
+/// Returns the leaf's names without verifying the chain. They must not be trusted.
 pub fn claimed_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
     chain.first().and_then(|first| names_on(first).ok()).unwrap_or_default()
 }

@@ -17,36 +17,36 @@ use super::{Defect, Expiry, IssuedCertificate, OwnCertificate, Protocols, Truste
 
 const NO_CERTIFICATE: &str = "no TLS certificate is configured: set cert_file and key_file";
 
-/// What a port shows to clients, and asks of them. Empty texts mean absent.
+/// The TLS settings of a listening port. An empty string means unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortTlsSettings {
-    /// The file with the certificate, and those that lead from it to an authority.
+    /// The file with the certificate and any intermediates.
     pub cert_file: String,
-    /// The file with its key.
+    /// The file with the private key.
     pub key_file: String,
-    /// A file with the authorities of clients.
+    /// A file with the CA certificates for verifying clients.
     pub ca_file: String,
-    /// A folder of such files.
+    /// A directory of CA certificate files.
     pub ca_path: String,
-    /// Whether clients must have a certificate of these authorities.
+    /// Whether clients must present a certificate from one of these CAs.
     pub verify_incoming: bool,
     /// The allowed versions and cipher suites.
     pub protocols: Protocols,
-    /// How long a client may take to shake hands.
+    /// The TLS handshake timeout.
     pub handshake_timeout: Duration,
 }
 
-/// The TLS of one port. Connections that are open keep what they began with.
+/// The TLS state of one port. Open connections keep their original configuration.
 #[derive(Debug, Default)]
 pub struct PortTls {
-    /// `None` while there is no certificate that works: nobody is served then.
+    /// `None` while there is no usable certificate, in which case all clients are rejected.
     in_use: ArcSwapOption<InUse>,
     /// Locked during a change, so that a reload and a renewal cannot undo each other.
     /// `None` until settings were loaded: an issued certificate must not open the port without `verify_incoming`.
     sources: Mutex<Option<Sources>>,
 }
 
-/// Where the certificate comes from. Files take precedence.
+/// The sources of the certificate. Files take precedence.
 #[derive(Clone, Debug)]
 struct Sources {
     settings: PortTlsSettings,
@@ -61,17 +61,17 @@ struct InUse {
 }
 
 impl PortTls {
-    /// Reads the files, for new connections. Without a certificate the port stays closed until [`PortTls::hold`].
+    /// Loads the TLS files for new connections. Without a certificate, the port stays closed until [`PortTls::hold`].
     ///
     /// # Errors
-    /// The file that can't be used, and why. What was read before stays in use.
+    /// A file is unusable. The old configuration stays in use.
     pub async fn load(&self, settings: &PortTlsSettings) -> Result<(), String> {
         let mut sources = self.sources.lock().await;
         let issued = sources.as_ref().and_then(|sources| sources.issued.clone());
         self.replace(&mut sources, Sources { settings: settings.clone(), issued }).await
     }
 
-    /// Checks that [`PortTls::load`] would succeed, and changes nothing.
+    /// Checks that [`PortTls::load`] would succeed, without changing anything.
     ///
     /// # Errors
     /// As [`PortTls::load`].
@@ -80,7 +80,7 @@ impl PortTls {
         self.build(Sources { settings: settings.clone(), issued }).await.map(drop)
     }
 
-    /// Presents a certificate from `auto_encrypt`, unless there are files.
+    /// Installs a certificate from `auto_encrypt`. A certificate from a file takes precedence.
     ///
     /// # Errors
     /// As [`PortTls::load`].
@@ -90,7 +90,7 @@ impl PortTls {
         self.replace(&mut sources, Sources { settings, issued: Some(issued) }).await
     }
 
-    /// When the certificates in use expire.
+    /// Returns the expiry times of the certificates in use.
     pub fn expiry(&self) -> Expiry {
         self.in_use.load().as_ref().map(|in_use| in_use.expiry).unwrap_or_default()
     }
@@ -110,7 +110,7 @@ impl PortTls {
         }
     }
 
-    /// The same listener, for clients that speak TLS. Whoever does not reads `refusal`.
+    /// Wraps a listener in TLS. Plaintext clients are sent `refusal`.
     pub fn secure(
         self: &Arc<Self>,
         listener: Box<dyn Listener>,
@@ -120,8 +120,8 @@ impl PortTls {
         Box::new(TlsListener { listener, tls: Arc::clone(self), handshake_timeout, refusal })
     }
 
-    /// TLS for something else that listens: shows the same certificate, also after that has changed, speaks `protocol`, and asks no
-    /// client who it is.
+    /// Builds a configuration for another listener that shares this port's certificate, including after reloads. It
+    /// offers the ALPN `protocol` and requests no client certificate.
     ///
     /// # Errors
     /// rustls supports none of these versions.
@@ -162,7 +162,7 @@ impl Listener for TlsListener {
     }
 }
 
-/// Fails if the files are unusable, or the certificate is outside its validity. Blocks.
+/// Fails if the files are unusable, or the certificate is outside its validity period. Blocks.
 pub(super) fn inspect(settings: &PortTlsSettings) -> Result<(), String> {
     let built = Sources { settings: settings.clone(), issued: None }.build()?;
     built.and_then(|built| built.defect).map_or(Ok(()), |defect| Err(defect.to_string()))

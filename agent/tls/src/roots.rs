@@ -16,36 +16,36 @@ use super::certificate::{Certificate, may_sign};
 use super::files::certificates;
 use super::version1;
 
-/// Certificates that need nobody's signature.
+/// A set of directly trusted certificates.
 #[derive(Clone, Debug)]
 pub struct TrustedRoots {
     authorities: RootCertStore,
-    /// Of each of them: the certificates of a system would take a quarter of a megabyte.
+    /// The digest of each certificate. Storing the system's certificates in full would take about 250 KB.
     digests: BTreeSet<Digest>,
-    /// When the first of them expires.
+    /// The earliest expiry time of any certificate.
     until_ms: Option<UnixMs>,
 }
 
 impl TrustedRoots {
-    /// Nobody.
+    /// Creates an empty trust store.
     pub fn none() -> TrustedRoots {
         TrustedRoots { authorities: RootCertStore::empty(), digests: BTreeSet::new(), until_ms: None }
     }
 
-    /// Whom the system trusts, or the files in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Reads them, so it blocks.
+    /// Loads the system roots, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Blocks on file I/O.
     pub fn of_system() -> TrustedRoots {
         let mut roots = TrustedRoots::none();
         for certificate in rustls_native_certs::load_native_certs().certs {
-            // One that can't be used is none that a server can refer to.
+            // Skip unusable certificates, since no server's chain could be verified against them.
             let _ = roots.add(&certificate);
         }
         roots
     }
 
-    /// The certificates in `file`, or else in the files of `folder`; `None` when both are empty.
+    /// Loads the certificates in `file`, or else those in the directory `folder`. Returns `None` if both are empty.
     ///
     /// # Errors
-    /// A file that can't be used, in Consul's words.
+    /// A file is unusable. The message matches Consul's.
     pub fn read(file: &str, folder: &str) -> Result<Option<TrustedRoots>, String> {
         let Some(found) = read_files(file, folder)? else { return Ok(None) };
         let mut trusted = TrustedRoots::none();
@@ -55,7 +55,7 @@ impl TrustedRoots {
         Ok(Some(trusted))
     }
 
-    /// The same for an agent. A certificate that is not a CA is trusted only for itself, not as an issuer.
+    /// Like `read`, but for an agent: a non-CA certificate is trusted only as itself, not as an issuer.
     ///
     /// # Errors
     /// As [`TrustedRoots::read`]; or no certificate is a CA or self-signed.
@@ -78,10 +78,10 @@ impl TrustedRoots {
         Ok(Some(trusted))
     }
 
-    /// Trusts those in a text as well.
+    /// Adds the CA certificates in a PEM string.
     ///
     /// # Errors
-    /// It holds something else.
+    /// The string contains an invalid certificate.
     pub fn add_pem(&mut self, authorities: &str) -> Result<(), String> {
         for authority in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
             let authority = authority.map_err(|error| error.to_string())?;
@@ -90,10 +90,10 @@ impl TrustedRoots {
         Ok(())
     }
 
-    /// Trusts one more.
+    /// Adds a trusted certificate.
     ///
     /// # Errors
-    /// It is no certificate.
+    /// The certificate is invalid.
     pub fn add(&mut self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         self.authorities.add(certificate.clone())?;
         self.pin(certificate);
@@ -105,12 +105,12 @@ impl TrustedRoots {
         self.until_ms = Certificate::read(certificate).map(|read| read.until_ms).into_iter().chain(self.until_ms).min();
     }
 
-    /// When the first of them expires.
+    /// Returns the earliest expiry time of any certificate.
     pub(super) fn until_ms(&self) -> Option<UnixMs> {
         self.until_ms
     }
 
-    /// Those who may sign others.
+    /// Returns the certificates that are trusted as issuers.
     pub(super) fn authorities(&self) -> &RootCertStore {
         &self.authorities
     }
@@ -128,7 +128,7 @@ impl TrustedRoots {
         })
     }
 
-    /// Verifies the two kinds of certificate that webpki cannot: one that is trusted itself, and one of version 1.
+    /// Verifies the two kinds of certificate that webpki cannot: pinned certificates and X.509 version 1. Returns
     /// `None` for all others.
     pub(super) fn verify_without_path(&self, sent: &CertificateDer<'_>, now: UnixTime) -> Option<Result<(), Error>> {
         let certificate = Certificate::read(sent)?;
@@ -139,7 +139,8 @@ impl TrustedRoots {
     }
 }
 
-/// The certificates in `file`, or else in the files of `folder`, each with its file name; `None` when both are empty.
+/// Reads the certificates in `file`, or else those in the directory `folder`, each with its file name. Returns `None`
+/// if both are empty.
 fn read_files(file: &str, folder: &str) -> Result<Option<Vec<(String, CertificateDer<'static>)>>, String> {
     let files: BTreeSet<String> = match (file, folder) {
         ("", "") => return Ok(None),

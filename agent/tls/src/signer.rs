@@ -9,17 +9,18 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use super::certificate::validity_of;
 
-/// The names in the certificate `pem`, if `authority` has signed it and its owner the message. Both certificates are PEM.
+/// Returns the names in the certificate `pem`, after verifying that `authority` issued it and that its key signed
+/// `message`. Both certificates are PEM.
 ///
 /// # Errors
-/// What does not fit.
+/// A certificate is malformed, or either verification fails.
 pub fn names_of_signer(authority: &str, pem: &str, message: &[u8], signature: &[u8]) -> Result<Vec<String>, String> {
     let read = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string());
     let (authority, certificate) = (read(authority)?, read(pem)?);
     let refused = |error: webpki::Error| format!("the certificate was not issued by this datacenter's CA: {error}");
     let anchor = webpki::anchor_from_trusted_cert(&authority).map_err(refused)?;
     let signer = EndEntityCert::try_from(&certificate).map_err(refused)?;
-    // When it began it was good, whatever the time is now.
+    // Verify as of the start of the validity period, so that expiry is ignored.
     let (began_ms, _) = validity_of(pem).ok_or("could not parse the certificate")?;
     let began = UnixTime::since_unix_epoch(Duration::from_millis(began_ms));
     let (algorithms, anchors) = (webpki::ALL_VERIFICATION_ALGS, [anchor]);
@@ -36,7 +37,7 @@ mod tests {
     use crate::issue::{Names, NewKey, SigningCa, Validity, authority};
 
     #[test]
-    fn the_owner_of_an_expired_certificate_is_known_by_its_signature() {
+    fn a_signature_identifies_the_owner_of_an_expired_certificate() {
         let long = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
         let [ours, theirs] = [authority("ours", &[], long).unwrap(), authority("theirs", &[], long).unwrap()];
         let (key, other_key) = (NewKey::generate().unwrap(), NewKey::generate().unwrap());

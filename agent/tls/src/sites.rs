@@ -45,7 +45,7 @@ impl WanTls {
         WanTls { own, roots, authority }
     }
 
-    /// Takes a certificate chain, its key and its CA, all as PEM. Trusts only that CA.
+    /// Parses a certificate chain, its key and its CA from PEM. Trusts only that CA.
     ///
     /// # Errors
     /// One of them is malformed.
@@ -56,7 +56,7 @@ impl WanTls {
         Ok(WanTls::new(OwnCertificate::of_pem(chain, key)?, roots, ca))
     }
 
-    /// For inbound connections of either protocol.
+    /// Builds the configuration for inbound connections of either protocol.
     ///
     /// # Errors
     /// The certificate can't be used.
@@ -66,7 +66,7 @@ impl WanTls {
         Ok(config)
     }
 
-    /// For connections to pool members and cluster peers.
+    /// Builds the configuration for connections to pool members and cluster peers.
     ///
     /// # Errors
     /// The certificate can't be used.
@@ -76,7 +76,7 @@ impl WanTls {
         Ok(config)
     }
 
-    /// For a site's connection to its hub.
+    /// Builds the configuration for a site's connection to its hub.
     ///
     /// # Errors
     /// The certificate can't be used.
@@ -87,7 +87,8 @@ impl WanTls {
         Ok(config)
     }
 
-    /// For the hub's end of a TCP tunnel. The handshake inside the tunnel exchanges the certificate chains.
+    /// Builds the configuration for the hub's end of a TCP tunnel. The handshake inside the tunnel exchanges the
+    /// certificate chains.
     ///
     /// # Errors
     /// The certificate can't be used.
@@ -101,7 +102,8 @@ impl WanTls {
         Ok(config)
     }
 
-    /// For the site's end of a TCP tunnel. It authenticates neither side: the handshake inside the tunnel does.
+    /// Builds the configuration for the site's end of a TCP tunnel. It authenticates neither side, because the
+    /// handshake inside the tunnel does.
     ///
     /// # Errors
     /// TLS 1.3 is unavailable.

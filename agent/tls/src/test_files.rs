@@ -1,4 +1,4 @@
-//! Certificates as files, for tests of all that reads them.
+//! Certificate files for tests.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use super::issue::{CertificateWithKey, Names, SigningCa, Validity, authority};
 
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
-/// An authority, and a certificate that it gave to `localhost`, as files.
+/// A temporary directory with a CA and a certificate that it issued for `localhost`.
 pub struct Files {
     folder: tempfile::TempDir,
     pub ca: CertificateWithKey,
@@ -45,7 +45,7 @@ impl Files {
         self.issue_until(name, Files::validity().until_ms)
     }
 
-    /// A certificate that ends then.
+    /// Issues a certificate that expires at `until_ms`.
     pub fn issue_until(&self, name: &str, until_ms: u64) -> CertificateWithKey {
         let authority =
             SigningCa::read(self.ca.certificate.as_bytes(), self.ca.key.as_bytes()).expect("the test input is valid");

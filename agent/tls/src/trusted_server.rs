@@ -14,14 +14,14 @@ use super::certificate::{Certificate, names};
 use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
 
-/// The shortest RSA key whose signatures can be verified, in bits.
+/// The minimum RSA key size whose signatures can be verified, in bits.
 const RSA_BITS_MIN: usize = 2048;
 
-/// Verifies as Go does, as far as `algorithms` go.
+/// Verifies server certificates as Go does, within the limits of `algorithms`.
 #[derive(Debug)]
 pub struct TrustedServer {
     pub roots: Arc<TrustedRoots>,
-    /// Whether the certificate has to name the host that was dialled.
+    /// Whether the certificate must match the dialed host name.
     pub verifies_name: bool,
     pub algorithms: WebPkiSupportedAlgorithms,
 }

@@ -8,13 +8,14 @@ pub use crate::bindings::catalog::{Entry, Failure as CatalogFailure, Health, Ins
 
 pub use agent_core::plugin::render::Read;
 
-/// An answer that is on its way.
+/// The pending result of a catalog query.
 pub type CatalogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFailure>> + Send + 'a>>;
 
 /// The data source of renderers. An empty `datacenter` means the local one. The host bounds the run time and the
 /// guest's memory; the implementation must bound its own resources.
 pub trait Catalog: Send + Sync {
-    /// The instances of a service, sorted by node and id: with this tag unless it is empty, and those alone that pass if `passing`.
+    /// Returns the instances of a service, sorted by node and ID. Filters by `tag` unless it is empty, and to passing
+    /// instances if `passing` is set.
     fn instances<'a>(
         &'a self,
         service: &'a str,
@@ -22,12 +23,12 @@ pub trait Catalog: Send + Sync {
         passing: bool,
         datacenter: &'a str,
     ) -> CatalogFuture<'a, Vec<Instance>>;
-    /// All services with their tags, sorted.
+    /// Returns all services with their tags, sorted.
     fn services<'a>(&'a self, datacenter: &'a str) -> CatalogFuture<'a, Vec<(String, Vec<String>)>>;
-    /// All nodes, sorted by name.
+    /// Returns all nodes, sorted by name.
     fn nodes<'a>(&'a self, datacenter: &'a str) -> CatalogFuture<'a, Vec<Node>>;
-    /// A key, unless it is not there.
+    /// Returns a KV entry, or `None` if the key does not exist.
     fn key<'a>(&'a self, path: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Option<Entry>>;
-    /// The keys that begin with `prefix`, sorted, with their values.
+    /// Returns the KV entries under `prefix`, sorted by key.
     fn tree<'a>(&'a self, prefix: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Vec<Entry>>;
 }

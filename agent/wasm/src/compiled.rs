@@ -6,9 +6,9 @@
 //! - [`own`] takes the compiler's output directly from memory.
 //! - [`Cache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
 //!   content. The key is in the same directory, readable only by this user. The MAC is verified and the code is mapped
-//!   through the same open file, so a substituted file is never mapped. Where it cannot be mapped, the same
-//!   file is read. Files are replaced by renaming, never written
-//!   in place. An attacker who can modify this user's open files can already trace the process.
+//!   through the same open file, so a substituted file is never mapped. If it cannot be mapped, the same file is read.
+//!   Files are replaced by renaming, never written in place. An attacker who can modify this user's open files can
+//!   already trace the process.
 //! - [`trusted`] takes code that the operator trusts; see [`crate::Host::load_trusted`].
 
 #![allow(unsafe_code)]
@@ -30,33 +30,33 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use wasmtime::Engine;
 use wasmtime::component::Component;
 
-/// Entries that stay though no loaded plugin uses them, the newest first.
+/// The maximum number of cache entries to keep that no loaded plugin uses. The newest are kept.
 const UNUSED_MAX: usize = 64;
-/// Bytes of a MAC and of the key.
+/// The size of a MAC and of the MAC key, in bytes.
 const MAC_BYTES: usize = 32;
 const SUFFIX: &str = ".cwasm";
 
-/// Takes a line about the cache.
+/// The callback for cache log messages.
 pub(crate) type Log<'a> = &'a dyn Fn(LogLevel, &str);
 
-/// Loads what the operator vouches for.
+/// Loads precompiled code that the operator trusts.
 pub(crate) fn trusted(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
-    // SAFETY: the caller of `load_trusted` says that this program made it.
+    // SAFETY: the caller of `load_trusted` guarantees that this program compiled the code.
     unsafe { Component::deserialize(engine, code) }
 }
 
-/// Loads what the compiler of this process returned.
+/// Loads code that this process has just compiled.
 #[cfg(feature = "compiler")]
 pub(crate) fn own(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
-    // SAFETY: `host::compile` hands over what `Engine::precompile_component` returned.
+    // SAFETY: `host::compile` passes the output of `Engine::precompile_component`.
     unsafe { Component::deserialize(engine, code) }
 }
 
-/// The compiled code of one folder, for one version of the engine and its settings.
+/// A directory of compiled code for one engine version and configuration.
 pub(crate) struct Cache {
     folder: PathBuf,
     engine: String,
-    /// How many loaded plugins use an entry.
+    /// The number of loaded plugins that use each entry.
     used: Mutex<BTreeMap<Digest, usize>>,
 }
 
@@ -65,7 +65,7 @@ impl Cache {
         Cache { folder, engine: engine_name(engine), used: Mutex::default() }
     }
 
-    /// The code of a component, if it is here and whole. What is not whole is removed.
+    /// Loads a component's cached code, if it is present and intact. A corrupt entry is removed.
     pub(crate) fn load(&self, digest: Digest, engine: &Engine, log: Log<'_>) -> Option<Component> {
         let name = self.name(digest);
         match self.open(&name, engine) {
@@ -81,7 +81,8 @@ impl Cache {
         }
     }
 
-    /// Keeps code that was just compiled, and loads it from where it is kept. None if that failed, which costs memory and is said.
+    /// Caches newly compiled code and maps it from the cache file. On failure, logs a warning and returns `None`; the
+    /// code must then stay in memory.
     pub(crate) fn keep(&self, digest: Digest, engine: &Engine, code: &[u8], log: Log<'_>) -> Option<Component> {
         let name = self.name(digest);
         let kept = self.write(&name, code).and_then(|()| self.open(&name, engine));
@@ -115,7 +116,8 @@ impl Cache {
         let key = self.key(false)?;
         check_mac(&key, name, &mut file)?;
         let same = format!("/proc/self/fd/{}", file.as_raw_fd());
-        // SAFETY: the MAC says that this program wrote this open file, and it is mapped through its descriptor; see the top.
+        // SAFETY: the MAC proves that this program wrote this open file, and the file is mapped through its descriptor.
+        // See the module documentation.
         let code = unsafe { Component::deserialize_file(engine, same) }.or_else(|_| {
             // The file system is mounted `noexec`, or `/proc` is missing.
             let mut bytes = Vec::new();
@@ -126,7 +128,7 @@ impl Cache {
         code.map_err(|error| io::Error::other(format!("{error:#}")))
     }
 
-    /// Writes an entry whole or not at all.
+    /// Writes an entry atomically.
     fn write(&self, name: &str, code: &[u8]) -> io::Result<()> {
         let key = self.key(true)?;
         let mut mac = hmac::Context::with_key(&key);
@@ -138,14 +140,14 @@ impl Cache {
         match renamed {
             Ok(()) => File::open(&self.folder)?.sync_all(),
             Err(error) => {
-                // It may never have been made; the error that matters is the first.
+                // The file may not exist. Report the original error.
                 let _ = fs::remove_file(&temporary);
                 Err(error)
             }
         }
     }
 
-    /// The key of this folder; made, with the folder, where `make` says so.
+    /// Loads the directory's MAC key. If `make` is set, creates the directory and the key as needed.
     fn key(&self, make: bool) -> io::Result<hmac::Key> {
         if make {
             own_folder(&self.folder)?;
@@ -164,7 +166,7 @@ impl Cache {
             if !make {
                 return Err(io::Error::other("the key that authenticates cached plugin code is missing or damaged"));
             }
-            // A damaged key is of no use to anyone; a key that is there meanwhile is another process's, and ours too.
+            // Remove only a damaged key. A key that appeared in the meantime is another process's, and we share it.
             if was_there {
                 let _ = fs::remove_file(&path);
             }
@@ -173,7 +175,7 @@ impl Cache {
         Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes))
     }
 
-    /// Removes what no loaded plugin uses beyond the newest entries, and what writers that died left behind.
+    /// Removes the oldest unused entries over the limit, and temporary files left by crashed writers.
     fn tidy(&self, just_kept: Digest, log: Log<'_>) {
         let Ok(entries) = fs::read_dir(&self.folder) else { return };
         let used: Vec<String> = {
@@ -202,7 +204,7 @@ impl Cache {
     }
 }
 
-/// A name for the engine's version and settings: code made by another name does not run here.
+/// Returns a fingerprint of the engine's version and configuration. Code with another fingerprint is incompatible.
 #[cfg(feature = "compiler")]
 fn engine_name(engine: &Engine) -> String {
     let mut hash = Sha256(digest::Context::new(&digest::SHA256));
@@ -211,13 +213,13 @@ fn engine_name(engine: &Engine) -> String {
     hash.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Without a compiler nothing is ever kept, and nothing has this name.
+/// Returns a placeholder, because nothing is cached without a compiler.
 #[cfg(not(feature = "compiler"))]
 fn engine_name(_: &Engine) -> String {
     "none".to_owned()
 }
 
-/// Feeds a hash of the engine's settings to SHA-256, since the standard library's hashers may change between its releases.
+/// A SHA-256 `Hasher` for the engine configuration. The standard library's hashers may change between releases.
 #[cfg(feature = "compiler")]
 struct Sha256(digest::Context);
 
@@ -227,13 +229,13 @@ impl Hasher for Sha256 {
         self.0.update(bytes);
     }
 
-    /// Nothing asks for the short form.
+    /// Unused: the 64-bit hash is never read.
     fn finish(&self) -> u64 {
         0
     }
 }
 
-/// Makes the folder, for this user alone, or makes an existing one so.
+/// Creates the directory if needed, and restricts it to this user.
 fn own_folder(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let metadata = fs::metadata(folder)?;
@@ -246,7 +248,7 @@ fn own_folder(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a plain file that this user alone can write.
+/// Opens a regular file, checking that only this user can write it.
 fn open_own(path: &Path) -> io::Result<File> {
     let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK;
     let file = OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path)?;
@@ -267,7 +269,7 @@ fn write_new(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// A new key makes all entries foreign, which is what they are.
+/// Creates a new key, which invalidates all existing entries.
 fn new_key(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; MAC_BYTES];
     let random = ring::rand::SystemRandom::new();
@@ -283,7 +285,7 @@ fn new_key(path: &Path) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Checks the MAC at the end of a file without holding the file in memory.
+/// Verifies the MAC at the end of a file without loading the whole file into memory.
 fn check_mac(key: &hmac::Key, name: &str, file: &mut File) -> io::Result<()> {
     let damaged = || io::Error::other("the file is damaged or was written by another program");
     let code = file.metadata()?.len().checked_sub(MAC_BYTES as u64).ok_or_else(damaged)?;
@@ -300,6 +302,6 @@ fn check_mac(key: &hmac::Key, name: &str, file: &mut File) -> io::Result<()> {
     }
     let mut stored = [0; MAC_BYTES];
     file.read_exact(&mut stored)?;
-    // Comparing MACs of the two takes the same time wherever they differ.
+    // Compare the MACs of the two tags, so that the comparison takes constant time.
     hmac::verify(key, mac.sign().as_ref(), hmac::sign(key, &stored).as_ref()).map_err(|_| damaged())
 }

@@ -4,7 +4,7 @@ use crate::LoadError;
 use crate::bindings::exports::lictor::plugin::about;
 use agent_core::plugin::Schema;
 
-/// Characters of a summary, and of one wish.
+/// The maximum length of a summary or of one requested grant, in characters.
 const SUMMARY_MAX: usize = 1024;
 const WISHES_MAX: usize = 64;
 
@@ -13,26 +13,26 @@ const WISHES_MAX: usize = 64;
 pub struct Description {
     /// 1 to 64 characters of `a-z`, `0-9` and `-`.
     pub name: String,
-    /// As semver.org has it.
+    /// A semantic version.
     pub version: String,
-    /// A sentence.
+    /// A one-sentence summary.
     pub summary: String,
-    /// The schema, for checking configs.
+    /// The schema that the plugin's configuration is validated against.
     pub schema: Schema,
-    /// What it would like to be granted.
+    /// The permissions that the plugin requests.
     pub wants: RequestedGrants,
 }
 
 /// The permissions that a plugin requests, as text for the operator. At most 64 lines of each kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestedGrants {
-    /// As `allow.network` writes them, or words.
+    /// Network destinations, in `allow.network` syntax or as free text.
     pub network: Vec<String>,
     /// URLs.
     pub urls: Vec<String>,
     /// Directories.
     pub directories: Vec<String>,
-    /// Variables.
+    /// Environment variables.
     pub environment: Vec<String>,
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn checked(said: about::Description) -> Result<Description, LoadError
     Ok(Description { name, version, summary, schema, wants })
 }
 
-/// People read it in a terminal.
+/// Returns whether `text` is short enough and safe to print in a terminal.
 fn is_line(text: &str) -> bool {
     text.chars().count() <= SUMMARY_MAX && !text.contains(char::is_control)
 }
@@ -81,7 +81,7 @@ fn clipped(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-/// The grammar of semver.org, 2.0.0: three numbers without leading zeros, then `-` and `+` parts of dotted words.
+/// Checks the SemVer 2.0.0 grammar: three numbers without leading zeros, then optional pre-release and build parts.
 fn is_semver(text: &str) -> bool {
     let word = |w: &str| !w.is_empty() && w.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
     let number = |n: &str| {

@@ -14,23 +14,25 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use wasmtime::{Config, Engine, EngineWeak};
 
-/// How often epochs pass: how long a guest can hold a thread, and how late CPU time is noticed.
+/// The epoch interval. It bounds how long a guest can hold a thread and how late a CPU limit is enforced.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Stack of a guest. wasmtime's own 512 KiB let CPython and SpiderMonkey run, with little left for deep recursion in scripts; this is address
-/// space, and only pages that were touched are memory.
+/// The stack size of a guest. wasmtime's default of 512 KiB runs CPython and SpiderMonkey, but leaves little for deep
+/// recursion in scripts. Only pages that are touched use memory.
 const GUEST_STACK_BYTES: usize = 1 << 20;
 
-/// What host functions need of the same stack on top of the guest's.
+/// The additional stack space for host functions, which run on the guest's stack.
 const HOST_STACK_BYTES: usize = 512 << 10;
 
 /// The target of portable code.
 const PORTABLE: &str = "pulley64";
 
-/// Settings that are part of every compiled file: code compiled with others is refused when it is loaded.
+/// Returns the engine configuration. It is recorded in every compiled file, and code compiled with another
+/// configuration fails to load.
 ///
-/// Memories reserve no address space beyond what they hold and have no guards, so that hosts with strict overcommit and thousands of
-/// instances are fine; the bounds checks this needs cost less than the page tables it saves. Nothing symbolises backtraces here.
+/// Linear memories reserve no extra address space and have no guard pages, so that thousands of instances work on hosts
+/// with strict overcommit. The resulting bounds checks cost less than the page tables saved. Backtraces are never
+/// symbolized.
 pub(crate) fn config(target: Option<&str>) -> wasmtime::Result<Config> {
     let mut config = Config::new();
     config
@@ -59,7 +61,7 @@ pub(crate) fn portable() -> wasmtime::Result<Engine> {
     Engine::new(&config(Some(PORTABLE))?)
 }
 
-/// The triple to compile for.
+/// Returns the target triple to compile for.
 #[cfg(feature = "compiler")]
 pub(crate) fn triple(target: crate::Target) -> &'static str {
     match target {
@@ -69,14 +71,15 @@ pub(crate) fn triple(target: crate::Target) -> &'static str {
     }
 }
 
-/// Makes epochs pass while guests hold threads. Its own thread ends when this is dropped.
+/// Advances the epoch while guests are executing. Its thread exits when this is dropped.
 ///
-/// A timer of the kernel is set when a guest gets a thread and unset when the last one gives its thread back, so a run that is over within
-/// a tick, or waits, wakes nobody: on an idle machine a thread that wakes costs more than a short run.
+/// A kernel timer is armed when the first guest starts executing and disarmed when the last one yields. A run that
+/// finishes within a tick, or is blocked, therefore causes no wakeup. On an idle machine, a thread wakeup costs more
+/// than a short run.
 pub(crate) struct Ticker(Arc<Ticks>);
 
 struct Ticks {
-    /// How many guests hold a thread. The timer is set and unset under this lock, so it is always as the number says.
+    /// The number of executing guests. The timer is armed and disarmed under this lock, so the two stay consistent.
     running: Mutex<usize>,
     timer: OwnedFd,
     ended: AtomicBool,
@@ -101,7 +104,7 @@ impl Ticker {
         self.0.engines.lock().unwrap_or_else(PoisonError::into_inner).push(engine.weak());
     }
 
-    /// Says that a guest holds a thread until the returned value is dropped.
+    /// Marks a guest as executing until the returned guard is dropped.
     pub(crate) fn enter(&self) -> ActiveGuest<'_> {
         let mut running = self.0.running.lock().unwrap_or_else(PoisonError::into_inner);
         if *running == 0 {
@@ -119,7 +122,7 @@ impl Drop for Ticker {
     }
 }
 
-/// A guest that holds a thread.
+/// A guard for an executing guest.
 pub(crate) struct ActiveGuest<'a>(&'a Ticks);
 
 impl Drop for ActiveGuest<'_> {
@@ -133,7 +136,7 @@ impl Drop for ActiveGuest<'_> {
 }
 
 impl Ticks {
-    /// Lets the timer pass this often from now on, or not any more. What passed before is forgotten.
+    /// Arms the timer with this interval, or disarms it for `None`. Pending expirations are discarded.
     fn set(&self, every: Option<Duration>) {
         let every = every.unwrap_or_default();
         let every = Timespec { tv_sec: every.as_secs() as i64, tv_nsec: every.subsec_nanos().into() };
@@ -147,7 +150,7 @@ impl Ticks {
         while !self.ended.load(Ordering::SeqCst) {
             match rustix::io::read(&self.timer, &mut passed) {
                 Ok(_) => {}
-                // A signal; or what can't be, and then the guests are still bounded by their polls.
+                // Retry after a signal. Other errors should be impossible, and guests are still bounded when polled.
                 Err(Errno::INTR) => continue,
                 Err(_) => return,
             }

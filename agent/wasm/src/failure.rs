@@ -6,13 +6,13 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// Why a run gave no result. Its text is a sentence or more that names the limit or grant to change.
+/// A failed run. The message names the limit or grant to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{kind}{}", denials_suffix(.denied))]
 pub struct Failure {
-    /// What ended the run.
+    /// The cause of the failure.
     pub kind: FailureKind,
-    /// What the run was denied before, one clause each, at most eight:
+    /// Up to 8 operations that were denied earlier in the run, each as a clause such as
     /// `was not allowed to connect to 10.0.0.1:80 because allow.network does not grant it`.
     pub denied: Vec<String>,
 }
@@ -20,37 +20,37 @@ pub struct Failure {
 /// The cause of a failed run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FailureKind {
-    /// The guest trapped: a panic, an access out of bounds, an exhausted stack. The text says which.
+    /// The guest trapped, for example on a panic, an out-of-bounds access or a stack overflow. Holds the cause.
     #[error("the plugin crashed: {0}")]
     Trapped(String),
-    /// It used its CPU time, which is this.
+    /// The run exceeded this CPU time limit.
     #[error("the plugin used its {} of CPU time and was stopped; raise limits.cpu", time(*.0))]
     OutOfCpu(Duration),
-    /// It took longer than the wall time allows, which is this.
+    /// The run exceeded this wall time limit.
     #[error("the plugin did not finish within {}; raise limits.wall", time(*.0))]
     TimedOut(Duration),
-    /// It asked for more memory than its limit, which is this in bytes, and did not get over it.
+    /// The run requested more than this memory limit, in bytes, and did not recover from the failed allocation.
     #[error("the plugin requested more than its {} of memory; raise limits.memory", bytes(*.0))]
     OutOfMemory(u64),
-    /// This run alone needs more than the memory of all plugins, which is this in bytes.
+    /// The run alone needs more than this shared memory limit for all plugins, in bytes.
     #[error("the plugin needs more than the shared memory limit of {}; raise plugin_memory_max", bytes(*.0))]
     HostOutOfMemory(u64),
-    /// Other runs had the memory that this one needed. The host repeats such a run, so callers never see this.
+    /// Other runs held the memory that this one needed. The host retries the run, so callers never see this.
     #[error("the run was stopped because other plugins were using the shared memory")]
     Starved,
-    /// The system denied memory to the run. The host repeats such a run, too.
+    /// The system denied memory to the run. The host also retries such a run.
     #[error("the run was stopped because the system had no memory for it")]
     NoSystemMemory,
-    /// What came back breaks the interface: a path with `..`, too many or too large files.
+    /// The result violates the interface, for example with a `..` path or with too many or too large files.
     #[error("the plugin returned an invalid result: {0}")]
     InvalidResult(String),
-    /// It could not be started with what it is granted: a directory that is not there.
+    /// The run could not start with its grants, for example because a granted directory does not exist.
     #[error("the plugin could not be started: {0}")]
     NotStarted(String),
-    /// The renderer answered an error of its own; this is its text, cut to 4 KiB.
+    /// The renderer returned this error, truncated to 4 KiB.
     #[error("the renderer reported an error: {0}")]
     Renderer(String),
-    /// A notifier or discoverer returned this error, cut to 4 KiB.
+    /// A notifier or discoverer returned this error, truncated to 4 KiB.
     #[error("{0}")]
     Reported(String),
     /// The plugin does not export the requested function.
@@ -66,7 +66,7 @@ fn denials_suffix(denied: &[String]) -> String {
 }
 
 impl Failure {
-    /// A failure with those denials that its own text does not already mention.
+    /// Creates a failure, keeping only the denials that its message does not already mention.
     pub(crate) fn after(kind: FailureKind, denied: &[String]) -> Failure {
         let text = kind.to_string();
         Failure { kind, denied: denied.iter().filter(|clause| !text.contains(*clause)).cloned().collect() }
@@ -79,10 +79,10 @@ impl From<FailureKind> for Failure {
     }
 }
 
-/// Clauses kept of one run.
+/// The maximum number of denials recorded per run.
 const DENIALS_MAX: usize = 8;
 
-/// What a run was denied. Shared with the host functions that deny.
+/// The operations denied during a run. Shared with the host functions that deny them.
 #[derive(Debug, Default)]
 pub(crate) struct Denials(Mutex<Denied>);
 
@@ -97,7 +97,7 @@ struct Denied {
 }
 
 impl Denials {
-    /// Adds a clause that continues "the plugin ...", once.
+    /// Records a denial as a clause that follows "the plugin". Duplicates are ignored.
     pub(crate) fn add(&self, clause: impl FnOnce() -> String) {
         let mut denied = self.lock();
         if denied.clauses.len() < DENIALS_MAX {
@@ -112,19 +112,19 @@ impl Denials {
         self.lock().memory_limit = true;
     }
 
-    /// The host's budget, of this many bytes, refused.
+    /// Records that an allocation exceeded the host's shared budget of `max` bytes.
     pub(crate) fn memory_budget(&self, max: u64) {
         let mut denied = self.lock();
         denied.memory_budget = true;
         denied.budget = max;
     }
 
-    /// Sets whether the run must be repeated because other runs had the memory that it asked for.
+    /// Sets whether the run must be retried because other runs held the memory that it requested.
     pub(crate) fn set_starved(&self, is_starved: bool) {
         self.lock().is_starved = is_starved;
     }
 
-    /// Notes that the system denied memory, so that the run must be repeated.
+    /// Records that the system denied memory, so that the run is retried.
     pub(crate) fn system_memory(&self) {
         let mut denied = self.lock();
         (denied.is_starved, denied.is_denied_by_system) = (true, true);
@@ -142,7 +142,7 @@ impl Denials {
         self.lock().budget
     }
 
-    /// Whether memory was refused: by the run's limit, by the host's budget.
+    /// Returns whether memory was denied by the run's limit, and whether by the host's budget.
     pub(crate) fn memory(&self) -> (bool, bool) {
         let denied = self.lock();
         (denied.memory_limit, denied.memory_budget)
@@ -157,7 +157,7 @@ impl Denials {
     }
 }
 
-/// A duration as people write it: `100 ms`, `1.5 s`.
+/// Formats a duration for people, such as `100 ms` or `1.5 s`.
 fn time(duration: Duration) -> String {
     match duration.as_millis() {
         ms if ms < 1000 => format!("{ms} ms"),
@@ -165,7 +165,7 @@ fn time(duration: Duration) -> String {
     }
 }
 
-/// A size as people write it: `16 MiB`, `4 KiB`.
+/// Formats a size for people, such as `16 MiB` or `4 KiB`.
 pub(crate) fn bytes(bytes: u64) -> String {
     match bytes {
         b if b >= 1 << 20 && b.is_multiple_of(1 << 20) => format!("{} MiB", b >> 20),

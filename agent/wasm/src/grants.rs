@@ -43,8 +43,8 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// The first key with a grant that `limit` does not include. A path must be listed exactly, because a symbolic link
-    /// below an allowed directory could lead out of it.
+    /// Returns the first key with a grant that `limit` does not include. A path must be listed exactly, because a
+    /// symlink under an allowed directory could point outside it.
     pub fn exceeds(&self, limit: &Grants) -> Option<&'static str> {
         fn within<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))
@@ -100,24 +100,25 @@ impl Grants {
         self.network.iter().any(|grant| grant.hosts.allows_lookup(name))
     }
 
-    /// Whether this URL may be requested: exact scheme, host and port, and a path below the grant's.
+    /// Whether this URL may be requested. The scheme, host and port must match a grant, and the path must be under its
+    /// path.
     pub fn url_allows(&self, scheme: &str, host: &str, port: u16, path: &str) -> bool {
         self.urls.iter().any(|grant| grant.allows(scheme, host, port, path))
     }
 }
 
-/// A directory, read-only.
+/// Read-only access to a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryGrant {
-    /// On this host; absolute.
+    /// The absolute path on the host.
     pub host: PathBuf,
-    /// As the plugin sees it; absolute.
+    /// The absolute path inside the plugin.
     pub guest: String,
 }
 
 impl DirectoryGrant {
-    /// Parses `/etc/ssl/certs` (the plugin sees it under the same path) or `/srv/data=/data` (it sees `/data`). Need not exist yet: it is
-    /// opened when a run starts.
+    /// Parses `/etc/ssl/certs`, which is mounted at the same path, or `/srv/data=/data`, which is mounted at `/data`.
+    /// The directory need not exist yet, because it is opened when a run starts.
     pub fn parse(text: &str) -> Result<DirectoryGrant, GrantError> {
         let wrong = |why: &str| {
             GrantError(format!(

@@ -24,15 +24,16 @@ use wasmtime::component::{Component, Linker};
 /// The configuration of a host.
 #[derive(Clone)]
 pub struct HostSettings {
-    /// The folder of compiled code; it is made, with mode 0700, when something is first kept. None: compile again in each process.
+    /// The cache directory for compiled code, created with mode 0700 on the first write. If `None`, every process
+    /// compiles again.
     pub cache: Option<PathBuf>,
-    /// Memory of all runs together, in bytes.
+    /// The memory limit for all runs together, in bytes.
     pub memory_bytes_max: u64,
-    /// What HTTPS requests of plugins trust.
+    /// The TLS configuration for plugins' HTTPS requests.
     pub http_tls: Arc<rustls::ClientConfig>,
-    /// Where plugins' lines go.
+    /// The destination of plugin log lines.
     pub log: Arc<dyn PluginLog>,
-    /// How names are looked up: [`crate::SystemLookup`] outside tests.
+    /// The DNS resolver, which is [`crate::SystemLookup`] outside tests.
     pub lookup: Arc<dyn Lookup>,
 }
 
@@ -46,12 +47,12 @@ pub(crate) struct Shared {
     pub(crate) settings: HostSettings,
     pub(crate) budget: Arc<Budget>,
     pub(crate) ticker: Ticker,
-    /// As the settings have it, without protocols to negotiate: requests are HTTP/1.1.
+    /// The configured TLS settings without ALPN, because requests use HTTP/1.1.
     pub(crate) tls: Arc<rustls::ClientConfig>,
     native: Machine,
     portable: OnceLock<Machine>,
     cache: Option<Cache>,
-    /// One component is compiled at a time: it takes memory in proportion to the component.
+    /// Allows one compilation at a time, because its memory use is proportional to the component's size.
     compiling: Arc<Semaphore>,
 }
 
@@ -75,7 +76,7 @@ pub enum Target {
     Aarch64,
     /// 64-bit x86, Linux.
     X86_64,
-    /// Any 64-bit processor, interpreted: one file for all, some ten times slower.
+    /// Interpreted bytecode that runs on any 64-bit CPU, about 10 times slower than native code.
     Portable,
 }
 
@@ -92,7 +93,7 @@ impl Target {
 }
 
 impl Host {
-    /// Makes a host. Starts one thread, which sleeps unless a plugin computes for long.
+    /// Creates a host. Starts one thread, which sleeps unless a plugin is executing for a long time.
     pub fn new(settings: HostSettings) -> Result<Host, HostError> {
         let failed = |error: wasmtime::Error| HostError(format!("{error:#}"));
         let native = engine::native().and_then(Machine::new).map_err(failed)?;
@@ -114,18 +115,21 @@ impl Host {
         Ok(Host { shared: Arc::new(shared) })
     }
 
-    /// Loads a component (`.wasm`): compiles it off the runtime or takes it from the cache, asks it to describe itself with nothing granted,
-    /// and checks what it says. Refuses what was compiled ahead, which anybody could have made.
+    /// Loads a component (`.wasm`). Compiles it on a blocking thread or loads it from the cache, calls its `describe`
+    /// function without grants, and validates the description. Rejects precompiled files, because their origin is
+    /// unknown.
     pub async fn load(&self, component: Vec<u8>) -> Result<Plugin, LoadError> {
         load::is_component(&component)?;
         let (begun, (digest, template)) = self.load_code(component, Shared::load_component).await?;
         self.plugin(digest, self.shared.native.engine.clone(), template, begun).await
     }
 
-    /// Loads a component as [`Host::load`] does, and also what [`Host::compile`] made (`.cwasm`), on the caller's word that it is so.
+    /// Like [`Host::load`], but also accepts the output of [`Host::compile`] (`.cwasm`). The caller guarantees its
+    /// origin.
     ///
-    /// Such a file is native code: what is in it can do all that this process can, sandbox or not. Call this for a path that stands in the
-    /// operator's own configuration, or for a file whose signature was checked against a trusted key; never for anything else.
+    /// Such a file is native code with all the privileges of this process, regardless of the sandbox. Call this only
+    /// for a path from the operator's own configuration, or for a file whose signature was verified against a trusted
+    /// key.
     pub async fn load_trusted(&self, file: Vec<u8>) -> Result<Plugin, LoadError> {
         match Self::is_compiled(&file) {
             true => self.load_compiled(file).await,
@@ -141,7 +145,7 @@ impl Host {
         self.plugin(digest, engine, template, begun).await
     }
 
-    /// Runs `load` off the runtime, again and again while the system denies memory. Also returns when it began.
+    /// Runs `load` on a blocking thread, retrying while the system is out of memory. Also returns the start time.
     async fn load_code<T: Send + 'static>(
         &self,
         file: Vec<u8>,
@@ -152,7 +156,7 @@ impl Host {
             let one = self.shared.turn_to_compile(&file).await;
             let (begun, shared, file) = (Instant::now(), self.shared.clone(), file.clone());
             let loaded = off_the_runtime(move || {
-                // Held until the work is done, which it is also when nobody waits for it any more.
+                // Hold the permit until the work finishes, even if the caller has been canceled.
                 let _one = one;
                 let digest = Digest::of(&file);
                 crash_guard::check(digest)?;
@@ -179,13 +183,13 @@ impl Host {
         if Host::is_compiled(file) && !Host::may_be_native(path) { Err(LoadError::Misnamed) } else { Ok(()) }
     }
 
-    /// Whether a file is one that was compiled ahead (`.cwasm`), by its first bytes.
+    /// Whether a file is precompiled (`.cwasm`), based on its first bytes.
     pub fn is_compiled(file: &[u8]) -> bool {
         Engine::detect_precompiled(file) == Some(wasmtime::Precompiled::Component)
     }
 
-    /// Compiles a component ahead for a target. Takes seconds for large ones: call it off the runtime. Without the feature `compiler` it
-    /// says where there is one.
+    /// Precompiles a component for a target. This takes seconds for large components, so call it on a blocking thread.
+    /// Without the `compiler` feature, returns an error that explains how to compile.
     pub fn compile(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
         load::is_component(component)?;
         ahead(component, target).map(checksum::append)
@@ -207,14 +211,14 @@ impl Host {
         self.shared.budget.queue.delayed()
     }
 
-    /// Memory that running plugins hold at this moment, in bytes: 0 when none runs.
+    /// Returns the memory that running plugins currently hold, in bytes. This is 0 when none is running.
     pub fn memory_in_use(&self) -> u64 {
         self.shared.budget.used()
     }
 }
 
 impl Shared {
-    /// Precompiled code does not wait for the compiler.
+    /// Waits for the compilation permit. Precompiled files do not need it.
     async fn turn_to_compile(&self, file: &[u8]) -> Option<OwnedSemaphorePermit> {
         if Host::is_compiled(file) { None } else { self.compiling.clone().acquire_owned().await.ok() }
     }
@@ -267,7 +271,7 @@ impl Shared {
         Ok(machine)
     }
 
-    /// The code of a loaded plugin stays in the cache for as long as the plugin is loaded.
+    /// Marks a cache entry as used or unused, so that it stays cached while its plugin is loaded.
     pub(crate) fn in_use(&self, digest: Digest, used: bool) {
         if let Some(cache) = &self.cache {
             cache.in_use(digest, used);
@@ -275,7 +279,7 @@ impl Shared {
     }
 }
 
-/// Compiles, and takes the file-backed code that `keep` made of it if it could.
+/// Compiles a component. Returns the file-backed code from `keep`, or the in-memory code if caching failed.
 #[cfg(feature = "compiler")]
 fn compile(
     engine: &Engine,

@@ -24,14 +24,15 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, timeout};
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 
-/// Bytes of a body, in each direction.
+/// The maximum size of a request or response body, in bytes.
 const BODY_BYTES_MAX: u64 = 4 << 20;
-/// Bytes of a response's head.
+/// The maximum size of a response head, in bytes.
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// How long connecting, with TLS, may take, and the first byte and the next one, unless the guest asks for less. The run's wall time ends all.
+/// The default and maximum for the connect (including TLS), first-byte and between-bytes timeouts. The run's wall time
+/// limit also applies.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// A run's way to HTTP servers.
+/// The HTTP client of a run.
 pub(crate) struct Http {
     pub(crate) grants: Arc<Grants>,
     pub(crate) denials: Arc<Denials>,
@@ -50,7 +51,7 @@ impl WasiHttpHooks for Http {
         options: Option<RequestOptions>,
         _processed: Done,
     ) -> Box<dyn Future<Output = Sent> + Send> {
-        // A tunnel through a granted server would lead anywhere.
+        // A tunnel through a granted server could reach any destination.
         if request.method() == Method::CONNECT {
             return Box::new(std::future::ready(Err(Error::HttpRequestMethodInvalid)));
         }
@@ -64,7 +65,7 @@ impl WasiHttpHooks for Http {
     }
 }
 
-/// Where a request goes.
+/// The destination of a request.
 struct Destination {
     https: bool,
     host: String,
@@ -129,7 +130,7 @@ async fn exchange(
         Ok::<_, Error>(http.handshake::<_, WasiBody>(TokioIo::new(stream)).await?)
     };
     let (mut sender, connection) = timeout(waits.connect, connecting).await.map_err(|_| Error::ConnectionTimeout)??;
-    // The task ends when the guest drops the response, and with the run.
+    // The task stops when the guest drops the response or the run ends.
     let driver = wasmtime_wasi::runtime::spawn(connection);
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse().map_err(|_| Error::HttpRequestUriInvalid)?;
@@ -147,7 +148,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Connects to the first address of the name that may be connected to and answers.
+/// Connects to the first of the host's addresses that is allowed and reachable.
 async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result<TcpStream, Error> {
     let addresses = match to.host.parse::<IpAddr>() {
         Ok(ip) => vec![ip],
@@ -169,8 +170,8 @@ async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result
     Err(last)
 }
 
-/// Why a request to `host` must not go to this address. Network grants, where there are any, decide alone; otherwise addresses that mean this
-/// host or its cloud's metadata are only for URLs that name them.
+/// Returns the reason that a request to `host` must not use `address`, if any. If there are network grants, only they
+/// apply. Otherwise, special addresses such as loopback and cloud metadata are allowed only if the URL names them.
 fn refused(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
     if grants.is_closed(address) {
         return Some(crate::sockets::CLOSED);
@@ -189,7 +190,7 @@ async fn encrypt(to: &Destination, stream: TcpStream) -> Result<tokio_rustls::cl
     tokio_rustls::TlsConnector::from(to.tls.clone()).connect(name, stream).await.map_err(Error::Tls)
 }
 
-/// A body of at most [`BODY_BYTES_MAX`], with a longest pause.
+/// A body limited to [`BODY_BYTES_MAX`], with an optional idle timeout.
 struct Counted<B> {
     body: B,
     left: u64,

@@ -14,17 +14,19 @@ use wasmtime::ResourceLimiter;
 /// The resource limits of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Linear memory of all modules of the component together, in bytes: 16 MiB unless set; 64 KiB to 1 GiB.
+    /// The total linear memory of the component's modules, in bytes. Defaults to 16 MiB; ranges from 64 KiB to 1 GiB.
     pub memory_bytes: u64,
-    /// CPU time of the run, not counting what it waits: 100 ms unless set; 1 ms to 1 minute. It is noticed within about 10 ms.
+    /// The CPU time, excluding waits, enforced to within about 10 ms. Defaults to 100 ms; ranges from 1 ms to 1 minute.
     pub cpu: Duration,
-    /// Time from start to end, waiting included: 10 s unless set; 10 ms to 1 hour.
+    /// The wall time, including waits. Defaults to 10 s; ranges from 10 ms to 1 hour.
     pub wall: Duration,
-    /// Bytes of a check's output, which is cut there, at a character's end: 4 KiB unless set; at most 1 MiB.
+    /// The size of a check's output, in bytes. Longer output is truncated at a character boundary. Defaults to 4 KiB;
+    /// at most 1 MiB.
     pub output_bytes: u64,
-    /// Bytes of all files of a renderer together, paths included; a render with more fails: 1 MiB unless set; at most 64 MiB.
+    /// The total size of a renderer's files and their paths, in bytes. A larger render fails. Defaults to 1 MiB; at
+    /// most 64 MiB.
     pub files_bytes: u64,
-    /// Sockets, serial ports and HTTP requests a run may open, counted when they are made: 8 unless set; at most 256.
+    /// The total number of sockets, serial ports and HTTP requests that a run may open. Defaults to 8; at most 256.
     pub sockets: u32,
 }
 
@@ -42,7 +44,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Whether every limit is within its bounds; otherwise which is not, and what they are. A run does not check again.
+    /// Checks that every limit is within its range. The error names the limit and its range. Runs do not check again.
     pub fn check(&self) -> Result<(), String> {
         let Limits { memory_bytes, cpu, wall, output_bytes, files_bytes, sockets } = self;
         let within = |ok: bool, text: &str| if ok { Ok(()) } else { Err(text.to_owned()) };
@@ -61,7 +63,7 @@ impl Limits {
     }
 }
 
-/// The memory of all runs of a host together, with tables counted at eight bytes an element.
+/// The memory budget that all runs of a host share. Tables count as 8 bytes per element.
 #[derive(Debug)]
 pub(crate) struct Budget {
     max: u64,
@@ -84,12 +86,12 @@ fn kib(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
 }
 
-/// Elements of all tables of a run. CPython and SpiderMonkey need some ten thousand.
+/// The maximum total number of table elements in a run. CPython and SpiderMonkey need on the order of 10,000.
 const TABLE_ELEMENTS_MAX: usize = 100_000;
-/// Core instances, memories and tables of one component instance.
+/// The maximum number of core instances, of memories and of tables in one component instance.
 const PARTS_MAX: usize = 64;
 
-/// The memory of one run. What it took goes back when it is dropped, which happens with the run's store.
+/// Tracks the memory of one run, and returns it to the budget when dropped with the run's store.
 pub(crate) struct Meter {
     budget: Arc<Budget>,
     permit: Permit,
@@ -100,7 +102,7 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// Waits for a share of the budget. `job` identifies the runs that behave alike.
+    /// Waits for a share of the budget. `job` identifies runs with similar memory use.
     pub(crate) async fn acquire(
         budget: Arc<Budget>,
         denials: Arc<Denials>,
@@ -112,7 +114,7 @@ impl Meter {
         Meter { budget, permit, denials, max, used: 0, table_elements: 0 }
     }
 
-    /// Memory never shrinks within a run, so what is used is the peak.
+    /// Returns the peak memory use. This is the current use, because memory never shrinks within a run.
     pub(crate) fn peak(&self) -> u64 {
         self.used
     }
@@ -143,7 +145,7 @@ impl Drop for Meter {
 
 impl ResourceLimiter for Meter {
     fn memory_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
-        // What the module's own maximum refuses was never taken, so it must not be counted.
+        // Growth beyond the module's own maximum always fails, so it must not be counted.
         if maximum.is_some_and(|max| desired > max) {
             return Ok(false);
         }

@@ -8,16 +8,16 @@ use std::task::{Context, Poll};
 use wasmtime_wasi::cli::{IsTerminal, StdoutStream};
 use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
 
-/// Lines a run may write.
+/// The maximum number of log lines per run.
 const LINES_MAX: u64 = 64;
-/// Bytes of a line; what is longer is cut.
+/// The maximum length of a line, in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 1024;
-/// Lines printed last that are kept, for saying why a guest broke down.
+/// The number of recent output lines kept to explain a guest's crash.
 const LAST_MAX: usize = 3;
-/// Bytes a guest may print at once before it is asked to write again.
+/// The maximum size of one write to standard output or error, in bytes.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
-/// The lines of one run.
+/// The log of one run.
 pub(crate) struct Lines {
     log: Arc<dyn PluginLog>,
     plugin: Arc<str>,
@@ -29,7 +29,7 @@ pub(crate) struct Lines {
 struct State {
     written: u64,
     dropped: u64,
-    /// The level of the most important line that was dropped.
+    /// The highest level among the dropped lines.
     dropped_level: Option<LogLevel>,
     last_printed: Vec<String>,
 }
@@ -39,7 +39,7 @@ impl Lines {
         Arc::new(Lines { log, plugin, subject: subject.into(), state: Mutex::default() })
     }
 
-    /// Writes a line, unless the run wrote as many as it may.
+    /// Logs a line, unless the run has reached its line limit.
     pub(crate) fn write(&self, level: LogLevel, message: &str) {
         {
             let mut state = self.lock();
@@ -70,7 +70,7 @@ impl Lines {
         self.write(LogLevel::Debug, line);
     }
 
-    /// Says how many lines the run wrote past those it may, as loud as the most important of them was.
+    /// Logs the number of dropped lines at the highest level among them, and returns that number.
     pub(crate) fn end(&self) -> u64 {
         let (dropped, level) = {
             let state = self.lock();
@@ -83,7 +83,7 @@ impl Lines {
         dropped
     }
 
-    /// What was printed last, oldest first.
+    /// Returns the most recent output lines, oldest first.
     pub(crate) fn last_printed(&self) -> Vec<String> {
         self.lock().last_printed.clone()
     }
@@ -93,13 +93,14 @@ impl Lines {
     }
 }
 
-/// Cut to [`LINE_BYTES_MAX`] at a character's end, control characters replaced: a plugin must not forge lines of the log.
+/// Truncates `text` to [`LINE_BYTES_MAX`] at a character boundary and replaces control characters, so that a plugin
+/// can't forge log lines.
 pub(crate) fn clean(text: &str) -> String {
     let end = text.floor_char_boundary(LINE_BYTES_MAX);
     text[..end].chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-/// Standard output or error of a run: lines at debug.
+/// A run's standard output or error, logged line by line at debug level.
 #[derive(Clone)]
 pub(crate) struct GuestOutput {
     lines: Arc<Lines>,
@@ -124,7 +125,7 @@ impl GuestOutput {
     }
 }
 
-/// What stands there without a line's end when the run is over is a line too.
+/// Flushes an unterminated last line when the run ends.
 impl Drop for GuestOutput {
     fn drop(&mut self) {
         if let Some(partial) = Arc::get_mut(&mut self.partial) {

@@ -14,19 +14,19 @@ use std::time::Duration;
 use wasmtime::Engine;
 use wasmtime::component::{Component, InstancePre, Linker};
 
-/// The largest component, in bytes: CPython with a check is some 40 MB.
+/// The maximum size of a component, in bytes. CPython with a check takes about 40 MB.
 pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
-/// The largest component compiled ahead, in bytes.
+/// The maximum size of a precompiled component, in bytes.
 pub const COMPILED_BYTES_MAX: u64 = 256 << 20;
 
-/// The version of the interfaces here.
+/// The interface version that this agent provides.
 const OURS: &str = "1.1.0";
 const PACKAGE: &str = "lictor:plugin/";
-/// The packages of WASI that are linked, in any release of 0.2.
+/// The WASI packages that are linked. Any 0.2 release is accepted.
 const WASI: [&str; 7] =
     ["wasi:cli/", "wasi:clocks/", "wasi:filesystem/", "wasi:http/", "wasi:io/", "wasi:random/", "wasi:sockets/"];
 
-/// What a run instantiates: imports linked and types checked, once.
+/// A linked and type-checked component, which each run instantiates.
 pub(crate) struct Template {
     pub(crate) pre: InstancePre<RunState>,
     about: about::GuestIndices,
@@ -36,7 +36,7 @@ pub(crate) struct Template {
     pub(crate) renderer: Option<renderer::GuestIndices>,
 }
 
-/// The first look: whether it can be a component at all.
+/// Checks the size and the header of a component file.
 pub(crate) fn is_component(bytes: &[u8]) -> Result<(), LoadError> {
     let not = |what: &str| Err(LoadError::NotAComponent(what.to_owned()));
     if bytes.len() as u64 > COMPONENT_BYTES_MAX {
@@ -56,7 +56,7 @@ pub(crate) fn is_component(bytes: &[u8]) -> Result<(), LoadError> {
     }
 }
 
-/// Which world a component is for, with all its versions checked, linked.
+/// Determines a component's world, checks its interface versions and links it.
 pub(crate) fn template(
     engine: &Engine,
     linker: &Linker<RunState>,
@@ -91,7 +91,7 @@ pub(crate) fn template(
     })
 }
 
-/// An interface of ours must be of this major version and not of a newer minor one: `wit/README.md`.
+/// Checks that a lictor interface has our major version and no newer minor version. See `wit/README.md`.
 fn is_not_newer(name: &str) -> Result<(), LoadError> {
     let Some((_, version)) = name.strip_prefix(PACKAGE).and_then(|rest| rest.split_once('@')) else { return Ok(()) };
     let parts = |version: &str| -> Option<(u64, u64)> {
@@ -113,14 +113,14 @@ fn is_offered(name: &str, renders: bool) -> bool {
         Some("logging") => true,
         Some("catalog") => renders,
         Some("device" | "icmp" | "serial" | "unix" | "udp" | "state" | "system") => !renders,
-        // What an interface of ours `use`s of another appears as an import; types alone ask nothing of the host.
+        // An interface that another one `use`s appears as an import, but types alone need no host support.
         Some("about" | "check" | "renderer" | "notifier" | "discoverer") => true,
         Some(_) => false,
         None => WASI.iter().any(|package| name.starts_with(package)) && name.contains("@0.2."),
     }
 }
 
-/// Recognizes a missing import. wasmtime has no error type for it; its message has the name between backticks.
+/// Detects a missing import. wasmtime has no error type for it, so the name is parsed from the message.
 fn missing_or(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Error) -> LoadError) -> LoadError {
     let text = format!("{error:#}");
     let named = text.split('`').nth(1).filter(|_| text.contains("was not found in the linker"));
@@ -130,7 +130,7 @@ fn missing_or(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Error) -> Lo
     }
 }
 
-/// Asks a plugin to describe itself, with nothing granted. Also returns the memory that its instance took.
+/// Calls a plugin's `describe` function without any grants. Also returns the instance's peak memory use.
 pub(crate) async fn describe(
     shared: &Arc<Shared>,
     digest: Digest,

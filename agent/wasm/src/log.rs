@@ -1,35 +1,35 @@
 //! The trait through which plugin output is logged, so that this crate needs no logger.
 
-/// Takes the lines of plugins. Called from any thread, must not block.
+/// Receives plugin log lines. May be called from any thread and must not block.
 pub trait PluginLog: Send + Sync {
-    /// Takes one line.
+    /// Logs one line.
     fn line(&self, line: &LogLine<'_>);
 }
 
-/// One line, at most 1 KiB, without control characters.
+/// A log line of at most 1 KiB, without control characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLine<'a> {
-    /// The plugin's name as it describes itself; `-` while it is loaded and for lines of the host itself.
+    /// The name from the plugin's description, or `-` during loading and for the host's own messages.
     pub plugin: &'a str,
-    /// The subject of the run (a check's id), empty outside runs.
+    /// The subject of the run, such as a check ID. Empty outside runs.
     pub subject: &'a str,
-    /// How much it matters.
+    /// The severity.
     pub level: LogLevel,
-    /// The text.
+    /// The message.
     pub message: &'a str,
 }
 
-/// How much a line matters.
+/// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
-    /// For those who look for a fault in the plugin.
+    /// Detailed diagnostics for debugging a plugin.
     Trace,
-    /// As above, less of it. What a plugin prints comes at this level.
+    /// Diagnostics for debugging. A plugin's standard output and error are logged at this level.
     Debug,
-    /// An operator would want to know.
+    /// Information for operators.
     Info,
-    /// Odd but working.
+    /// An unexpected condition that is not a failure.
     Warn,
-    /// Broken.
+    /// A failure.
     Error,
 }

@@ -4,12 +4,12 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 
-/// Addresses that are on their way.
+/// The pending result of a DNS lookup.
 pub type Addresses = Pin<Box<dyn Future<Output = io::Result<Vec<IpAddr>>> + Send>>;
 
-/// Looks names up.
+/// Resolves host names.
 pub trait Lookup: Send + Sync {
-    /// The addresses of a name, in the order to try them. The run's wall time bounds it.
+    /// Returns the addresses of a name, in the order to try them. The run's wall time limit applies.
     fn lookup(&self, name: &str) -> Addresses;
 }
 
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_hosts_resolver_knows_this_host() {
+    async fn the_system_resolver_resolves_localhost() {
         let found = SystemLookup.lookup("localhost").await.unwrap();
         assert!(!found.is_empty() && found.iter().all(IpAddr::is_loopback), "{found:?}");
     }

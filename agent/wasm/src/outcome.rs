@@ -9,58 +9,59 @@ pub use agent_core::plugin::render::{File, RenderRequest};
 pub struct RunReport<T> {
     /// The result.
     pub result: T,
-    /// What the run used, whatever its result.
+    /// The resource usage, reported even if the run failed.
     pub usage: Usage,
-    /// What a renderer read, sorted, each once, at most [`crate::READS_MAX`]. Empty for checks.
+    /// The data that a renderer read, sorted and deduplicated, with at most [`crate::READS_MAX`] entries. Empty for
+    /// checks.
     pub reads: Vec<crate::catalog::Read>,
-    /// What the run was denied, in clauses that continue "the plugin"; at most eight. A run may be denied something and still succeed.
+    /// Up to 8 denied operations, as clauses that follow "the plugin". A run can succeed despite denials.
     pub denied: Vec<String>,
 }
 
 /// The resource usage of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// CPU time of the guest and of what the host did for it in the same task.
+    /// The CPU time of the guest, including host calls in the same task.
     pub cpu: Duration,
-    /// From start to end.
+    /// The elapsed wall time.
     pub wall: Duration,
-    /// Linear memory at its largest.
+    /// The peak linear memory size.
     pub memory_bytes_peak: u64,
-    /// Lines it wanted to log past the 64 it may.
+    /// The number of log lines dropped beyond the limit of 64.
     pub log_lines_dropped: u64,
 }
 
 /// The result of a health check.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckOutcome {
-    /// The state.
+    /// The check status.
     pub status: Status,
-    /// What a person should read, cut to `limits.output_bytes`.
+    /// The human-readable output, truncated to `limits.output_bytes`.
     pub output: String,
-    /// At most 32 values, those that broke a rule of `wit/check.wit` left out.
+    /// At most 32 metrics. Those that violate the rules in `wit/check.wit` are dropped.
     pub metrics: Vec<Metric>,
 }
 
 pub use agent_core::state::tables::Status;
 
-/// A value a check measured.
+/// A value that a check measured.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Metric {
     /// 1 to 64 characters of `a-z`, `0-9` and `_`.
     pub name: String,
-    /// How it counts.
+    /// The metric type.
     pub kind: MetricKind,
-    /// A number, never NaN or infinite.
+    /// The value, which is always finite.
     pub value: f64,
-    /// At most eight: label and value, each at most 128 bytes; labels are of `a-z`, `0-9` and `_`.
+    /// At most 8 label-value pairs. Labels and values are at most 128 bytes each. Labels use `a-z`, `0-9` and `_`.
     pub labels: Vec<(String, String)>,
 }
 
-/// How a metric counts.
+/// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricKind {
     /// A value that goes up and down.
     Gauge,
-    /// How much was added since the last run.
+    /// An increment since the last run.
     Counter,
 }

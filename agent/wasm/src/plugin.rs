@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use wasmtime::Engine;
 
-/// The worlds of `wit/`.
+/// The WIT worlds defined in `wit/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum World {
     /// `health-check`.
@@ -35,7 +35,7 @@ impl World {
     /// All worlds.
     pub const ALL: [World; 4] = [World::HealthCheck, World::TemplateRenderer, World::Notifier, World::Discoverer];
 
-    /// The kind of plugin, as messages name it.
+    /// Returns the kind of plugin, for use in messages.
     pub fn name(self) -> &'static str {
         match self {
             World::HealthCheck => "health check",
@@ -46,7 +46,7 @@ impl World {
     }
 }
 
-/// A loaded plugin. A clone is the same one; the code is freed with the last.
+/// A loaded plugin. Clones share the code, which is freed when the last clone is dropped.
 #[derive(Clone)]
 pub struct Plugin {
     inner: Arc<Inner>,
@@ -97,12 +97,12 @@ impl Plugin {
         }
     }
 
-    /// The SHA-256 of the file it was loaded from.
+    /// The SHA-256 digest of the plugin file.
     pub fn digest(&self) -> Digest {
         self.inner.digest
     }
 
-    /// How long it took to load: to read or compile its code, to link it, and to ask what it is. Waiting for others to load is not counted.
+    /// The time taken to read or compile, link and describe the plugin. Excludes waiting for other plugins to load.
     pub fn loaded_in(&self) -> Duration {
         self.inner.loaded_in
     }
@@ -123,13 +123,13 @@ impl Plugin {
         }
     }
 
-    /// What it says of itself.
+    /// The plugin's self-description.
     pub fn description(&self) -> &Description {
         &self.inner.description
     }
 
-    /// Runs a check once. `subject` names it in log lines (a check's id); `config` is a JSON object that its schema allows, see
-    /// [`Description::schema`]. Dropping the future ends the run and frees all it held.
+    /// Runs a check once. `subject`, such as a check ID, identifies it in log lines. `config` is a JSON object that is
+    /// valid for [`Description::schema`]. Dropping the future stops the run and frees its resources.
     pub async fn check(
         &self,
         grants: &Grants,
@@ -163,7 +163,7 @@ impl Plugin {
         until_not_starved(&self.inner.shared, || self.discover_once(grants, limits, subject, config)).await
     }
 
-    /// Renders once. What was read comes back even when the render failed: it should be tried again when that changes.
+    /// Renders once. The reads are reported even if the render fails, so that it can be retried when that data changes.
     pub async fn render(
         &self,
         grants: &Grants,
@@ -277,7 +277,7 @@ impl Plugin {
         run.finish(ended).map(|rendered| results::files(rendered, limits))
     }
 
-    /// Prepares a run with the state that its predecessor saved. The key is `None` unless state is granted.
+    /// Prepares a run with the state that the previous run saved. The key is `None` unless state is granted.
     async fn prepare(
         &self,
         world: World,

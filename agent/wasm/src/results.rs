@@ -4,21 +4,21 @@ use crate::bindings::exports::lictor::plugin::{check, renderer};
 use crate::failure::bytes;
 use crate::{CheckOutcome, Failure, FailureKind, File, Limits, Metric, MetricKind, RunReport, Status};
 
-/// Values of a check.
+/// The maximum number of metrics per check.
 const METRICS_MAX: usize = 32;
-/// Labels of a value.
+/// The maximum number of labels per metric.
 const LABELS_MAX: usize = 8;
-/// Bytes of a label and of its value.
+/// The maximum size of a label name or value, in bytes.
 const LABEL_BYTES_MAX: usize = 128;
-/// Files of a render.
+/// The maximum number of files per render.
 const FILES_MAX: usize = 1024;
-/// Bytes of a file's path.
+/// The maximum length of a file path, in bytes.
 const PATH_BYTES_MAX: usize = 1024;
-/// Bytes of an error that a plugin returns.
+/// The maximum length of an error that a plugin returns, in bytes.
 const ERROR_BYTES_MAX: usize = 4 << 10;
 
 impl<T> RunReport<Result<T, Failure>> {
-    /// The same run with another result, unless it failed. A failure made here gets what the run was denied.
+    /// Maps a successful result. If `f` fails, the run's denials are attached to the failure.
     pub(crate) fn map<U>(self, f: impl FnOnce(T) -> Result<U, FailureKind>) -> RunReport<Result<U, Failure>> {
         let RunReport { result, usage, reads, denied } = self;
         let result = result.and_then(|value| f(value).map_err(|kind| Failure::after(kind, &denied)));
@@ -60,7 +60,7 @@ fn is_name(text: &str, max: usize) -> bool {
     (1..=max).contains(&text.len()) && text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'))
 }
 
-/// The error of a notifier or discoverer as one line, because it is shown in logs and terminals.
+/// Converts a notifier's or discoverer's error to one line, because it is shown in logs and terminals.
 pub(crate) fn reported(text: String) -> FailureKind {
     FailureKind::Reported(truncated(text).replace(char::is_control, " "))
 }

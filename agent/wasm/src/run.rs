@@ -29,17 +29,17 @@ use wasmtime::{Engine, Store, Trap, UpdateDeadline};
 use wasmtime_wasi::{I32Exit, WasiCtx};
 use wasmtime_wasi_http::WasiHttpCtx;
 
-/// Host resources (streams, sockets, files, pollables) of a run at a time.
+/// The maximum number of host resources (streams, sockets, files, pollables) that a run can hold at once.
 const RESOURCES_MAX: usize = 1024;
-/// Bytes that one call may hand from guest to host, beside a renderer's files.
+/// The maximum number of bytes that one call can pass from guest to host, in addition to a renderer's files.
 const HANDED_BYTES_MAX: u64 = 8 << 20;
-/// Random bytes of one call.
+/// The maximum number of random bytes per call.
 const RANDOM_BYTES_MAX: u64 = 1 << 20;
-/// The time until the next attempt after the system has denied memory.
+/// The initial backoff after the system has denied memory.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// What a run is started with.
+/// The parameters of a run.
 pub(crate) struct Start<'a> {
     pub(crate) shared: &'a Arc<Shared>,
     pub(crate) engine: &'a Engine,
@@ -49,11 +49,11 @@ pub(crate) struct Start<'a> {
     pub(crate) grants: &'a Grants,
     pub(crate) limits: &'a Limits,
     pub(crate) catalog: Option<Arc<dyn Catalog>>,
-    /// The memory that any instance of the plugin takes.
+    /// The memory that a new instance of the plugin uses.
     pub(crate) initial_bytes: u64,
 }
 
-/// A run that was prepared: call the guest with its store inside [`CpuClock::bound`], then [`Run::finish`].
+/// A prepared run. Call the guest with its store inside [`CpuClock::bound`], then call [`Run::finish`].
 pub(crate) struct Run {
     pub(crate) store: Store<RunState>,
     pub(crate) clock: Arc<CpuClock>,
@@ -63,7 +63,7 @@ pub(crate) struct Run {
     lines: Arc<Lines>,
 }
 
-/// What ended the future of a run before it was ready.
+/// The limit that interrupted a run.
 pub(crate) enum Interruption {
     Cpu,
     Wall,
@@ -112,7 +112,7 @@ impl Run {
         Ok(Run { store, clock, limits: limits.clone(), started, denials, lines })
     }
 
-    /// Keeps the result of a run whose effect must not be repeated.
+    /// Prevents a retry of a run whose side effect must not be repeated.
     pub(crate) fn keep_result(&self) {
         self.denials.set_starved(false);
     }
@@ -121,17 +121,17 @@ impl Run {
         self.denials.is_starved()
     }
 
-    /// Gives back what the run held, and says what became of it.
+    /// Releases the run's resources and returns its report.
     pub(crate) fn finish<T>(self, ended: Result<wasmtime::Result<T>, Interruption>) -> RunReport<Result<T, Failure>> {
         let Run { store, clock, limits, started, denials, lines } = self;
         let state = store.into_data();
         let memory_bytes_peak = state.meter.peak();
         let reads = state.reads.iter().cloned().collect();
-        // Drops what the guest printed without a line's end into the log, and frees its memory.
+        // Flushes the guest's unterminated output to the log and frees its memory.
         drop(state);
         let denied = denials.clauses();
         let kind = match ended {
-            // Even a result may only describe the failed allocation.
+            // Discard even a successful result, which may only reflect the failed allocation.
             _ if denials.is_starved() && denials.is_denied_by_system() => Err(FailureKind::NoSystemMemory),
             _ if denials.is_starved() => Err(FailureKind::Starved),
             Ok(Err(error)) if is_out_of_memory(&error) => Err(FailureKind::NoSystemMemory),
@@ -147,8 +147,8 @@ impl Run {
     }
 }
 
-/// Repeats a run until it has had the memory that it needed. Each repetition waits for twice as much of the budget,
-/// or twice as long if the system denied the memory.
+/// Retries a run until it gets the memory that it needs. Each retry waits for twice as much of the budget, or twice as
+/// long if the system denied the memory.
 pub(crate) async fn until_not_starved<T, F>(shared: &Shared, run: impl Fn() -> F) -> RunReport<Result<T, Failure>>
 where
     F: Future<Output = RunReport<Result<T, Failure>>>,
@@ -167,7 +167,7 @@ where
     }
 }
 
-/// A run that did not start.
+/// Returns the report of a run that failed to start.
 pub(crate) fn not_started<T>(failure: Failure) -> RunReport<Result<T, Failure>> {
     RunReport { result: Err(failure), usage: Usage::default(), reads: Vec::new(), denied: Vec::new() }
 }
@@ -186,7 +186,7 @@ fn store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<CpuClock
     store
 }
 
-/// WASI with nothing but what is granted.
+/// Builds a WASI context with only the granted capabilities.
 async fn context(
     grants: &Arc<Grants>,
     names: &Arc<ResolvedNames>,
@@ -216,14 +216,14 @@ async fn context(
         wasi = match tokio::time::timeout(wall, opened).await {
             Ok(Ok(opened)) => opened?,
             Ok(Err(error)) => return Err(FailureKind::NotStarted(error.to_string()).into()),
-            // A directory on a server that does not answer.
+            // The directory may be on an unresponsive file server.
             Err(_) => return Err(FailureKind::TimedOut(wall).into()),
         };
     }
     Ok(wasi.build())
 }
 
-/// What an error of the engine means.
+/// Classifies an engine error.
 fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Lines) -> FailureKind {
     let trap = error.downcast_ref::<Trap>();
     if trap == Some(&Trap::Interrupt) {
@@ -242,7 +242,7 @@ fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Line
     }
     let what = match (trap, error.downcast_ref::<I32Exit>()) {
         (Some(Trap::StackOverflow), _) => "stack overflow (possibly infinite recursion)".to_owned(),
-        // Guests keep most of their stack in their memory, below its start there is nothing.
+        // Guests keep most of their stack in linear memory, so a stack overflow can show up as an out-of-bounds access.
         (Some(Trap::MemoryOutOfBounds), _) => {
             "out-of-bounds memory access (a bug in the plugin, or infinite recursion)".to_owned()
         }
@@ -260,11 +260,11 @@ fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Line
 
 /// The CPU time of one run, in nanoseconds.
 pub(crate) struct CpuClock {
-    /// The plugin file that uses it.
+    /// The digest of the running plugin file.
     digest: Digest,
     max: u64,
     spent: AtomicU64,
-    /// The thread's clock when the poll in progress began.
+    /// The thread's CPU time at the start of the current poll.
     since: AtomicU64,
 }
 
@@ -274,7 +274,7 @@ impl CpuClock {
         CpuClock { digest, max, spent: AtomicU64::new(0), since: AtomicU64::new(0) }
     }
 
-    /// Runs a future until it is ready, or used its CPU time, or its wall time is over.
+    /// Runs a future until it completes or exceeds its CPU or wall time limit.
     pub(crate) async fn bound<T>(
         self: Arc<Self>,
         ticker: &Ticker,
@@ -289,7 +289,7 @@ impl CpuClock {
         Duration::from_nanos(self.spent.load(Ordering::Relaxed))
     }
 
-    /// Within a poll: whether all time is used.
+    /// Returns whether the CPU time limit is reached. Must be called during a poll.
     fn is_used_up(&self) -> bool {
         let poll = thread_cpu_ns().saturating_sub(self.since.load(Ordering::Relaxed));
         self.spent.load(Ordering::Relaxed) + poll >= self.max

@@ -17,15 +17,16 @@ use wasmtime_wasi::p2::bindings::sockets::{ip_name_lookup, tcp_create_socket, ud
 use wasmtime_wasi::p2::{DynPollable, Pollable, SocketError, SocketResult, TcpSocket, UdpSocket};
 use wasmtime_wasi::sockets::{SocketAddrUse, WasiSocketsCtxView};
 
-/// Addresses of a name that a guest sees.
+/// The maximum number of addresses returned to a guest per name.
 pub(crate) const ADDRESSES_MAX: usize = 64;
-/// Names that a run may look up. Half of what may be looked up at a time in the process, so that one run does not keep all others waiting.
+/// The maximum number of DNS lookups per run. This is half the process's limit on concurrent lookups, so that one run
+/// can't starve the others.
 pub(crate) const NAMES_MAX: u32 = 16;
 
-/// Why a connection to a closed port is denied.
+/// The denial reason for a connection to a closed port.
 pub(crate) const CLOSED: &str = "is the agent's own API and is not listed in shared_ports";
 
-/// Counts what a run opens.
+/// Tracks a run's remaining socket and DNS lookup quotas.
 #[derive(Debug)]
 pub(crate) struct SocketCount {
     left: AtomicU32,
@@ -38,7 +39,7 @@ impl SocketCount {
         Arc::new(SocketCount { left: AtomicU32::new(max), max, names_left: AtomicU32::new(NAMES_MAX) })
     }
 
-    /// Takes one of what may be opened, or notes that there is none left.
+    /// Consumes one socket from the quota. Records a denial and returns `false` if none is left.
     pub(crate) fn take(&self, denials: &Denials) -> bool {
         let taken = take_one(&self.left);
         if !taken {
@@ -47,7 +48,7 @@ impl SocketCount {
         taken
     }
 
-    /// Takes one of the names that may be looked up, or notes that there is none left.
+    /// Consumes one DNS lookup from the quota. Records a denial and returns `false` if none is left.
     pub(crate) fn take_name(&self, denials: &Denials) -> bool {
         let taken = take_one(&self.names_left);
         if !taken {
@@ -77,8 +78,8 @@ impl ResolvedNames {
     }
 }
 
-/// Whether a guest may do this with this address. Binding is allowed only as connecting and sending need it: to any address and port the
-/// system picks. Nothing listens.
+/// Returns whether a guest may use `address` for this operation. Binding is allowed only to the unspecified address and
+/// port 0, as connecting and sending require. Listening is never allowed.
 pub(crate) fn allowed(
     grants: &Grants,
     names: &ResolvedNames,
@@ -97,7 +98,7 @@ pub(crate) fn allowed(
         }
         SocketAddrUse::TcpConnect => (names.is_granted(grants, address), "connect to"),
         SocketAddrUse::UdpSend => (names.is_granted(grants, address), "send to"),
-        // What comes from elsewhere is nobody's fault but the sender's: it is dropped without a word.
+        // Drop datagrams from other addresses without recording a denial, since the plugin is not at fault.
         SocketAddrUse::UdpReceive => return names.is_granted(grants, address),
     };
     if !allowed {
@@ -106,7 +107,7 @@ pub(crate) fn allowed(
     allowed
 }
 
-/// A run's sockets for the time of one host call.
+/// A view of a run's socket state during one host call.
 pub(crate) struct Sockets<'a> {
     pub(crate) wasi: WasiSocketsCtxView<'a>,
     pub(crate) opened: &'a SocketCount,
@@ -116,7 +117,7 @@ pub(crate) struct Sockets<'a> {
     pub(crate) names: &'a Arc<ResolvedNames>,
 }
 
-/// The type that [`Sockets`] is in a linker.
+/// The marker type that represents [`Sockets`] in a linker.
 pub(crate) struct HasSockets;
 
 impl wasmtime::component::HasData for HasSockets {
@@ -124,7 +125,7 @@ impl wasmtime::component::HasData for HasSockets {
 }
 
 impl Sockets<'_> {
-    /// Without any grant no socket can be used, so none is made, and the guest's error says so at once.
+    /// Checks that a socket may be created. Without a network grant no socket is usable, so this fails early.
     fn may_open(&self) -> Result<(), SocketError> {
         if self.grants.network.is_empty() {
             self.denials.add(|| "was not allowed to open a socket because allow.network is empty".to_owned());
@@ -148,7 +149,7 @@ impl Sockets<'_> {
     }
 }
 
-// The three interfaces build on this one, which stays wasmtime-wasi's.
+// The three overridden interfaces depend on this one, which delegates to wasmtime-wasi.
 impl network::Host for Sockets<'_> {
     fn convert_error_code(&mut self, error: SocketError) -> wasmtime::Result<ErrorCode> {
         self.wasi.convert_error_code(error)
@@ -179,7 +180,8 @@ impl udp_create_socket::Host for Sockets<'_> {
     }
 }
 
-/// A lookup on its way or done. In the table it stands where wasmtime-wasi's own type of this resource would, which only these functions see.
+/// A pending or completed lookup. It replaces wasmtime-wasi's resource type in the table, and only this module accesses
+/// it.
 struct Found {
     pending: Option<Addresses>,
     found: Result<std::vec::IntoIter<IpAddr>, ErrorCode>,

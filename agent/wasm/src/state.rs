@@ -26,7 +26,7 @@ use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsCtxView, WasiSocketsView};
 use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
 use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
-/// What a run's store holds.
+/// The data in a run's store.
 pub(crate) struct RunState {
     pub(crate) wasi: WasiCtx,
     pub(crate) table: ResourceTable,
@@ -44,7 +44,8 @@ pub(crate) struct RunState {
     pub(crate) reads: BTreeSet<Read>,
 }
 
-/// Links all of WASI 0.2 that there is for commands, outgoing HTTP, and our own interfaces. What a run may do with them is in its store.
+/// Links the WASI 0.2 command interfaces, outgoing HTTP and lictor's interfaces. Each run's store holds its
+/// permissions.
 pub(crate) fn linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>> {
     let mut linker = Linker::new(engine);
     wasmtime_wasi::p2::add_to_linker_proxy_interfaces_async(&mut linker)?;
@@ -87,7 +88,7 @@ impl RunState {
         Sockets { wasi, opened, denials, grants, lookup, names }
     }
 
-    /// Notes a read, unless there were too many.
+    /// Records a read and returns the catalog. Fails if the run has reached its read limit.
     fn read(&mut self, read: Read) -> Result<Arc<dyn Catalog>, catalog::Failure> {
         if self.reads.len() >= READS_MAX && !self.reads.contains(&read) {
             return Err(catalog::Failure::Invalid(format!(

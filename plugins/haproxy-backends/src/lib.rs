@@ -37,7 +37,7 @@ fn render(config: Config, _: Rendering) -> Result<Vec<File>> {
     Ok(vec![File::destination(text)])
 }
 
-/// One section. Without servers HAProxy answers 503, which is what is true.
+/// Renders one `backend` section. If it has no servers, HAProxy correctly responds with 503.
 fn backend(service: &Service, instances: &[catalog::Instance]) -> String {
     let mut text = format!("\nbackend {}\n", word(service.backend.as_ref().unwrap_or(&service.name)));
     for option in &service.options {
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_cannot_end_a_line() {
+    fn names_cannot_inject_newlines() {
         let service = Service {
             name: "web\nlisten evil".into(),
             tag: String::new(),

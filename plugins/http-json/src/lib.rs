@@ -1,4 +1,4 @@
-//! A check that requests a URL and compares a value in the JSON of the answer. It never follows redirects.
+//! A check that requests a URL and tests a value in the JSON response. It never follows redirects.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -64,7 +64,7 @@ fn run(config: Config) -> Result<Outcome> {
     judge(&config, pointer, &document)
 }
 
-/// Compares the value that `pointer` (RFC 6901) leads to with what the config demands of it.
+/// Checks the value at `pointer` (RFC 6901) against the configured conditions.
 fn judge(config: &Config, pointer: &str, document: &Value) -> Result<Outcome> {
     let value = document.pointer(pointer).with_context(|| format!("the JSON response has no value at {pointer}"))?;
     let shown = start_of(&value.to_string());
@@ -83,7 +83,7 @@ fn judge(config: &Config, pointer: &str, document: &Value) -> Result<Outcome> {
     }
 }
 
-/// Numbers are the same by value: 3 and 3.0, as different servers write it.
+/// Compares JSON values. Numbers are compared numerically, because servers may write either 3 or 3.0.
 fn same(one: &Value, other: &Value) -> bool {
     match (one.as_f64(), other.as_f64()) {
         (Some(one), Some(other)) => one == other,

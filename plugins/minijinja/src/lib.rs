@@ -1,5 +1,7 @@
-//! A renderer for templates in Jinja's language. The template comes with the request, the config's `vars` are its variables, and these
-//! functions read the catalog: `service(name, tag="", passing=true, datacenter="")`, `services()`, `nodes()`, `key(path, default)`, `tree(prefix)`.
+//! A renderer for Jinja templates. The request contains the template, and the config's `vars` are its variables.
+//!
+//! These functions read the catalog: `service(name, tag="", passing=true, datacenter="")`, `services()`, `nodes()`,
+//! `key(path, default)`, `tree(prefix)`.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +30,7 @@ fn render(config: Config, rendering: Rendering) -> Result<Vec<File>> {
     Ok(vec![File::destination(text)])
 }
 
-/// A variable that is not there is an error: half a configuration file is worse than the old one.
+/// Builds the Jinja environment. Undefined variables are errors, because an incomplete file is worse than a stale one.
 fn environment() -> Environment<'static> {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
@@ -111,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_variable_that_is_not_there_is_an_error() {
+    fn an_undefined_variable_is_an_error() {
         let found =
             |template: &str| environment().render_str(template, context! { here => 1 }).map_err(|error| error.kind());
         assert_eq!(found("a {{ here }}\n"), Ok("a 1\n".to_owned()));

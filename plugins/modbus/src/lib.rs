@@ -51,7 +51,7 @@ enum Type {
     F64,
 }
 
-/// Which of several registers holds the most significant word.
+/// The word order of a value that spans several registers.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Words {
@@ -105,7 +105,7 @@ fn run(config: Config) -> Result<Outcome> {
     Ok(config.thresholds.outcome(&what, value).gauge("value", value))
 }
 
-/// Returns the reply without its header.
+/// Sends a request over Modbus TCP and returns the reply without its header.
 fn exchange_over_tcp(address: &str, request: &Request) -> Result<Vec<u8>> {
     let mut device = tcp::Bounded::new(tcp::connect(address, Duration::from_secs(5))?, 512);
     device.write_all(&request.frame)?;
@@ -132,7 +132,7 @@ fn function(table: Table) -> u8 {
     }
 }
 
-/// The registers' bytes, of a reply after its header.
+/// Extracts the register bytes from a reply whose header has been removed.
 fn read_reply(table: Table, count: u16, reply: &[u8]) -> Result<Vec<u8>> {
     match reply {
         [code, exception, ..] if *code == function(table) | 0x80 => {
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_become_numbers() {
+    fn decodes_each_type_and_word_order() {
         let cases: [(Type, Words, &[u8], f64); 6] = [
             (Type::U16, Words::Big, &[1, 2], 258.0),
             (Type::I16, Words::Big, &[0xff, 0xfe], -2.0),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_that_do_not_fit_are_refused() {
+    fn exception_and_malformed_replies_are_rejected() {
         assert_eq!(read_reply(Table::Holding, 1, &[3, 2, 0, 7]).expect("registers"), [0, 7]);
         let refused = read_reply(Table::Holding, 1, &[0x83, 2]).expect_err("an exception").to_string();
         assert_eq!(refused, "the device rejected the request: no such register");

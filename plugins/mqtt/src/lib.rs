@@ -1,6 +1,6 @@
-//! A check that connects to an MQTT 3.1.1 broker and, if there is a topic, sends itself a message through it.
-//! Packets are those of the OASIS standard, quality of service 0; of what the broker sends, nothing larger than 64 KiB is read.
-//! The same component is a notifier: see [`notify`].
+//! A check that connects to an MQTT 3.1.1 broker and, if a topic is set, sends itself a message on that topic.
+//! Packets follow the OASIS standard and use QoS 0. At most 64 KiB is read from the broker.
+//! The same component is also a notifier; see [`notify`].
 
 mod notify;
 
@@ -38,7 +38,7 @@ lictor_plugin::check! {
 
 lictor_plugin::notifier! { notify: notify::publish }
 
-/// A string that differs in each run.
+/// Returns a string that is unique to this run.
 fn stamp() -> String {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos().to_string()
 }
@@ -52,7 +52,7 @@ fn run(config: Config) -> Result<Outcome> {
         round_trip(&mut broker, topic, stamp.as_bytes())
             .with_context(|| format!("the test message on topic {topic} was not delivered"))?;
     }
-    // A broker that is already gone has lost nothing.
+    // It does not matter if the broker has already closed the connection.
     let _ = broker.write_all(&packet(DISCONNECT, &[]));
     let took = began.elapsed().as_secs_f64();
     let what = if config.topic.is_some() { "the test message was delivered" } else { "connected to the broker" };
@@ -67,7 +67,7 @@ fn sign_in<S: Read + Write>(broker: &mut tcp::Bounded<S>, config: &Config, stamp
     let id = config.client_id.clone().unwrap_or_else(|| format!("lictor{}", &stamp[stamp.len().saturating_sub(12)..]));
     let named = u8::from(config.username.is_some());
     let secret = u8::from(config.username.is_some() && password.is_some());
-    // Protocol level 4, a clean session, half a minute of keep alive.
+    // Protocol level 4, a clean session and a keep-alive of 30 seconds.
     let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 4, named << 7 | secret << 6 | 2, 0, 30];
     text(&mut body, id.as_bytes())?;
     if let Some(username) = &config.username {
@@ -107,11 +107,11 @@ fn round_trip<S: Read + Write>(broker: &mut tcp::Bounded<S>, topic: &str, messag
     text(&mut publish, topic.as_bytes())?;
     publish.extend(message);
     broker.write_all(&packet(PUBLISH, &publish))?;
-    // Other messages on the topic, such as a retained one, are not ours.
+    // Skip other messages on the topic, such as a retained one.
     wait_for(broker, |kind, body| (kind & 0xf0 == PUBLISH && body.ends_with(message)).then_some(()))
 }
 
-/// Reads packets until one is what is waited for; the bound of the stream ends it at last.
+/// Reads packets until `wanted` accepts one. The stream's read limit bounds the loop.
 fn wait_for<S: Read + Write, T>(broker: &mut tcp::Bounded<S>, wanted: impl Fn(u8, &[u8]) -> Option<T>) -> Result<T> {
     loop {
         let (kind, body) = receive(broker)?;
@@ -131,7 +131,7 @@ fn text(body: &mut Vec<u8>, bytes: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// A packet: its kind, its length in one to four groups of seven bits, its body.
+/// Encodes a packet: the type, the length in 1 to 4 groups of 7 bits, and the body.
 fn packet(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut packet = vec![kind];
     let mut left = body.len();
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_come_back_as_they_were_sent() {
+    fn packets_round_trip() {
         for length in [0, 127, 128, 20_000] {
             let body = vec![7; length];
             let mut wire = tcp::Bounded::new(tcp::Script::new(packet(PUBLISH, &body)), READ_MAX);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_without_end_is_refused() {
+    fn an_unterminated_length_is_rejected() {
         let mut wire = tcp::Bounded::new(tcp::Script::new([0xff; 64]), READ_MAX);
         assert!(receive(&mut wire).is_err());
     }

@@ -35,7 +35,8 @@ fn render(config: Config, _: Rendering) -> Result<Vec<File>> {
     Ok(vec![File::destination(text)])
 }
 
-/// One block. nginx refuses an empty one, so that a service without instances is a server that is always down, which answers 502.
+/// Renders one `upstream` block. nginx rejects an empty block, so a service without instances gets a server that is
+/// always down, which yields 502.
 fn upstream(service: &Service, instances: &[catalog::Instance]) -> String {
     let mut text = format!("\nupstream {} {{\n", word(service.upstream.as_ref().unwrap_or(&service.name)));
     for option in &service.options {
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_without_instances_is_still_a_block() {
+    fn a_service_without_instances_gets_a_placeholder_server() {
         let service = Service {
             name: "web".into(),
             tag: String::new(),

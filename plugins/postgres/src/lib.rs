@@ -1,6 +1,7 @@
-//! A check that signs in to PostgreSQL, runs a query if there is one, and holds the first value of its first row against limits.
-//! `session.rs` is the conversation (protocol 3.0, without TLS), `scram.rs` the passwords. It never changes data by itself; the query may, so
-//! give it a role that can only read.
+//! A check that logs in to PostgreSQL, optionally runs a query, and tests the first value of the first row.
+//!
+//! `session.rs` implements protocol 3.0 without TLS, and `scram.rs` implements password authentication. The check never
+//! changes data itself, but the query can, so use a read-only role.
 
 mod scram;
 mod session;
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 use lictor_plugin::{Context, Demands, Outcome, Password, Result, tcp};
 use serde::Deserialize;
 
-/// The most one run reads.
+/// The maximum number of bytes that one run reads.
 const READ_MAX: usize = 256 << 10;
 
 #[derive(Deserialize)]

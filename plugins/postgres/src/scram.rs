@@ -1,4 +1,5 @@
-//! SCRAM-SHA-256 as a client (RFC 5802, RFC 7677), without channel binding. PostgreSQL takes the user's name from the start-up message.
+//! A SCRAM-SHA-256 client (RFC 5802, RFC 7677) without channel binding. PostgreSQL takes the user name from the startup
+//! message.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -6,28 +7,29 @@ use hmac::{Hmac, Mac};
 use lictor_plugin::{Context, Result, bail};
 use sha2::{Digest, Sha256};
 
-/// More rounds than this are refused: each costs the check's CPU time, and the server chooses. PostgreSQL's default is 4,096.
+/// The maximum iteration count. The server chooses it, and each iteration costs CPU time. PostgreSQL's default is
+/// 4,096.
 const ROUNDS_MAX: u32 = 100_000;
 
-/// One exchange.
+/// The state of one SCRAM exchange.
 pub struct Exchange {
     nonce: String,
 }
 
 impl Exchange {
-    /// Begins with a fresh nonce, from the randomness that std seeds its hashers with, which is WASI's.
+    /// Starts an exchange with a fresh nonce, derived from the WASI randomness that seeds std's hashers.
     pub fn begin() -> Exchange {
         use std::hash::{BuildHasher, RandomState};
         let bytes: Vec<u8> = (0..3).flat_map(|part: u8| RandomState::new().hash_one(part).to_be_bytes()).collect();
         Exchange { nonce: STANDARD.encode(bytes) }
     }
 
-    /// The client's first message.
+    /// Returns the client-first message.
     pub fn first(&self) -> String {
         format!("n,,n=,r={}", self.nonce)
     }
 
-    /// The client's last message, and the signature that the server must answer with.
+    /// Returns the client-final message and the expected server signature.
     pub fn answer(&self, password: &str, challenge: &str) -> Result<(String, String)> {
         let field = |name: &str| challenge.split(',').find_map(|part| part.strip_prefix(name));
         let nonce = field("r=")
@@ -58,7 +60,7 @@ fn hmac(key: &[u8], message: &[u8]) -> [u8; 32] {
     mac.chain_update(message).finalize().into_bytes().into()
 }
 
-/// PBKDF2 with HMAC-SHA-256, one block.
+/// Computes one block of PBKDF2 with HMAC-SHA-256.
 fn stretch(password: &[u8], salt: &[u8], rounds: u32) -> [u8; 32] {
     let keyed = Hmac::<Sha256>::new_from_slice(password).expect("HMAC takes keys of any length");
     let mut last: [u8; 32] = keyed.clone().chain_update(salt).chain_update([0, 0, 0, 1]).finalize().into_bytes().into();
@@ -74,9 +76,10 @@ fn stretch(password: &[u8], salt: &[u8], rounds: u32) -> [u8; 32] {
 mod tests {
     use super::*;
 
-    /// RFC 7677's example names the user, PostgreSQL's messages don't; the key is the same.
+    /// Uses the example from RFC 7677. It includes the user name, unlike PostgreSQL's messages, but the key is the
+    /// same.
     #[test]
-    fn passwords_are_stretched_as_in_the_standard() {
+    fn key_derivation_matches_the_rfc_7677_example() {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").expect("base64");
         let salted = stretch(b"pencil", &salt, 4096);
         let auth = "n=user,r=rOprNGfwEbeRWgbNEkqO,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096,\
@@ -86,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_challenge_that_would_cost_too_much_is_refused() {
+    fn invalid_or_too_expensive_challenges_are_rejected() {
         let exchange = Exchange { nonce: "a".into() };
         assert!(exchange.answer("x", "r=ab,s=AAAA,i=1000000000").is_err());
         assert!(exchange.answer("x", "r=zb,s=AAAA,i=4096").is_err());

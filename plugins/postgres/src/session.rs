@@ -1,5 +1,5 @@
-//! One conversation with the server, in the messages of the frontend/backend protocol 3.0.
-//! Everything read is bounded by the stream; a message that does not fit ends the conversation.
+//! A session using PostgreSQL's frontend/backend protocol 3.0.
+//! The stream limits the total bytes read, and a message that exceeds the limit ends the session.
 
 use std::io::{Read, Write};
 
@@ -8,13 +8,13 @@ use md5::{Digest, Md5};
 
 use crate::{READ_MAX, scram};
 
-/// Signed in, ready for a query.
+/// An authenticated session that is ready for a query.
 pub struct Session<S> {
     stream: tcp::Bounded<S>,
 }
 
 impl<S: Read + Write> Session<S> {
-    /// Signs in, by whichever of trust, password, md5 and SCRAM-SHA-256 the server asks for.
+    /// Logs in with the method that the server requests: trust, password, md5 or SCRAM-SHA-256.
     pub fn start(stream: S, user: &str, database: &str, password: Option<&str>) -> Result<Session<S>> {
         let mut session = Session { stream: tcp::Bounded::new(stream, READ_MAX) };
         let mut body = 196_608_u32.to_be_bytes().to_vec();
@@ -78,7 +78,8 @@ impl<S: Read + Write> Session<S> {
         String::from_utf8(rest.to_vec()).context("an authentication message is not valid UTF-8")
     }
 
-    /// The first column of the first row, as text; none when it is null or there is no row.
+    /// Runs a query and returns the first column of the first row as text, or `None` if it is null or there are no
+    /// rows.
     pub fn first_value(&mut self, query: &str) -> Result<Option<String>> {
         let mut body = Vec::new();
         text(&mut body, query)?;
@@ -93,7 +94,7 @@ impl<S: Read + Write> Session<S> {
         Ok(first.flatten())
     }
 
-    /// Says goodbye. A server that is already gone has lost nothing.
+    /// Sends `Terminate`. It does not matter if the server has already closed the connection.
     pub fn end(mut self) {
         let _ = self.send(b'X', &[]);
     }
@@ -115,7 +116,7 @@ impl<S: Read + Write> Session<S> {
         }
     }
 
-    /// The next message; an error of the server is an error here.
+    /// Reads the next message. An `ErrorResponse` is returned as an error.
     fn receive(&mut self) -> Result<(u8, Vec<u8>)> {
         let head = self.stream.exactly(5)?;
         let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
@@ -147,7 +148,7 @@ fn text(body: &mut Vec<u8>, word: &str) -> Result<()> {
     Ok(())
 }
 
-/// The `M` field: what went wrong, in the server's words.
+/// Returns the message (`M`) field of an `ErrorResponse`.
 fn error_text(body: &[u8]) -> String {
     let fields = body.split(|byte| *byte == 0);
     let message = fields.filter_map(|field| field.strip_prefix(b"M")).next().unwrap_or(b"no error message");
@@ -167,7 +168,7 @@ fn first_column(row: &[u8]) -> Result<Option<String>> {
     }
 }
 
-/// `md5` and the hex of md5(hex of md5(password and user) and the server's salt).
+/// Computes the MD5 password response: `"md5" + hex(md5(hex(md5(password + user)) + salt))`.
 fn md5_answer(user: &str, password: &str, salt: &[u8]) -> String {
     let hex = |bytes: &[u8]| -> String { Md5::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect() };
     let inner = hex(format!("{password}{user}").as_bytes());
@@ -179,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_give_their_first_column() {
+    fn parses_the_first_column_of_a_row() {
         let cases: [(&[u8], Option<Option<&str>>); 5] = [
             (&[0, 1, 0, 0, 0, 2, b'4', b'2'], Some(Some("42"))),
             (&[0, 1, 0xff, 0xff, 0xff, 0xff], Some(None)),
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn noise_is_no_protocol() {
+    fn non_postgres_responses_are_rejected() {
         for noise in [&[0xff; 64][..], b"HTTP/1.1 400 Bad Request\r\n\r\n"] {
             assert!(Session::start(tcp::Script::new(noise), "a", "a", None).is_err());
         }

@@ -1,5 +1,5 @@
-//! A check that talks to a Redis server: AUTH if there is a password, PING, and a field of INFO held against limits.
-//! The protocol is RESP 2 (https://redis.io/docs/latest/develop/reference/protocol-spec/), of which it reads four kinds of reply.
+//! A Redis check. It sends AUTH if a password is set, then PING, and optionally tests an INFO field.
+//! It parses four reply types of RESP 2 (`https://redis.io/docs/latest/develop/reference/protocol-spec/`).
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use lictor_plugin::{Context, Demands, Outcome, Password, Result, bail, tcp};
 use serde::Deserialize;
 
-/// The most one run reads: INFO is some 5 KiB.
+/// The maximum number of bytes that one run reads. An INFO reply is about 5 KiB.
 const READ_MAX: usize = 256 << 10;
 
 #[derive(Deserialize)]
@@ -78,7 +78,7 @@ fn ask<S: Read + Write>(server: &mut tcp::Bounded<S>, words: &[&str]) -> Result<
     }
 }
 
-/// A field of INFO.
+/// Returns the value of a field in an INFO reply.
 fn field_of<'a>(info: &'a str, field: &str) -> Result<&'a str> {
     let found = info.lines().find_map(|line| line.trim_end().split_once(':').filter(|(name, _)| *name == field));
     found.map(|(_, value)| value).with_context(|| format!("the server's response to INFO has no field {field}"))
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_read_and_nonsense_is_refused() {
+    fn parses_valid_replies_and_rejects_malformed_ones() {
         let cases: [(&str, Result<&str, &str>); 6] = [
             ("+PONG\r\n", Ok("PONG")),
             ("$2\r\nab\r\n", Ok("ab")),

@@ -1,4 +1,4 @@
-//! The validity of a certificate (RFC 5280, section 4.1): a walk over its DER to the one field this check is about.
+//! A minimal DER parser that extracts a certificate's validity period (RFC 5280, section 4.1).
 
 use lictor_plugin::{Context, Result, bail};
 
@@ -8,14 +8,14 @@ const GENERALIZED_TIME: u8 = 0x18;
 const SEQUENCE: u8 = 0x30;
 const VERSION: u8 = 0xa0;
 
-/// From when and until when it is valid, in seconds since 1970.
+/// Returns the start and end of the validity period, in Unix seconds.
 pub fn validity(certificate: &[u8]) -> Result<(i64, i64)> {
     let (certificate, _) = element(certificate, SEQUENCE)?;
     let (mut fields, _) = element(certificate, SEQUENCE)?;
     if fields.first() == Some(&VERSION) {
         fields = element(fields, VERSION)?.1;
     }
-    // The serial number, the signature's algorithm, the issuer.
+    // Skip the serial number, the signature algorithm and the issuer.
     for tag in [INTEGER, SEQUENCE, SEQUENCE] {
         fields = element(fields, tag)?.1;
     }
@@ -25,7 +25,7 @@ pub fn validity(certificate: &[u8]) -> Result<(i64, i64)> {
     Ok((start, end))
 }
 
-/// The content of an element with this tag, and what follows it.
+/// Parses an element with this tag. Returns its contents and the remaining bytes.
 fn element(bytes: &[u8], tag: u8) -> Result<(&[u8], &[u8])> {
     let (head, rest) = bytes.split_at_checked(2).context("the certificate is truncated")?;
     if head[0] != tag {
@@ -49,7 +49,7 @@ fn time(bytes: &[u8]) -> Result<(i64, &[u8])> {
     let text =
         std::str::from_utf8(text).ok().filter(|text| text.is_ascii()).context("a validity date is not valid UTF-8")?;
     let (year, text) = match tag {
-        // Two digits mean 1950 to 2049.
+        // Two-digit years cover 1950 to 2049.
         UTC_TIME => text
             .split_at_checked(2)
             .map(|(year, text)| (number(year).map(|year| year + if year < 50 { 2000 } else { 1900 }), text)),
@@ -75,7 +75,7 @@ fn number(digits: &str) -> Result<i64> {
     digits.parse().context("a validity date is truncated")
 }
 
-/// Days since 1970 of a date of the Gregorian calendar (Howard Hinnant's `days_from_civil`).
+/// Converts a Gregorian date to days since 1970 (Howard Hinnant's `days_from_civil`).
 fn days(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_is_refused() {
+    fn malformed_certificates_are_rejected() {
         for bytes in [&[][..], &[0x30], &[0x30, 0x84, 1, 1, 1, 1], &[0x30, 2, 0x30, 0], &[0xff; 40]] {
             assert!(validity(bytes).is_err(), "{bytes:?}");
         }

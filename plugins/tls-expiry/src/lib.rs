@@ -1,7 +1,8 @@
-//! A check that shakes hands with a TLS server (1.2 or 1.3) and says how long the certificate it shows is still valid.
+//! A check that performs a TLS 1.2 or 1.3 handshake and reports how long the server's certificate remains valid.
 //!
-//! It looks at the certificate as it is shown and does not decide whether to trust it: an expired or self-signed one is reported, not refused.
-//! The server proves with its signature that it has the key.
+//! The check does not verify trust, so an expired or self-signed certificate is reported rather than rejected. The
+//! handshake checks the server's signature, but once the chain has been received, it is reported even if the handshake
+//! fails.
 
 mod certificate;
 
@@ -15,7 +16,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
 use serde::Deserialize;
 
-/// The most one run reads; chains are some 5 KiB.
+/// The maximum number of bytes that one run reads. A chain is about 5 KiB.
 const READ_MAX: usize = 256 << 10;
 const DAY: f64 = 86_400.0;
 
@@ -72,7 +73,7 @@ fn judge(config: &Config, days: f64) -> Outcome {
     outcome.gauge("days_left", days)
 }
 
-/// Shakes hands, and gives the chain as the server showed it.
+/// Performs the TLS handshake and returns the chain that the server presented.
 fn shown_by(address: &str, name: String) -> Result<Vec<CertificateDer<'static>>> {
     let provider = Arc::new(rustls_rustcrypto::provider());
     let witness = Arc::new(Witness { provider: provider.clone(), chain: Mutex::new(Vec::new()) });
@@ -90,14 +91,14 @@ fn shown_by(address: &str, name: String) -> Result<Vec<CertificateDer<'static>>>
     }
     let chain =
         std::mem::take(&mut *witness.chain.lock().expect("the lock cannot be poisoned in a single-threaded plugin"));
-    // A server that wants a certificate of ours breaks off, but has shown its own.
+    // A server that requires a client certificate aborts the handshake, but has already presented its own.
     match shaken {
         Err(error) if chain.is_empty() => Err(error).context("the TLS handshake failed"),
         _ => Ok(chain),
     }
 }
 
-/// Keeps what the server shows.
+/// A verifier that accepts any chain and records it.
 #[derive(Debug)]
 struct Witness {
     provider: Arc<CryptoProvider>,

@@ -1,55 +1,57 @@
-//! What a renderer reads: services, nodes and keys. Every read is recorded by the agent, and a change of what was read renders again.
+//! Lets renderers read services, nodes and keys. The agent records every read and renders again when that data changes.
 
 use crate::bindings::renderer::lictor::plugin::catalog as wit;
 use crate::{Error, Result, anyhow};
 
 pub use wit::{Entry, Health, Instance, Node};
 
-/// The passing instances of a service in the agent's data centre, sorted by node and id; with a tag unless it is empty.
+/// Returns the passing instances of a service in the agent's datacenter, sorted by node and ID. Filters by `tag` unless
+/// it is empty.
 ///
 /// # Errors
-/// When no server can be reached, or the token may not read it.
+/// No server is reachable, or the token is not authorized to read the service.
 pub fn passing(service: &str, tag: &str) -> Result<Vec<Instance>> {
     instances(service, tag, true, "")
 }
 
-/// The instances of a service: with this tag unless it is empty, those alone that pass if `passing`, in this data centre or (empty) the agent's.
+/// Returns the instances of a service. Filters by `tag` unless it is empty, and to passing instances if `passing` is
+/// set. An empty `datacenter` means the agent's own.
 ///
 /// # Errors
-/// When no server can be reached, or the token may not read it.
+/// No server is reachable, or the token is not authorized to read the service.
 pub fn instances(service: &str, tag: &str, passing: bool, datacenter: &str) -> Result<Vec<Instance>> {
     wit::instances(service, tag, passing, datacenter)
         .map_err(|failure| explain(&format!("service `{service}`"), failure))
 }
 
-/// All services with their tags, sorted.
+/// Returns all services with their tags, sorted.
 ///
 /// # Errors
-/// When no server can be reached.
+/// No server is reachable.
 pub fn services(datacenter: &str) -> Result<Vec<(String, Vec<String>)>> {
     wit::services(datacenter).map_err(|failure| explain("services", failure))
 }
 
-/// All nodes, sorted by name.
+/// Returns all nodes, sorted by name.
 ///
 /// # Errors
-/// When no server can be reached.
+/// No server is reachable.
 pub fn nodes(datacenter: &str) -> Result<Vec<Node>> {
     wit::nodes(datacenter).map_err(|failure| explain("nodes", failure))
 }
 
-/// A key, unless it is not there.
+/// Returns a KV entry, or `None` if the key does not exist.
 ///
 /// # Errors
-/// When no server can be reached, or the token may not read it.
+/// No server is reachable, or the token is not authorized to read the key.
 pub fn key(path: &str) -> Result<Option<Entry>> {
     wit::key(path, "").map_err(|failure| explain(&format!("key `{path}`"), failure))
 }
 
-/// The keys that begin with `prefix`, sorted, with their values.
+/// Returns the KV entries under `prefix`, sorted by key.
 ///
 /// # Errors
-/// When no server can be reached, or the token may not read them.
+/// No server is reachable, or the token is not authorized to read the keys.
 pub fn tree(prefix: &str) -> Result<Vec<Entry>> {
     wit::tree(prefix, "").map_err(|failure| explain(&format!("keys below `{prefix}`"), failure))
 }

@@ -1,4 +1,5 @@
-//! HTTP requests over wasi:http. The agent makes the connection, does TLS, and refuses what its `allow` block's `urls` don't name.
+//! HTTP requests over `wasi:http`. The agent opens the connection, handles TLS, and rejects URLs that `allow.urls` does
+//! not grant.
 
 use std::time::Duration;
 
@@ -10,28 +11,28 @@ use wasip2::io::streams::StreamError;
 
 use crate::{Context, Result, anyhow, bail};
 
-/// The most of a request's body that one write of a stream takes.
+/// The maximum number of request body bytes per stream write.
 const WRITE_MAX: usize = 4096;
 
-/// What came back.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Response {
     /// The status code.
     pub status: u16,
-    /// The headers, names in lower case.
+    /// The headers, with lowercase names.
     pub headers: Vec<(String, Vec<u8>)>,
     /// The body.
     pub body: Vec<u8>,
 }
 
 impl Response {
-    /// The body as text, whatever is no UTF-8 replaced.
+    /// Returns the body as text, with invalid UTF-8 replaced.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 }
 
-/// A request, built in a line and sent once.
+/// An HTTP request builder.
 #[derive(Clone, Debug)]
 pub struct Request {
     method: String,
@@ -42,16 +43,16 @@ pub struct Request {
     body_max: usize,
 }
 
-/// Requests a URL: at most 10 s and 1 MiB of body.
+/// Sends a GET request with a 10 s timeout and a 1 MiB limit on the response body.
 ///
 /// # Errors
-/// When the URL is not granted, nobody answers in time, or the answer is too large.
+/// The URL is not granted, the request times out, or the response is too large.
 pub fn get(url: &str) -> Result<Response> {
     Request::new("GET", url).send()
 }
 
 impl Request {
-    /// A request with this method for this URL, `http` or `https`.
+    /// Creates a request for an `http` or `https` URL.
     pub fn new(method: &str, url: &str) -> Request {
         let (method, url) = (method.to_ascii_uppercase(), url.to_owned());
         Request {
@@ -71,31 +72,31 @@ impl Request {
         self
     }
 
-    /// Sends this body.
+    /// Sets the request body.
     #[must_use]
     pub fn body(mut self, body: impl Into<Vec<u8>>) -> Request {
         self.body = body.into();
         self
     }
 
-    /// Waits at most this long to connect, for the first byte, and between bytes.
+    /// Sets the connect, first-byte and between-bytes timeouts.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Request {
         self.timeout = timeout;
         self
     }
 
-    /// Reads at most so many bytes of the answer's body; a longer one is an error.
+    /// Sets the maximum size of the response body, in bytes. A larger body is an error.
     #[must_use]
     pub fn body_max(mut self, bytes: usize) -> Request {
         self.body_max = bytes;
         self
     }
 
-    /// Sends it and waits for the whole answer. A status that says something went wrong is an answer, not an error.
+    /// Sends the request and waits for the complete response. An HTTP error status is returned as a normal response.
     ///
     /// # Errors
-    /// When the URL is malformed or not granted, nobody answers in time, or the answer is too large.
+    /// The URL is malformed or not granted, the request times out, or the response is too large.
     pub fn send(self) -> Result<Response> {
         let url = self.url.clone();
         self.exchange().with_context(|| format!("could not request {url}"))
@@ -213,7 +214,7 @@ mod tests {
     use super::split;
 
     #[test]
-    fn urls_are_cut_into_authority_and_path() {
+    fn urls_are_split_into_authority_and_path() {
         let cases =
             [("http://a", "a", "/"), ("https://a:1/b?c#d", "a:1", "/b?c"), ("http://[::1]:80?x", "[::1]:80", "/?x")];
         for (url, authority, path) in cases {

@@ -1,4 +1,4 @@
-//! What a lictor plugin is made with. A plugin is a function and one macro call:
+//! The Rust SDK for lictor plugins. A plugin consists of a function and one macro call:
 //!
 //! ```no_run
 //! #[derive(serde::Deserialize)]
@@ -18,8 +18,9 @@
 //! }
 //! ```
 //!
-//! It never needs more than `cargo build --target wasm32-wasip2`. An error that `run` returns is a critical check whose output
-//! is the error with its causes; a panic is one too, but its text goes nowhere, so return errors.
+//! Build it with `cargo build --target wasm32-wasip2`; no other tools are needed. If `run` returns an error, the check
+//! is critical and its output is the error with its causes. A panic also makes the check critical, but its message may
+//! be lost, so return errors instead.
 
 pub mod bindings;
 pub mod catalog;
@@ -50,12 +51,13 @@ pub use plugin::{File, Rendering, Wants};
 pub use threshold::{Demands, Thresholds};
 pub use word::{host_and_port, word};
 
-/// Makes a function the health check of this component. Name and version are those of `Cargo.toml`.
+/// Exports a function as this component's health check. The plugin's name and version come from `Cargo.toml`.
 ///
-/// - `summary`: what it checks, in a sentence.
-/// - `schema`: a JSON Schema of its config, as text; `""` takes any object.
-/// - `wants`: what it would like to be granted, for a person to read; `network`, `urls`, `directories`, `environment`, each may be left out.
-/// - `run`: a function from a config, any `serde::Deserialize`, to `Result<Outcome>`.
+/// - `summary`: a one-sentence description of the check.
+/// - `schema`: the JSON Schema of the config, as a string. `""` accepts any object.
+/// - `wants`: the requested permissions, as text for the operator. The keys `network`, `urls`, `directories` and
+///   `environment` are all optional.
+/// - `run`: a function from a config (any `serde::Deserialize` type) to `Result<Outcome>`.
 #[macro_export]
 macro_rules! check {
     (summary: $summary:expr, schema: $schema:expr, $(wants: { $($kind:ident: [$($want:expr),* $(,)?]),* $(,)? },)? run: $run:path $(,)?) => {
@@ -75,8 +77,8 @@ macro_rules! check {
     };
 }
 
-/// Makes a function the renderer of this component. As [`check!`], but `render` is a function from a config and a
-/// [`Rendering`] to `Result<Vec<File>>`.
+/// Exports a function as this component's renderer. The arguments are those of [`check!`], but `render` is a function
+/// from a config and a [`Rendering`] to `Result<Vec<File>>`.
 #[macro_export]
 macro_rules! renderer {
     (summary: $summary:expr, schema: $schema:expr, $(wants: { $($kind:ident: [$($want:expr),* $(,)?]),* $(,)? },)? render: $render:path $(,)?) => {

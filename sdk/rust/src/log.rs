@@ -1,23 +1,23 @@
-//! Lines for the agent's log. A run may write 64 lines of 1 KiB; what is more is dropped and counted by the agent.
+//! Writes to the agent's log. A run may write 64 lines of up to 1 KiB; the agent drops and counts any further lines.
 
 use crate::bindings::check::lictor::plugin::logging::{Level, log};
 
-/// Writes a line that somebody who looks for a fault of this plugin wants.
+/// Logs a message for debugging the plugin.
 pub fn debug(message: &str) {
     log(Level::Debug, message);
 }
 
-/// Writes a line that an operator wants to know.
+/// Logs information for operators.
 pub fn info(message: &str) {
     log(Level::Info, message);
 }
 
-/// Writes a line about something odd that still works.
+/// Logs an unexpected condition that is not a failure.
 pub fn warn(message: &str) {
     log(Level::Warn, message);
 }
 
-/// Writes a line about something broken.
+/// Logs a failure.
 pub fn error(message: &str) {
     log(Level::Error, message);
 }

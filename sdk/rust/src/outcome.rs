@@ -1,62 +1,62 @@
-//! What one run of a check found, built in a line.
+//! The result of a check run, with builder methods.
 
 use crate::bindings::check::exports::lictor::plugin::check as wit;
 
-/// The three states of a check, the better ones first.
+/// The status of a check, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
-    /// All is well.
+    /// The target is healthy.
     Passing,
-    /// It works, but somebody should look.
+    /// The target works but needs attention.
     Warning,
-    /// It does not work.
+    /// The target is failing.
     Critical,
 }
 
-/// What one run found: a status, a text for a person, and what was measured.
+/// The result of a check run: a status, human-readable output and metrics.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The state of what was checked.
+    /// The check status.
     pub status: Status,
-    /// What a person should read about it.
+    /// The human-readable output.
     pub output: String,
     metrics: Vec<wit::Metric>,
 }
 
 impl Outcome {
-    /// An outcome of this status.
+    /// Creates an outcome with this status.
     pub fn new(status: Status, output: impl Into<String>) -> Outcome {
         Outcome { status, output: output.into(), metrics: Vec::new() }
     }
 
-    /// All is well.
+    /// Creates a passing outcome.
     pub fn passing(output: impl Into<String>) -> Outcome {
         Outcome::new(Status::Passing, output)
     }
 
-    /// It works, but somebody should look.
+    /// Creates a warning outcome.
     pub fn warning(output: impl Into<String>) -> Outcome {
         Outcome::new(Status::Warning, output)
     }
 
-    /// It does not work. Returning an error comes to the same.
+    /// Creates a critical outcome. Returning an error has the same effect.
     pub fn critical(output: impl Into<String>) -> Outcome {
         Outcome::new(Status::Critical, output)
     }
 
-    /// Adds a value that goes up and down. The name is of `a-z`, `0-9` and `_`.
+    /// Adds a gauge. The name may contain only `a-z`, `0-9` and `_`.
     #[must_use]
     pub fn gauge(self, name: &str, value: f64) -> Outcome {
         self.metric(name, wit::Kind::Gauge, value, &[])
     }
 
-    /// Adds a gauge with labels, at most eight.
+    /// Adds a gauge with up to 8 labels.
     #[must_use]
     pub fn gauge_with(self, name: &str, value: f64, labels: &[(&str, &str)]) -> Outcome {
         self.metric(name, wit::Kind::Gauge, value, labels)
     }
 
-    /// Adds how much was counted since the last run.
+    /// Adds a counter. `value` is the increment since the last run.
     #[must_use]
     pub fn counter(self, name: &str, value: f64) -> Outcome {
         self.metric(name, wit::Kind::Counter, value, &[])

@@ -1,10 +1,11 @@
-//! A password that a config has or names, the same in every plugin's config.
+//! The password settings that plugin configs share.
 
 use serde::Deserialize;
 
 use crate::{Context, Result};
 
-/// `password`, or `password_env` for the environment variable that holds it, where fewer people read it than in a file. Both are optional.
+/// The optional `password` and `password_env` settings. `password_env` names an environment variable that holds the
+/// password, which exposes it to fewer people than a file does.
 #[derive(Clone, Default, Deserialize)]
 pub struct Password {
     password: Option<String>,
@@ -12,10 +13,10 @@ pub struct Password {
 }
 
 impl Password {
-    /// The password, if there is one; that of the variable where there are two.
+    /// Returns the password, if any. `password_env` takes precedence over `password`.
     ///
     /// # Errors
-    /// When the variable is not set or not granted.
+    /// The variable is not set or not granted.
     pub fn get(&self) -> Result<Option<String>> {
         let Some(name) = &self.password_env else { return Ok(self.password.clone()) };
         std::env::var(name)

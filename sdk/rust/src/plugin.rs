@@ -1,5 +1,5 @@
-//! What the macros call: descriptions, and one run from the JSON of its config to its answer.
-//! It never decides about a plugin's result, except that an error is critical.
+//! Support for the macros: builds descriptions, decodes the JSON config and calls the plugin's function.
+//! Results pass through unchanged, except that a check's error becomes a critical outcome.
 
 use serde::de::DeserializeOwned;
 
@@ -8,10 +8,10 @@ use crate::bindings::check::exports::lictor::plugin::check;
 use crate::bindings::renderer::exports::lictor::plugin::renderer;
 use crate::{Context, Outcome, Result};
 
-/// What a plugin would like to be granted, for a person to read. Wanting grants nothing.
+/// The permissions that a plugin requests, as text for the operator. Requesting a permission does not grant it.
 #[derive(Clone, Debug, Default)]
 pub struct Wants {
-    /// Addresses and ports to connect to, as `10.0.0.0/8:6379`, or words that say which.
+    /// Addresses and ports to connect to, such as `10.0.0.0/8:6379`, or a description of them.
     pub network: Vec<String>,
     /// URLs to request.
     pub urls: Vec<String>,
@@ -21,39 +21,39 @@ pub struct Wants {
     pub environment: Vec<String>,
 }
 
-/// What a renderer is asked for, beside its config.
+/// The input of a renderer, apart from its config.
 #[derive(Clone, Debug, Default)]
 pub struct Rendering {
-    /// The template's text; empty where there is none.
+    /// The template text, or empty if there is none.
     pub template: String,
-    /// The node that renders.
+    /// The name of the rendering node.
     pub node: String,
-    /// Its data centre.
+    /// The node's datacenter.
     pub datacenter: String,
 }
 
-/// A file that a renderer made.
+/// A file that a renderer generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// Relative to the destination; empty for the destination itself.
+    /// The path relative to the destination, or empty for the destination itself.
     pub path: String,
-    /// What is in it.
+    /// The file contents.
     pub content: Vec<u8>,
 }
 
 impl File {
-    /// The destination itself, with this content.
+    /// Creates the file that is written to the destination itself.
     pub fn destination(content: impl Into<Vec<u8>>) -> File {
         File { path: String::new(), content: content.into() }
     }
 
-    /// A file below the destination.
+    /// Creates a file at a path under the destination.
     pub fn at(path: impl Into<String>, content: impl Into<Vec<u8>>) -> File {
         File { path: path.into(), content: content.into() }
     }
 }
 
-/// Answers `describe`.
+/// Builds the result of the `describe` export.
 pub fn describe(name: &str, version: &str, summary: &str, schema: &str, wants: Wants) -> about::Description {
     let Wants { network, urls, directories, environment } = wants;
     about::Description {
@@ -65,16 +65,16 @@ pub fn describe(name: &str, version: &str, summary: &str, schema: &str, wants: W
     }
 }
 
-/// Runs a check: an error is a critical outcome that says it with all its causes.
+/// Runs a check. An error becomes a critical outcome whose output includes all its causes.
 pub fn run_check<C: DeserializeOwned>(config: &str, run: impl FnOnce(C) -> Result<Outcome>) -> check::Outcome {
     let outcome = read_config(config).and_then(run);
     outcome.unwrap_or_else(|error| Outcome::critical(format!("{error:#}"))).into_wit()
 }
 
-/// Renders: an error is the text of all its causes.
+/// Runs a renderer with its decoded config.
 ///
 /// # Errors
-/// Whatever `render` fails with, and a config that does not fit its type.
+/// The message of `render`'s error with all its causes, or of a config that cannot be decoded.
 pub fn run_renderer<C: DeserializeOwned>(
     request: renderer::Request,
     render: impl FnOnce(C, Rendering) -> Result<Vec<File>>,

@@ -1,4 +1,4 @@
-//! TCP connections with a deadline and a bound on what is read.
+//! TCP connections with a connect timeout and a read limit.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use crate::{Context, Result, anyhow};
 
-/// The most addresses of a name that are tried.
+/// The maximum number of addresses to try per host name.
 const ADDRESSES_MAX: usize = 8;
 
-/// Connects to `host:port`, trying up to eight addresses of a name, each for at most `timeout`. Reads and writes of the stream are ended
-/// by the agent's wall time limit.
+/// Connects to `host:port`, trying up to 8 of the host's addresses, each for at most `timeout`. Reads and writes on the
+/// stream are bounded by the agent's wall time limit.
 ///
 /// # Errors
-/// When the name does not resolve, and when no address could be reached or was granted; says which.
+/// The name does not resolve, or no address is both granted and reachable. The error says which.
 pub fn connect(address: &str, timeout: Duration) -> Result<TcpStream> {
     let addresses: Vec<SocketAddr> = address
         .to_socket_addrs()
@@ -30,7 +30,8 @@ pub fn connect(address: &str, timeout: Duration) -> Result<TcpStream> {
     Err(last)
 }
 
-/// Under WASI the wait ends without an error also when the connection was refused: what came of it must be asked for.
+/// Connects to one address. Under WASI, `connect_timeout` succeeds even if the connection is refused, so the socket's
+/// error must be checked.
 fn connect_to(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&address, timeout)?;
     match stream.take_error()? {
@@ -39,22 +40,22 @@ fn connect_to(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
     }
 }
 
-/// A stream that gives at most so many bytes: whoever is at the other end cannot keep a check reading.
+/// A stream with a limit on the total bytes read, so that a peer cannot keep a check reading forever.
 pub struct Bounded<S> {
     stream: BufReader<S>,
     left: usize,
 }
 
 impl<S: Read + Write> Bounded<S> {
-    /// Gives at most `most` bytes of `stream`.
+    /// Wraps `stream`, allowing at most `most` bytes to be read.
     pub fn new(stream: S, most: usize) -> Bounded<S> {
         Bounded { stream: BufReader::new(stream), left: most }
     }
 
-    /// Exactly so many bytes.
+    /// Reads exactly `length` bytes.
     ///
     /// # Errors
-    /// When the other end closes before, or has said more than the bound.
+    /// The peer closes the connection first, or the read would exceed the limit.
     pub fn exactly(&mut self, length: usize) -> io::Result<Vec<u8>> {
         if length > self.left {
             return Err(too_much());
@@ -64,10 +65,10 @@ impl<S: Read + Write> Bounded<S> {
         Ok(bytes)
     }
 
-    /// A line without its end.
+    /// Reads a line and strips the line ending.
     ///
     /// # Errors
-    /// When the other end closes before the line ends, or the line is longer than the bound, or no UTF-8.
+    /// The peer closes the connection before the line ends, or the line exceeds the limit or is not valid UTF-8.
     pub fn line(&mut self) -> io::Result<String> {
         let mut line = Vec::new();
         let mut byte = [0];
@@ -106,11 +107,11 @@ impl<S: Read + Write> Write for Bounded<S> {
     }
 }
 
-/// A server for tests of plugins: says what was written down, and hears nothing.
+/// A fake server for plugin tests. It replays fixed bytes and discards writes.
 pub struct Script(io::Cursor<Vec<u8>>);
 
 impl Script {
-    /// A server that says this.
+    /// Creates a server that sends these bytes.
     pub fn new(said: impl Into<Vec<u8>>) -> Script {
         Script(io::Cursor::new(said.into()))
     }
@@ -141,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_than_the_bound_is_read() {
+    fn reads_stop_at_the_limit() {
         let mut stream = Bounded::new(Script::new("ab\r\ncdefgh"), 6);
         assert_eq!(stream.line().expect("a line"), "ab");
         assert_eq!(stream.exactly(2).expect("two bytes"), b"cd");

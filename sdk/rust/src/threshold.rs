@@ -1,24 +1,24 @@
-//! Limits on a measured number and demands on a text, the same in every plugin's config.
+//! The thresholds for numbers and conditions for strings that plugin configs share.
 
 use serde::Deserialize;
 
 use crate::{Outcome, Result, Status, bail};
 
-/// The four limits that a config may set on a number. All are optional; a value on the limit is still good.
+/// The four optional thresholds for a number. A value equal to a threshold does not cross it.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub struct Thresholds {
-    /// Warn above this.
+    /// Values above this are a warning.
     pub warning_above: Option<f64>,
-    /// Critical above this.
+    /// Values above this are critical.
     pub critical_above: Option<f64>,
-    /// Warn below this.
+    /// Values below this are a warning.
     pub warning_below: Option<f64>,
-    /// Critical below this.
+    /// Values below this are critical.
     pub critical_below: Option<f64>,
 }
 
 impl Thresholds {
-    /// How a value does, and which limit it crossed. What is no number is critical.
+    /// Returns the status of a value and the threshold that it crossed, if any. NaN is critical.
     pub fn judge(&self, value: f64) -> (Status, Option<String>) {
         if value.is_nan() {
             return (Status::Critical, Some("not a number".into()));
@@ -35,7 +35,7 @@ impl Thresholds {
         })
     }
 
-    /// The outcome of a named value: `lag is 12, above 10`.
+    /// Returns the outcome for a named value, with output such as `lag is 12, above 10`.
     pub fn outcome(&self, what: &str, value: f64) -> Outcome {
         match self.judge(value) {
             (status, Some(limit)) => Outcome::new(status, format!("{what} is {value}, {limit}")),
@@ -44,21 +44,22 @@ impl Thresholds {
     }
 }
 
-/// What a config may demand of a value that comes as text: to be equal to another, or to be a number within limits.
+/// The conditions on a string value: it must equal a given string, or be a number within thresholds.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Demands {
-    /// The value must be this.
+    /// The required value.
     pub equals: Option<String>,
-    /// The limits, for a number.
+    /// The thresholds for a numeric value.
     #[serde(flatten)]
     pub thresholds: Thresholds,
 }
 
 impl Demands {
-    /// The outcome of a named value: `lag is 12, above 10`; a number is the gauge `value`, too.
+    /// Returns the outcome for a named value, with output such as `lag is 12, above 10`. A number is also reported as
+    /// the gauge `value`.
     ///
     /// # Errors
-    /// When it is not what it must equal, and when it is no number without having to equal anything.
+    /// The value differs from `equals`, or `equals` is unset and the value is not a number.
     pub fn outcome(&self, what: &str, value: &str) -> Result<Outcome> {
         if let Some(wanted) = self.equals.as_ref().filter(|wanted| *wanted != value) {
             bail!("{what} is {value}, not {wanted}");
@@ -76,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_a_number_within_limits_or_what_it_must_equal() {
+    fn strings_are_checked_against_equals_and_thresholds() {
         let limits = Thresholds { warning_above: Some(5.0), ..Default::default() };
         let cases = [
             (None, "7", Ok((Status::Warning, "lag is 7, above 5"))),
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_limit_that_is_crossed_counts() {
+    fn the_most_severe_crossed_threshold_wins() {
         let limits = Thresholds {
             warning_above: Some(5.0),
             critical_above: Some(10.0),

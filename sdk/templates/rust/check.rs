@@ -1,10 +1,10 @@
-//! A health check: connects to an address, and warns when that takes long.
+//! A health check that connects to an address and warns if the connection is slow.
 
 use std::time::{Duration, Instant};
 
 use lictor_plugin::{Outcome, Result, tcp};
 
-/// What the check's `config` block holds. config.schema.json says the same to the agent; keep them together.
+/// The check's `config` block. Keep it in sync with config.schema.json, which the agent uses.
 #[derive(serde::Deserialize)]
 struct Config {
     address: String,
@@ -21,7 +21,7 @@ lictor_plugin::check! {
 
 fn run(config: Config) -> Result<Outcome> {
     let began = Instant::now();
-    // An error is a critical check whose output says what went wrong.
+    // An error makes the check critical, with the error message as its output.
     tcp::connect(&config.address, Duration::from_secs(5))?;
     let took = began.elapsed().as_millis() as u64;
     let text = format!("connected to {} in {took} ms", config.address);

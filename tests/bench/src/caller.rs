@@ -1,4 +1,4 @@
-//! One request at a time, for setting the scene and looking at it; never for measuring a rate.
+//! A sequential HTTP client for setting up and inspecting agents. It is never used to measure throughput.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -9,10 +9,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::wire::{self, Connection, Head};
 
-/// The longest an agent may take to start, to lead or to answer.
+/// The timeout for an agent to start, become the leader or respond.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A blocking client that connects anew when its connection is lost.
+/// A blocking client that reconnects when its connection is lost.
 pub struct Caller {
     address: Ipv4Addr,
     runtime: Runtime,
@@ -21,10 +21,10 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// A client of the agent at this address; connects with the first request.
+    /// Creates a client for the agent at this address. It connects on the first request.
     ///
     /// # Errors
-    /// The system gives no event queue.
+    /// The async runtime can't be created.
     pub fn new(address: Ipv4Addr) -> io::Result<Caller> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         Ok(Caller { address, runtime, connection: None, request: Vec::new() })
@@ -33,7 +33,7 @@ impl Caller {
     /// PUTs a body, and expects the status 200.
     ///
     /// # Errors
-    /// No answer, or another status; says what was sent and what came back.
+    /// The request failed or returned another status. A status error includes the path and the response.
     pub fn put(&mut self, path: &str, body: &[u8]) -> io::Result<Vec<u8>> {
         self.request.clear();
         wire::put(&mut self.request, format_args!("{path}"), body);
@@ -43,7 +43,7 @@ impl Caller {
     /// DELETEs a path, and expects the status 200.
     ///
     /// # Errors
-    /// No answer, or another status; says what was sent and what came back.
+    /// The request failed or returned another status. A status error includes the path and the response.
     pub fn delete(&mut self, path: &str) -> io::Result<Vec<u8>> {
         self.request.clear();
         wire::delete(&mut self.request, format_args!("{path}"));
@@ -53,7 +53,7 @@ impl Caller {
     /// GETs a path, and expects the status 200.
     ///
     /// # Errors
-    /// No answer, or another status; says what was sent and what came back.
+    /// The request failed or returned another status. A status error includes the path and the response.
     pub fn get(&mut self, path: &str) -> io::Result<Vec<u8>> {
         self.request.clear();
         wire::get(&mut self.request, format_args!("{path}"));
@@ -83,10 +83,10 @@ impl Caller {
         runtime.block_on(async { timeout(PATIENCE, exchange).await })?
     }
 
-    /// Asks every millisecond until the answer has the status 200 and satisfies `enough`.
+    /// Polls every millisecond until the response has the status 200 and satisfies `enough`.
     ///
     /// # Errors
-    /// [`PATIENCE`] ran out, or it is not `running` any more; says what the last attempt met.
+    /// [`PATIENCE`] elapsed, or `running` returned `false`. The error includes the last result.
     pub fn get_until(
         &mut self,
         path: &str,
@@ -107,7 +107,7 @@ impl Caller {
         }
     }
 
-    /// Lets time pass: between two looks at something, or while an agent is watched being idle.
+    /// Sleeps, for example between polls or while an idle agent is measured.
     pub fn pause(&self, length: Duration) {
         self.runtime.block_on(async { sleep(length).await });
     }

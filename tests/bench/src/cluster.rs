@@ -1,4 +1,4 @@
-//! Several processes that are one cluster: three servers, and clients if a part needs them.
+//! A multi-process cluster: three servers, and client agents if a benchmark needs them.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,7 +10,7 @@ use crate::options::{Kind, Options};
 use crate::process::Usage;
 use crate::subject::{Mode, Role, Subject, Target};
 
-/// How many servers there are.
+/// The number of servers.
 pub const SERVERS: usize = 3;
 
 /// Three servers and any number of clients.
@@ -22,10 +22,10 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts one and waits until its servers agree on a leader and its clients know it.
+    /// Starts a cluster and waits until its servers agree on a leader and its clients know the leader.
     ///
     /// # Errors
-    /// A process cannot be started, or it takes too long.
+    /// A process cannot be started, or the wait times out.
     pub fn ready(options: &Options, kind: Kind, mode: Mode, clients: usize) -> io::Result<Cluster> {
         let addresses: Vec<Ipv4Addr> = (0..SERVERS).map(|_| own_address()).collect();
         let server =
@@ -51,10 +51,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The place of the leader among the servers.
+    /// Returns the leader's index in `servers`.
     ///
     /// # Errors
-    /// There is none.
+    /// There is no leader.
     pub fn leader(&mut self) -> io::Result<usize> {
         if self.servers[0].kind == Kind::Etcd {
             let leads = |server: &mut Subject| {
@@ -70,13 +70,13 @@ impl Cluster {
         self.servers.iter().position(is_leader).ok_or_else(|| io::Error::other(format!("the leader is {said}")))
     }
 
-    /// The whole, asked by way of one of them.
+    /// Returns a load target that sends requests to one member and measures the whole cluster.
     pub fn by_way_of<'a>(&'a self, asked: &'a Subject) -> ByWayOf<'a> {
         ByWayOf { cluster: self, asked }
     }
 }
 
-/// A cluster that is asked by way of one member.
+/// A cluster that receives requests through one member.
 pub struct ByWayOf<'a> {
     cluster: &'a Cluster,
     asked: &'a Subject,
@@ -91,7 +91,7 @@ impl Target for ByWayOf<'_> {
         self.asked.pause(length);
     }
 
-    /// Processor time and written bytes of all together, memory of whoever has most.
+    /// Returns the total CPU time and bytes written of all members, and the highest memory use of any member.
     fn usage(&self) -> io::Result<Usage> {
         let members = self.cluster.servers.iter().chain(&self.cluster.clients);
         members.map(Subject::usage).try_fold(Usage::default(), |sum, one| {

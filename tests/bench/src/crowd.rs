@@ -1,8 +1,8 @@
-//! Thousands of watchers, each on a connection of its own: blocking queries that are asked again as soon as they are
-//! answered, or streams of events.
+//! Runs thousands of watchers, each on its own connection. A watcher either repeats a blocking query or reads an event
+//! stream.
 //!
-//! A thread for each core carries its share. Every answer is counted with the moment it came; who
-//! makes the writes is the part.
+//! The watchers are spread over one thread per core. Each response is counted and timestamped. The calling benchmark
+//! performs the writes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,25 +17,25 @@ use tokio::time::Instant;
 use crate::caller::PATIENCE;
 use crate::wire::{self, Connection};
 
-/// How watchers learn of changes.
+/// The mechanism by which watchers receive changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// By one blocking query after the other.
+    /// Repeated blocking queries.
     Queries,
-    /// By one answer with an event for each change.
+    /// One streaming response with an event for each change.
     Events,
 }
 
-/// Watchers that run until the agent ends or the value is dropped and one more answer comes.
+/// A set of watchers. They run until the agent exits, or until their first response after this is dropped.
 pub struct Crowd {
     count: usize,
-    /// How many answers were waited for so far.
+    /// The number of responses waited for so far.
     counted: usize,
     tally: Arc<Tally>,
 }
 
-/// The answers of all watchers together. Only who waits is woken, and only by the answer that is the last one waited
-/// for: waking a third thread for each of ten thousand answers would take a share of the two cores that are measured.
+/// The response count of all watchers. The waiting thread is woken only by the last expected response, because waking a
+/// third thread for each of 10,000 responses would take CPU time from the two cores being measured.
 #[derive(Default)]
 struct Tally {
     seen: Mutex<Seen>,
@@ -56,7 +56,7 @@ impl Tally {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts an answer; returns whether anybody still counts.
+    /// Counts a response. Returns whether the watcher should continue.
     fn answered(&self) -> bool {
         let now = Instant::now();
         let mut seen = self.seen();
@@ -75,10 +75,10 @@ impl Tally {
 }
 
 impl Crowd {
-    /// Starts `count` watchers of the paths that `path` names, and waits until each has been answered once.
+    /// Starts `count` watchers on the paths that `path` returns, and waits for each one's first response.
     ///
     /// # Errors
-    /// They cannot all connect, or are not all answered.
+    /// A watcher cannot connect or gets no response.
     pub fn gather(address: SocketAddr, way: Way, count: usize, path: fn(usize) -> String) -> io::Result<Crowd> {
         let mut crowd = Crowd { count, counted: 0, tally: Arc::default() };
         let threads = thread::available_parallelism().map_or(1, NonZero::get);
@@ -87,7 +87,7 @@ impl Crowd {
             let paths: Vec<String> = (first..count).step_by(threads).map(path).collect();
             thread::Builder::new().name("watchers".to_owned()).spawn(move || {
                 if let Err(error) = share(address, way, paths, &tally) {
-                    // Nobody listens any more when the agent was ended on purpose.
+                    // The error is ignored if the agent was stopped on purpose.
                     tally.failed(error);
                 }
             })?;
@@ -96,18 +96,18 @@ impl Crowd {
         Ok(crowd)
     }
 
-    /// Waits for an answer to every watcher, and returns when the last one came.
+    /// Waits for one response per watcher, and returns the arrival time of the last.
     ///
     /// # Errors
-    /// Some did not come in time.
+    /// Some responses did not arrive in time.
     pub fn all_awake(&mut self) -> io::Result<Instant> {
         self.awake(self.count)
     }
 
-    /// Waits for `count` answers, and returns when the last one came.
+    /// Waits for `count` responses, and returns the arrival time of the last.
     ///
     /// # Errors
-    /// Some did not come in time.
+    /// Some responses did not arrive in time.
     pub fn awake(&mut self, count: usize) -> io::Result<Instant> {
         let mut seen = self.tally.seen();
         let before = self.counted;
@@ -132,14 +132,14 @@ impl Drop for Crowd {
     }
 }
 
-/// One thread's watchers. They end with an error when the agent ends, which is how every turn ends.
+/// Runs one thread's watchers. They fail when the agent exits, which is how every benchmark run ends.
 fn share(address: SocketAddr, way: Way, paths: Vec<String>, tally: &Arc<Tally>) -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let tasks = LocalSet::new();
     tasks.block_on(&runtime, async {
         let mut running = Vec::new();
         for path in paths {
-            // One after the other: the agent's queue of new connections is short.
+            // Connect sequentially, because the agent's listen backlog is short.
             let connection = Connection::open(address).await?;
             let tally = Arc::clone(tally);
             running.push(match way {

@@ -1,8 +1,8 @@
-//! Load over DNS: each client has a UDP socket and one query on the way.
+//! DNS load generation. Each client has one UDP socket and one query in flight.
 //!
-//! Queries are written byte by byte (RFC 1035, section 4.1), without EDNS, as `dig +noedns` and most stub
-//! resolvers send them; of answers the header, the question and the start of the first record are looked at. A
-//! datagram that is lost stops its client, which is an error at the end of the load.
+//! Queries are encoded by hand (RFC 1035, section 4.1) without EDNS, as `dig +noedns` and most stub resolvers send
+//! them. Only a response's header, question and the start of its first record are checked. A lost datagram stalls its
+//! client, which is reported as an error when the load ends.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,12 +16,13 @@ use crate::load::{Client, Outcome, Plan, run};
 use crate::options::Kind;
 use crate::subject::Subject;
 
-/// Host addresses (RFC 1035).
+/// The A record type (RFC 1035).
 pub const A: u16 = 1;
-/// Services with their ports (RFC 2782).
+/// The SRV record type (RFC 2782).
 pub const SRV: u16 = 33;
 
-/// The answers both agents give at most to a client without EDNS; every service asked for has as many.
+/// The maximum number of answers that both agents return without EDNS. Every queried service has at least this many
+/// instances.
 const ANSWERS: u16 = 3;
 
 struct Resolver {
@@ -46,8 +47,8 @@ impl Client for Resolver {
 }
 
 impl Resolver {
-    /// Waits for the one answer that can be on the way. The socket is asked when there is something, and said to be
-    /// empty afterwards: no system call is made in vain.
+    /// Waits for the response to the one query in flight. Reads only when the socket is ready and then clears its
+    /// readiness, which avoids a wasted system call.
     async fn receive(&mut self) -> io::Result<usize> {
         let mut received = Err(Errno::WOULDBLOCK);
         while received == Err(Errno::WOULDBLOCK) {
@@ -62,8 +63,8 @@ impl Resolver {
     }
 }
 
-/// Whether a packet answers this query, without an error, with as many records as go without EDNS, the first of them of
-/// the type and about the name that was asked for.
+/// Returns whether `packet` is a successful response to `query` with the maximum number of answers without EDNS, and
+/// its first record has the queried name and type.
 pub fn is_answer(packet: &[u8], query: &[u8]) -> bool {
     let Some((question, records)) = packet.split_at_checked(query.len()) else { return false };
     let kind = &query[query.len() - 4..query.len() - 2];
@@ -76,7 +77,7 @@ pub fn is_answer(packet: &[u8], query: &[u8]) -> bool {
         && records[2..].starts_with(kind)
 }
 
-/// Renders a query with the id zero.
+/// Encodes a query with ID 0.
 pub fn query(name: &str, kind: u16) -> Vec<u8> {
     // Recursion desired, one question.
     let mut packet = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
@@ -90,10 +91,10 @@ pub fn query(name: &str, kind: u16) -> Vec<u8> {
     packet
 }
 
-/// Asks for the records of one kind under one name.
+/// Runs a load of queries for one name and record type.
 ///
 /// # Errors
-/// A socket cannot be made, or the agent is gone. Errors of exchanges are in the outcome.
+/// A socket cannot be created, or the agent has exited. Query errors are reported in the outcome.
 pub fn load(plan: Plan, subject: &Subject, name: &'static str, kind: u16) -> io::Result<Outcome> {
     let address = subject.dns();
     let echoed = subject.kind == Kind::Limit;
@@ -109,13 +110,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_is_as_rfc_1035_draws_it() {
+    fn queries_are_encoded_as_in_rfc_1035() {
         let packet = query("web.service.consul", SRV);
         assert_eq!(&packet[12..], b"\x03web\x07service\x06consul\x00\x00\x21\x00\x01");
     }
 
     #[test]
-    fn only_whole_positive_answers_count() {
+    fn only_complete_successful_responses_are_accepted() {
         let query = query("a.b", A);
         let answer = |header: &[u8; 12], kind: u8| {
             [&header[..], &query[12..], &[0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 0, 0, 4, 10, 0, 0, 1]].concat()

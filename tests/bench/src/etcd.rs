@@ -1,7 +1,7 @@
-//! etcd 3.5: how three servers of it are started, and its writes.
+//! etcd 3.5: the command line for a three-server cluster, and a write load.
 //!
-//! Writes go over gRPC, as etcd's clients send them: a message of protocol buffers behind five bytes, on an HTTP/2
-//! connection for each client.
+//! Writes use gRPC, as etcd's clients do: a protobuf message after a 5-byte prefix, on one HTTP/2 connection per
+//! client.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,10 +17,10 @@ use tokio::net::TcpStream;
 use crate::load::{Client, Outcome, Plan, run};
 use crate::subject::{Role, Target};
 
-/// Where clients ask: the port of Consul's API, which no etcd uses beside an agent.
+/// The client port. It is the same as Consul's API port, because etcd never shares an address with an agent.
 pub const PORT: u16 = 8500;
 
-/// The command line of one of three servers.
+/// Returns the command line for one of the three servers.
 pub fn arguments(role: &Role, address: Ipv4Addr, folder: &Path) -> Vec<String> {
     let alone = vec![address];
     let members = match role {
@@ -43,7 +43,7 @@ pub fn arguments(role: &Role, address: Ipv4Addr, folder: &Path) -> Vec<String> {
     .into()
 }
 
-/// One client with a connection of its own.
+/// A client with its own connection.
 struct Writer {
     number: usize,
     keys: u64,
@@ -68,7 +68,7 @@ impl Client for Writer {
     }
 }
 
-/// A `PutRequest` (key is field 1, value field 2), not compressed.
+/// Encodes an uncompressed `PutRequest`. The key is field 1 and the value is field 2.
 fn put(key: &[u8], value: &[u8]) -> Bytes {
     let mut message = Vec::with_capacity(key.len() + value.len() + 9);
     for (tag, field) in [(0x0a, key), (0x12, value)] {
@@ -81,10 +81,10 @@ fn put(key: &[u8], value: &[u8]) -> Bytes {
     framed.into()
 }
 
-/// Runs a load of writes, each client over `keys` keys of its own.
+/// Runs a write load in which each client cycles through its own `keys` keys.
 ///
 /// # Errors
-/// A client cannot connect, or etcd is gone. Errors of exchanges are in the outcome.
+/// A client cannot connect, or etcd has exited. Request errors are reported in the outcome.
 pub fn load(plan: Plan, target: &impl Target, keys: u64) -> io::Result<Outcome> {
     let address = target.api();
     run(plan, target, |number| open(address, number, keys))
@@ -94,7 +94,7 @@ async fn open(address: SocketAddr, number: usize, keys: u64) -> io::Result<Write
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let (connection, driver) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    // Ends with the connection; what went wrong reaches the exchange that waits.
+    // The task ends with the connection, and any error reaches the pending request.
     tokio::spawn(async move { drop(driver.await) });
     Ok(Writer { number, keys, uri: format!("http://{address}/etcdserverpb.KV/Put"), connection })
 }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_put_is_framed_as_grpc_says() {
+    fn a_put_request_uses_grpc_framing() {
         assert_eq!(&put(b"k", b"vv")[..], [0, 0, 0, 0, 7, 0x0a, 1, b'k', 0x12, 2, b'v', b'v']);
     }
 }

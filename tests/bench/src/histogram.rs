@@ -1,16 +1,16 @@
-//! Latencies, counted in buckets.
+//! A latency histogram.
 //!
-//! 256 buckets to each power of two of nanoseconds: a quantile is off by at most 0.4 %, recording is
-//! an addition, and the memory is 70 KiB whatever the number of samples. It never keeps a sample.
+//! There are 256 buckets per power of two of nanoseconds, so quantiles are accurate to 0.4%. Samples are not stored:
+//! recording increments a counter, and the histogram always takes 70 KiB.
 
 use std::time::Duration;
 
-/// Buckets to a power of two, as a power of two.
+/// The base-2 logarithm of the number of buckets per power of two.
 const FINENESS: u32 = 8;
-/// Enough for 2^42 nanoseconds, more than an hour; what is longer counts as that.
+/// Enough buckets for 2^42 nanoseconds, which is over an hour. Longer latencies go into the last bucket.
 const BUCKETS: usize = ((42 - FINENESS as usize) + 1) << FINENESS;
 
-/// How often each latency was seen.
+/// A latency histogram.
 #[derive(Clone, Debug)]
 pub struct Histogram {
     counts: Vec<u64>,
@@ -19,12 +19,12 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// An empty one.
+    /// Creates an empty histogram.
     pub fn new() -> Histogram {
         Histogram { counts: vec![0; BUCKETS], total: 0, longest: Duration::ZERO }
     }
 
-    /// Counts one latency.
+    /// Records one latency.
     pub fn record(&mut self, latency: Duration) {
         let nanoseconds = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         self.counts[bucket(nanoseconds)] += 1;
@@ -32,7 +32,7 @@ impl Histogram {
         self.longest = self.longest.max(latency);
     }
 
-    /// Adds what another one counted.
+    /// Merges another histogram into this one.
     pub fn add(&mut self, other: &Histogram) {
         for (count, more) in self.counts.iter_mut().zip(&other.counts) {
             *count += more;
@@ -41,17 +41,17 @@ impl Histogram {
         self.longest = self.longest.max(other.longest);
     }
 
-    /// How many latencies were counted.
+    /// Returns the number of samples.
     pub fn total(&self) -> u64 {
         self.total
     }
 
-    /// The longest latency, exactly.
+    /// Returns the exact maximum latency.
     pub fn longest(&self) -> Duration {
         self.longest
     }
 
-    /// The latency that `share` (0 to 1) of the samples did not exceed; zero when there are none.
+    /// Returns the latency at the quantile `share` (0 to 1), or zero if there are no samples.
     pub fn quantile(&self, share: f64) -> Duration {
         let wanted = (self.total as f64 * share).ceil().max(1.0) as u64;
         let mut seen = 0;
@@ -65,7 +65,7 @@ impl Histogram {
     }
 }
 
-/// The bucket of a latency: exact below 2^FINENESS, then the leading FINENESS + 1 bits.
+/// Returns the bucket index of a latency. Values below 2^FINENESS are exact; others keep their top FINENESS + 1 bits.
 fn bucket(nanoseconds: u64) -> usize {
     let magnitude = nanoseconds.checked_ilog2().unwrap_or(0);
     let shift = magnitude.saturating_sub(FINENESS);
@@ -73,7 +73,7 @@ fn bucket(nanoseconds: u64) -> usize {
     index.min(BUCKETS - 1)
 }
 
-/// The largest latency of a bucket.
+/// Returns the largest latency in a bucket.
 fn upper(index: usize) -> u64 {
     let index = index as u64;
     let shift = (index >> FINENESS).saturating_sub(1);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_those_of_the_samples() {
+    fn quantiles_match_the_samples() {
         let mut histogram = Histogram::new();
         for microseconds in 1..=1000 {
             histogram.record(Duration::from_micros(microseconds));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_recorded_is_zero() {
+    fn an_empty_histogram_has_zero_quantiles() {
         assert_eq!(Histogram::new().quantile(0.99), Duration::ZERO);
     }
 }

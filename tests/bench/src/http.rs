@@ -1,4 +1,4 @@
-//! Load over HTTP: clients that render a request each turn and check the answer's status.
+//! HTTP load generation. Each client repeatedly builds a request and checks the response status.
 
 use std::io;
 
@@ -9,17 +9,17 @@ use crate::load::{Client, Outcome, Plan, run};
 use crate::subject::{Subject, Target};
 use crate::wire::Connection;
 
-/// Which request comes next.
+/// Identifies a request by its client and sequence number.
 #[derive(Clone, Copy, Debug)]
 pub struct Turn {
-    /// The number of the client.
+    /// The client's index.
     pub client: usize,
-    /// Counts up from zero for each client.
+    /// The client's request counter, starting at 0.
     pub turn: u64,
 }
 
 impl Turn {
-    /// A number below `count`, spread evenly and differently for each client.
+    /// Returns a number below `count`, evenly distributed and in a different sequence for each client.
     pub fn pick(self, count: u64) -> u64 {
         (self.client as u64 * 7_919 + self.turn * 104_729) % count
     }
@@ -45,10 +45,10 @@ impl<R: Fn(Turn, &mut Vec<u8>) + 'static> Client for Asker<R> {
     }
 }
 
-/// Runs HTTP load; `render` writes the request of a turn.
+/// Runs an HTTP load. `render` encodes each request.
 ///
 /// # Errors
-/// A client cannot connect, or the agent is gone. Errors of exchanges are in the outcome.
+/// A client cannot connect, or the agent has exited. Request errors are reported in the outcome.
 pub fn load<R>(plan: Plan, target: &impl Target, render: R) -> io::Result<Outcome>
 where
     R: Fn(Turn, &mut Vec<u8>) + Copy + Sync + 'static,
@@ -63,7 +63,7 @@ where
 /// Sends `count` different requests once each, over `clients` connections, and expects success.
 ///
 /// # Errors
-/// The first request that fails.
+/// A request fails.
 pub fn each<R>(subject: &Subject, clients: usize, count: u64, render: R) -> io::Result<()>
 where
     R: Fn(u64, &mut Vec<u8>) + Copy + 'static,

@@ -1,8 +1,8 @@
-//! The least a program could do on this machine, as a measure of how near an agent is to it.
+//! Baselines that do the minimum possible work, to show how close an agent gets to this machine's limits.
 //!
-//! A plain hyper server with an answer of the size of a small key's, which also holds watchers and wakes them with
-//! a broadcast; a UDP echo; a loop of small writes that are each synced. The servers run as processes of
-//! their own, from this binary, so that their processor time is counted like an agent's.
+//! The baselines are a UDP echo server, a loop of small synced writes, and a plain hyper server. The hyper server
+//! returns a body the size of a small KV response, and wakes blocked watchers with a broadcast. The servers run as
+//! separate processes of this binary, so that their CPU time is measured like an agent's.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -25,20 +25,20 @@ use tokio::time::Instant;
 
 use crate::wire;
 
-/// As long as the JSON of a key with a value of 100 bytes.
+/// A body as long as the JSON for a key with a 100-byte value.
 const HELLO: &[u8] = &[b'h'; 250];
 
-/// Serves hello over HTTP and echoes UDP until the process is killed.
+/// Runs the HTTP and UDP echo servers until the process is killed.
 ///
 /// # Errors
-/// The address is taken.
+/// The address is in use.
 pub fn serve(address: Ipv4Addr) -> io::Result<()> {
     echo((address, 8600).into())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(hello(wire::api(address)))
 }
 
-/// A thread for each core, all on one socket.
+/// Starts one echo thread per core, all on the same socket.
 fn echo(address: SocketAddr) -> io::Result<()> {
     let socket = UdpSocket::bind(address)?;
     for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
@@ -46,7 +46,7 @@ fn echo(address: SocketAddr) -> io::Result<()> {
         thread::spawn(move || {
             let mut packet = [0; 4096];
             while let Ok((length, from)) = socket.recv_from(&mut packet) {
-                // A client that is gone is not the echo's concern.
+                // The client may be gone.
                 let _ = socket.send_to(&packet[..length], from);
             }
         });
@@ -66,13 +66,14 @@ async fn hello(address: SocketAddr) -> io::Result<()> {
     }
 }
 
-/// A PUT is a change; a GET with an index waits for the next one; any other is answered at once.
+/// Handles a request. A PUT signals a change, a GET with an index waits for the next change, and other requests return
+/// immediately.
 async fn answer(request: Request<Incoming>, changes: watch::Sender<u64>) -> Result<Response<Full<Bytes>>, Infallible> {
     let mut seen = changes.subscribe();
     let mut body = HELLO;
     if request.method() == Method::PUT {
         changes.send_modify(|index| *index += 1);
-        // What the client sent has to be taken off the connection; what it was does not matter.
+        // The request body must be drained, but its contents do not matter.
         let _ = request.into_body().collect().await;
         body = b"true";
     } else if request.uri().query().is_some_and(|query| query.contains("index=")) {
@@ -84,11 +85,11 @@ async fn answer(request: Request<Incoming>, changes: watch::Sender<u64>) -> Resu
     Ok(response)
 }
 
-/// How many writes of one small record, each on disk before the next, the disk takes in a second. They go over a file
-/// that has its size already, so that a sync moves data alone.
+/// Measures how many small, individually synced writes the disk completes per second. The file is preallocated, so that
+/// a sync flushes only data.
 ///
 /// # Errors
-/// As the disk says.
+/// A file operation failed.
 pub fn syncs_per_second(length: Duration) -> io::Result<f64> {
     const RECORDS: u64 = 4096;
     let record = [b's'; 256];

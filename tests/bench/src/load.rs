@@ -1,8 +1,8 @@
-//! Fixed concurrency for a fixed time: every client repeats its exchange as fast as answers come.
+//! A closed-loop load generator: a fixed number of clients send requests back to back for a fixed time.
 //!
-//! A thread for each core, an event loop on each thread, a task for each client. All clients connect before the
-//! first one starts. What ends inside the window after the warm-up is counted; the agent's counters are read at
-//! both ends of the window. It knows neither HTTP nor DNS: the exchange is given.
+//! It runs one thread and event loop per core, and one task per client. All clients connect before any starts. Only
+//! requests that complete in the measurement window after the warm-up are counted, and the agent's resource usage is
+//! read at both ends of the window. The caller supplies the protocol.
 
 use std::future::Future;
 use std::io;
@@ -21,67 +21,67 @@ use crate::process::{Usage, own_usage};
 use crate::report::{ANONYMOUS, CPU, Figure, GENERATOR, P50, P99, RATE, RESIDENT, mib};
 use crate::subject::Target;
 
-/// How long after the window an answer may still come before it counts as an error.
+/// The time after the window within which a response must arrive, or it counts as an error.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// One client of the load.
+/// A load-generating client.
 pub trait Client: 'static {
-    /// Asks once and checks the answer; `turn` counts up from zero.
+    /// Sends one request and checks the response. `turn` counts up from 0.
     ///
     /// # Errors
-    /// No answer or a wrong one: this client stops.
+    /// The response is missing or wrong. The client then stops.
     fn exchange(&mut self, turn: u64) -> impl Future<Output = io::Result<()>>;
 }
 
-/// How much load.
+/// The concurrency and duration of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Clients at once.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// Load before the window.
+    /// The duration of the warm-up before the measurement window.
     pub warm_up: Duration,
-    /// The window.
+    /// The duration of the measurement window.
     pub length: Duration,
 }
 
 impl Plan {
-    /// `clients` at once for the usual time.
+    /// Creates a plan for `clients` concurrent clients with the configured durations.
     pub fn of(options: &Options, clients: usize) -> Plan {
         Plan { clients, warm_up: options.warm_up, length: options.length }
     }
 }
 
-/// What the clients saw.
+/// The client-side measurements.
 #[derive(Debug)]
 pub struct Seen {
-    /// The latency of each exchange that ended inside the window.
+    /// The latencies of the requests that completed within the window.
     pub latency: Histogram,
-    /// Clients that stopped early.
+    /// The number of clients that stopped on an error.
     pub errors: u64,
-    /// What the first of them met.
+    /// The first of those errors.
     pub first_error: Option<String>,
 }
 
-/// What a load showed.
+/// The result of a load.
 pub struct Outcome {
-    /// What the clients saw.
+    /// The client-side measurements.
     pub seen: Seen,
-    /// The agent's counters at the start of the window.
+    /// The agent's resource usage at the start of the window.
     pub before: Usage,
-    /// The agent's counters at its end.
+    /// The agent's resource usage at the end of the window.
     pub after: Usage,
-    /// Processor time the load generator used in the window.
+    /// The CPU time that the load generator used during the window.
     own_cpu: Duration,
     length: Duration,
 }
 
 impl Outcome {
-    /// Exchanges inside the window; at least one.
+    /// Returns the number of requests completed within the window, but at least 1.
     pub fn exchanges(&self) -> f64 {
         self.seen.latency.total().max(1) as f64
     }
 
-    /// The usual figures of a line.
+    /// Returns the standard metrics for a report line.
     pub fn figures(&self, line: &'static str) -> Vec<Figure> {
         let micros = |duration: Duration| duration.as_secs_f64() * 1e6;
         let figure = |metric, value| Figure { line, metric, value };
@@ -96,7 +96,7 @@ impl Outcome {
         ]
     }
 
-    /// This and a later load on the same agent as one. What the agent did in between does not count.
+    /// Merges this with a later load on the same agent, excluding the agent's activity between the two.
     pub fn and(mut self, later: Outcome) -> Outcome {
         self.seen.latency.add(&later.seen.latency);
         self.seen.errors += later.seen.errors;
@@ -111,10 +111,10 @@ impl Outcome {
         self
     }
 
-    /// Nothing but success is worth a figure.
+    /// Rejects an outcome with errors, because its measurements are not meaningful.
     ///
     /// # Errors
-    /// A client met an error.
+    /// A client failed.
     pub fn without_errors(self) -> io::Result<Outcome> {
         match &self.seen.first_error {
             None => Ok(self),
@@ -123,10 +123,10 @@ impl Outcome {
     }
 }
 
-/// Runs the load; `open` makes the client of a number.
+/// Runs a load. `open` creates the client with the given index.
 ///
 /// # Errors
-/// A client cannot connect, or the agent is gone. Errors of exchanges are in the outcome.
+/// A client cannot connect, or the agent has exited. Request errors are reported in the outcome.
 pub fn run<C, O, F>(plan: Plan, target: &impl Target, open: O) -> io::Result<Outcome>
 where
     C: Client,
@@ -170,7 +170,7 @@ impl Window {
     }
 }
 
-/// One thread's share of the clients.
+/// Runs one thread's share of the clients.
 fn work<C, O, F>(plan: Plan, numbers: impl Iterator<Item = usize>, open: &O, connected: &Barrier) -> io::Result<Seen>
 where
     C: Client,
@@ -187,7 +187,7 @@ where
             Ok::<_, io::Error>(clients)
         })
     });
-    // Everyone waits for everyone, whatever went wrong here.
+    // Reach the barrier even after an error, or the other threads would block forever.
     connected.wait();
     let (runtime, Some(clients)) = (runtime?, clients) else { return Err(io::Error::other("no event loop")) };
     let window = Window::from_now(plan);

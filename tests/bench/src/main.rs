@@ -1,8 +1,9 @@
-//! Measures lictor beside the real Consul and beside the least this machine could do.
+//! Benchmarks lictor against the real Consul and against minimal baselines for this machine.
 //!
-//! Runs the parts named on the command line: each in rounds, the agents in turns, every turn with a fresh process
-//! and data folder. Prints a table for each part and the promises kept and broken at the end. Read README.md
-//! beside this crate first; then `parts/`, one file for each part.
+//! Runs the benchmarks ("parts") named on the command line. Each runs for several rounds, alternating between the
+//! agents, with a fresh process and data directory for every run ("turn"). Prints a table for each part, and finally
+//! the performance targets that were met and missed. Start with this crate's README.md, then read `parts/`, which has
+//! one file per part.
 
 mod caller;
 mod cluster;
@@ -62,14 +63,15 @@ fn main() -> ExitCode {
     }
 }
 
-/// What the limit's own process does.
+/// Runs the baseline server process.
 fn serve_limit(address: Option<String>) -> io::Result<bool> {
     let address: Option<Ipv4Addr> = address.and_then(|text| text.parse().ok());
     limit::serve(address.ok_or_else(|| io::Error::other("serve-limit needs an address"))?)?;
     Ok(true)
 }
 
-/// The parts asked for, where `churn` stands for all `churn-*` parts; without names all that end by themselves soon.
+/// Selects the requested parts. A group name such as `churn` selects all `churn-*` parts. The default is all parts that
+/// are not long-running.
 fn chosen(options: Options) -> Result<(Options, Vec<&'static Part>), String> {
     let find = |name: &String| {
         let in_group = |part: &&Part| part.name.split_once('-').is_some_and(|(group, _)| group == name);
@@ -101,7 +103,7 @@ fn measure(options: &Options, parts: &[&Part]) -> io::Result<bool> {
     Ok(targets::print(&report))
 }
 
-/// One part, in rounds; a turn that fails ends the run, since half a comparison is none.
+/// Runs all rounds of one part. Any failure aborts the benchmark, because a partial comparison is useless.
 fn run(options: &Options, part: &Part, report: &mut Report) -> io::Result<()> {
     let rounds = if part.long { 1 } else { options.rounds };
     let wanted = |kind: &&Kind| options.only.is_none_or(|only| only == **kind);

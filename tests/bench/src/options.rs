@@ -1,6 +1,6 @@
-//! What to run: the command line, and where the two agents are.
+//! The command-line options and the paths of the binaries under test.
 //!
-//! It decides nothing about how a part works.
+//! The behavior of each part is defined elsewhere.
 
 use std::env;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::relay::Relay;
 
-/// What the command line may say; printed when it says something else.
+/// The usage text, printed for invalid arguments.
 pub const USAGE: &str = "usage: bench [--rounds N] [--seconds N] [--soak-seconds N] [--followers N] [--sites N]
              [--nodes N] [--agents N] [--only lictor|consul] [PART...]
   LICTOR=path   the agent built from this tree (default: beside this binary)
@@ -20,20 +20,20 @@ parts:";
 /// With fewer nodes, the small catalog would have too few instances for a full DNS answer.
 const NODES_MIN: u64 = 100;
 
-/// Who is measured.
+/// The system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// The agent built from this tree.
     Lictor,
     /// The real Consul 1.8.7.
     Consul,
-    /// The least a program could do on this machine: hyper's hello, a UDP echo, an fsync loop.
+    /// A minimal baseline for this machine: a hyper server, a UDP echo server or an fsync loop.
     Limit,
-    /// etcd 3.5, where it does the same.
+    /// etcd 3.5, for the operations that are comparable.
     Etcd,
 }
 
-/// What to run.
+/// The benchmark options.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The path of the agent built from this tree.
@@ -42,35 +42,35 @@ pub struct Options {
     pub consul: PathBuf,
     /// The path of etcd.
     pub etcd: PathBuf,
-    /// How often each part runs against each.
+    /// The number of runs of each part against each system.
     pub rounds: usize,
-    /// How long load is measured, after the warm-up.
+    /// The duration of the measurement, after the warm-up.
     pub length: Duration,
-    /// How long load runs before it is measured.
+    /// The duration of the warm-up.
     pub warm_up: Duration,
-    /// How long the soak lasts.
+    /// The duration of the soak test.
     pub soak: Duration,
-    /// How many connections follow a prefix.
+    /// The number of connections that watch a prefix.
     pub followers: usize,
-    /// How many sites connect to the hub.
+    /// The number of sites that connect to the hub.
     pub sites: usize,
-    /// The nodes of the large catalog that changes.
+    /// The number of nodes in the large catalog of the churn benchmarks.
     pub nodes: u64,
-    /// How many client agents watch a deployment.
+    /// The number of client agents that watch a deployment.
     pub agents: usize,
-    /// Only this agent, without limits.
+    /// Restricts the run to this agent, without baselines.
     pub only: Option<Kind>,
-    /// The names of the parts to run; all but the soak when empty.
+    /// The names of the parts to run. If empty, all parts that are not long-running are run.
     pub parts: Vec<String>,
-    /// For loads that take turns.
+    /// Coordinates loads that are interleaved.
     pub relay: Arc<Relay>,
 }
 
 impl Options {
-    /// Reads the arguments after the program's name.
+    /// Parses the arguments that follow the program name.
     ///
     /// # Errors
-    /// An unknown flag or value, in words.
+    /// A flag is unknown, or a value is missing or invalid.
     pub fn parse(arguments: impl Iterator<Item = String>) -> Result<Options, String> {
         let mut options = Options::defaults()?;
         let mut arguments = arguments;

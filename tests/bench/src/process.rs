@@ -1,7 +1,7 @@
-//! What the kernel counted for a process: processor time, memory, bytes written.
+//! Reads the kernel's resource counters for a process: CPU time, memory and bytes written.
 //!
-//! Reads `/proc` (proc(5)) and nothing else. Processor time is in clock ticks of 10 ms there, so shares are
-//! good to a percent only over windows of seconds.
+//! All data comes from `/proc` (proc(5)). CPU time is reported there in 10 ms clock ticks, so CPU percentages are
+//! accurate to 1% only over windows of seconds.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,28 +13,28 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors the agents and the load generator need for ten thousand watchers.
+/// The number of file descriptors that the agents and the load generator need for 10,000 watchers.
 const DESCRIPTORS: u64 = 20_000;
 
-/// The counters of a process at one moment.
+/// A snapshot of a process's resource counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// User and system time since its start.
+    /// The user and system CPU time since the process started.
     pub cpu: Duration,
-    /// The same of its children that have ended and were waited for.
+    /// The user and system CPU time of children that have exited and been waited for.
     pub children: Duration,
-    /// Bytes it caused to be sent to the disk since its start (`write_bytes`).
+    /// The bytes written to disk since the process started (`write_bytes`).
     pub written: u64,
-    /// Bytes of memory in use, shared pages of its binary included (`VmRSS`).
+    /// The resident memory in bytes, including shared pages of the binary (`VmRSS`).
     pub resident: u64,
-    /// Bytes of memory of its own (`RssAnon`).
+    /// The anonymous resident memory in bytes (`RssAnon`).
     pub anonymous: u64,
 }
 
 /// Reads the counters of the process `id`.
 ///
 /// # Errors
-/// The process is gone.
+/// The process has exited.
 pub fn usage(id: u32) -> io::Result<Usage> {
     let read = |name: &str| fs::read_to_string(format!("/proc/{id}/{name}"));
     let status = read("status")?;
@@ -56,10 +56,10 @@ pub struct CpuTimer {
 }
 
 impl CpuTimer {
-    /// Starts to measure the process `id`.
+    /// Starts measuring the process `id`.
     ///
     /// # Errors
-    /// The process is gone, or the kernel has no scheduler statistics.
+    /// The process has exited, or the kernel has no scheduler statistics.
     pub fn start(id: u32) -> io::Result<CpuTimer> {
         Ok(CpuTimer { id, start: thread_times(id)? })
     }
@@ -91,7 +91,7 @@ fn thread_times(id: u32) -> io::Result<BTreeMap<OsString, u64>> {
 /// The highest resident memory since the last [`reset_peak`], in bytes.
 ///
 /// # Errors
-/// The process is gone.
+/// The process has exited.
 pub fn peak_resident(id: u32) -> io::Result<u64> {
     Ok(number_after(&fs::read_to_string(format!("/proc/{id}/status"))?, "VmHWM:") * 1024)
 }
@@ -99,20 +99,21 @@ pub fn peak_resident(id: u32) -> io::Result<u64> {
 /// Resets [`peak_resident`] to the current resident memory.
 ///
 /// # Errors
-/// The process is gone.
+/// The process has exited.
 pub fn reset_peak(id: u32) -> io::Result<()> {
     fs::write(format!("/proc/{id}/clear_refs"), "5")
 }
 
-/// The counters of this process.
+/// Reads the counters of this process.
 ///
 /// # Errors
-/// `/proc` is not there.
+/// `/proc` is not mounted.
 pub fn own_usage() -> io::Result<Usage> {
     usage(std::process::id())
 }
 
-/// Fields 14 to 17 of `/proc/PID/stat`, its own and its children's, counted behind the name, which may contain anything.
+/// Parses the CPU times of the process and its children from fields 14 to 17 of `/proc/PID/stat`. Fields are counted
+/// from the end of the process name, which may contain any character.
 fn cpu(stat: &str) -> Option<(Duration, Duration)> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace().skip(11);
@@ -124,16 +125,16 @@ fn cpu(stat: &str) -> Option<(Duration, Duration)> {
     Some((both()?, both()?))
 }
 
-/// The number behind a label at the start of a line; zero when the kernel does not tell.
+/// Returns the number after a label at the start of a line, or 0 if the kernel does not report it.
 fn number_after(text: &str, label: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(label));
     line.and_then(|line| line.split_ascii_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
-/// The bytes a folder takes on the disk, in whole blocks, with all that is in it.
+/// Returns the disk usage of a directory tree in bytes, counting whole blocks.
 ///
 /// # Errors
-/// A folder cannot be read.
+/// A directory cannot be read.
 pub fn size_on_disk(folder: &Path) -> io::Result<u64> {
     let mut size_bytes = 0;
     for entry in fs::read_dir(folder)? {
@@ -141,7 +142,7 @@ pub fn size_on_disk(folder: &Path) -> io::Result<u64> {
         match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => size_bytes += size_on_disk(&entry.path())?,
             Ok(metadata) => size_bytes += metadata.blocks() * 512,
-            // Removed since the folder was listed: a log that was compacted.
+            // The file was removed after the listing, for example by log compaction.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -149,10 +150,10 @@ pub fn size_on_disk(folder: &Path) -> io::Result<u64> {
     Ok(size_bytes)
 }
 
-/// Raises the limit of open files of this process and those it starts.
+/// Raises the open file limit of this process and its children.
 ///
 /// # Errors
-/// The system allows too few.
+/// The system's limit is too low.
 pub fn raise_descriptors() -> io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     let maximum = limit.maximum.map_or(DESCRIPTORS, |maximum| maximum.max(DESCRIPTORS));
@@ -166,13 +167,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processor_time_is_found_behind_any_name() {
+    fn cpu_time_is_parsed_with_any_process_name() {
         let stat = "12 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 150 50 30 20 20 0 1 0 100";
         assert_eq!(cpu(stat), Some((Duration::from_secs(2), Duration::from_millis(500))));
     }
 
     #[test]
-    fn own_memory_is_counted() {
+    fn own_usage_reports_memory() {
         let usage = own_usage().unwrap();
         assert!(usage.resident >= usage.anonymous && usage.anonymous > 0, "{usage:?}");
     }

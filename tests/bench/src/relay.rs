@@ -1,7 +1,8 @@
-//! Loads that take turns of a tenth of a second.
+//! Interleaves loads in 100 ms time slices.
 //!
-//! What a write costs alone is mostly waiting: for the disk and for threads to wake. On a shared machine both change from second to second, by more than
-//! what is compared. So all agents run at once, and each of them is asked for a moment while the others rest.
+//! The latency of a single write is mostly time spent waiting for the disk and for threads to wake. On a shared
+//! machine, both vary from second to second by more than the differences being measured. So all agents run at once, and
+//! each gets load briefly while the others are idle.
 
 use std::io;
 use std::sync::Barrier;
@@ -10,12 +11,12 @@ use std::time::Duration;
 
 use crate::load::{Outcome, Plan};
 
-/// The measured part of a turn.
+/// The measured duration of a time slice.
 const TURN: Duration = Duration::from_millis(100);
-/// The load before that: whoever has rested has cold caches.
+/// The warm-up before each time slice, because an idle agent has cold caches.
 const WARM_UP: Duration = Duration::from_millis(20);
 
-/// Those who take turns.
+/// Coordinates threads that take turns generating load.
 #[derive(Debug)]
 pub struct Relay {
     runners: usize,
@@ -24,15 +25,16 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// For this many threads, all of which have to call [`Relay::run`] equally often.
+    /// Creates a relay for this many threads, all of which must call [`Relay::run`] equally often.
     pub fn of(runners: usize) -> Relay {
         Relay { runners, joined: AtomicUsize::new(0), turn: Barrier::new(runners) }
     }
 
-    /// Puts load on an agent for `length` altogether, while no other runner does. `load` is told how often it ran before.
+    /// Runs `load` in time slices that add up to `length`, never concurrently with another runner. `load` receives the
+    /// index of the slice.
     ///
     /// # Errors
-    /// The first error of a load. The other runners go on.
+    /// Returns the first error from `load`. The other runners continue.
     pub fn run(&self, length: Duration, load: impl Fn(Plan, u64) -> io::Result<Outcome>) -> io::Result<Outcome> {
         let place = self.joined.fetch_add(1, Ordering::Relaxed) % self.runners;
         let plan = Plan { clients: 1, warm_up: WARM_UP, length: TURN };

@@ -1,17 +1,17 @@
-//! Figures, collected over the rounds and printed as a Markdown table: medians, ranges, ratios.
+//! Collects measurements across rounds and prints them as a Markdown table with medians, ranges and ratios.
 //!
-//! It knows no target; `targets.rs` reads it.
+//! The performance targets are checked separately, in `targets.rs`.
 
 use std::collections::BTreeMap;
 
 use crate::options::Kind;
 
-/// What a figure measures.
+/// A measured quantity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metric {
-    /// Its name in the table.
+    /// The name in the table.
     pub name: &'static str,
-    /// Its unit.
+    /// The unit.
     pub unit: &'static str,
 }
 
@@ -19,57 +19,57 @@ const fn metric(name: &'static str, unit: &'static str) -> Metric {
     Metric { name, unit }
 }
 
-/// Exchanges that ended inside the window.
+/// The rate of requests that completed within the window.
 pub const RATE: Metric = metric("rate", "/s");
-/// The latency half of the exchanges did not exceed.
+/// The median latency.
 pub const P50: Metric = metric("p50", "µs");
-/// The latency 99 in 100 exchanges did not exceed.
+/// The 99th percentile latency.
 pub const P99: Metric = metric("p99", "µs");
-/// Processor time of the agent for each exchange.
+/// The agent's CPU time per request.
 pub const CPU: Metric = metric("agent's CPU", "µs each");
-/// Processor time of the load generator for each exchange.
+/// The load generator's CPU time per request.
 pub const GENERATOR: Metric = metric("generator's CPU", "µs each");
-/// Memory in use at the end.
+/// The resident memory at the end of the measurement.
 pub const RESIDENT: Metric = metric("resident memory", "MiB");
-/// Memory of the process's own at the end.
+/// The anonymous memory at the end of the measurement.
 pub const ANONYMOUS: Metric = metric("anonymous memory", "MiB");
-/// Bytes the agent caused to be written for each exchange.
+/// The bytes that the agent wrote to disk per request.
 pub const WRITTEN: Metric = metric("written", "bytes each");
-/// `fsync` and `fdatasync` calls for each exchange.
+/// The `fsync` and `fdatasync` calls per request.
 pub const SYNCS: Metric = metric("fsyncs", "each");
-/// From the start of the process, or of a write, to what the line names.
+/// The time from the start of the process, or of a write, to the event that the line names.
 pub const TIME: Metric = metric("time", "ms");
-/// Blocks of the data folder.
+/// The disk usage of the data directory.
 pub const DISK: Metric = metric("on disk", "MiB");
-/// Processor time in a stretch of time.
+/// The CPU utilization over a period.
 pub const SHARE: Metric = metric("CPU", "% of a core");
-/// Bytes caused to be written in a stretch of time.
+/// The total bytes written to disk over a period.
 pub const TOTAL_WRITTEN: Metric = metric("written in all", "KiB");
-/// Resident memory that one more adds: a watcher, a plugin.
+/// The resident memory per additional item, such as a watcher or a plugin.
 pub const EACH: Metric = metric("memory", "KiB each");
-/// How many there were.
+/// The number of connections.
 pub const COUNT: Metric = metric("connections", "in all");
-/// Anonymous memory a watcher adds.
+/// The anonymous memory per watcher.
 pub const WATCHER_ANONYMOUS: Metric = metric("anonymous memory", "KiB each");
-/// Clients that met an error.
+/// The number of clients that failed.
 pub const ERRORS: Metric = metric("errors", "clients");
-/// The longest latency of all.
+/// The maximum latency.
 pub const WORST: Metric = metric("worst latency", "ms");
-/// Anonymous memory at the end above that at the start.
+/// The growth of anonymous memory from start to end.
 pub const GROWTH: Metric = metric("anonymous memory's growth", "%");
 
 /// One measured value.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Figure {
-    /// What was done.
+    /// The scenario, which labels the report line.
     pub line: &'static str,
-    /// What was measured.
+    /// The measured quantity.
     pub metric: Metric,
-    /// How much.
+    /// The measured value.
     pub value: f64,
 }
 
-/// Bytes in MiB.
+/// Converts bytes to MiB.
 pub fn mib(size_bytes: u64) -> f64 {
     size_bytes as f64 / f64::from(1 << 20)
 }
@@ -81,14 +81,14 @@ struct Row {
     values: BTreeMap<Kind, Vec<f64>>,
 }
 
-/// All figures so far, in the order they first came.
+/// All measurements so far, in insertion order.
 #[derive(Debug, Default)]
 pub struct Report {
     rows: Vec<Row>,
 }
 
 impl Report {
-    /// Adds a round's figure.
+    /// Adds a measurement from one round.
     pub fn add(&mut self, kind: Kind, figure: Figure) {
         let Figure { line, metric, value } = figure;
         let known = self.rows.iter().position(|row| row.line == line && row.metric == metric);
@@ -99,13 +99,13 @@ impl Report {
         self.rows[at].values.entry(kind).or_default().push(value);
     }
 
-    /// The median over the rounds, when there was any.
+    /// Returns the median across rounds, or `None` if there are no measurements.
     pub fn median(&self, line: &str, metric: Metric, kind: Kind) -> Option<f64> {
         let row = self.rows.iter().find(|row| row.line == line && row.metric == metric)?;
         row.values.get(&kind).map(|values| median(values))
     }
 
-    /// The rows added since there were `from`, as a table, and how many there are now.
+    /// Prints the rows from index `from` onward as a table. Returns the total number of rows.
     pub fn print_from(&self, from: usize) -> usize {
         println!("\n| line | figure | lictor | Consul | lictor / Consul | limit or etcd |");
         println!("|---|---|---|---|---|---|");
@@ -126,7 +126,7 @@ impl Report {
     }
 }
 
-/// The middle value; of an even number of them the mean of the middle two.
+/// Returns the median. For an even number of values, this is the mean of the middle two.
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -134,7 +134,7 @@ pub fn median(values: &[f64]) -> f64 {
     if sorted.len() % 2 == 1 { sorted[middle] } else { (sorted[middle - 1] + sorted[middle]) / 2.0 }
 }
 
-/// The median, and the range when there is one.
+/// Formats the median, with the range if the values differ.
 fn spread(values: &[f64]) -> String {
     let least = values.iter().copied().fold(f64::INFINITY, f64::min);
     let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
@@ -144,7 +144,7 @@ fn spread(values: &[f64]) -> String {
     format!("{} ({}–{})", number(median(values)), number(least), number(most))
 }
 
-/// Three or four digits that matter, thousands set apart.
+/// Formats a number with about 3 or 4 significant digits, separating thousands with spaces.
 pub fn number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_short() {
+    fn numbers_are_rounded_and_grouped() {
         let cases =
             [(0.0, "0"), (0.123, "0.12"), (12.34, "12.3"), (999.4, "999"), (1234.5, "1 234"), (1e6, "1 000 000")];
         for (value, text) in cases {

@@ -1,7 +1,7 @@
-//! One process under measurement: an agent with a data folder and a loopback address of its own, or a limit server.
+//! A process under test: either an agent with its own data directory and loopback address, or a baseline server.
 //!
-//! Starts it, waits until it is ready, reads its counters, stops it. The process ends with the value, by its
-//! handle. What it is asked to do is the parts' affair.
+//! This module starts the process, waits until it is ready, reads its counters and stops it. Dropping the value kills
+//! the process through its handle. The workloads are defined in the parts.
 
 use std::fs::{self, File};
 use std::io;
@@ -26,37 +26,37 @@ use crate::wire;
 pub enum Mode {
     /// In memory, with `-dev`.
     Dev,
-    /// One durable server with the timing of a fresh installation.
+    /// One durable server with the default timing settings.
     Durable,
-    /// One durable server with `raft_multiplier = 1`, which Consul's guide advises for production.
+    /// One durable server with `raft_multiplier = 1`, which Consul's guide recommends for production.
     Quick,
 }
 
-/// Who an agent is among others.
+/// An agent's role in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// A server that is a cluster by itself.
+    /// The server of a single-node cluster.
     Alone,
-    /// The same for a data centre beside others, with what stands on its command line for that.
+    /// The only server of a federated datacenter, with its extra command-line arguments.
     Site(Vec<String>),
-    /// One of this many servers that form a cluster, with the addresses of all.
+    /// A server in a cluster, with the addresses of all its servers.
     Server(Vec<Ipv4Addr>),
-    /// A client, with the addresses of servers.
+    /// A client agent, with the addresses of the servers.
     Client(Vec<Ipv4Addr>),
 }
 
-/// What load is put on.
+/// The target of a load.
 pub trait Target {
-    /// Where the HTTP API that is asked listens.
+    /// Returns the address of the HTTP API that receives the load.
     fn api(&self) -> SocketAddr;
 
-    /// Lets time pass.
+    /// Sleeps for `length`.
     fn pause(&self, length: Duration);
 
-    /// The counters of all that has work from it.
+    /// Returns the resource usage of all processes that handle the load.
     ///
     /// # Errors
-    /// A process is gone.
+    /// A process has exited.
     fn usage(&self) -> io::Result<Usage>;
 }
 
@@ -74,29 +74,29 @@ impl Target for Subject {
     }
 }
 
-/// Both agents take ten thousand watchers from one address, write no log lines, and call nobody. Consul wants
-/// room below the limit of open files for more than its connections.
+/// The configuration for both agents: allow 10,000 watchers from one address, log only errors and disable update
+/// checks. Consul requires the connection limit to leave headroom below the open file limit.
 const CONFIGURATION: &str = r#"
 log_level = "err"
 disable_update_check = true
 limits { http_max_conns_per_client = 15000 }
 "#;
 
-/// Where its standard output goes, in its folder.
+/// The file in the agent's directory that receives its standard output.
 const OUTPUT: &str = "output";
 
-/// What an agent's configuration has beyond what all have, in its folder.
+/// The file in the agent's directory that holds its additional configuration.
 const MORE: &str = "more.hcl";
 
-/// A running process. Dropping it ends the process and removes its folder.
+/// A running process. Dropping it kills the process and removes its directory.
 pub struct Subject {
-    /// Who it is.
+    /// The system under test.
     pub kind: Kind,
-    /// When it was started.
+    /// The time at which the process was started.
     pub started: Instant,
-    /// Where it listens.
+    /// The address that the process listens on.
     pub address: Ipv4Addr,
-    /// Asks it questions.
+    /// An HTTP client for the process.
     pub caller: Caller,
     process: Child,
     folder: TempDir,
@@ -105,26 +105,26 @@ pub struct Subject {
 }
 
 impl Subject {
-    /// Starts one and does not wait.
+    /// Starts a process without waiting for it to be ready.
     ///
     /// # Errors
-    /// The binary cannot be started, or no folder be made.
+    /// The binary cannot be started, or its directory cannot be created.
     pub fn start(options: &Options, kind: Kind, mode: Mode) -> io::Result<Subject> {
         Subject::start_below(&[], options, kind, mode)
     }
 
-    /// As [`Subject::start`], with a command before the agent's, such as a tracer that replaces itself with it.
+    /// As [`Subject::start`], but under a wrapper command, such as a tracer that execs the agent.
     ///
     /// # Errors
-    /// The command cannot be started, or no folder be made.
+    /// The command cannot be started, or its directory cannot be created.
     pub fn start_below(prefix: &[&str], options: &Options, kind: Kind, mode: Mode) -> io::Result<Subject> {
         Subject::start_at(own_address(), Role::Alone, prefix, options, kind, mode)
     }
 
-    /// As [`Subject::start_below`], at an address of the caller's and with a role.
+    /// As [`Subject::start_below`], with the given address and role.
     ///
     /// # Errors
-    /// The command cannot be started, or no folder be made.
+    /// The command cannot be started, or its directory cannot be created.
     pub fn start_at(
         address: Ipv4Addr,
         role: Role,
@@ -141,29 +141,29 @@ impl Subject {
         Ok(Subject { kind, started, address, caller, process, folder, mode, role })
     }
 
-    /// Starts one and waits until it leads.
+    /// Starts a process and waits until it is the leader.
     ///
     /// # Errors
-    /// It cannot be started, or does not lead in time.
+    /// The process cannot be started, or does not become the leader in time.
     pub fn ready(options: &Options, kind: Kind, mode: Mode) -> io::Result<Subject> {
         let mut subject = Subject::start(options, kind, mode)?;
         subject.wait_for_leadership()?;
         Ok(subject)
     }
 
-    /// Waits until it says that it leads.
+    /// Waits until the agent reports a leader.
     ///
     /// # Errors
-    /// It does not in time.
+    /// The wait times out.
     pub fn wait_for_leadership(&mut self) -> io::Result<()> {
         let leads = |body: &[u8]| body.len() > br#""""#.len();
         self.wait_until("/v1/status/leader", leads)
     }
 
-    /// Asks until the answer has the status 200 and satisfies `enough`.
+    /// Polls until the response has the status 200 and satisfies `enough`.
     ///
     /// # Errors
-    /// It does not in time, or the process ended; with the last lines it printed.
+    /// The wait times out, or the process exits. The error includes its last lines of output.
     pub fn wait_until(&mut self, path: &str, enough: impl Fn(&[u8]) -> bool) -> io::Result<()> {
         let Subject { caller, process, folder, .. } = self;
         let running = || matches!(process.try_wait(), Ok(None));
@@ -175,25 +175,25 @@ impl Subject {
         })
     }
 
-    /// Writes what an agent shall have in its configuration beyond what all have, and starts it again with that until it leads.
+    /// Sets the agent's additional configuration, restarts the agent and waits for a leader.
     ///
     /// # Errors
-    /// It does not stop, cannot be started, or does not lead in time.
+    /// The agent cannot be stopped or started, or reports no leader in time.
     pub fn configure(&mut self, options: &Options, more: &str) -> io::Result<()> {
         fs::write(self.folder.path().join(MORE), more)?;
         self.restart(options)?;
         self.wait_for_leadership()
     }
 
-    /// Stops it as an operator does, and starts it again on the same data without waiting.
+    /// Stops the process with SIGTERM and restarts it on the same data, without waiting for it to be ready.
     ///
     /// # Errors
-    /// It does not stop, or cannot be started.
+    /// The process cannot be stopped or started.
     pub fn restart(&mut self, options: &Options) -> io::Result<()> {
         self.restart_after(Signal::TERM, options)
     }
 
-    /// Kills it, and starts it again on the same data without waiting.
+    /// Kills the process and restarts it on the same data, without waiting for it to be ready.
     ///
     /// # Errors
     /// As [`Subject::restart`].
@@ -211,18 +211,18 @@ impl Subject {
         Ok(())
     }
 
-    /// Waits until it has used next to no processor time for a quarter of a second, twice; at most ten seconds.
+    /// Waits up to 10 seconds for the process to use almost no CPU time in two consecutive 250 ms periods.
     ///
     /// # Errors
-    /// It is gone.
+    /// The process has exited.
     pub fn settle(&self) -> io::Result<()> {
         self.settle_within(Duration::from_secs(10))
     }
 
-    /// The same within another time, where nothing but the next step depends on it.
+    /// Like `settle` with a custom time limit, for cases where only the next step depends on it.
     ///
     /// # Errors
-    /// It is gone.
+    /// The process has exited.
     pub fn settle_within(&self, limit: Duration) -> io::Result<()> {
         const LOOK: Duration = Duration::from_millis(250);
         let deadline = Instant::now() + limit;
@@ -237,25 +237,25 @@ impl Subject {
         Ok(())
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.process.id()
     }
 
-    /// What its data takes on the disk.
+    /// Returns the disk usage of the process's directory.
     ///
     /// # Errors
-    /// The folder cannot be read.
+    /// The directory cannot be read.
     pub fn size_on_disk(&self) -> io::Result<u64> {
         size_on_disk(self.folder.path())
     }
 
-    /// Where it answers DNS over UDP.
+    /// Returns the address of the UDP DNS server.
     pub fn dns(&self) -> SocketAddr {
         (self.address, 8600).into()
     }
 
-    /// Kills it, and returns what came through its standard error, when that was kept for a tracer.
+    /// Kills the process and returns its standard error, if that was captured for a tracer.
     ///
     /// # Errors
     /// Reading fails.
@@ -272,16 +272,17 @@ impl Subject {
 
 impl Drop for Subject {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// The folder data goes to: beside the binary, because a temporary folder may be in memory, where fsync is free.
+/// Returns the directory for data. It is next to the binary, because the temporary directory may be in memory, where
+/// fsync is free.
 ///
 /// # Errors
-/// This binary has no path.
+/// The path of this binary is unknown.
 pub fn data_folder() -> io::Result<std::path::PathBuf> {
     let own = std::env::current_exe()?;
     let folder = own.parent().ok_or_else(|| io::Error::other("this binary has no folder"))?;

@@ -1,4 +1,4 @@
-//! What lictor promises at least, line by line, and whether this run kept it.
+//! lictor's performance targets for each report line, and whether this run met them.
 
 use crate::options::Kind;
 use crate::parts::churn::{deployment, edge, reads};
@@ -13,17 +13,17 @@ use crate::report::{
 
 #[derive(Clone, Copy, Debug)]
 enum Bound {
-    /// At least this many times Consul's.
+    /// At least this multiple of Consul's result.
     Times(f64),
-    /// At least this many times etcd's.
+    /// At least this multiple of etcd's result.
     TimesEtcd(f64),
-    /// At least this many times another line of lictor's own.
+    /// At least this multiple of lictor's result on another line.
     TimesLine(f64, &'static str),
-    /// At most this many times another line of lictor's own.
+    /// At most this multiple of lictor's result on another line.
     ShareOfLine(f64, &'static str),
-    /// At most this share of Consul's.
+    /// At most this fraction of Consul's result.
     Share(f64),
-    /// At most this.
+    /// At most this absolute value.
     AtMost(f64),
 }
 
@@ -46,7 +46,7 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (reads::CRITICAL.large, CPU, Bound::Share(0.6)),
     (reads::WATCHERS.large, reads::SENT, Bound::AtMost(2.0)),
     (reads::CACHED_WATCHERS.large, reads::SENT, Bound::AtMost(2.0)),
-    // Less than one RPC costs: the server is idle.
+    // This is less than the cost of one RPC, so the server must be idle.
     (reads::CLIENT_DNS.large, CPU, Bound::AtMost(2.0)),
     (reads::CATALOG.large, ANONYMOUS, Bound::Share(0.12)),
     (reads::DNS.large, CPU, Bound::ShareOfLine(2.0, reads::DNS.small)),
@@ -142,7 +142,7 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (soak::SOAK, GROWTH, Bound::AtMost(10.0)),
 ];
 
-/// Prints the promises this run could judge, if any, and returns whether it kept them all.
+/// Prints the targets that this run measured, if any, and returns whether all were met.
 pub fn print(report: &Report) -> bool {
     let mut all = true;
     let mut rows = Vec::new();
@@ -165,7 +165,8 @@ pub fn print(report: &Report) -> bool {
     all
 }
 
-/// The promise in words, what was measured, and whether it was kept; nothing when a side was not measured.
+/// Returns a description of the target, the measurement and whether the target was met. Returns `None` if a required
+/// measurement is missing.
 fn judge(bound: Bound, metric: Metric, ours: Option<f64>, theirs: Option<f64>) -> Option<(String, String, bool)> {
     let ours = ours?;
     Some(match bound {
@@ -198,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_promise_is_judged_by_what_it_compares_with() {
+    fn a_target_is_evaluated_against_its_reference() {
         let met = |bound, ours, theirs| judge(bound, RATE, Some(ours), theirs).map(|(_, _, met)| met);
         assert_eq!(met(Bound::Times(3.0), 30.0, Some(10.0)), Some(true));
         assert_eq!(met(Bound::Times(3.0), 29.0, Some(10.0)), Some(false));

@@ -1,8 +1,8 @@
-//! The cheapest HTTP/1.1 client that is still correct for what the agents send.
+//! A minimal HTTP/1.1 client that is just sufficient for the agents' responses.
 //!
-//! One request at a time on a kept-alive connection, requests rendered by the caller, answers with a length or
-//! in chunks. It knows three header fields and nothing about what the body means. A request costs one write
-//! and usually one read, so that the load generator takes a small share of a machine it shares with the agent.
+//! It sends one caller-encoded request at a time on a keep-alive connection, and reads responses with a content length
+//! or chunked encoding. It parses three headers and does not interpret the body. A request costs one write and usually
+//! one read, so that the load generator uses little of the machine that it shares with the agent.
 
 use std::fmt::Arguments;
 use std::io::{self, Write};
@@ -11,20 +11,20 @@ use std::net::{Ipv4Addr, SocketAddr};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// The largest answer taken.
+/// The maximum size of a response.
 const ANSWER_MAX: usize = 64 << 20;
-/// The largest head of an answer.
+/// The maximum size of a response head.
 const HEAD_MAX: usize = 64 << 10;
 
-/// A kept-alive connection.
+/// A keep-alive connection.
 pub struct Connection {
     stream: TcpStream,
     received: Vec<u8>,
-    /// The body of the last answer, without its framing.
+    /// The body of the last response, without its framing.
     pub body: Vec<u8>,
 }
 
-/// What the head of an answer said.
+/// A parsed response head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// The status code.
@@ -41,17 +41,17 @@ enum Framing {
     Chunked,
 }
 
-/// Renders a GET.
+/// Encodes a GET request.
 pub fn get(buffer: &mut Vec<u8>, path: Arguments<'_>) {
     write!(buffer, "GET {path} HTTP/1.1\r\nHost: agent\r\n\r\n").expect("a vector takes all that is written");
 }
 
-/// Renders a DELETE.
+/// Encodes a DELETE request.
 pub fn delete(buffer: &mut Vec<u8>, path: Arguments<'_>) {
     write!(buffer, "DELETE {path} HTTP/1.1\r\nHost: agent\r\n\r\n").expect("a vector takes all that is written");
 }
 
-/// Renders a PUT with a body.
+/// Encodes a PUT request with a body.
 pub fn put(buffer: &mut Vec<u8>, path: Arguments<'_>, body: &[u8]) {
     write!(buffer, "PUT {path} HTTP/1.1\r\nHost: agent\r\nContent-Length: {}\r\n\r\n", body.len())
         .expect("a vector takes all that is written");
@@ -59,37 +59,37 @@ pub fn put(buffer: &mut Vec<u8>, path: Arguments<'_>, body: &[u8]) {
 }
 
 impl Connection {
-    /// Connects.
+    /// Opens a TCP connection.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// The connection failed.
     pub async fn open(address: SocketAddr) -> io::Result<Connection> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         Ok(Connection { stream, received: Vec::new(), body: Vec::new() })
     }
 
-    /// Sends a rendered request and reads the answer; its body is left in `body`.
+    /// Sends an encoded request and reads the response. The response body is stored in `body`.
     ///
     /// # Errors
-    /// The connection ended, or what came is not an HTTP/1.1 answer of a bounded size.
+    /// The connection closed, or the response is not valid HTTP/1.1 or is too large.
     pub async fn exchange(&mut self, request: &[u8]) -> io::Result<Head> {
         self.send(request).await?;
         self.answer().await
     }
 
-    /// Sends a rendered request.
+    /// Sends an encoded request.
     ///
     /// # Errors
-    /// The connection ended.
+    /// The connection closed.
     pub async fn send(&mut self, request: &[u8]) -> io::Result<()> {
         self.stream.write_all(request).await
     }
 
-    /// Reads the answer to the request sent before.
+    /// Reads the response to the previous request.
     ///
     /// # Errors
-    /// The connection ended, or what came is not an HTTP/1.1 answer of a bounded size.
+    /// The connection closed, or the response is not valid HTTP/1.1 or is too large.
     pub async fn answer(&mut self) -> io::Result<Head> {
         self.received.clear();
         let mut head = None;
@@ -106,10 +106,10 @@ impl Connection {
         }
     }
 
-    /// Sends a rendered request whose answer is a stream of events, and reads the head.
+    /// Sends an encoded request for an event stream, and reads the response head.
     ///
     /// # Errors
-    /// The connection ended, or the answer is another one.
+    /// The connection closed, or the response is not a stream.
     pub async fn follow(&mut self, request: &[u8]) -> io::Result<()> {
         self.send(request).await?;
         self.received.clear();
@@ -127,10 +127,10 @@ impl Connection {
         }
     }
 
-    /// Reads the next event that has news.
+    /// Reads the next change event, skipping keep-alives.
     ///
     /// # Errors
-    /// The connection ended, or what came is no such event.
+    /// The connection closed, or an unexpected event arrived.
     pub async fn event(&mut self) -> io::Result<()> {
         while !take_news(&mut self.received, &mut self.body)? {
             self.receive().await?;
@@ -157,7 +157,7 @@ fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// Reads a whole head, or nothing when more bytes are needed.
+/// Parses a response head. Returns `None` if more bytes are needed.
 fn parse_head(received: &[u8]) -> io::Result<Option<Head>> {
     let status = received.get(9..12).and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
     let Some(first_end) = find(received, b"\r\n") else { return Ok(None) };
@@ -203,7 +203,7 @@ fn find(bytes: &[u8], wanted: &[u8; 2]) -> Option<usize> {
     bytes.windows(2).position(|pair| pair == wanted)
 }
 
-/// Copies the body out, and says whether it was complete.
+/// Copies the body into `body`. Returns whether it is complete.
 fn take_body(head: &Head, received: &[u8], body: &mut Vec<u8>) -> io::Result<bool> {
     body.clear();
     let framed = &received[head.length..];
@@ -228,7 +228,7 @@ fn unchunk(mut framed: &[u8], body: &mut Vec<u8>) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The first chunk and what comes after it, once it is whole.
+/// Returns the first chunk and the remaining bytes, or `None` if the chunk is incomplete.
 fn first_chunk(framed: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
     let Some(end) = find(framed, b"\r\n") else { return Ok(None) };
     let size = std::str::from_utf8(&framed[..end]).ok().and_then(|digits| usize::from_str_radix(digits, 16).ok());
@@ -237,7 +237,8 @@ fn first_chunk(framed: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
     Ok(after.get(size + 2..).map(|rest| (&after[..size], rest)))
 }
 
-/// Moves whole chunks from `received` to `text`, and takes events from there up to the first that has news; whether there was one.
+/// Moves complete chunks from `received` to `text`, and consumes events up to the first change event. Returns whether
+/// there was one.
 fn take_news(received: &mut Vec<u8>, text: &mut Vec<u8>) -> io::Result<bool> {
     while let Some((chunk, rest)) = first_chunk(received)? {
         text.extend_from_slice(chunk);
@@ -248,7 +249,7 @@ fn take_news(received: &mut Vec<u8>, text: &mut Vec<u8>) -> io::Result<bool> {
         let first = text.drain(..end + 2).next();
         match first {
             Some(b'i') => return Ok(true),
-            // A sign of life.
+            // A keep-alive comment.
             Some(b':') => {}
             _ => return Err(invalid("not an event with news")),
         }
@@ -256,7 +257,7 @@ fn take_news(received: &mut Vec<u8>, text: &mut Vec<u8>) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The API of the agent at this address.
+/// Returns the HTTP API address of the agent at this IP address.
 pub fn api(address: Ipv4Addr) -> SocketAddr {
     (address, 8500).into()
 }
@@ -265,7 +266,7 @@ pub fn api(address: Ipv4Addr) -> SocketAddr {
 mod tests {
     use super::*;
 
-    /// The head and body of `text`, or nothing while bytes are missing.
+    /// Parses the head and body of `text`. Returns `None` if it is incomplete.
     fn read(text: &str) -> Option<(Head, String)> {
         let head = parse_head(text.as_bytes()).unwrap()?;
         let mut body = Vec::new();
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_when_the_last_byte_is_there() {
+    fn a_response_is_complete_only_after_its_last_byte() {
         let cases = [
             ("HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\nContent-Length: 4\r\n\r\ntrue", 200, Some(7), "true"),
             ("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n", 404, None, ""),
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_counted_when_their_last_byte_is_there() {
+    fn an_event_is_counted_only_after_its_last_byte() {
         let stream = "7\r\nid: 1\nd\r\nA\r\nata: []\n\n:\r\n11\r\n\n\nid: 2\ndata: 1\n\n\r\n";
         let (mut received, mut text, mut seen) = (Vec::new(), Vec::new(), Vec::new());
         for (place, byte) in stream.bytes().enumerate() {

@@ -1,4 +1,5 @@
-//! Rules, names with claims in them, and proofs of people who log in: read, or refused in words.
+//! Fuzzes ACL rules, name templates with claims, and login credentials. Each input must be parsed or rejected with a
+//! message.
 #![no_main]
 
 use agent_core::acl::jwt::verify;
@@ -8,7 +9,7 @@ use agent_core::acl::login::{Identity, fill};
 use agent_core::acl::rules::{Notation, parse, translate};
 use libfuzzer_sys::fuzz_target;
 
-/// Nobody has the other half of it here.
+/// A public key whose private key is not available to the fuzzer.
 const KEY: &str = "-----BEGIN PUBLIC KEY-----\nMFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAE6BJJOwZ90yR1y/Aaxxcmjv8aXIW9\nafQtp8Rp853UIesVg15iwIRMy5x+Jwn2MI/3IdrCOEsz3k3q7XZLBk4yTw==\n-----END PUBLIC KEY-----\n";
 
 fuzz_target!(|text: &str| {

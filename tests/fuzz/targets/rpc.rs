@@ -1,5 +1,5 @@
-//! Any bytes as a connection's frames, as a request, as its answer, or as a message of Raft: read or refused with a
-//! reason, and never more than arrived.
+//! Fuzzes connection frames, requests, responses and Raft messages. Each input must be parsed or rejected with a
+//! message, and the result is never larger than the input.
 #![no_main]
 
 use agent_cluster::rpc::frame::{self, FrameError, Head, ReplyHead};
@@ -23,7 +23,7 @@ const KINDS: [Rpc; 9] = [
     Rpc::Change,
 ];
 
-/// The longest body of a frame, and the longest message, that are read.
+/// The size limits for a frame body and for a reassembled message.
 const BODY_BYTES_MAX: usize = 64;
 const MESSAGE_BYTES_MAX: usize = wire::BODY_BYTES_MAX + 256;
 
@@ -31,7 +31,7 @@ fn refused(error: &FrameError) {
     assert!(!error.to_string().is_empty());
 }
 
-/// Reads a connection as it comes, and puts one long message together.
+/// Parses the frames of a connection in order, and reassembles one long message.
 fn connection(bytes: &[u8]) {
     match wire::check_preamble(bytes) {
         Ok(_) => {}
@@ -77,7 +77,7 @@ fn check<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     }
 }
 
-/// What a site sends, up to the permission check.
+/// Processes a message from a site, up to the permission check.
 fn site(bytes: &[u8]) {
     if let Some(hello) = check::<Hello>(bytes) {
         hello.server.is_valid();

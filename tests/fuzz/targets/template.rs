@@ -1,5 +1,5 @@
-//! Any text as a template, of consul-template and of confd: printed or refused with a reason. What follows the first empty line is
-//! the value of a key that it may read, and YAML.
+//! Fuzzes consul-template and confd templates. Each input must be rendered or rejected with a message. The text after
+//! the first empty line is the value of a key that the template can read, and is also parsed as YAML.
 #![no_main]
 
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Any bytes as text: decoded as they were meant, or refused with a reason. What is UTF-8 stays as it is, but for its mark
-//! and the ends of its lines.
+//! Fuzzes text decoding. Each input must be decoded correctly or rejected with a message. UTF-8 stays unchanged, except
+//! for its byte order mark and line endings.
 #![no_main]
 
 use agent_compat::text::decode;

@@ -1,49 +1,49 @@
-//! Linearizability: every operation on a key seems to happen at once, between its call and its answer.
+//! A linearizability checker: every operation on a key must appear to take effect atomically between its call and its
+//! response.
 //!
-//! The search is Wing and Gong's with Lowe's cache: take any operation that no
-//! other had to precede, see whether the key could have answered so, go on, and
-//! never look at the same set of operations with the same key twice. An operation
-//! whose outcome was never learned may happen at any time after its call, or never.
+//! It uses Wing and Gong's search with Lowe's cache: pick an operation that no remaining one must precede, check that
+//! the key could have returned its response, and continue. The same set of operations is never revisited with the same
+//! key state. An operation with an unknown outcome may take effect at any time after its call, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What was asked of a key. Every value is written at most once, so a value stands for its version.
+/// An operation on a key. Each value is written at most once, so a value identifies its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asked {
-    /// Read it.
+    /// Reads the key.
     Get,
-    /// Write it.
+    /// Writes the key.
     Put(u64),
-    /// Write it if it has this value; `None` when it must be absent.
+    /// Writes the key if it has the expected value. `None` means that the key must be absent.
     Cas(Option<u64>, u64),
-    /// Write and lock it for this session.
+    /// Writes the key and acquires its lock for this session.
     Lock(u8, u64),
-    /// Write it and give the lock back.
+    /// Writes the key and releases its lock.
     Unlock(u8, u64),
-    /// Remove it.
+    /// Deletes the key.
     Delete,
 }
 
-/// What it answered.
+/// The response to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answered {
-    /// What was read.
+    /// The result of a read.
     Read(Key),
-    /// Whether it was done.
+    /// Whether a write succeeded.
     Done(bool),
 }
 
-/// A key at one moment.
+/// The state of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// Its value; `None` when it is absent.
+    /// The value, or `None` if the key is absent.
     pub value: Option<u64>,
-    /// The session that holds its lock.
+    /// The session that holds the lock.
     pub holder: Option<u8>,
 }
 
 impl Key {
-    /// What the key becomes, and what it answers.
+    /// Applies an operation, and returns the new state and the response.
     fn ask(self, asked: Asked) -> (Key, Answered) {
         let is_free_for = |session| self.holder.is_none_or(|holder| holder == session);
         let (after, done) = match asked {
@@ -63,7 +63,7 @@ impl Key {
     }
 }
 
-/// An operation, with the order of its ends among all calls and answers.
+/// An operation with the logical times of its call and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Operation {
     asked: Asked,
@@ -72,21 +72,21 @@ struct Operation {
     answered_at: u64,
 }
 
-/// The operations on every key.
+/// The operation history of every key.
 #[derive(Default)]
 pub struct Histories {
     keys: BTreeMap<String, Vec<Operation>>,
     events: u64,
 }
 
-/// An operation that has no answer yet.
+/// A handle to an operation that has no response yet.
 pub struct Call {
     key: String,
     place: usize,
 }
 
 impl Histories {
-    /// An operation begins. If nothing more is said of it, its outcome is not known.
+    /// Records the start of an operation. Its outcome is unknown unless one is recorded later.
     pub fn called(&mut self, key: &str, asked: Asked) -> Call {
         self.events += 1;
         let history = self.keys.entry(key.to_owned()).or_default();
@@ -94,7 +94,7 @@ impl Histories {
         Call { key: key.to_owned(), place: history.len() - 1 }
     }
 
-    /// It was answered.
+    /// Records the response to an operation.
     pub fn answered(&mut self, call: &Call, answered: Answered) {
         self.events += 1;
         if let Some(operation) = self.keys.get_mut(&call.key).and_then(|history| history.get_mut(call.place)) {
@@ -103,23 +103,23 @@ impl Histories {
         }
     }
 
-    /// It certainly did not happen.
+    /// Records that an operation definitely had no effect.
     pub fn refused(&mut self, call: &Call) {
-        // A read that tells nothing: it fits anywhere.
+        // Turn it into a read without a response, which is consistent with any order.
         if let Some(operation) = self.keys.get_mut(&call.key).and_then(|history| history.get_mut(call.place)) {
             operation.asked = Asked::Get;
         }
     }
 
-    /// How many operations were answered.
+    /// Returns the number of operations that have a response.
     pub fn count(&self) -> usize {
         self.keys.values().flatten().filter(|operation| operation.answered.is_some()).count()
     }
 
-    /// Looks for an order in which every key could have answered as it did.
+    /// Checks that the history of every key is linearizable.
     ///
     /// # Errors
-    /// When there is none.
+    /// No valid order exists for some key.
     pub fn check(&self) -> Result<(), String> {
         for (key, history) in &self.keys {
             if !is_linearizable(history) {
@@ -131,14 +131,14 @@ impl Histories {
     }
 }
 
-/// A step of the search that can be taken back.
+/// A search step that can be undone when backtracking.
 struct Step {
     operation: usize,
     before: Key,
 }
 
 fn is_linearizable(history: &[Operation]) -> bool {
-    // What nobody learned of a read tells nothing.
+    // A read without a response imposes no constraint.
     let mut left: Vec<Operation> =
         history.iter().copied().filter(|op| op.answered.is_some() || op.asked != Asked::Get).collect();
     left.sort_by_key(|operation| operation.called_at);
@@ -148,7 +148,7 @@ fn is_linearizable(history: &[Operation]) -> bool {
     let mut steps: Vec<Step> = Vec::new();
     let mut from = 0;
     loop {
-        // Only what was called before the first answer of what is left may come next.
+        // The next operation must have been called before the earliest response among the remaining ones.
         let open = (0..left.len()).filter(|place| !taken.has(*place));
         let first_answer = open.clone().map(|place| left[place].answered_at).min().unwrap_or(u64::MAX);
         if first_answer == u64::MAX {
@@ -180,7 +180,7 @@ fn is_linearizable(history: &[Operation]) -> bool {
     }
 }
 
-/// A set of operations.
+/// A bit set of operations.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Taken(Vec<u64>);
 
@@ -212,7 +212,7 @@ mod tests {
         Answered::Read(Key { value: Some(value), holder: None })
     }
 
-    /// Operations one after another.
+    /// Builds a history of sequential operations.
     fn in_turn(operations: &[(Asked, Answered)]) -> Histories {
         let mut histories = Histories::default();
         for (asked, answered) in operations {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_key_does_is_linearizable() {
+    fn a_valid_sequential_history_is_linearizable() {
         let done = Answered::Done;
         let histories = in_turn(&[
             (Asked::Get, Answered::Read(ABSENT)),
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_is_noticed() {
+    fn a_stale_read_is_detected() {
         let stale = in_turn(&[
             (Asked::Put(1), Answered::Done(true)),
             (Asked::Put(2), Answered::Done(true)),
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn two_holders_of_a_lock_are_noticed() {
+    fn two_holders_of_a_lock_are_detected() {
         let twice = in_turn(&[(Asked::Lock(1, 1), Answered::Done(true)), (Asked::Lock(2, 2), Answered::Done(true))]);
 
         assert!(twice.check().is_err());
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_at_the_same_time_may_come_in_any_order() {
+    fn concurrent_operations_may_take_effect_in_any_order() {
         let mut histories = Histories::default();
         let (put, get) = (histories.called("k", Asked::Put(1)), histories.called("k", Asked::Get));
         histories.answered(&put, Answered::Done(true));
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_write_never_happens() {
+    fn a_rejected_write_must_have_no_effect() {
         let mut histories = in_turn(&[(Asked::Put(1), Answered::Done(true))]);
         let refused = histories.called("k", Asked::Put(2));
         histories.refused(&refused);

@@ -11,21 +11,21 @@ use super::log::LogOptions;
 use crate::durable_file::is_disk_shortage;
 use crate::env::Clock;
 
-/// The digits of a file's moment, in nanoseconds since the Unix epoch.
+/// The number of digits in a file name's timestamp, which is in nanoseconds since the Unix epoch.
 const MOMENT_DIGITS: usize = 19;
 
-/// Files that may be begun in one moment.
+/// The maximum number of files that can be created for one clock reading.
 const FILES_PER_MOMENT_MAX: usize = 1000;
 
-/// A log file that is followed by a new one past a size or an age.
+/// A log file that rotates when it reaches a size or age limit.
 pub(super) struct LogFile {
     folder: PathBuf,
     stem: String,
-    /// With its dot.
+    /// The file extension, including the dot.
     extension: String,
     /// The current file.
     path: PathBuf,
-    /// `None` until the disk has accepted a file.
+    /// `None` until a file has been created successfully.
     file: Option<fs::File>,
     size_bytes: u64,
     opened_ms: u64,
@@ -33,10 +33,10 @@ pub(super) struct LogFile {
 }
 
 impl LogFile {
-    /// Begins a file.
+    /// Creates a new log file.
     ///
     /// # Errors
-    /// Its folder can't be made, or the file can't be opened, for another reason than a full or read-only disk.
+    /// The directory can't be created or the file can't be opened, for a reason other than a full or read-only disk.
     pub(super) fn open(path: &Path, options: &LogOptions, clock: &dyn Clock) -> io::Result<LogFile> {
         let is_folder = path.to_string_lossy().ends_with('/') || path.is_dir();
         let (folder, stem, extension) = match is_folder {
@@ -58,15 +58,15 @@ impl LogFile {
         Ok(LogFile { folder, stem, extension, path, file, size_bytes: 0, opened_ms, options: options.clone() })
     }
 
-    /// The current file.
+    /// The path of the current file.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Writes a line, to a new file if it is time for one.
+    /// Writes a line, rotating the file first if needed.
     ///
     /// # Errors
-    /// The line could not be written; or no new file could be begun or no old one removed, and the line is written.
+    /// The write failed, or rotation failed. If only rotation failed, the line is still written to the open file.
     pub(super) fn write(&mut self, text: &str, clock: &dyn Clock) -> io::Result<()> {
         let now_ms = clock.wall_ms();
         let LogOptions { rotate_bytes, rotate_ms, .. } = self.options;
@@ -90,7 +90,7 @@ impl LogFile {
         self.remove_old()
     }
 
-    /// Removes the oldest of the files that are not current, down to how many may be kept.
+    /// Removes the oldest rotated files that exceed the retention limit.
     fn remove_old(&self) -> io::Result<()> {
         let keep = match self.options.rotate_files_max {
             0 => return Ok(()),
@@ -105,7 +105,7 @@ impl LogFile {
         old.iter().take(surplus).try_for_each(|name| fs::remove_file(self.folder.join(name)))
     }
 
-    /// Whether a file of this name was begun by a log like this one.
+    /// Returns whether `name` matches this log's file name pattern.
     fn is_ours(&self, name: &str) -> bool {
         let rest = name.strip_prefix(self.stem.as_str()).and_then(|rest| rest.strip_prefix('-'));
         let moment = rest.and_then(|rest| rest.strip_suffix(self.extension.as_str()));
@@ -113,7 +113,7 @@ impl LogFile {
     }
 }
 
-/// A new file for the moment `now_ms`, or the first free one after it.
+/// Creates a file named after `now_ms`, or after the next unused timestamp.
 fn begin(folder: &Path, stem: &str, extension: &str, now_ms: u64) -> io::Result<(PathBuf, fs::File)> {
     for moment in (now_ms.saturating_mul(1_000_000)..).take(FILES_PER_MOMENT_MAX) {
         let path = folder.join(format!("{stem}-{moment:0MOMENT_DIGITS$}{extension}"));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn files_carry_the_moment_they_were_begun() {
+    fn file_names_contain_the_creation_time() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         for (path, name) in [
             ("a/agent.txt", "agent-1795232277871000000.txt"),
@@ -174,9 +174,9 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_followed_by_a_new_one_and_the_oldest_go() {
+    fn rotates_by_size_and_removes_the_oldest_files() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        // Not ours, though it begins like ours.
+        // An unrelated file with the same prefix.
         fs::write(folder.path().join("agent-notes.log"), "").expect("a writable folder");
         let path = folder.path().join("agent.log");
         let mut file = LogFile::open(&path, &rotation(8, 0, 1), &clock()).expect("a new file");
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_file_is_followed_by_a_new_one() {
+    fn rotates_by_age() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (path, clock) = (folder.path().join("agent.log"), clock());
         let mut file = LogFile::open(&path, &rotation(0, 1000, -1), &clock).expect("a new file");
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_stays_in_the_old_file_when_there_can_be_no_new_one() {
+    fn writes_to_the_old_file_if_rotation_fails() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (before, after) = (folder.path().join("before"), folder.path().join("after"));
         let mut file = LogFile::open(&before.join("agent.log"), &rotation(1, 0, 0), &clock()).expect("a new file");

@@ -20,32 +20,32 @@ use crate::env::Clock;
 /// The length of an interval, in milliseconds.
 const INTERVAL_MS: u64 = 10_000;
 
-/// What the method of a request is shown as. The last stands for every other, since clients may invent them.
+/// The values of the `method` label. The last covers all other methods, since clients can send arbitrary ones.
 const METHODS: [&str; 8] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS", "PATCH", "OTHER"];
 
-/// Values on their way to collectors; more are lost.
+/// The capacity of the queue to the collectors. Excess values are dropped.
 pub(super) const RECEIVED_MAX: usize = 1 << 14;
 
-/// A value, and the place of its series.
+/// A series index and a value.
 type Received = (usize, f64);
 
 /// The metrics of one agent. Shared by reference.
 pub struct Metrics {
     clock: Arc<dyn Clock>,
     naming: ArcSwap<Naming>,
-    /// The routes of the HTTP API, by number.
+    /// The HTTP API route names, by route index.
     routes: &'static [&'static str],
-    /// Counters, then timers, then one for each method of each route.
+    /// The series slots: counters, then timers, then one for each method of each route.
     places: Box<[OnceLock<Box<Series>>]>,
-    /// The interval the agent was started in.
+    /// The interval in which the agent started.
     first: u64,
-    /// Blocking queries that wait right now.
+    /// The number of blocking queries in flight.
     blocking: AtomicU64,
-    /// Where every value is passed on to, if there are collectors.
+    /// The channel that forwards every value to the collectors, if there are any.
     receiver: OnceLock<mpsc::Sender<Received>>,
 }
 
-/// A blocking query that waits; counted until dropped.
+/// Counts a blocking query as in flight until dropped.
 pub struct BlockingQueryGuard<'a>(&'a AtomicU64);
 
 impl Drop for BlockingQueryGuard<'_> {
@@ -55,7 +55,7 @@ impl Drop for BlockingQueryGuard<'_> {
 }
 
 impl Metrics {
-    /// Empty metrics. `routes` are the names of HTTP routes; [`Metrics::http`] takes their place in it.
+    /// Creates an empty registry. `routes` are the HTTP route names; [`Metrics::http`] takes an index into them.
     pub fn new(clock: Arc<dyn Clock>, naming: Naming, routes: &'static [&'static str]) -> Self {
         let count = COUNTERS.len() + TIMERS.len() + routes.len() * METHODS.len();
         let places = (0..count).map(|_| OnceLock::new()).collect();
@@ -64,18 +64,18 @@ impl Metrics {
         Metrics { clock, naming, routes, places, first, blocking: AtomicU64::new(0), receiver: OnceLock::new() }
     }
 
-    /// Changes which names are shown from now on.
+    /// Replaces the prefix filters that select which metrics are reported.
     pub fn filter(&self, allow: Vec<String>, block: Vec<String>) {
         let naming = Naming { allow, block, ..Naming::clone(&self.naming.load()) };
         self.naming.store(Arc::new(naming));
     }
 
-    /// Counts one.
+    /// Increments a counter.
     pub fn count(&self, counter: Counter) {
         self.add(counter as usize, false, 1.0);
     }
 
-    /// Counts a read that clients asked for: an RPC and a query.
+    /// Counts a client read as both an RPC and a query.
     pub fn count_read(&self) {
         let interval = self.clock.wall_ms() / INTERVAL_MS;
         for counter in [Counter::Rpc, Counter::Query] {
@@ -84,31 +84,31 @@ impl Metrics {
         }
     }
 
-    /// Records how long something took, in milliseconds.
+    /// Records a duration in milliseconds.
     pub fn time(&self, timer: Timer, ms: f64) {
         self.add(COUNTERS.len() + timer as usize, true, ms);
     }
 
-    /// Records how long a request to the HTTP API took, in milliseconds. `route` is its place among the names given
-    /// to [`Metrics::new`].
+    /// Records the duration of an HTTP API request in milliseconds. `route` is an index into the names passed to
+    /// [`Metrics::new`].
     pub fn http(&self, method: &Method, route: usize, ms: f64) {
         let other = METHODS.len() - 1;
         let method = METHODS.iter().position(|name| *name == method.as_str()).unwrap_or(other);
         self.add(COUNTERS.len() + TIMERS.len() + route * METHODS.len() + method, true, ms);
     }
 
-    /// Counts a blocking query for as long as the result lives.
+    /// Counts a blocking query until the returned guard is dropped.
     pub fn waiting(&self) -> BlockingQueryGuard<'_> {
         self.blocking.fetch_add(1, Ordering::Relaxed);
         BlockingQueryGuard(&self.blocking)
     }
 
-    /// How many blocking queries wait right now.
+    /// Returns the number of blocking queries in flight.
     pub fn queries_blocking(&self) -> u64 {
         self.blocking.load(Ordering::Relaxed)
     }
 
-    /// The interval that ended last as `/v1/agent/metrics` shows it; the running one when the agent started in it.
+    /// Returns the last complete interval for `/v1/agent/metrics`, or the current one if the agent started in it.
     pub fn interval(&self, gauges: &[Gauge]) -> Interval {
         let now = self.clock.wall_ms() / INTERVAL_MS;
         let interval = if now <= self.first { now } else { now - 1 };
@@ -124,8 +124,8 @@ impl Metrics {
         )
     }
 
-    /// Everything since the start in the Prometheus text format 0.0.4. Unused counters and timers are reported as zero,
-    /// because `increase()` misses the first value of a new series.
+    /// Renders the totals since startup in the Prometheus text format 0.0.4. Unused counters and timers are reported as
+    /// zero, because `increase()` misses the first value of a new series.
     pub fn prometheus(&self, gauges: &[Gauge]) -> String {
         let now = self.clock.wall_ms() / INTERVAL_MS;
         let naming = self.naming.load();
@@ -149,20 +149,20 @@ impl Metrics {
 
     fn pass_on(&self, place: usize, value: f64) {
         if let Some(receiver) = self.receiver.get() {
-            // Nobody waits for collectors.
+            // Never block on collectors.
             let _ = receiver.try_send((place, value));
         }
     }
 
-    /// Every value from now on, for collectors. To be called once.
+    /// Subscribes to all future values, for collectors. Call this only once.
     pub(super) fn receive(&self) -> mpsc::Receiver<Received> {
         let (receiver, received) = mpsc::channel(RECEIVED_MAX);
-        // Whoever comes second gets nothing.
+        // A second subscriber receives nothing.
         let _ = self.receiver.set(receiver);
         received
     }
 
-    /// These values under their names; of each counter the sum.
+    /// Converts values to named measurements, summing each counter.
     pub(super) fn measures(&self, received: impl Iterator<Item = Received>) -> Vec<Measure> {
         let mut sums = [0.0; COUNTERS.len()];
         let mut measures = Vec::new();
@@ -181,7 +181,7 @@ impl Metrics {
         measures
     }
 
-    /// How names are written now.
+    /// Returns the current naming configuration.
     pub(super) fn naming(&self) -> Arc<Naming> {
         self.naming.load_full()
     }
@@ -198,7 +198,7 @@ impl Metrics {
         gauges.iter().filter_map(named).collect()
     }
 
-    /// The series in use at these places, under their full names.
+    /// Returns the used series in this slot range that pass the filters, with their full names.
     fn shown(&self, range: std::ops::Range<usize>) -> impl Iterator<Item = (SeriesName, &Series)> {
         let naming = self.naming.load_full();
         range.filter_map(move |place| {
@@ -208,7 +208,7 @@ impl Metrics {
         })
     }
 
-    /// The name and labels of the series at a place.
+    /// Returns the name and labels of the series in a slot.
     fn identity(&self, place: usize) -> (&'static str, Labels) {
         if let Some((_, name)) = COUNTERS.get(place) {
             return (name, Labels::new());
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_interval_that_ended_last_is_shown_and_then_forgotten() {
+    fn reports_only_the_last_complete_interval() {
         let (clock, metrics) = metrics_at(1_000_000);
         metrics.time(Timer::KvsApply, 2.0);
         metrics.time(Timer::KvsApply, 4.0);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_in_consuls_order_and_whole_numbers_plain() {
+    fn json_has_consul_field_order_and_integers_without_fraction() {
         let (_, metrics) = metrics_at(1_000_000);
         metrics.count(Counter::RaftApply);
         let gauge = Gauge { name: "raft.applied_index".into(), labels: Vec::new(), value: 7.0 };
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn methods_that_clients_invent_share_one_series() {
+    fn unknown_http_methods_share_one_series() {
         let (_, metrics) = metrics_at(1_000_000);
         for method in ["GET", "BREW", "WHEN"] {
             metrics.http(&Method::from_bytes(method.as_bytes()).expect("a token"), 1, 1.0);
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_may_change() {
+    fn filters_can_be_changed_at_runtime() {
         let (_, metrics) = metrics_at(1_000_000);
         metrics.count(Counter::RaftApply);
         metrics.filter(Vec::new(), vec!["consul.raft".to_owned()]);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocking_query_counts_while_it_waits() {
+    fn a_blocking_query_is_counted_until_its_guard_drops() {
         let (_, metrics) = metrics_at(1_000_000);
         let waiting = metrics.waiting();
         assert_eq!(metrics.queries_blocking(), 1);

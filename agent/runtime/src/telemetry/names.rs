@@ -2,26 +2,26 @@
 //!
 //! Names and meanings follow Consul's telemetry page. The set is fixed, so no request can create a new series.
 
-/// Something that is counted.
+/// A counter metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counter {
     /// Commands proposed to Raft.
     RaftApply,
-    /// How often this server became the leader.
+    /// Elections that this server won.
     RaftLeader,
-    /// How often this server started an election.
+    /// Elections that this server started.
     RaftCandidate,
     /// Reads of the catalog and the key/value store.
     Query,
-    /// Reads and writes that the agent asked of the servers.
+    /// Reads and writes that the agent sent to the servers.
     Rpc,
-    /// Those that no server answered.
+    /// Reads and writes that no server responded to.
     RpcFailed,
-    /// Requests of other agents and servers, Raft's among them.
+    /// Incoming requests from other agents and servers, including Raft messages.
     RpcRequest,
-    /// Requests and connections of others that were refused.
+    /// Incoming requests and connections that were rejected.
     RpcRefused,
-    /// Requests and connections to servers that were not answered.
+    /// Requests and connections to servers that got no response.
     RpcUnanswered,
     /// Requests rejected by `limits.rpc_rate`.
     RpcExceeded,
@@ -29,22 +29,22 @@ pub enum Counter {
     RateLimitExceeded,
     /// Updates that replaced a whole view.
     ViewSnapshot,
-    /// Updates that carried only changes.
+    /// Updates that contained only changes.
     ViewDelta,
-    /// Requests and DNS queries that a view answered.
+    /// Requests and DNS queries served from a view.
     ViewHit,
     /// Blocking queries that received the response to an identical one.
     SharedQuery,
 }
 
-/// Something that takes time, in milliseconds.
+/// A timer metric, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timer {
     /// A key/value write.
     KvsApply,
     /// A transaction.
     TxnApply,
-    /// A session's creation or end.
+    /// The creation or destruction of a session.
     SessionApply,
     /// A registration in the catalog.
     CatalogRegister,
@@ -56,17 +56,17 @@ pub enum Timer {
     RaftLastContact,
     /// The lookup of a request's ACL token.
     ResolveToken,
-    /// What a `?consistent` read waits for.
+    /// The time that a `?consistent` read waits.
     ConsistentRead,
-    /// The leader's look at members and catalog.
+    /// The leader's reconciliation of gossip members with the catalog.
     LeaderReconcile,
     /// The leader's removal of old tombstones.
     LeaderReapTombstones,
-    /// The end of a session whose TTL ran out.
+    /// The invalidation of a session whose TTL expired.
     SessionInvalidate,
-    /// A DNS question about the domain.
+    /// A DNS query for the agent's domain.
     DnsDomainQuery,
-    /// A reverse DNS question.
+    /// A reverse DNS query.
     DnsPtrQuery,
 }
 
@@ -107,23 +107,23 @@ pub(super) const TIMERS: [(Timer, &str); 14] = [
     (Timer::DnsPtrQuery, "dns.ptr_query"),
 ];
 
-/// The name of a request's timer.
+/// The name of the HTTP request timer.
 pub(super) const HTTP: &str = "api.http";
 
-/// How names are written, and which are shown: `telemetry` in the configuration.
+/// Metric naming and filtering, from the `telemetry` configuration block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Naming {
-    /// What every name begins with; empty for nothing.
+    /// The prefix of every metric name. May be empty.
     pub prefix: String,
-    /// Follows the prefix in the names of gauges, as in Consul; empty for nothing.
+    /// The host name that follows the prefix in gauge names, as in Consul. May be empty.
     pub host: String,
     /// The node name, the label of DNS timers.
     pub node: String,
-    /// Names that begin so are shown.
+    /// The prefixes of metrics to report.
     pub allow: Vec<String>,
-    /// Names that begin so are not. The longest match decides; of two alike, this one.
+    /// The prefixes of metrics to suppress. The longest match wins, and `block` wins a tie.
     pub block: Vec<String>,
-    /// Names that match nothing are shown.
+    /// Whether to report metrics that match no prefix.
     pub keep_unmatched: bool,
 }
 
@@ -141,12 +141,12 @@ impl Default for Naming {
 }
 
 impl Naming {
-    /// The full name of a counter or timer, `None` when it is not shown.
+    /// Returns the full name of a counter or timer, or `None` if it is filtered out.
     pub(super) fn value(&self, name: &str) -> Option<String> {
         self.shown([&self.prefix, name])
     }
 
-    /// The full name of a gauge, `None` when it is not shown.
+    /// Returns the full name of a gauge, or `None` if it is filtered out.
     pub(super) fn gauge(&self, name: &str) -> Option<String> {
         self.shown([&self.prefix, &self.host, name])
     }
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_prefix_decides_on_the_full_name() {
+    fn the_longest_filter_prefix_of_the_full_name_wins() {
         let rules = |rules: &[&str]| rules.iter().map(|rule| (*rule).to_owned()).collect();
         let naming = Naming {
             prefix: "acme".to_owned(),

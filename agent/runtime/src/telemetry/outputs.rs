@@ -8,32 +8,32 @@ use super::log_file::LogFile;
 use super::syslog::Syslog;
 use crate::env::{Clock, SystemClock};
 
-/// What is configured beside the console.
+/// The configured outputs other than the console.
 pub(super) struct Outputs {
     file: Option<LogFile>,
     syslog: Option<Syslog>,
 }
 
 impl Outputs {
-    /// Begins the file.
+    /// Opens the configured log file and syslog socket.
     ///
     /// # Errors
-    /// It can't be begun.
+    /// An output can't be opened.
     pub(super) fn open(options: &LogOptions, clock: &dyn Clock) -> io::Result<Outputs> {
         let file = options.file.as_deref().map(|path| LogFile::open(path, options, clock)).transpose()?;
         let syslog = options.syslog.as_ref().map(Syslog::open).transpose()?;
         Ok(Outputs { file, syslog })
     }
 
-    /// What an operator should know of them.
+    /// Returns a warning for the operator if syslog is unreachable.
     pub(super) fn complaint(&self) -> Option<String> {
         self.syslog.as_ref().and_then(Syslog::complaint)
     }
 
-    /// Writes a line to each.
+    /// Writes a line to each output.
     ///
     /// # Errors
-    /// The file can't be written; the others have the line.
+    /// The file can't be written. The other outputs still receive the line.
     pub(super) fn write(&mut self, level: Level, text: &str, clock: &dyn Clock) -> Result<(), String> {
         let text = text.trim_start();
         if let Some(syslog) = &self.syslog {
@@ -50,14 +50,14 @@ impl Outputs {
     }
 }
 
-/// The log of a command that runs on without an agent: standard error, and what is configured beside it.
+/// The log of a long-running command other than the agent. Writes to standard error and the configured outputs.
 pub struct CommandLog {
     level: Level,
     outputs: Mutex<Outputs>,
 }
 
 impl CommandLog {
-    /// Opens what is configured.
+    /// Opens the configured outputs.
     ///
     /// # Errors
     /// An output cannot be opened.
@@ -71,7 +71,7 @@ impl CommandLog {
         Ok(log)
     }
 
-    /// Writes a message, if it is important enough.
+    /// Writes a message if its level is enabled.
     pub fn write(&self, level: Level, module: &str, message: &str) {
         if level > self.level {
             return;
@@ -85,7 +85,7 @@ impl CommandLog {
     }
 }
 
-/// Prints to standard error, which may be closed: `eprint!` would end the program then.
+/// Prints to standard error. Unlike `eprint!`, this does not panic if standard error is closed.
 fn show(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
 }

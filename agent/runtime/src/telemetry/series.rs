@@ -6,22 +6,22 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Parts of a series. More threads than this share them.
+/// The number of shards per series. Threads share shards if there are more threads.
 const PARTS: usize = 4;
 
-/// The latest values that quantiles are taken of.
+/// The number of recent values that each shard keeps for quantiles.
 const RECENT_MAX: usize = 64;
 
-/// What is known of the values of an interval.
+/// Summary statistics for the values of an interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Aggregate {
-    /// How many.
+    /// The number of values.
     pub count: u64,
-    /// Their sum.
+    /// The sum of the values.
     pub sum: f64,
-    /// The least, zero when there are none.
+    /// The minimum, or zero if there are no values.
     pub min: f64,
-    /// The greatest, zero when there are none.
+    /// The maximum, or zero if there are no values.
     pub max: f64,
     sum_of_squares: f64,
 }
@@ -46,12 +46,12 @@ impl Aggregate {
         self.sum_of_squares += other.sum_of_squares;
     }
 
-    /// The mean, zero when there are none.
+    /// Returns the mean, or zero if there are no values.
     pub fn mean(&self) -> f64 {
         if self.count == 0 { 0.0 } else { self.sum / self.count as f64 }
     }
 
-    /// The standard deviation of a sample, zero for fewer than two values.
+    /// Returns the sample standard deviation, or zero for fewer than two values.
     pub fn stddev(&self) -> f64 {
         if self.count < 2 {
             return 0.0;
@@ -62,31 +62,31 @@ impl Aggregate {
     }
 }
 
-/// Values since the start, with what is typical of the latest.
+/// Totals since startup, with quantiles of the recent values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Total {
-    /// How many.
+    /// The number of values.
     pub count: u64,
-    /// Their sum.
+    /// The sum of the values.
     pub sum: f64,
-    /// The 0.5, 0.9 and 0.99 quantiles of the latest values; not a number when the series has been silent.
+    /// The 0.5, 0.9 and 0.99 quantiles of the recent values, or NaN if the series is idle.
     pub quantiles: [f64; 3],
 }
 
 impl Total {
-    /// The total of a series that has had no value.
+    /// The total of a series with no values.
     pub const UNUSED: Total = Total { count: 0, sum: 0.0, quantiles: [f64::NAN; 3] };
 }
 
-/// A series. Shared; every call holds a lock of its own for a few instructions.
+/// A thread-safe series. Each call locks a shard for only a few instructions.
 pub struct Series([Part; PARTS]);
 
-/// Alone in its cache lines.
+/// A shard, aligned to avoid false sharing.
 #[repr(align(128))]
 struct Part(Mutex<Values>);
 
 impl Part {
-    /// Every change of `Values` is complete in itself, so a panic elsewhere leaves it usable.
+    /// Ignores poisoning, because every update leaves `Values` consistent.
     fn lock(&self) -> MutexGuard<'_, Values> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -97,12 +97,12 @@ struct Values {
     running: (u64, Aggregate),
     finished: (u64, Aggregate),
     recent: Vec<f32>,
-    /// Where the next value goes once `recent` is full.
+    /// The index to overwrite next once `recent` is full.
     oldest: usize,
     keeps_recent: bool,
 }
 
-/// The part that this thread writes to.
+/// Returns the index of the current thread's shard.
 fn own_part() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
@@ -112,12 +112,12 @@ fn own_part() -> usize {
 }
 
 impl Series {
-    /// An empty series; `timed` ones keep their latest values for quantiles.
+    /// Creates an empty series. A `timed` series keeps its recent values for quantiles.
     pub fn new(timed: bool) -> Self {
         Series(std::array::from_fn(|_| Part(Mutex::new(Values::new(timed)))))
     }
 
-    /// Adds `value` during `interval`.
+    /// Records `value` in `interval`.
     pub fn add(&self, interval: u64, value: f64) {
         let mut values = self.0[own_part()].lock();
         if values.running.0 != interval {
@@ -131,7 +131,7 @@ impl Series {
         }
     }
 
-    /// The values of `interval`, if any came in during it and it is one of the last two with any.
+    /// Returns the aggregate for `interval`, if it is one of the last two intervals that have values.
     pub fn during(&self, interval: u64) -> Option<Aggregate> {
         let mut found = Aggregate::default();
         for part in &self.0 {
@@ -145,7 +145,7 @@ impl Series {
         Some(found).filter(|aggregate| aggregate.count > 0)
     }
 
-    /// All values, seen from `interval`.
+    /// Returns the totals as of `interval`.
     pub fn total(&self, interval: u64) -> Total {
         let mut total = Aggregate::default();
         let mut recent: Vec<f32> = Vec::new();
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interval_keeps_its_values_while_the_next_one_runs() {
+    fn the_previous_interval_is_retained() {
         let series = Series::new(true);
         series.add(7, 2.0);
         series.add(7, 4.0);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_threads_add_is_seen_as_one() {
+    fn values_from_all_threads_are_merged() {
         let series = Series::new(true);
         series.add(6, 9.0);
         std::thread::scope(|scope| {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_of_the_latest_values_and_end_with_silence() {
+    fn quantiles_use_recent_values_and_are_nan_when_idle() {
         let series = Series::new(true);
         for value in 0..200 {
             series.add(7, f64::from(value));

@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use super::Level;
 
-/// Where log daemons listen.
+/// The socket of the syslog daemon.
 const SOCKET: &str = "/dev/log";
 
-/// How long a daemon that is slow holds the log up. A line that it has not taken by then is lost there.
+/// The write timeout. A line that the daemon does not accept in time is dropped from syslog.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The facilities, each at its number.
+/// The facility names, indexed by facility code.
 const FACILITIES: [&str; 24] = [
     "KERN", "USER", "MAIL", "DAEMON", "AUTH", "SYSLOG", "LPR", "NEWS", "UUCP", "CRON", "AUTHPRIV", "FTP", "", "", "",
     "", "LOCAL0", "LOCAL1", "LOCAL2", "LOCAL3", "LOCAL4", "LOCAL5", "LOCAL6", "LOCAL7",
 ];
 
-/// How lines are marked.
+/// The facility and program name to tag lines with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyslogOptions {
     facility: usize,
@@ -27,10 +27,10 @@ pub struct SyslogOptions {
 }
 
 impl SyslogOptions {
-    /// Marks them with a facility and the name of a program.
+    /// Creates options from a facility name and a program name.
     ///
     /// # Errors
-    /// There is no such facility.
+    /// The facility is unknown.
     pub fn new(facility: &str, name: &str) -> Result<SyslogOptions, String> {
         let wanted = facility.to_ascii_uppercase();
         let number = FACILITIES.iter().position(|known| *known == wanted).filter(|_| !wanted.is_empty());
@@ -40,7 +40,7 @@ impl SyslogOptions {
     }
 }
 
-/// The way to the log daemon.
+/// A syslog client.
 pub(super) struct Syslog {
     socket: UnixDatagram,
     path: PathBuf,
@@ -48,10 +48,10 @@ pub(super) struct Syslog {
 }
 
 impl Syslog {
-    /// A way to the daemon, which need not be there yet.
+    /// Creates the client. The daemon need not be running yet.
     ///
     /// # Errors
-    /// The system gives no socket.
+    /// The socket can't be created.
     pub(super) fn open(options: &SyslogOptions) -> io::Result<Syslog> {
         Syslog::at(Path::new(SOCKET), options)
     }
@@ -62,7 +62,7 @@ impl Syslog {
         Ok(Syslog { socket, path: path.to_owned(), options: options.clone() })
     }
 
-    /// Why lines are lost, if nobody listens now.
+    /// Returns a warning that lines are being dropped, if the daemon is unreachable.
     pub(super) fn complaint(&self) -> Option<String> {
         let error = UnixDatagram::unbound().and_then(|socket| socket.connect(&self.path)).err()?;
         Some(format!(
@@ -71,7 +71,7 @@ impl Syslog {
         ))
     }
 
-    /// Sends a line without the time, which the daemon knows.
+    /// Sends a line without a timestamp, which the daemon adds.
     pub(super) fn write(&self, level: Level, text: &str) {
         let severity = match level {
             Level::Error => 3,
@@ -81,7 +81,7 @@ impl Syslog {
         };
         let SyslogOptions { facility, name } = &self.options;
         let message = format!("<{}>{name}[{}]: {}", facility * 8 + severity, std::process::id(), text.trim_end());
-        // The daemon may be starting anew: it gets the next line. By its path it is found again.
+        // Ignore errors: the daemon may be restarting. Each line is addressed by path, so later lines reach it.
         let _ = self.socket.send_to(message.as_bytes(), &self.path);
     }
 }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_go_to_the_daemon_that_listens_now() {
+    fn logging_resumes_after_the_daemon_restarts() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("log");
         let options = SyslogOptions::new("local3", "lictor").expect("it is a facility");
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn facilities_are_known_by_name() {
+    fn parses_facility_names() {
         assert_eq!(SyslogOptions::new("DAEMON", "x").map(|options| options.facility), Ok(3));
         for wrong in ["", "LOCAL8"] {
             let reason = SyslogOptions::new(wrong, "x").expect_err("it is no facility");

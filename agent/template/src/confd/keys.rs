@@ -11,7 +11,7 @@ use agent_render::{Keys, Value};
 
 use crate::directory::files_below;
 
-/// The variables of the environment below some keys: `NGINX_DOMAIN` is `/nginx/domain`.
+/// Returns the environment variables under the given key prefixes. `NGINX_DOMAIN` maps to `/nginx/domain`.
 pub fn from_environment(keys: &[String]) -> Keys {
     let mut found = Keys::new();
     for (name, value) in std::env::vars_os() {
@@ -24,7 +24,8 @@ pub fn from_environment(keys: &[String]) -> Keys {
     found
 }
 
-/// What is in YAML and JSON files below some keys. Of folders, the files whose name matches `filter`.
+/// Reads the values under the given key prefixes from YAML and JSON files. In directories, only files that match
+/// `filter` are read.
 ///
 /// # Errors
 /// The first file that can't be read.
@@ -35,7 +36,7 @@ pub fn from_files(paths: &[PathBuf], filter: &str, keys: &[String]) -> Result<Ke
         if let Some(reason) = wrong.into_iter().next() {
             return Err(reason);
         }
-        // A file that is named itself need not match.
+        // The filter does not apply to a file that is named explicitly.
         let is_wanted = |file: &PathBuf| file == path || matches(filter, &file_name(file));
         for file in files.into_iter().filter(is_wanted) {
             let shown = file.display();
@@ -53,7 +54,7 @@ fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Each value by its path. The items of lists are numbered.
+/// Inserts each leaf value under its path. List items use their index as the path segment.
 fn flatten(value: &Value, path: &str, found: &mut Keys) {
     match value {
         Value::Map(map) => {
@@ -76,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_become_keys_by_their_paths() {
+    fn yaml_files_are_flattened_into_keys() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         fs::write(folder.path().join("a.yaml"), "nginx:\n  domain: example.com\n  ports: [80, 443]\nother: 1\n")
             .expect("a new file");

@@ -26,22 +26,22 @@ use crate::program::{filled, run_line};
 use crate::runner::Report;
 use crate::watcher::{DataSource, QueryOptions, Update, follow, request};
 
-/// How long a question waits for a change.
+/// The wait time of blocking queries.
 const WAIT: Duration = Duration::from_secs(60);
 
-/// What is needed to render.
+/// The context for rendering confd resources.
 pub struct Confd {
-    /// What is configured.
+    /// The global settings.
     pub settings: Settings,
-    /// Whoever asks for keys.
+    /// The data source for keys.
     pub data: Arc<dyn DataSource>,
-    /// What functions ask.
+    /// The host that template functions use.
     pub host: SystemHost,
-    /// Where messages go.
+    /// The log callback.
     pub report: Report,
 }
 
-/// Renders until it is dropped; once, if that is configured. Returns whether everything went well.
+/// Renders until the future is dropped, or once in one-time mode. Returns whether all resources succeeded.
 pub async fn run(confd: &Confd) -> bool {
     let settings = &confd.settings;
     loop {
@@ -70,7 +70,7 @@ pub async fn run(confd: &Confd) -> bool {
     }
 }
 
-/// What is known of the store, by what was asked.
+/// The latest KV results, by dependency.
 type Known = BTreeMap<Arc<Dependency>, Value>;
 
 impl Confd {
@@ -84,7 +84,7 @@ impl Confd {
                 pending().await
             }
             Backend::File { paths, .. } => loop {
-                // Watched before they are read, so that no change falls in between.
+                // Start watching before reading, so that no change is missed.
                 let watches: Vec<FileWatch> = paths.iter().filter_map(|path| watch(path)).collect();
                 self.process_all(resources).await;
                 match watches.is_empty() {
@@ -134,7 +134,7 @@ impl Confd {
         }
     }
 
-    /// Renders resources with what is there now. Returns whether all went well.
+    /// Renders all resources with the current data. Returns whether all succeeded.
     async fn process_all(&self, resources: &[Resource]) -> bool {
         let mut went_well = true;
         for resource in resources {
@@ -143,7 +143,7 @@ impl Confd {
         went_well
     }
 
-    /// Renders a resource. Returns whether that went well; if not, why is said.
+    /// Renders a resource and logs any error. Returns whether it succeeded.
     async fn process(&self, resource: &Resource, known: Option<&Known>) -> bool {
         match self.render(resource, known).await {
             Ok(()) => true,
@@ -202,7 +202,7 @@ impl Confd {
         Ok(())
     }
 
-    /// The keys of a resource, without its prefix.
+    /// Returns the keys of a resource, with its prefix stripped.
     async fn keys(&self, resource: &Resource, known: Option<&Known>) -> Result<Keys, String> {
         let wanted = resource.full_keys();
         let found = match &self.settings.backend {
@@ -237,7 +237,7 @@ impl Confd {
     }
 }
 
-/// Tells when a file changes, or one in a folder; nothing where the kernel does not.
+/// Watches a file or directory for changes. Returns `None` if the watch can't be set up.
 fn watch(path: &Path) -> Option<FileWatch> {
     if path.is_dir() { FileWatch::below(path).ok() } else { FileWatch::new(path).ok() }
 }
@@ -251,14 +251,14 @@ async fn any_changed(watches: &[FileWatch]) {
     .await;
 }
 
-/// What the store is asked for some keys: each with all that begins like it.
+/// Returns a KV prefix query for each key.
 fn asked(keys: &[String]) -> Vec<Arc<Dependency>> {
     let prefix = |key: &String| key.trim_start_matches('/').to_owned();
     let dependency = |key: &String| Dependency::Keys { prefix: prefix(key), datacenter: String::new() };
     keys.iter().map(dependency).map(Arc::new).collect()
 }
 
-/// Keys with their values, as the store has them.
+/// Extracts the key-value pairs from a KV query result.
 fn pairs(value: &Value) -> Vec<(String, Text)> {
     let Value::List(items) = value else { return Vec::new() };
     let pair = |record: &Record| match (record.get("Path"), record.get("Value")) {
@@ -270,7 +270,7 @@ fn pairs(value: &Value) -> Vec<(String, Text)> {
     items.iter().filter_map(|item| if let Value::Record(record) = item { pair(record) } else { None }).collect()
 }
 
-/// What a resource's template makes of its keys.
+/// Renders a resource's template with its keys.
 fn printed(resource: &Resource, keys: &Keys, host: &SystemHost) -> Result<Vec<u8>, String> {
     let src = resource.src.display();
     let bytes = fs::read(&resource.src).map_err(|error| format!("Missing template: {src}: {}", io_error(&error)))?;

@@ -11,33 +11,33 @@ use serde_json::{Map, Value};
 use crate::block::Block;
 use crate::directory::files_below;
 
-/// The largest such file, in bytes.
+/// The maximum size of a TOML file, in bytes.
 const FILE_BYTES_MAX: usize = 8 << 20;
 
-/// A template, the keys that it reads, and what becomes of it.
+/// A template with its keys, destination and commands.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Resource {
-    /// The template.
+    /// The template path.
     pub src: PathBuf,
-    /// Where it goes.
+    /// The destination path.
     pub dest: PathBuf,
-    /// The keys that it reads, each with all below it.
+    /// The key prefixes that the template reads.
     pub keys: Vec<String>,
-    /// What these begin with in the store.
+    /// The prefix that is prepended to `keys` in the store.
     pub prefix: String,
-    /// The mode of the file.
+    /// The file mode.
     pub mode: Option<u32>,
-    /// Its owner.
+    /// The file owner.
     pub user: String,
-    /// Its group.
+    /// The file group.
     pub group: String,
-    /// What has to succeed before the file is replaced. `{{.src}}` stands for the new file.
+    /// The command that must succeed before the file is replaced. `{{.src}}` expands to the staged file.
     pub check: Option<String>,
-    /// What runs after that.
+    /// The command to run after the file is replaced.
     pub reload: Option<String>,
-    /// How long the check may take; 0 for any time.
+    /// The timeout of the check command, or 0 for none.
     pub check_timeout: Duration,
-    /// How long the other one may take.
+    /// The timeout of the reload command, or 0 for none.
     pub reload_timeout: Duration,
     /// Unknown keys, which confd ignores too.
     pub ignored: Vec<String>,
@@ -46,7 +46,7 @@ pub struct Resource {
 /// Reads a TOML file.
 ///
 /// # Errors
-/// The file, and the line where it can't be read.
+/// The file can't be read or parsed. The message includes the path and, for syntax errors, the line.
 pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
     let shown = path.display();
     let bytes = fs::read(path).map_err(|error| format!("{shown}: {}", io_error(&error)))?;
@@ -68,10 +68,10 @@ pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
     }
 }
 
-/// The resources of a folder and of those in it, by name. `prefix` replaces theirs unless it is empty.
+/// Reads all resources under `conf.d` recursively, sorted by path. A non-empty `prefix` overrides their own.
 ///
 /// # Errors
-/// Those that can't be read, each by itself: the others are still there.
+/// Returns one message for each unreadable resource, alongside the valid resources.
 pub fn read(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String>) {
     let (files, mut wrong) = files_below(&folder.join("conf.d"), true);
     let mut found = Vec::new();
@@ -92,7 +92,7 @@ fn read_one(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String
     decode(block, folder, prefix).map_err(named)
 }
 
-/// confd matches keys in any letter case.
+/// Lowercases the keys, because confd matches them case-insensitively.
 fn lowercase(table: Map<String, Value>) -> Map<String, Value> {
     let entry = |(key, value): (String, Value)| match value {
         Value::Object(inner) => (key.to_lowercase(), Value::Object(lowercase(inner))),
@@ -108,7 +108,7 @@ fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, Str
     let src = needed(block.text("src")?, "src")?;
     let dest = needed(block.text("dest")?, "dest")?;
     let mode = block.octal("mode")?;
-    // The numbers -1 and none mean whoever runs this.
+    // An absent ID or -1 means the user or group of this process.
     let owner = |text: Option<String>| text.filter(|text| text != "-1").unwrap_or_default();
     let (uid, gid) = (owner(block.text("uid")?), owner(block.text("gid")?));
     let (user, group) = (owner(block.text("owner")?), owner(block.text("group")?));
@@ -132,7 +132,7 @@ fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, Str
 }
 
 impl Resource {
-    /// The keys as they stand in the store.
+    /// Returns the keys with the prefix prepended.
     pub fn full_keys(&self) -> Vec<String> {
         self.keys.iter().map(|key| join_path(&self.prefix, key)).collect()
     }
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resources_are_read_and_mistakes_named_with_their_file() {
+    fn reads_resources_and_reports_errors_with_the_file_name() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let conf = folder.path().join("conf.d");
         fs::create_dir_all(conf.join("more")).expect("new folders");

@@ -8,71 +8,71 @@ use serde_json::{Map, Value};
 use super::resource::read_toml;
 use crate::block::Block;
 
-/// Where keys come from.
+/// The source of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Backend {
     /// The key/value store of the agent.
     Consul,
     /// The environment: `/nginx/domain` is `NGINX_DOMAIN`.
     Env,
-    /// YAML and JSON files, or folders of them.
+    /// YAML and JSON files, or directories of them.
     File {
-        /// The files.
+        /// The files and directories to read.
         paths: Vec<PathBuf>,
-        /// Which files of folders, by a pattern.
+        /// The glob pattern that selects files in directories.
         filter: String,
     },
 }
 
-/// Everything that is configured.
+/// The global confd settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// Where keys come from.
+    /// The source of keys.
     pub backend: Backend,
-    /// Where the agent listens; nothing for the usual address.
+    /// The agent's address, or `None` for the default.
     pub node: Option<String>,
     /// `http` or `https`.
     pub scheme: String,
-    /// A file of certificates to trust.
+    /// The CA certificate file.
     pub ca: Option<String>,
-    /// Our certificate.
+    /// The client certificate file.
     pub cert: Option<String>,
-    /// Its key.
+    /// The client key file.
     pub key: Option<String>,
-    /// `user:password` for a proxy before the agent.
+    /// Basic auth credentials (`user:password`) for a proxy in front of the agent.
     pub auth: Option<String>,
-    /// The folder with `conf.d` and `templates`.
+    /// The directory that contains `conf.d` and `templates`.
     pub folder: PathBuf,
-    /// What all keys begin with, in place of what resources say.
+    /// The prefix for all keys. Overrides the prefixes of resources.
     pub prefix: String,
-    /// How long to wait before everything is looked at again.
+    /// The polling interval.
     pub interval: Duration,
-    /// Follows changes, in place of that.
+    /// Whether to watch for changes instead of polling.
     pub watches: bool,
-    /// Ends after the first time.
+    /// Whether to render once and exit.
     pub one_time: bool,
-    /// Only says what would change.
+    /// Whether to only report pending changes.
     pub noop: bool,
-    /// Runs no commands.
+    /// Whether to skip the check and reload commands.
     pub sync_only: bool,
-    /// Leaves the files that were compared.
+    /// Whether to keep staged files.
     pub keeps_staged: bool,
     /// `debug`, `info`, `warn` or `error`.
     pub log_level: String,
-    /// What an operator should know.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
-/// The settings that flags mean, with those of a file for what no flag says. A file that is not there says nothing.
+/// Loads the settings from `file` and overrides them with `flags`. A missing file counts as empty.
 ///
 /// # Errors
-/// The file and the key that can't be used.
+/// The file or a setting is invalid. The message names the file and the key.
 pub fn load(file: &str, flags: &Map<String, Value>) -> Result<Settings, String> {
     let mut keys = match std::fs::metadata(file) {
         Ok(_) => read_toml(file.as_ref())?,
         Err(_) => Map::new(),
     };
-    // A template resource may stand in the same file.
+    // The same file may also contain a template resource.
     keys.remove("template");
     let underscored: Vec<String> = keys.keys().filter(|key| key.contains('_')).cloned().collect();
     for key in underscored {

@@ -6,23 +6,23 @@ use agent_core::ca::enrollment::AlternativeNames;
 
 use crate::Protocols;
 
-/// TLS between agents as configured. Empty texts mean absent.
+/// The settings for TLS between agents. An empty string means unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentTlsSettings {
-    /// The file with this agent's certificate, and those that lead from it to an authority.
+    /// The file with this agent's certificate and any intermediates.
     pub cert_file: String,
-    /// The file with its key.
+    /// The file with the private key.
     pub key_file: String,
-    /// A file with the authorities of all agents.
+    /// A file with the CA certificates for all agents.
     pub ca_file: String,
-    /// A folder of such files.
+    /// A directory of CA certificate files.
     pub ca_path: String,
-    /// Whether others must have a certificate of these authorities.
+    /// Whether incoming connections must present a certificate from a trusted CA.
     pub verify_incoming: bool,
-    /// Whether servers are asked over TLS.
+    /// Whether connections to servers must use TLS.
     pub verify_outgoing: bool,
-    /// Whether a server's certificate must name it as one, such as `server.dc1.consul`: otherwise any certificate of these
-    /// authorities is a server's.
+    /// Whether a server's certificate must contain a server name such as `server.dc1.consul`. Otherwise, any
+    /// certificate from a trusted CA is accepted as a server's.
     pub verify_server_name: bool,
     /// The allowed versions and cipher suites.
     pub protocols: Protocols,
@@ -34,25 +34,25 @@ pub struct AgentTlsSettings {
     pub check_server_name: String,
     /// `auto_encrypt.dns_san` and `auto_encrypt.ip_san`.
     pub alternative_names: AlternativeNames,
-    /// Whether this agent is a server, which can make a certificate for itself.
+    /// Whether this agent is a server, which can issue its own certificate.
     pub is_server: bool,
     /// Whether this server issues client certificates without an invitation (`auto_encrypt.allow_tls`).
     pub gives_certificates: bool,
-    /// Whether this client asks the servers that it trusts for one.
+    /// Whether this client agent requests a certificate from the servers that it trusts.
     pub asks_for_certificate: bool,
-    /// The data centre, which certificates name.
+    /// The datacenter name used in certificates.
     pub datacenter: String,
-    /// What names in certificates end in.
+    /// The domain suffix of names in certificates.
     pub domain: String,
 }
 
 impl AgentTlsSettings {
-    /// The name that every server of the data centre proves.
+    /// Returns the name in the certificate of every server in the datacenter.
     pub fn server_name(&self) -> String {
         format!("server.{}.{}", self.datacenter, self.domain)
     }
 
-    /// Whether anything is to be proven.
+    /// Whether any `verify_*` setting is enabled.
     pub fn verifies(&self) -> bool {
         self.verify_incoming || self.verify_outgoing || self.verify_server_name
     }
@@ -76,9 +76,9 @@ impl AgentTlsSettings {
 /// Limits on incoming RPC connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RpcLimits {
-    /// The time for the TLS handshake and the first request (`limits.rpc_handshake_timeout`).
+    /// The timeout for the TLS handshake and the first request (`limits.rpc_handshake_timeout`).
     pub handshake_timeout: Duration,
-    /// Open connections per IP address (`limits.rpc_max_conns_per_client`).
+    /// The maximum number of open connections per IP address (`limits.rpc_max_conns_per_client`).
     pub connections_per_client_max: usize,
 }
 

@@ -20,7 +20,7 @@ use crate::{Defect, Expiry, OwnCertificate, TlsConnector, TrustedRoots, WanTls};
 pub(super) const NO_SERVER_CA: &str =
     "verify_outgoing needs a CA to verify servers: set ca_file or ca_path, or join with an invitation";
 
-/// Where certificates come from. Files take precedence.
+/// The sources of certificates. Files take precedence.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sources {
     pub settings: AgentTlsSettings,
@@ -38,11 +38,11 @@ pub(super) enum Outgoing {
     Preferred(Arc<ClientConfig>),
     /// Only with TLS.
     Required(Arc<ClientConfig>),
-    /// Not at all: TLS is required, and this server has no CA yet.
+    /// Connections are blocked, because TLS is required and this server has no CA yet.
     Blocked,
 }
 
-/// Everything that new connections use.
+/// The TLS state that new connections use.
 #[derive(Debug, Default)]
 pub(super) struct ActiveTls {
     pub sources: Sources,
@@ -56,7 +56,7 @@ pub(super) struct ActiveTls {
     pub demand: Demand,
     pub expiry: Expiry,
     pub defect: Option<Defect>,
-    /// Of the contents of the files.
+    /// A digest of the loaded certificates, for detecting changes.
     pub digest: Option<Digest>,
 }
 
@@ -173,7 +173,7 @@ impl Sources {
             .or_else(|| Defect::of_agent(own, roots.filter(|_| settings.verifies())?, settings))
     }
 
-    /// The handshake succeeds without a client certificate, so that a new agent can request one.
+    /// Builds the server configuration. A client certificate is optional, so that a new agent can request one.
     fn incoming(&self, own: &OwnCertificate, roots: Option<&Arc<TrustedRoots>>) -> Result<Arc<ServerConfig>, Error> {
         let builder = self.settings.protocols.server()?;
         let builder = match roots {
@@ -193,7 +193,7 @@ impl Sources {
             Some(own) => builder.with_client_cert_resolver(own.resolver()?),
             None => builder.with_no_client_auth(),
         };
-        // Connections are opened for hours; tickets would take memory for each server.
+        // Connections stay open for hours, and session tickets would use memory for each server.
         config.resumption = Resumption::disabled();
         config.time_provider = Arc::new(self.clock.clone());
         Ok(Arc::new(config))

@@ -11,21 +11,21 @@ use super::{CertificateWithKey, Names, NewKey, SigningCa, Validity, key_pair, pa
 use crate::certificate::Certificate;
 use crate::issue::der::{self, Tag};
 
-/// What a certificate says of itself, as the API shows it.
+/// The identifiers of a certificate, as the API reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateIds {
-    /// By which it is known: the digest of its bytes.
+    /// The SHA-1 fingerprint.
     pub id: String,
-    /// The number that its authority gave it.
+    /// The serial number.
     pub serial: String,
-    /// The mark of its key.
+    /// The subject key identifier.
     pub key_id: String,
 }
 
-/// Makes an authority for a trust domain, with this key or a new one.
+/// Creates a root CA for a trust domain, with the given key or a new one.
 ///
 /// # Errors
-/// The key is of no use.
+/// The key is invalid or unsupported.
 pub fn root(
     name: &str,
     trust_domain: &str,
@@ -43,10 +43,11 @@ pub fn root(
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// Has an authority vouch for the next one, so that whoever trusts the first alone trusts what the other signs.
+/// Cross-signs the `next` root with the `before` root, so that peers that trust only the old root accept certificates
+/// from the new one.
 ///
 /// # Errors
-/// One of them can't be read.
+/// A root's certificate or key can't be parsed.
 pub fn cross_sign_root(
     before: &CertificateWithKey,
     next: &CertificateWithKey,
@@ -65,10 +66,10 @@ pub fn cross_sign_root(
     Ok(super::pem(&made))
 }
 
-/// Looks whether a root and its key, which somebody has brought, can sign.
+/// Checks that a user-supplied root and key can sign certificates.
 ///
 /// # Errors
-/// Why they can't.
+/// Issuing a test certificate failed.
 pub fn check_root(root: &CertificateWithKey, validity: Validity) -> Result<(), String> {
     let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes())?;
     let name = "web.consul".to_owned();
@@ -97,10 +98,10 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }
 
-/// What the first certificate of a text says of itself.
+/// Returns the identifiers of the first certificate in a PEM string.
 ///
 /// # Errors
-/// There is none.
+/// The string contains no certificate.
 pub fn marks(pem: &str) -> Result<CertificateIds, String> {
     let certificate = certificate(pem)?;
     let serial = || {
@@ -124,9 +125,9 @@ pub fn common_name(pem: &str) -> Option<String> {
 }
 
 impl NewKey {
-    /// Its text in the form that Consul uses, which some programs expect (RFC 5915).
+    /// Returns the private key as RFC 5915 PEM, which Consul uses and some programs expect.
     pub fn ec_pem(&self) -> String {
-        /// The curve P-256, as the parameters of a key.
+        /// The DER-encoded key parameters for the P-256 curve.
         const CURVE: &[u8] = &[0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
         let wrapped = self.0.serialize_der();
         let inner = || {
@@ -158,7 +159,7 @@ mod tests {
     const LONG: Validity = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
 
     #[test]
-    fn whoever_trusts_the_first_root_trusts_what_the_next_one_signs() {
+    fn a_cross_signed_root_verifies_leaves_of_the_new_root() {
         let [old, new] = [1, 2].map(|serial| root(&format!("mesh {serial}"), "a.consul", serial, None, LONG).unwrap());
         let vouched = cross_sign_root(&old, &new, "a.consul", LONG).unwrap();
         let signer = SigningCa::read(new.certificate.as_bytes(), new.key.as_bytes()).unwrap();
@@ -172,7 +173,7 @@ mod tests {
         let of = |root: &str| names_of_signer(root, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap());
         assert_eq!(of(&new.certificate), Ok(names.uris.clone()));
         assert!(of(&old.certificate).is_err(), "the chain is missing");
-        // The next root is an intermediate of the one before.
+        // The cross-signed new root is an intermediate of the old root.
         assert_eq!(
             names_of_signer(&vouched, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap()),
             Ok(names.uris)
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_read_back_from_consuls_form() {
+    fn a_key_round_trips_through_consuls_encoding() {
         let key = NewKey::generate().unwrap();
         let text = key.ec_pem();
         assert!(text.starts_with("-----BEGIN EC PRIVATE KEY-----\n"), "{text}");

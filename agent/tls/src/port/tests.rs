@@ -1,4 +1,4 @@
-//! A port with TLS over loopback: who is served, who is told why not, and files as people save them.
+//! Tests a TLS port over loopback: accepted clients, rejected clients and PEM file encodings.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -14,7 +14,7 @@ use crate::test_files::Files;
 
 const REFUSAL: &str = "TLS only\n";
 
-/// A port with these files.
+/// Returns port settings that use these files.
 fn settings(files: &Files) -> PortTlsSettings {
     PortTlsSettings {
         cert_file: files.path("leaf.pem"),
@@ -25,7 +25,7 @@ fn settings(files: &Files) -> PortTlsSettings {
     }
 }
 
-/// A client that trusts this authority, with a certificate of it if it is to have one.
+/// Returns a client that trusts the test CA, optionally with a client certificate from it.
 fn client(files: &Files, with_certificate: bool) -> TlsConnector {
     let roots = TrustedRoots::read(&files.path("ca.pem"), "").expect("a good file").expect("there is one");
     let connector = TlsConnector::trusting(roots);
@@ -33,7 +33,7 @@ fn client(files: &Files, with_certificate: bool) -> TlsConnector {
     if with_certificate { connector.with_client_certificate(own()) } else { connector }
 }
 
-/// A port that sends back what it reads, a connection at a time.
+/// Starts an echo server that handles one connection at a time.
 async fn serve(tls: &Arc<PortTls>, settings: &PortTlsSettings) -> std::net::SocketAddr {
     let env = Env::real();
     let listener = env.network.listen(&ListenAddress::Tcp((Ipv4Addr::LOCALHOST, 0).into())).await.expect("a free port");
@@ -52,7 +52,7 @@ async fn serve(tls: &Arc<PortTls>, settings: &PortTlsSettings) -> std::net::Sock
     address
 }
 
-/// What a client reads after it has sent `hello`.
+/// Sends `hello` and returns the response.
 async fn echo(address: std::net::SocketAddr, client: &TlsConnector) -> Result<String, String> {
     let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
     let mut session = client.connect(stream, "localhost", &TlsOptions::default(), &[b"http/1.1"]).await?;
@@ -63,7 +63,7 @@ async fn echo(address: std::net::SocketAddr, client: &TlsConnector) -> Result<St
 }
 
 #[tokio::test]
-async fn clients_are_served_with_tls_and_others_read_why_not() {
+async fn tls_clients_are_served_and_plaintext_clients_get_the_refusal() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = settings(&files);
     PortTls::load(&tls, &settings).await.expect("good files");
@@ -78,7 +78,7 @@ async fn clients_are_served_with_tls_and_others_read_why_not() {
 }
 
 #[tokio::test]
-async fn clients_prove_who_they_are_where_that_is_asked_for() {
+async fn verify_incoming_requires_a_trusted_client_certificate() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = PortTlsSettings { verify_incoming: true, ..settings(&files) };
     PortTls::load(&tls, &settings).await.expect("good files");
@@ -92,7 +92,7 @@ async fn clients_prove_who_they_are_where_that_is_asked_for() {
 }
 
 #[tokio::test]
-async fn a_silent_client_is_closed_in_time() {
+async fn an_idle_client_is_closed_after_the_handshake_timeout() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = PortTlsSettings { handshake_timeout: Duration::from_millis(20), ..settings(&files) };
     PortTls::load(&tls, &settings).await.expect("good files");
@@ -101,7 +101,7 @@ async fn a_silent_client_is_closed_in_time() {
 }
 
 #[tokio::test]
-async fn bad_files_are_named_and_change_nothing() {
+async fn a_failed_reload_names_the_file_and_keeps_the_old_configuration() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = settings(&files);
     PortTls::load(&tls, &settings).await.expect("good files");
@@ -132,7 +132,7 @@ async fn bad_files_are_named_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn files_are_read_however_they_were_saved() {
+async fn pem_files_are_read_with_any_encoding_and_line_ending() {
     let files = Files::new();
     let certificate = fs::read_to_string(files.path("leaf.pem")).expect("it was written");
     let wide = |text: &str| {

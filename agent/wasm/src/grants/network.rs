@@ -75,7 +75,7 @@ impl Hosts {
     }
 }
 
-/// Hosts and ports.
+/// Access to a port range on a set of hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkGrant {
     pub(crate) hosts: Hosts,
@@ -102,17 +102,17 @@ impl NetworkGrant {
         Ok(NetworkGrant { hosts, ports: ports_of(ports).map_err(|why| wrong(&why))? })
     }
 
-    /// Whether it grants this address and port without a lookup. An IPv4 address written as IPv6 counts as IPv4.
+    /// Whether this grants the address and port without a DNS lookup. An IPv4-mapped IPv6 address counts as IPv4.
     pub fn allows(&self, to: SocketAddr) -> bool {
         self.allows_resolved("", to)
     }
 
-    /// Whether it grants all hosts and ports of `other`.
+    /// Whether this grants all hosts and ports of `other`.
     pub(super) fn covers(&self, other: &NetworkGrant) -> bool {
         self.hosts.covers(&other.hosts) && self.ports.0 <= other.ports.0 && other.ports.1 <= self.ports.1
     }
 
-    /// Whether it grants `to` as an address of the canonical `name`.
+    /// Whether this grants `to` as an address of the canonical `name`.
     pub(crate) fn allows_resolved(&self, name: &str, to: SocketAddr) -> bool {
         self.hosts.allows(name, to.ip()) && (self.ports.0..=self.ports.1).contains(&to.port())
     }
@@ -143,7 +143,7 @@ pub fn multicast_group(text: &str) -> Result<SocketAddr, GrantError> {
     })
 }
 
-/// Plain decimal digits: neither a sign nor leading zeros, which people read in two ways.
+/// Parses a decimal number. Signs and leading zeros are rejected as ambiguous.
 fn digits(text: &str) -> Option<u32> {
     let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text.len() == 1 || !text.starts_with('0'));
     if plain { text.parse().ok() } else { None }
@@ -166,14 +166,15 @@ fn ports_of(text: &str) -> Result<(u16, u16), String> {
     }
 }
 
-/// A host in one spelling: lower case, no brackets, no dot at the end.
+/// Normalizes a host: lowercase, without brackets or a trailing dot.
 pub(crate) fn canonical_host(host: &str) -> String {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
     host.parse::<IpAddr>().map_or(host, |ip| ip.to_string())
 }
 
-/// Whether a [`canonical_host`] is an address or a name (RFC 1123, 2.1): labels of letters, digits, `-` and, as many networks have it, `_`.
+/// Whether a [`canonical_host`] is an IP address or a valid name (RFC 1123, 2.1). Labels may contain letters, digits,
+/// `-`, and also `_`, which many networks use.
 pub(super) fn is_host(host: &str) -> bool {
     let label = |label: &str| {
         (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
@@ -194,7 +195,7 @@ fn is_special(ip: IpAddr) -> bool {
             ip.is_loopback() || ip.is_link_local() || ip.is_multicast() || ip.is_broadcast() || ip.octets()[0] == 0
         }
         IpAddr::V6(ip) => {
-            // 64:ff9b::/96 (RFC 6052): a translator sends it on to the IPv4 address in its last 32 bits.
+            // NAT64 forwards 64:ff9b::/96 (RFC 6052) to the IPv4 address in the last 32 bits.
             let [a, b, 0, 0, 0, 0, high, low] = ip.segments() else { return v6_is_special(ip) };
             let inner = Ipv4Addr::from((u32::from(high) << 16) | u32::from(low));
             v6_is_special(ip) || (a == 0x64 && b == 0xff9b && is_special(IpAddr::V4(inner)))

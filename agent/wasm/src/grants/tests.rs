@@ -1,9 +1,9 @@
-//! What a grant lets through and what not: addresses, names, URLs, folders.
+//! Tests for parsing and matching grants: addresses, host names, URLs and directories.
 
 use super::*;
 
 #[test]
-fn network_grants_name_addresses_and_ports() {
+fn network_grants_match_addresses_and_ports() {
     for (grant, inside, outside) in [
         ("10.0.0.0/8:6379", vec!["10.1.2.3:6379", "[::ffff:10.1.2.3]:6379"], vec!["10.1.2.3:6380", "11.0.0.0:6379"]),
         ("10.1.2.3:8000-8100", vec!["10.1.2.3:8000", "10.1.2.3:8100"], vec!["10.1.2.3:7999", "10.1.2.4:8000"]),
@@ -21,7 +21,7 @@ fn network_grants_name_addresses_and_ports() {
 }
 
 #[test]
-fn wrong_network_grants_say_what_is_wrong_and_what_is_right() {
+fn invalid_network_grants_report_the_cause_and_an_example() {
     for (grant, why) in [
         ("10.0.0.0/8", "the port is missing"),
         ("*.example.com:6379", "wildcards are not supported"),
@@ -75,7 +75,7 @@ fn invalid_capability_grants_name_their_key() {
 }
 
 #[test]
-fn url_grants_hold_for_whole_segments_of_one_host() {
+fn url_grants_match_whole_path_segments_on_one_host() {
     let grant = UrlGrant::parse("https://API.example.com/v1/").unwrap();
     assert_eq!(grant.to_string(), "https://api.example.com:443/v1");
     for (scheme, host, port, path, allowed) in [
@@ -100,7 +100,7 @@ fn url_grants_hold_for_whole_segments_of_one_host() {
 }
 
 #[test]
-fn a_url_grant_is_for_a_name_or_an_address() {
+fn url_grants_accept_host_names_and_ip_addresses() {
     for (grant, shown) in [
         ("http://localhost", "http://localhost:80"),
         ("http://my_host.local.:81", "http://my_host.local:81"),
@@ -113,7 +113,7 @@ fn a_url_grant_is_for_a_name_or_an_address() {
 }
 
 #[test]
-fn wrong_url_grants_say_what_is_wrong() {
+fn invalid_url_grants_report_the_cause() {
     for (grant, why) in [
         ("api.example.com/v1", "not a valid URL"),
         ("/v1", "the scheme is missing"),
@@ -136,7 +136,7 @@ fn wrong_url_grants_say_what_is_wrong() {
 }
 
 #[test]
-fn directories_and_variables_are_whole_and_plain() {
+fn directory_grants_must_be_absolute_and_variable_names_exact() {
     let same = DirectoryGrant::parse("/etc/ssl").unwrap();
     assert_eq!((same.host.to_str(), same.guest.as_str()), (Some("/etc/ssl"), "/etc/ssl"));
     let shown = DirectoryGrant::parse("/srv/data=/data").unwrap();
@@ -157,9 +157,9 @@ mod any_text {
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// Whatever is written is parsed or refused; what was parsed reads back as the same.
+        /// Parsing never panics, and parsed grants round-trip through `Display`.
         #[test]
-        fn is_parsed_or_refused(text in "[\\PC]{0,40}|[0-9a-f:./\\[\\]*%-]{0,40}|https?://[\\PC]{0,30}") {
+        fn parses_without_panicking(text in "[\\PC]{0,40}|[0-9a-f:./\\[\\]*%-]{0,40}|https?://[\\PC]{0,30}") {
             if let Ok(grant) = NetworkGrant::parse(&text) {
                 prop_assert_eq!(NetworkGrant::parse(&grant.to_string()).unwrap(), grant);
             }

@@ -6,7 +6,7 @@ use std::net::Ipv6Addr;
 use super::GrantError;
 use super::network::{canonical_host, is_host};
 
-/// A URL and all below it.
+/// Access to a URL and all paths under it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UrlGrant {
     scheme: String,
@@ -16,7 +16,8 @@ pub struct UrlGrant {
 }
 
 impl UrlGrant {
-    /// Parses `https://api.example.com/v1/status` or `http://127.0.0.1:8080`. The path grants itself and what is below it, at whole segments.
+    /// Parses a URL such as `https://api.example.com/v1/status` or `http://127.0.0.1:8080`. The path is matched as a
+    /// prefix of whole segments.
     pub fn parse(text: &str) -> Result<UrlGrant, GrantError> {
         let wrong = |why: &str| {
             GrantError(format!(
@@ -47,12 +48,13 @@ impl UrlGrant {
         Ok(UrlGrant { scheme, host, port, path })
     }
 
-    /// Whether it grants all URLs of `other`.
+    /// Whether this grants all URLs of `other`.
     pub(super) fn covers(&self, other: &UrlGrant) -> bool {
         self.allows(&other.scheme, &other.host, other.port, &other.path)
     }
 
-    /// Whether it grants this URL; `path` without query. A path with `.` or `..` segments, also encoded, is never granted.
+    /// Whether this grants the URL. `path` excludes the query. Paths with `.` or `..` segments are never granted, even
+    /// if percent-encoded.
     pub fn allows(&self, scheme: &str, host: &str, port: u16, path: &str) -> bool {
         let Some(path) = canonical_path(path) else { return false };
         self.scheme == scheme
@@ -72,7 +74,8 @@ impl fmt::Display for UrlGrant {
     }
 }
 
-/// The port of an authority. hyper's `port_u16` answers none both for no port and for a wrong one, so the text is looked at too.
+/// Returns the port of a URI authority. hyper's `port_u16` returns `None` for both a missing and an invalid port, so
+/// the text is checked too.
 pub(crate) fn port_of(authority: &hyper::http::uri::Authority, default: u16) -> Option<u16> {
     match authority.port_u16() {
         Some(0) => None,
@@ -82,8 +85,9 @@ pub(crate) fn port_of(authority: &hyper::http::uri::Authority, default: u16) -> 
     }
 }
 
-/// A path with letters, digits and `-._~` decoded, as RFC 3986 (6.2.2.2) has it, so that one path has one spelling here. None if a segment is
-/// `.` or `..`, or if it holds what servers read in two ways: an encoded slash or backslash, a backslash, an encoding of no byte.
+/// Normalizes a path by decoding letters, digits and `-._~` (RFC 3986, 6.2.2.2). Returns `None` if a segment is `.` or
+/// `..`, or if the path contains something that servers interpret differently: a backslash, an encoded slash, backslash
+/// or NUL, or an invalid escape.
 pub(crate) fn canonical_path(path: &str) -> Option<String> {
     let mut canonical = String::with_capacity(path.len());
     let mut rest = path;
@@ -99,7 +103,7 @@ pub(crate) fn canonical_path(path: &str) -> Option<String> {
         rest = &rest[at + 3..];
     }
     canonical.push_str(rest);
-    // Some servers take what follows a semicolon for parameters, and `..;` for `..`.
+    // Some servers treat the text after a semicolon as parameters, so `..;` means `..`.
     let name = |segment: &str| segment.split(';').next().unwrap_or_default().to_owned();
     let dotted = canonical.split('/').any(|segment| matches!(name(segment).as_str(), "." | ".."));
     (!dotted && !canonical.contains('\\')).then_some(canonical)

@@ -1,4 +1,4 @@
-//! Attacks on CPU, memory, stack, output, files and variables.
+//! Tests the sandbox limits on CPU, memory, stack, output, files and environment variables.
 
 use crate::fixture::{Fixture, says};
 use agent_wasm::{DirectoryGrant, FailureKind, Grants, Limits, LogLevel, Status};
@@ -9,12 +9,12 @@ fn nothing() -> Grants {
 }
 
 #[tokio::test]
-async fn an_endless_loop_ends_with_its_cpu_time_and_others_run_meanwhile() {
+async fn an_infinite_loop_hits_the_cpu_limit_without_blocking_other_tasks() {
     let fixture = Fixture::new();
     let plugin = fixture.load("hostile").await;
     let (grants, limits) = (nothing(), Limits::default());
     let spinning = plugin.check(&grants, &limits, "spins", r#"{"do": "spin"}"#);
-    // One thread: that the clock is heard at all means that the loop was interrupted.
+    // The runtime has one thread, so the timer can fire only if the loop is interrupted.
     let beside = tokio::time::sleep(Duration::from_millis(1));
     let ((), ran) = tokio::join!(beside, spinning);
     says(&ran, &["used its 100 ms of CPU time", "raise limits.cpu"]);
@@ -27,7 +27,7 @@ async fn an_endless_loop_ends_with_its_cpu_time_and_others_run_meanwhile() {
 }
 
 #[tokio::test]
-async fn waiting_too_long_ends_with_the_wall_time_and_costs_no_cpu_time() {
+async fn sleeping_hits_the_wall_time_limit_and_uses_no_cpu_time() {
     let fixture = Fixture::new();
     let limits = Limits { wall: Duration::from_millis(200), ..Limits::default() };
     let ran = fixture.attack("sleep", "", &nothing(), &limits).await;
@@ -36,7 +36,7 @@ async fn waiting_too_long_ends_with_the_wall_time_and_costs_no_cpu_time() {
 }
 
 #[tokio::test]
-async fn a_dropped_run_gives_everything_back() {
+async fn a_dropped_run_releases_its_resources() {
     let fixture = Fixture::new();
     let plugin = fixture.load("hostile").await;
     let (grants, limits) = (nothing(), Limits::default());
@@ -46,7 +46,7 @@ async fn a_dropped_run_gives_everything_back() {
 }
 
 #[tokio::test]
-async fn a_memory_bomb_ends_at_its_limit() {
+async fn a_memory_bomb_stops_at_the_memory_limit() {
     let fixture = Fixture::new();
     let ran = fixture.attack("eat", "", &nothing(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
     says(&ran, &["requested more than its 16 MiB of memory", "raise limits.memory"]);
@@ -85,7 +85,7 @@ async fn runs_wait_for_memory_instead_of_failing() {
 }
 
 #[tokio::test]
-async fn an_overflowing_stack_a_panic_and_an_exit_say_what_they_are() {
+async fn stack_overflows_panics_and_exits_have_distinct_errors() {
     let fixture = Fixture::new();
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
     says(&fixture.attack("recurse", "", &nothing(), &limits).await, &["crashed", "infinite recursion"]);
@@ -95,7 +95,7 @@ async fn an_overflowing_stack_a_panic_and_an_exit_say_what_they_are() {
 }
 
 #[tokio::test]
-async fn long_output_is_cut_and_endless_output_ends_with_the_cpu_time() {
+async fn long_output_is_truncated_and_endless_output_hits_the_cpu_limit() {
     let fixture = Fixture::new();
     let ran = fixture.attack("output", "5000000", &nothing(), &Limits::default()).await;
     assert_eq!(ran.result.unwrap().output.len(), 4096);
@@ -110,7 +110,7 @@ async fn long_output_is_cut_and_endless_output_ends_with_the_cpu_time() {
 }
 
 #[tokio::test]
-async fn lines_are_counted_cut_and_free_of_control_characters() {
+async fn log_lines_are_limited_truncated_and_sanitized() {
     let fixture = Fixture::new();
     let ran = fixture.attack("log", "1000", &nothing(), &Limits::default()).await;
     assert_eq!(ran.usage.log_lines_dropped, 1000 - 64);
@@ -124,7 +124,7 @@ async fn lines_are_counted_cut_and_free_of_control_characters() {
 }
 
 #[tokio::test]
-async fn metrics_that_break_the_rules_are_left_out() {
+async fn invalid_metrics_are_dropped() {
     let fixture = Fixture::new();
     let outcome = fixture.attack("pass", "fine", &nothing(), &Limits::default()).await.result.unwrap();
     let names: Vec<&str> = outcome.metrics.iter().map(|metric| metric.name.as_str()).collect();
@@ -132,7 +132,7 @@ async fn metrics_that_break_the_rules_are_left_out() {
 }
 
 #[tokio::test]
-async fn a_granted_directory_is_read_and_nothing_else() {
+async fn a_directory_grant_is_read_only_and_cannot_be_escaped() {
     let fixture = Fixture::new();
     let folder = tempfile::tempdir().unwrap();
     let inside = folder.path().join("inside");
@@ -160,7 +160,7 @@ async fn a_granted_directory_is_read_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_granted_directory_that_is_not_there_is_named() {
+async fn a_missing_granted_directory_is_named_in_the_error() {
     let fixture = Fixture::new();
     let grants = Grants { directories: vec![DirectoryGrant::parse("/no/such/folder").unwrap()], ..Grants::default() };
     let ran = fixture.attack("pass", "", &grants, &Limits::default()).await;
@@ -169,7 +169,7 @@ async fn a_granted_directory_that_is_not_there_is_named() {
 }
 
 #[tokio::test]
-async fn only_granted_variables_are_there() {
+async fn only_granted_environment_variables_are_visible() {
     let fixture = Fixture::new();
     let limits = Limits::default();
     let grants = Grants { environment: vec!["CARGO_PKG_NAME".to_owned()], ..Grants::default() };

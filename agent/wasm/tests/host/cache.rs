@@ -1,4 +1,4 @@
-//! Compiled code on disk: used when it is ours and whole, made again when it is not.
+//! Tests the code cache: authentic, intact entries are reused, and all others are recompiled.
 
 use crate::fixture::Fixture;
 use std::fs;
@@ -17,7 +17,7 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn what_was_compiled_is_found_again() {
+async fn compiled_code_is_reused_from_the_cache() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path().join("plugins");
     with_cache(&cache).load("trivial").await;
@@ -32,7 +32,7 @@ async fn what_was_compiled_is_found_again() {
 }
 
 #[tokio::test]
-async fn a_damaged_or_foreign_entry_is_made_again() {
+async fn a_damaged_or_foreign_entry_is_recompiled() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
     with_cache(cache).load("trivial").await;
@@ -78,7 +78,7 @@ async fn an_entry_under_another_key_or_name_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn a_cache_that_cannot_be_written_is_said_and_does_without() {
+async fn an_unwritable_cache_logs_a_warning_and_plugins_still_load() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");
     fs::write(&file, "").unwrap();
@@ -89,7 +89,7 @@ async fn a_cache_that_cannot_be_written_is_said_and_does_without() {
 }
 
 #[tokio::test]
-async fn entries_nobody_uses_go_except_the_newest() {
+async fn unused_entries_are_evicted_except_the_newest() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
     let fixture = with_cache(cache);

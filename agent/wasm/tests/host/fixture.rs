@@ -1,4 +1,4 @@
-//! Guests, built once; a host whose log and names a test sees; and the question whether the host is unharmed.
+//! Test fixtures: guests that are built once, a host with a captured log and a fake resolver, and a host health check.
 
 use agent_wasm::{
     Addresses, CheckOutcome, Failure, Grants, Host, HostSettings, Limits, LogLevel, LogLine, Lookup, NetworkGrant,
@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-/// What plugins and the host logged: plugin, subject, level, message.
+/// The captured log lines, as plugin, subject, level and message.
 #[derive(Default)]
 pub struct Log(pub Mutex<Vec<(String, String, LogLevel, String)>>);
 
@@ -27,7 +27,7 @@ impl PluginLog for Log {
     }
 }
 
-/// Names that a test can change.
+/// A fake resolver whose records a test can change.
 #[derive(Default)]
 pub struct Names(pub Mutex<BTreeMap<String, Vec<IpAddr>>>);
 
@@ -50,7 +50,7 @@ pub struct Fixture {
     pub names: Arc<Names>,
 }
 
-/// Folder of compiled guests that all tests share: each guest is compiled once and mapped by all.
+/// Returns the code cache directory that all tests share, so that each guest is compiled only once.
 pub fn shared_cache() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("compiled-guests")
 }
@@ -81,7 +81,7 @@ impl Fixture {
         self.host.load(guest(name)).await.unwrap()
     }
 
-    /// One run of the hostile guest.
+    /// Runs the hostile guest once.
     pub async fn attack(&self, what: &str, with: &str, grants: &Grants, limits: &Limits) -> Attacked {
         let plugin = self.load("hostile").await;
         let config = serde_json::json!({"do": what, "with": with});
@@ -91,7 +91,7 @@ impl Fixture {
         ran
     }
 
-    /// Nothing is held, and another plugin runs as before.
+    /// Asserts that no memory is still held and that another plugin runs normally.
     pub async fn unharmed(&self) {
         assert_eq!(self.host.memory_in_use(), 0);
         let ran = self.load("trivial").await.check(&Grants::default(), &Limits::default(), "other", "{}").await;
@@ -102,7 +102,7 @@ impl Fixture {
 
 pub type Attacked = RunReport<Result<CheckOutcome, Failure>>;
 
-/// The failure's text, or what the guest saw of a refusal with what the host says of it.
+/// Returns the failure message, or the guest's outcome together with the host's denials.
 pub fn text(ran: &Attacked) -> String {
     match &ran.result {
         Err(failure) => failure.to_string(),

@@ -1,4 +1,4 @@
-//! HTTP: granted URLs are requested at the address that was checked, and nothing else.
+//! Tests that plugins can request only granted URLs, and only at the address that was checked.
 
 use crate::fixture::{Fixture, network, says, urls};
 use agent_wasm::{Grants, Limits};
@@ -35,7 +35,7 @@ async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let _ = stream.shutdown().await;
 }
 
-/// A server on loopback; its port.
+/// Starts an HTTP server on loopback and returns its port.
 async fn server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -48,7 +48,7 @@ async fn server() -> u16 {
 }
 
 #[tokio::test]
-async fn a_granted_url_is_requested_and_its_neighbours_are_not() {
+async fn a_granted_url_is_allowed_and_similar_urls_are_denied() {
     let fixture = Fixture::new();
     let at = format!("http://127.0.0.1:{}", server().await);
     let grants = urls(&[&format!("{at}/api")]);
@@ -66,7 +66,7 @@ async fn a_granted_url_is_requested_and_its_neighbours_are_not() {
 }
 
 #[tokio::test]
-async fn a_name_must_not_lead_to_this_host_or_past_the_network_grants() {
+async fn names_that_resolve_to_special_or_ungranted_addresses_are_denied() {
     let fixture = Fixture::new();
     let port = server().await;
     let url = format!("http://api.example:{port}");
@@ -99,7 +99,7 @@ async fn bodies_and_the_number_of_requests_are_bounded() {
 }
 
 #[tokio::test]
-async fn https_trusts_what_the_agent_trusts() {
+async fn https_uses_the_agents_trusted_roots() {
     let signed = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::try_from(signed.signing_key.serialize_der()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());

@@ -1,4 +1,4 @@
-//! What is not a plugin of ours is refused, and says why.
+//! Tests that invalid plugins are rejected with a clear error.
 
 use crate::fixture::Fixture;
 use agent_wasm::{Grants, Host, Limits, LoadError, Target, World};
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use real::guests::guest;
 
 #[tokio::test]
-async fn a_loaded_plugin_says_what_it_is() {
+async fn a_loaded_plugin_exposes_its_description() {
     let fixture = Fixture::new();
     let plugin = fixture.load("hostile").await;
     let said = plugin.description();
@@ -16,7 +16,7 @@ async fn a_loaded_plugin_says_what_it_is() {
     assert_eq!(said.wants.directories, ["/"]);
 }
 
-/// Replaces a name in a component by one of the same length.
+/// Replaces a name in a component with another of the same length.
 fn renamed(component: &[u8], from: &str, to: &str) -> Vec<u8> {
     assert_eq!(from.len(), to.len());
     let mut bytes = component.to_vec();
@@ -37,7 +37,7 @@ async fn refusal(component: Vec<u8>) -> String {
 }
 
 #[tokio::test]
-async fn what_is_no_component_is_named() {
+async fn non_components_are_rejected_with_the_reason() {
     let whole = guest("trivial");
     for (bytes, words) in [
         (vec![], "the file is empty"),
@@ -55,7 +55,7 @@ async fn what_is_no_component_is_named() {
 }
 
 #[tokio::test]
-async fn another_world_and_other_versions_are_named() {
+async fn unsupported_worlds_and_versions_are_named_in_the_error() {
     let trivial = guest("trivial");
     let text = refusal(renamed(&trivial, "lictor:plugin/check@1.1.0", "lictor:plugin/chuck@1.1.0")).await;
     assert!(text.contains("a check, notifier, discoverer or renderer"), "{text}");
@@ -73,13 +73,13 @@ async fn another_world_and_other_versions_are_named() {
 }
 
 #[tokio::test]
-async fn a_trap_before_the_first_call_is_a_refusal() {
+async fn a_trap_during_describe_fails_the_load() {
     let text = refusal(guest("trapping")).await;
     assert!(text.contains("describe function failed: the plugin crashed"), "{text}");
 }
 
 #[tokio::test]
-async fn compiled_ahead_runs_where_it_was_made_for() {
+async fn precompiled_code_runs_only_on_its_target() {
     let fixture = Fixture::new();
     let trivial = guest("trivial");
     let (here, elsewhere) = match cfg!(target_arch = "aarch64") {
@@ -109,7 +109,7 @@ async fn portable_code_is_interrupted_too() {
     fixture.unharmed().await;
 }
 
-/// Damage in random places is refused or harmless, never a panic.
+/// Random corruption is either rejected or harmless, and never causes a panic.
 #[test]
 fn damaged_components_never_panic() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -1,11 +1,11 @@
-//! Sockets: what is granted is reached, also by a name; nothing else is.
+//! Tests that sockets reach only granted destinations, by address or by name.
 
 use crate::fixture::{Fixture, network, says};
 use agent_wasm::{Grants, Limits};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-/// A server that answers "welcome" to each connection; its port.
+/// Starts a server that replies "welcome" on each connection, and returns its port.
 async fn server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -20,7 +20,7 @@ async fn server() -> u16 {
 }
 
 #[tokio::test]
-async fn a_granted_address_is_connected_to() {
+async fn connecting_to_a_granted_address_succeeds() {
     let fixture = Fixture::new();
     let port = server().await;
     let grants = network(&[&format!("127.0.0.0/8:{port}")]);
@@ -29,7 +29,7 @@ async fn a_granted_address_is_connected_to() {
 }
 
 #[tokio::test]
-async fn other_addresses_and_ports_are_refused_and_named() {
+async fn ungranted_addresses_and_ports_are_denied_and_reported() {
     let fixture = Fixture::new();
     let port = server().await;
     let to = format!("127.0.0.1:{port}");
@@ -49,7 +49,7 @@ async fn other_addresses_and_ports_are_refused_and_named() {
 }
 
 #[tokio::test]
-async fn nothing_listens() {
+async fn plugins_cannot_listen() {
     let fixture = Fixture::new();
     let grants = network(&["0.0.0.0/0:*"]);
     let ran = fixture.attack("listen", "0.0.0.0:0", &grants, &Limits::default()).await;
@@ -59,7 +59,7 @@ async fn nothing_listens() {
 }
 
 #[tokio::test]
-async fn a_name_is_worth_what_it_resolves_to_at_that_moment() {
+async fn a_name_is_authorized_by_its_current_address() {
     let fixture = Fixture::new();
     let port = server().await;
     let grants = network(&[&format!("127.0.0.1:{port}")]);
@@ -77,7 +77,7 @@ async fn a_name_is_worth_what_it_resolves_to_at_that_moment() {
 }
 
 #[tokio::test]
-async fn ten_thousand_sockets_end_at_the_limit() {
+async fn opening_sockets_stops_at_the_limit() {
     let fixture = Fixture::new();
     let grants = network(&["127.0.0.1:*"]);
     for (kind, open) in [("tcp sockets", 8), ("udp sockets", 8)] {
@@ -87,7 +87,7 @@ async fn ten_thousand_sockets_end_at_the_limit() {
 }
 
 #[tokio::test]
-async fn ten_thousand_lookups_end_at_the_limit() {
+async fn dns_lookups_stop_at_the_limit() {
     let fixture = Fixture::new();
     fixture.names.set("many.example", "127.0.0.1");
     let ran = fixture.attack("names", "10000", &network(&["127.0.0.1:*"]), &Limits::default()).await;

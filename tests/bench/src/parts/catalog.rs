@@ -1,4 +1,4 @@
-//! Reads of the catalog: one service with its health, and the list of services.
+//! Benchmarks catalog reads: the health of one service, and the service list.
 
 use std::io;
 
@@ -9,16 +9,16 @@ use crate::report::Figure;
 use crate::subject::{Mode, Subject};
 use crate::wire;
 
-/// The line of one service with its health.
+/// The report line for the health of one service.
 pub const HEALTH: &str = "health/service, 50 instances";
-/// The line of the list of services.
+/// The report line for the service list.
 pub const SERVICES: &str = "catalog/services, 200 services";
 
 const CLIENTS: usize = 64;
-/// Instances of each service in the list of services.
+/// The number of instances of each service in the service list.
 const INSTANCES_EACH: u64 = 10;
 
-/// Registers `count` instances of a service, each on a node of its own with a passing check.
+/// Registers `count` instances of a service, each on its own node with a passing check.
 ///
 /// # Errors
 /// A registration fails.
@@ -39,7 +39,7 @@ fn instance(service: &str, number: u64, request: &mut Vec<u8>) {
     wire::put(request, format_args!("/v1/catalog/register"), body.as_bytes());
 }
 
-/// One service with its health.
+/// Measures reads of one service's health.
 pub fn health(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = Subject::ready(options, kind, Mode::Quick)?;
     instances(&subject, "web", 50)?;
@@ -49,7 +49,7 @@ pub fn health(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(outcome.without_errors()?.figures(HEALTH))
 }
 
-/// The list of services.
+/// Measures reads of the service list.
 pub fn services(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = Subject::ready(options, kind, Mode::Quick)?;
     each(&subject, CLIENTS, 200 * INSTANCES_EACH, |number, request| {

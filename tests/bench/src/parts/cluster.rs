@@ -1,4 +1,5 @@
-//! Three servers on one machine: durable writes at the leader, reads by way of a follower and of a client agent.
+//! Benchmarks three servers on one machine: durable writes at the leader, and reads through a follower and through a
+//! client agent.
 
 use std::io;
 
@@ -12,24 +13,24 @@ use crate::report::Figure;
 use crate::subject::Mode;
 use crate::wire;
 
-/// The line of writes.
+/// The report line for writes.
 pub const PUT: &str = "KV PUT, three servers";
-/// The line of writes by a single client.
+/// The report line for writes by a single client.
 pub const LONE_PUT: &str = "KV PUT, three servers, one client";
-/// The line of default reads through a follower.
+/// The report line for default reads through a follower.
 pub const FOLLOWER: &str = "KV GET through a follower";
-/// The line of consistent reads through a follower.
+/// The report line for consistent reads through a follower.
 pub const FOLLOWER_CONSISTENT: &str = "KV GET ?consistent through a follower";
-/// The line of default reads through a client.
+/// The report line for default reads through a client agent.
 pub const CLIENT: &str = "KV GET through a client";
-/// The line of consistent reads through a client.
+/// The report line for consistent reads through a client agent.
 pub const CLIENT_CONSISTENT: &str = "KV GET ?consistent through a client";
 
 const CLIENTS: usize = 64;
-/// Keys each client writes in turn; they bound the data.
+/// The number of keys that each client cycles through, which bounds the data size.
 const KEYS_EACH: u64 = 1_000;
 
-/// Writes at the leader, by many clients and by one.
+/// Measures writes at the leader, from many clients and from one.
 pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::ready(options, kind, Mode::Quick, 0)?;
     let leader = cluster.leader()?;
@@ -54,7 +55,7 @@ fn read_consistently(turn: Turn, request: &mut Vec<u8>) {
     wire::get(request, format_args!("/v1/kv/bench/read/{:04}?consistent", turn.pick(1_000)));
 }
 
-/// Reads.
+/// Measures reads through a follower and through a client agent.
 pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::ready(options, kind, Mode::Quick, 1)?;
     let leader = cluster.leader()?;

@@ -1,4 +1,4 @@
-//! DNS over UDP: addresses and ports of a small and of a large service.
+//! Benchmarks DNS over UDP: A and SRV queries for a small and a large service.
 
 use std::io;
 
@@ -9,13 +9,13 @@ use crate::parts::catalog::instances;
 use crate::report::Figure;
 use crate::subject::{Mode, Subject};
 
-/// The line of addresses of three instances.
+/// The report line for A queries with 3 instances.
 pub const A_3: &str = "DNS A, 3 instances";
-/// The line of ports of three instances.
+/// The report line for SRV queries with 3 instances.
 pub const SRV_3: &str = "DNS SRV, 3 instances";
-/// The line of addresses of fifty instances.
+/// The report line for A queries with 50 instances.
 pub const A_50: &str = "DNS A, 50 instances";
-/// The line of ports of fifty instances.
+/// The report line for SRV queries with 50 instances.
 pub const SRV_50: &str = "DNS SRV, 50 instances";
 
 const CLIENTS: usize = 64;
@@ -23,9 +23,9 @@ const SMALL: &str = "small.service.consul";
 const LARGE: &str = "large.service.consul";
 const LINES: [(&str, &str, u16); 4] = [(A_3, SMALL, A), (SRV_3, SMALL, SRV), (A_50, LARGE, A), (SRV_50, LARGE, SRV)];
 
-/// The four lines, one after the other on one process; the limit echoes the same packets for all of them.
+/// Runs the four loads in sequence on one process. The echo baseline is measured once for all four.
 pub fn dns(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    // Four loads to a turn: shorter ones keep the part under two minutes.
+    // Each run has four loads, so shorten them to keep the part under two minutes.
     let plan = Plan { clients: CLIENTS, warm_up: options.warm_up / 2, length: options.length * 2 / 3 };
     if kind == Kind::Limit {
         let mut subject = Subject::start(options, kind, Mode::Quick)?;

@@ -1,4 +1,4 @@
-//! The leader of three servers is killed: how long until another one takes writes, and until its node is critical.
+//! Kills the leader of three servers, and measures the time until writes succeed again and until its node is critical.
 
 use std::io;
 use std::time::Duration;
@@ -10,18 +10,18 @@ use crate::options::{Kind, Options};
 use crate::report::{Figure, TIME};
 use crate::subject::{Mode, Subject, Target};
 
-/// Until writes are taken again, with the timing of a fresh installation.
+/// The report line for the time until writes succeed again, with the default timing.
 pub const WRITES: &str = "kill -9 of the leader to the next write, default timing";
-/// The same with `raft_multiplier = 1`.
+/// The report line for the time until writes succeed again, with `raft_multiplier = 1`.
 pub const WRITES_QUICK: &str = "kill -9 of the leader to the next write, raft_multiplier 1";
-/// Until the health of the dead host is critical.
+/// The report line for the time until the dead node is critical, with the default timing.
 pub const HEALTH: &str = "kill -9 of the leader to its serfHealth critical, default timing";
-/// The same with `raft_multiplier = 1`.
+/// The report line for the time until the dead node is critical, with `raft_multiplier = 1`.
 pub const HEALTH_QUICK: &str = "kill -9 of the leader to its serfHealth critical, raft_multiplier 1";
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Both timings, each with a cluster of its own.
+/// Measures failover with both timing settings, each on its own cluster.
 pub fn failover(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = lose_leader(options, kind, Mode::Durable, WRITES, HEALTH)?;
     figures.extend(lose_leader(options, kind, Mode::Quick, WRITES_QUICK, HEALTH_QUICK)?);
@@ -36,7 +36,7 @@ fn lose_leader(
     health: &'static str,
 ) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::ready(options, kind, mode, 0)?;
-    // The catalog shows all three, so that there is something to turn critical.
+    // Wait until all three nodes are passing in the catalog, so that one can turn critical.
     for place in 0..cluster.servers.len() {
         let path = node(&cluster.servers[place]);
         cluster.servers[0].wait_until(&path, |body| body.windows(7).any(|part| part == b"passing"))?;
@@ -48,7 +48,7 @@ fn lose_leader(
     survivor.caller.put("/v1/kv/before", b"x")?;
     let killed = Instant::now();
     dead.kill()?;
-    // A server holds a write for a while and then says that there is no leader.
+    // Retry, because a server holds a write for a while and then reports that there is no leader.
     while survivor.caller.put("/v1/kv/after", b"x").is_err() {
         if killed.elapsed() > PATIENCE {
             return Err(io::Error::other("no write was taken again"));

@@ -1,4 +1,4 @@
-//! A durable server nobody asks anything.
+//! Measures the resource usage of an idle durable server.
 
 use std::io;
 use std::time::Duration;
@@ -7,12 +7,12 @@ use crate::options::{Kind, Options};
 use crate::report::{ANONYMOUS, Figure, RESIDENT, SHARE, TOTAL_WRITTEN, mib};
 use crate::subject::{Mode, Subject, Target};
 
-/// The line.
+/// The report line.
 pub const IDLE: &str = "idle for 60 s";
 
 const WATCHED: Duration = Duration::from_secs(60);
 
-/// From the moment it has settled. Idle processes do not disturb each other, so all are watched at once.
+/// Measures a server once it has settled. Idle processes do not affect each other, so all are measured concurrently.
 pub fn idle(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = Subject::ready(options, kind, Mode::Durable)?;
     subject.settle()?;

@@ -1,4 +1,4 @@
-//! Keys: durable writes, default reads, stale reads.
+//! Benchmarks the KV store: durable writes, default reads and stale reads.
 
 use std::io;
 use std::process::Command;
@@ -12,39 +12,39 @@ use crate::report::{Figure, RATE, SYNCS, WRITTEN};
 use crate::subject::{Mode, Subject};
 use crate::wire;
 
-/// The line of writes.
+/// The report line for writes.
 pub const PUT: &str = "KV PUT";
-/// The line of writes by a single client.
+/// The report line for writes by a single client.
 pub const LONE_PUT: &str = "KV PUT, one client";
-/// The same with `profile = "edge"` here.
+/// The report line for writes by a single client, with `profile = "edge"` for lictor.
 pub const LONE_PUT_EDGE: &str = "KV PUT, one client, profile edge";
-/// The line of the disk alone: what a server that syncs for each write could do at most.
+/// The report line for the disk baseline, which is the upper bound for a server that syncs every write.
 const DISK_SYNCS: &str = "fsyncs one after the other";
-/// The line of default reads.
+/// The report line for default reads.
 pub const GET: &str = "KV GET";
-/// The line of stale reads.
+/// The report line for stale reads.
 pub const STALE: &str = "KV GET ?stale";
 
 const CLIENTS: usize = 64;
-/// Keys each client writes in turn; they bound the data.
+/// The number of keys that each client cycles through, which bounds the data size.
 const KEYS_EACH: u64 = 1_000;
-/// Keys that are read.
+/// The number of keys in the read benchmarks.
 pub const KEYS_READ: u64 = 1_000;
 
-/// Renders the write of one of `keys_each` keys of this client, in turn. The value has 100 bytes and is never the one
-/// the key has, since a write that changes nothing is cheaper.
+/// Encodes a write to the next of this client's `keys_each` keys. The 100-byte value always differs from the key's
+/// current one, because a no-op write is cheaper.
 pub fn write_key(turn: Turn, keys_each: u64, request: &mut Vec<u8>) {
     let (client, number) = (turn.client, turn.turn % keys_each);
     let value = format!("{:0>100}", turn.turn);
     wire::put(request, format_args!("/v1/kv/bench/write/{client:03}/{number:04}"), value.as_bytes());
 }
 
-/// Renders the read of one of the keys that [`fill`] wrote.
+/// Encodes a read of one of the keys that [`fill`] wrote.
 pub fn read_key(turn: Turn, request: &mut Vec<u8>) {
     wire::get(request, format_args!("/v1/kv/bench/read/{:04}", turn.pick(KEYS_READ)));
 }
 
-/// Writes the keys that are read.
+/// Writes the keys for the read benchmarks.
 ///
 /// # Errors
 /// A write fails.
@@ -57,7 +57,7 @@ fn write_in_turn(turn: Turn, request: &mut Vec<u8>) {
     write_key(turn, KEYS_EACH, request);
 }
 
-/// Writes.
+/// Measures durable writes.
 pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     if kind == Kind::Limit {
         let value = syncs_per_second(options.length)?;
@@ -74,9 +74,9 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Writes of a single client, each of which waits for its own sync; for small hosts, too.
+/// Measures writes from a single client, each of which waits for its own sync. Also measures the edge profile.
 pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    // Whoever fails still takes its turns: the others wait for them.
+    // Take part in the relay even after a failure, because the other runs wait for this one.
     let mut subject = Subject::ready(options, kind, Mode::Quick);
     let outcomes = [LONE_PUT, LONE_PUT_EDGE].map(|line| {
         if line == LONE_PUT_EDGE
@@ -88,7 +88,7 @@ pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         }
         let outcome = options.relay.run(options.length, |plan, number| {
             let subject = subject.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
-            // No key gets the value that it had from an earlier turn.
+            // Offset the values, so that no key gets the value that it had in an earlier load.
             let render = move |turn: Turn, request: &mut Vec<u8>| {
                 write_in_turn(Turn { turn: number * 1_000 * KEYS_EACH + turn.turn, ..turn }, request);
             };
@@ -105,18 +105,18 @@ pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Bytes written for each exchange of a load.
+/// Returns the bytes written per request of a load.
 pub fn written(line: &'static str, outcome: &Outcome) -> Figure {
     let bytes = outcome.after.written - outcome.before.written;
     Figure { line, metric: WRITTEN, value: bytes as f64 / outcome.exchanges() }
 }
 
-/// Counts, in a short load of its own, the syncs under strace: it stops the agent at these calls only.
+/// Counts syncs per write in a separate short load under strace, which stops the agent only at sync calls.
 fn syncs_per_write(options: &Options, kind: Kind) -> io::Result<Option<f64>> {
     if Command::new("strace").arg("-V").output().is_err() {
         return Ok(None);
     }
-    // With -D the agent stays our own child, and the tracer ends with it.
+    // With -D, the agent remains our child process, and the tracer exits with it.
     let tracer = ["strace", "-D", "-f", "-qq", "--seccomp-bpf", "-c", "-e", "trace=fsync,fdatasync,msync"];
     let mut subject = Subject::start_below(&tracer, options, kind, Mode::Quick)?;
     subject.wait_for_leadership()?;
@@ -126,7 +126,7 @@ fn syncs_per_write(options: &Options, kind: Kind) -> io::Result<Option<f64>> {
     Ok(Some(syncs as f64 / outcome.exchanges()))
 }
 
-/// The sum of the column `calls` of strace's table.
+/// Sums the `calls` column of strace's summary table.
 fn calls(table: &str) -> u64 {
     let calls = |line: &str| {
         let words: Vec<_> = line.split_ascii_whitespace().collect();
@@ -138,12 +138,12 @@ fn calls(table: &str) -> u64 {
     table.lines().filter_map(calls).sum()
 }
 
-/// Default reads.
+/// Measures default reads.
 pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     read(options, kind, GET, read_key)
 }
 
-/// Stale reads.
+/// Measures stale reads.
 pub fn stale(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     read(options, kind, STALE, |turn, request| {
         wire::get(request, format_args!("/v1/kv/bench/read/{:04}?stale", turn.pick(KEYS_READ)));

@@ -1,4 +1,5 @@
-//! Proxies of the service mesh: what two of them carry and take for it, and what ten in one agent add to its memory.
+//! Benchmarks service mesh proxies: the throughput and resource usage of a pair, and the memory that 10 sidecars add to
+//! an agent.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -19,22 +20,22 @@ use crate::process::{Usage, usage};
 use crate::report::{EACH, Figure};
 use crate::subject::{Mode, Subject, Target};
 
-/// Blocks on open connections.
+/// The report line for blocks sent over persistent connections.
 pub const CARRIED: &str = "16 KiB through two proxies and back";
-/// A connection for each exchange.
+/// The report line for one new connection per request.
 pub const CONNECTED: &str = "a new connection through two proxies";
-/// Ten proxies in one agent.
+/// The report line for 10 sidecars in one agent.
 pub const SIDECARS: &str = "ten proxies in the agent";
 
 const CLIENTS: usize = 16;
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// Where the first upstream listens; the others follow.
+/// The port of the first upstream. The others use the following ports.
 const UPSTREAMS: u16 = 9191;
-/// Where the service behind all proxies listens.
+/// The port of the service behind all proxies.
 const SERVICE: u16 = 9000;
 
-/// Sends back what comes, at an address of its own.
+/// Starts an echo server on its own address.
 fn echo() -> io::Result<Ipv4Addr> {
     let address = own_address();
     let listener = TcpListener::bind((address, SERVICE))?;
@@ -53,7 +54,7 @@ fn echo() -> io::Result<Ipv4Addr> {
     Ok(address)
 }
 
-/// Registers a service with a proxy; with a number, one that reaches `db` at the port of that number.
+/// Registers a service with a sidecar. If `upstream` is set, the sidecar has a `db` upstream at that port offset.
 fn register(subject: &mut Subject, name: &str, service: Ipv4Addr, upstream: Option<u16>) -> io::Result<()> {
     let own = subject.address.to_string();
     let upstreams: Vec<Value> = upstream
@@ -67,7 +68,7 @@ fn register(subject: &mut Subject, name: &str, service: Ipv4Addr, upstream: Opti
     Ok(())
 }
 
-/// Waits until a connection by the upstream of this number carries something.
+/// Waits until data makes a round trip through the upstream with this port offset.
 fn wait_until_carried(subject: &Subject, number: u16) -> io::Result<()> {
     let address = SocketAddr::from((subject.address, UPSTREAMS + number));
     let deadline = Instant::now() + PATIENCE;
@@ -86,7 +87,7 @@ fn wait_until_carried(subject: &Subject, number: u16) -> io::Result<()> {
     }
 }
 
-/// Two proxies, each a process.
+/// Two proxies, each in its own process.
 struct Proxies {
     subject: Subject,
     processes: Vec<Child>,
@@ -119,7 +120,7 @@ impl Proxies {
 impl Drop for Proxies {
     fn drop(&mut self) {
         for process in &mut self.processes {
-            // It may have ended already.
+            // The process may have exited already.
             let _ = process.kill();
             let _ = process.wait();
         }
@@ -135,7 +136,7 @@ impl Target for Proxies {
         self.subject.pause(length);
     }
 
-    /// Of both proxies, without the agent.
+    /// Returns the combined usage of both proxies, excluding the agent.
     fn usage(&self) -> io::Result<Usage> {
         self.processes.iter().try_fold(Usage::default(), |all, process| {
             let one = usage(process.id())?;
@@ -149,7 +150,7 @@ impl Target for Proxies {
     }
 }
 
-/// Sends a block and takes it back, on one connection or on a new one each time.
+/// Sends a block and reads the echo, over either a persistent connection or a new one each time.
 struct Sender {
     address: SocketAddr,
     open: Option<TcpStream>,
@@ -170,7 +171,7 @@ impl Client for Sender {
     }
 }
 
-/// Through proxies that are processes of their own, as Consul's are.
+/// Measures proxies that run as separate processes, as Consul's do.
 pub fn proxies(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let proxies = Proxies::start(options, kind)?;
     let address = proxies.upstream();
@@ -182,7 +183,7 @@ pub fn proxies(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Ten that the agent runs itself, each after it has carried something.
+/// Measures the memory of 10 sidecars that run inside the agent, after each has proxied traffic.
 pub fn sidecars(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     const COUNT: u16 = 10;
     let mut subject = Subject::ready(options, kind, Mode::Durable)?;

@@ -1,4 +1,4 @@
-//! The parts, one file for each scene; a turn of a part measures one process once.
+//! The benchmarks ("parts"), one file per scenario. A "turn" of a part measures one system once.
 
 pub mod backup;
 pub mod catalog;
@@ -31,19 +31,19 @@ use std::io;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
 
-/// One thing to measure.
+/// A benchmark.
 pub struct Part {
-    /// Its name on the command line.
+    /// The name on the command line.
     pub name: &'static str,
-    /// What it does, in a line.
+    /// A one-line description.
     pub about: &'static str,
-    /// Who takes part.
+    /// The systems to measure.
     pub kinds: &'static [Kind],
-    /// All turns at once, for processes that do nothing or are asked in short turns.
+    /// Whether all turns run concurrently. Used for idle processes and interleaved loads.
     pub together: bool,
-    /// Runs only when named, and once.
+    /// Whether the part is long-running. Such a part runs only if named, and for only one round.
     pub long: bool,
-    /// Measures one of them once.
+    /// Measures one system once.
     pub turn: fn(&Options, Kind) -> io::Result<Vec<Figure>>,
 }
 
@@ -61,7 +61,7 @@ const fn part(
     Part { name, about, kinds, together: false, long: false, turn }
 }
 
-/// Every part, in the order of a run.
+/// All parts, in the order in which they run.
 pub const PARTS: &[Part] = &[
     part("put", "durable writes of 100 bytes, 64 clients", ALL, key::put),
     Part {

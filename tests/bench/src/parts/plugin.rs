@@ -1,7 +1,7 @@
-//! Checks an operator writes: plugins here, scripts in Consul, a hundred runs a second of one that does nothing.
+//! Benchmarks custom checks, which are plugins in lictor and scripts in Consul: 100 runs per second of a no-op check.
 //!
-//! What native checks notice of it is seen by the servers they ask. Loading and memory are told by an agent that
-//! found compiled code of an earlier start.
+//! The effect on native checks is measured at the servers that they connect to. Load time and memory are measured on an
+//! agent with a warm code cache.
 
 use std::fmt::Write as _;
 use std::io;
@@ -22,37 +22,37 @@ use crate::process::Usage;
 use crate::report::{CPU, EACH, Figure, SHARE, TIME, WORST};
 use crate::subject::{Mode, Subject, Target, data_folder};
 
-/// The line of the checks.
+/// The report line for the no-op checks.
 pub const CHECKS: &str = "100 checks a second that do nothing";
-/// The line of checks so many that the agent is awake and its caches are warm.
+/// The report line for a check rate high enough to keep the agent awake and its caches warm.
 pub const WARM: &str = "1 000 checks a second that do nothing";
-/// The line of native checks beside them.
+/// The report line for the native checks that run alongside.
 pub const NATIVE: &str = "10 TCP checks meanwhile, off their interval";
-/// The line of loading.
+/// The report line for the plugin load time.
 pub const LOAD: &str = "load a plugin that was compiled before";
-/// The line of what a loaded plugin takes.
+/// The report line for the memory of a loaded plugin.
 pub const LOADED: &str = "a plugin that is loaded and idle";
 
-/// Checks, each run once in an [`INTERVAL`].
+/// The number of checks. Each runs once per [`INTERVAL`].
 const COUNT: u32 = 100;
-/// The same for [`WARM`].
+/// The number of checks for [`WARM`].
 const WARM_COUNT: u32 = 1000;
-/// Native checks beside them.
+/// The number of native checks that run alongside.
 const NATIVE_COUNT: u32 = 10;
-/// The shortest that Consul takes for scripts.
+/// The shortest interval that Consul allows for script checks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// From the first run of all checks until they are watched.
+/// The delay between the first run of all checks and the start of the measurement.
 const WARM_UP: Duration = Duration::from_secs(3);
-/// Clock ticks are 10 ms, so a shorter time says little of an agent that uses a hundredth of it.
+/// The measurement duration. Clock ticks are 10 ms, so a shorter one is imprecise for an agent that uses 1% CPU.
 const WATCHED: Duration = Duration::from_secs(15);
-/// Plugins of an agent whose memory is looked at.
+/// The number of plugins in the memory measurement.
 const PLUGINS: u8 = 20;
 
 fn figure(line: &'static str, metric: crate::report::Metric, value: f64) -> Figure {
     Figure { line, metric, value }
 }
 
-/// Checks with both; a thousand of them and loading are lictor's alone.
+/// Measures checks on both agents. The 1,000-check load and plugin loading are measured only on lictor.
 pub fn plugin(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = checks(options, kind)?;
     if kind == Kind::Lictor {
@@ -62,7 +62,7 @@ pub fn plugin(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// An agent at rest, then the same with its checks.
+/// Measures an idle agent, and then the same agent with the checks running.
 fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
@@ -89,7 +89,7 @@ fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let passing = |body: &[u8]| count(body, br#""Status":"passing""#) == (COUNT + NATIVE_COUNT) as usize;
     subject.wait_until("/v1/agent/checks", passing)?;
     let watched = runtime.block_on(watch(servers, &subject))?;
-    // Both stand still for a run, which is much shorter than an interval.
+    // This ignores the duration of each run, which is much shorter than the interval.
     let runs = f64::from(COUNT) * WATCHED.as_secs_f64() / INTERVAL.as_secs_f64();
     let spent = watched.cpu.saturating_sub(at_rest).as_secs_f64();
     Ok(vec![
@@ -99,7 +99,7 @@ fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     ])
 }
 
-/// An agent with so many checks that one follows the other.
+/// Measures an agent with so many checks that they run back to back.
 fn warm(options: &Options) -> io::Result<Figure> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = Subject::ready(options, Kind::Lictor, Mode::Quick)?;
@@ -118,7 +118,7 @@ fn warm(options: &Options) -> io::Result<Figure> {
     Ok(figure(WARM, CPU, spent * 1e6 / runs))
 }
 
-/// The agent's own time and that of the scripts it started.
+/// Returns the CPU time of the agent and the scripts that it started.
 fn cpu(before: Usage, after: Usage) -> Duration {
     after.cpu + after.children - before.cpu - before.children
 }
@@ -134,7 +134,7 @@ fn register(subject: &mut Subject, name: &str, what: &Value) -> io::Result<()> {
     subject.caller.put("/v1/agent/check/register", check.to_string().as_bytes()).map(drop)
 }
 
-/// What native checks connect to.
+/// Binds the listeners that the native checks connect to.
 async fn servers() -> io::Result<Vec<TcpListener>> {
     let mut servers = Vec::new();
     for _ in 0..NATIVE_COUNT {
@@ -143,10 +143,10 @@ async fn servers() -> io::Result<Vec<TcpListener>> {
     Ok(servers)
 }
 
-/// What was seen while all checks ran.
+/// The measurements taken while all checks were running.
 struct Watched {
     cpu: Duration,
-    /// The most by which the time from a native check's run to its next was not its interval.
+    /// The largest deviation of any native check from its interval.
     off: Duration,
 }
 
@@ -167,7 +167,7 @@ async fn watch(servers: Vec<TcpListener>, subject: &Subject) -> io::Result<Watch
     Ok(Watched { cpu, off })
 }
 
-/// Takes connections until a time, and returns the most by which two that follow each other were not an interval apart.
+/// Accepts connections until `until`, and returns the largest deviation of the gaps between them from the interval.
 async fn off_interval(server: TcpListener, from: Instant, until: Instant) -> io::Result<Duration> {
     let (mut off, mut runs, mut last) = (Duration::ZERO, 0, None::<Instant>);
     while let Ok(accepted) = timeout_at(until, server.accept()).await {
@@ -185,14 +185,14 @@ async fn off_interval(server: TcpListener, from: Instant, until: Instant) -> io:
     }
 }
 
-/// Two starts of an agent, without plugins and with some whose code the start before compiled.
+/// Compares an agent without plugins to one that loads plugins compiled during its previous start.
 fn loaded(options: &Options) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = Subject::ready(options, Kind::Lictor, Mode::Quick)?;
     subject.configure(options, "")?;
     subject.settle()?;
     let without = subject.usage()?;
-    // The largest there is of tests/guests, with more code than a check of that size would have.
+    // This is the largest guest in tests/guests, with more code than a typical check.
     let more = declared(&files, "hostile", PLUGINS)?;
     subject.configure(options, &more)?;
     serving(&mut subject, PLUGINS)?;
@@ -205,7 +205,7 @@ fn loaded(options: &Options) -> io::Result<Vec<Figure>> {
     Ok(vec![figure(LOAD, TIME, slowest_ms), figure(LOADED, EACH, kib / f64::from(PLUGINS))])
 }
 
-/// Writes different versions of a guest, and the configuration that declares them.
+/// Writes several versions of a guest, and returns the configuration that declares them.
 fn declared(files: &TempDir, name: &str, versions: u8) -> io::Result<String> {
     let component = guest(name);
     let mut more = String::new();
@@ -219,7 +219,7 @@ fn declared(files: &TempDir, name: &str, versions: u8) -> io::Result<String> {
     Ok(more)
 }
 
-/// Waits until all plugins serve; how long each took to load, in milliseconds.
+/// Waits until all plugins are serving, and returns each one's load time in milliseconds.
 fn serving(subject: &mut Subject, plugins: u8) -> io::Result<Vec<f64>> {
     let loads_ms = |body: &[u8]| -> Option<Vec<f64>> {
         let body: Value = serde_json::from_slice(body).ok()?;

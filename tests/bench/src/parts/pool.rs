@@ -1,4 +1,4 @@
-//! A hundred agents that have nothing to do: three servers and 97 clients, real processes all of them.
+//! Measures 100 idle agents: 3 servers and 97 clients, each a real process.
 
 use std::io;
 use std::time::Duration;
@@ -9,17 +9,17 @@ use crate::process::Usage;
 use crate::report::{ANONYMOUS, Figure, Metric, RESIDENT, SHARE, TOTAL_WRITTEN, mib};
 use crate::subject::{Mode, Subject, Target};
 
-/// The line of servers.
+/// The report line for servers.
 pub const SERVER: &str = "one of 3 servers in a pool of 100, idle for 60 s";
-/// The line of clients.
+/// The report line for clients.
 pub const CLIENT: &str = "one of 97 clients, idle for 60 s";
 
 const MEMBERS: usize = 100;
-/// After the last one joined: gossip spreads, the catalog is written, logs are compacted.
+/// The delay after the last agent joins, for gossip to spread, the catalog to be written and logs to be compacted.
 const SETTLE: Duration = Duration::from_secs(45);
 const WATCHED: Duration = Duration::from_secs(60);
 
-/// Means over the servers, and over the clients.
+/// Measures the mean resource usage of the servers and of the clients.
 pub fn pool(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::ready(options, kind, Mode::Durable, MEMBERS - SERVERS)?;
     let all_passing = |body: &[u8]| body.windows(12).filter(|part| part == b"\"serfHealth\"").count() == MEMBERS;

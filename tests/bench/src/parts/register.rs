@@ -1,4 +1,4 @@
-//! Writes of the catalog: registrations that each change something.
+//! Benchmarks catalog writes, using registrations that each change the catalog.
 
 use std::io;
 
@@ -10,14 +10,14 @@ use crate::report::Figure;
 use crate::subject::{Mode, Subject};
 use crate::wire;
 
-/// The line of registrations.
+/// The report line for registrations.
 pub const REGISTER: &str = "catalog/register";
 
 const CLIENTS: usize = 64;
-/// Nodes each client registers in turn; they bound the data.
+/// The number of nodes that each client cycles through, which bounds the data size.
 const NODES_EACH: u64 = 20;
 
-/// A node with a service and a check, whose port and output change from turn to turn.
+/// Encodes the registration of a node with a service and a check. The port and output change in every round.
 fn registration(turn: Turn, request: &mut Vec<u8>) {
     let (client, node, round) = (turn.client, turn.turn % NODES_EACH, turn.turn / NODES_EACH);
     let body = format!(
@@ -29,7 +29,7 @@ fn registration(turn: Turn, request: &mut Vec<u8>) {
     wire::put(request, format_args!("/v1/catalog/register"), body.as_bytes());
 }
 
-/// Registrations.
+/// Measures registrations.
 pub fn register(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = Subject::ready(options, kind, Mode::Quick)?;
     let outcome = load(Plan::of(options, CLIENTS), &subject, registration)?.without_errors()?;

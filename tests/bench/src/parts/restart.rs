@@ -1,4 +1,4 @@
-//! A durable server with data, stopped and started again.
+//! Benchmarks the restart of a durable server that has data.
 
 use std::io;
 
@@ -8,13 +8,13 @@ use crate::report::{ANONYMOUS, DISK, Figure, RESIDENT, TIME, mib};
 use crate::subject::{Mode, Subject, Target};
 use crate::wire;
 
-/// The line.
+/// The report line.
 pub const RESTART: &str = "restart with 100 000 keys";
 
 const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
 
-/// Stopped by a signal, started again, and asked for the last key until it answers.
+/// Stops the server with a signal, restarts it, and polls until it serves the last key.
 pub fn restart(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
     each(&subject, CLIENTS, KEYS, |number, request| {

@@ -1,4 +1,4 @@
-//! A data centre that asks another one through bad weather.
+//! Benchmarks cross-datacenter reads over a WAN with high latency and packet loss.
 
 use std::io::{self, BufRead, BufReader};
 use std::net::Ipv4Addr;
@@ -16,21 +16,21 @@ use crate::report::Figure;
 use crate::subject::{Mode, Role, Subject};
 use crate::wire;
 
-/// The line of reads.
+/// The report line for reads.
 pub const FAR: &str = "KV GET ?dc, 200 ms away, 5 % lost each way";
 
-/// Programs that ask at the same time.
+/// The number of concurrent clients.
 const ASKERS: usize = 32;
 
-/// The weather, one way.
+/// The one-way delay and packet loss of the link.
 const DELAY_MS: &str = "100";
 const LOST_PERCENT: &str = "5";
 
-/// Where the two servers are on the link between them.
+/// The addresses of the two servers on the link.
 const NEAR: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 1);
 const AWAY: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 2);
 
-/// The link. Dropping it ends it.
+/// The emulated WAN link. Dropping it stops the emulator.
 struct Weather(Child);
 
 impl Weather {
@@ -49,13 +49,13 @@ impl Weather {
 
 impl Drop for Weather {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Reads a key of the other data centre.
+/// Measures reads of a key in the remote datacenter.
 pub fn read(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let network = Network::of(2);
     let (near, away) = (network.host(0), network.host(1));
@@ -86,7 +86,7 @@ fn read_from(near: &Host, away: &Host, options: &Options, kind: Kind) -> io::Res
     Ok(read.without_errors()?.figures(FAR))
 }
 
-/// Runs something on a host: its sockets and processes are there.
+/// Runs a closure in a host's network namespace, so that its sockets and processes belong to that host.
 fn on<T: Send>(host: &Host, run: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let there = || {
         host.enter();

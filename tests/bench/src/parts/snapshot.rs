@@ -1,4 +1,4 @@
-//! The state of a durable server, saved and restored.
+//! Benchmarks saving and restoring a snapshot of a durable server.
 
 use std::io;
 
@@ -10,15 +10,15 @@ use crate::report::{Figure, TIME};
 use crate::subject::{Mode, Subject};
 use crate::wire;
 
-/// The lines.
+/// The report line for saving.
 pub const SAVE: &str = "100 000 keys saved";
-/// See there.
+/// The report line for restoring.
 pub const RESTORE: &str = "100 000 keys restored";
 
 const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
 
-/// Keys of 100 bytes, all into a file and back.
+/// Measures saving and restoring a snapshot of keys with 100-byte values.
 pub fn snapshot(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
     each(&subject, CLIENTS, KEYS, |number, request| {

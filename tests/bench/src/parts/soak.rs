@@ -1,4 +1,4 @@
-//! Minutes of everything at once: errors, growth, the worst wait.
+//! A soak test: minutes of mixed load, measuring errors, memory growth and the worst latency.
 
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -15,15 +15,15 @@ use crate::report::{ERRORS, Figure, GROWTH, WORST};
 use crate::subject::{Mode, Subject};
 use crate::wire;
 
-/// The line.
+/// The report line.
 pub const SOAK: &str = "soak, 256 clients";
 
 const CLIENTS: usize = 256;
-/// Keys each client writes.
+/// The number of keys that each client writes.
 const KEYS_EACH: u64 = 200;
 
-/// Of eight requests four read a key, two write one, one reads a service, one registers an instance of another.
-/// The keys and nodes written repeat themselves, so that the data stops growing during the warm-up.
+/// Encodes the next request. Of every 8 requests, 4 read a key, 2 write a key, 1 reads a service and 1 registers an
+/// instance of another service. Keys and nodes are reused, so that the data stops growing during the warm-up.
 fn mixed(turn: Turn, request: &mut Vec<u8>) {
     match turn.turn % 8 {
         0..4 => read_key(turn, request),
@@ -33,7 +33,7 @@ fn mixed(turn: Turn, request: &mut Vec<u8>) {
     }
 }
 
-/// The one instance of this client, on a port that changes.
+/// Encodes the registration of this client's only instance, with a different port each time.
 fn register(turn: Turn, request: &mut Vec<u8>) {
     let (client, port) = (turn.client, 1024 + turn.turn % 60_000);
     let body = format!(
@@ -42,7 +42,7 @@ fn register(turn: Turn, request: &mut Vec<u8>) {
     wire::put(request, format_args!("/v1/catalog/register"), body.as_bytes());
 }
 
-/// Reads the anonymous memory of a process every second while `act` runs, in bytes.
+/// Samples the anonymous memory of a process, in bytes, every second while `act` runs.
 fn sampled<T>(process: u32, act: impl FnOnce() -> T) -> (T, Vec<u64>) {
     let (done, waiting) = mpsc::channel::<()>();
     thread::scope(|scope| {
@@ -59,8 +59,8 @@ fn sampled<T>(process: u32, act: impl FnOnce() -> T) -> (T, Vec<u64>) {
     })
 }
 
-/// By how many percent the median of the last fifth is above that of the first: a snapshot that is being written moves
-/// single samples by a quarter.
+/// Returns the growth in percent from the median of the first 20% of samples to that of the last 20%. Medians are used
+/// because writing a snapshot shifts individual samples by 25%.
 fn growth(samples: &[u64]) -> f64 {
     let fifth = samples.len() / 5;
     let median = |part: &[u64]| {
@@ -72,7 +72,7 @@ fn growth(samples: &[u64]) -> f64 {
     100.0 * (last - first) / first.max(1.0)
 }
 
-/// A tenth of the time is warm-up; memory is compared between what follows it and the end.
+/// Runs the soak test. The first 10% is warm-up, and memory growth is measured from then to the end.
 pub fn soak(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
     fill(&mut subject)?;
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_low_sample_is_no_growth_and_a_slope_is() {
+    fn growth_ignores_an_outlier_and_detects_a_trend() {
         let mut level = vec![40; 50];
         level[0] = 20;
         assert_eq!(growth(&level), 0.0);

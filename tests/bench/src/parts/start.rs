@@ -1,4 +1,4 @@
-//! From nothing to service: a development agent, and a new durable server.
+//! Benchmarks the startup time of a development agent and of a new durable server.
 
 use std::io;
 
@@ -6,12 +6,12 @@ use crate::options::{Kind, Options};
 use crate::report::{Figure, TIME};
 use crate::subject::{Mode, Subject};
 
-/// The line of the development agent.
+/// The report line for the development agent.
 pub const DEV: &str = "start of -dev to a leader";
-/// The line of the durable server.
+/// The report line for the durable server.
 pub const DURABLE: &str = "new server to its first PUT";
 
-/// Each with the timing of a fresh installation.
+/// Measures both with the default timing settings.
 pub fn start(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let dev = Subject::ready(options, kind, Mode::Dev)?;
     let leads = dev.started.elapsed();

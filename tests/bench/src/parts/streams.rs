@@ -1,7 +1,8 @@
-//! Thousands of followers of one key prefix: what each costs in memory, and how soon the last one is told of a write.
+//! Benchmarks thousands of subscribers to one key prefix: the memory per subscriber, and the time until the last one is
+//! notified of a write.
 //!
-//! lictor tells them by a stream of events each, with what changed alone. Consul has blocking queries for that, which answer
-//! with all that is below the prefix.
+//! lictor sends each subscriber an event stream with only the changes. Consul uses blocking queries, which return
+//! everything under the prefix.
 
 use std::io;
 use std::time::Duration;
@@ -14,21 +15,21 @@ use crate::options::{Kind, Options};
 use crate::report::{COUNT, CPU, Figure, TIME, median};
 use crate::subject::{Mode, Subject, Target};
 
-/// Memory with every follower connected.
+/// The report line for memory with all subscribers connected.
 pub const FOLLOWED: &str = "followers of one prefix";
-/// From sending a write below the prefix until the last one is told.
+/// The report line for the time from sending a write until the last subscriber is notified.
 pub const TOLD: &str = "followers of one prefix, last told";
 
-/// Keys below the prefix, with a value of 100 bytes each.
+/// The number of keys under the prefix. Each has a 100-byte value.
 const KEYS: usize = 10;
-/// Writes that are told to everyone, one after the other; the median counts.
+/// The number of sequential writes that notify all subscribers. The median is reported.
 const WRITES: usize = 9;
-/// The longest pause between two of them: an agent that still tidies up may do so.
+/// The maximum time to let the agent settle between writes.
 const BREATH: Duration = Duration::from_secs(1);
-/// The longest pause before the memory of all is read.
+/// The maximum time to let the agent settle before measuring memory.
 const GATHERED: Duration = Duration::from_secs(3);
 
-/// One crowd on a process of its own.
+/// Measures one set of subscribers on a fresh process.
 pub fn streams(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let count = options.followers;
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
@@ -60,7 +61,7 @@ pub fn streams(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Writes a key below the prefix.
+/// Writes a key under the prefix.
 fn write(subject: &mut Subject, key: usize, number: usize) -> io::Result<()> {
     let value = format!("{number:0100}");
     subject.caller.put(&format!("/v1/kv/app/{key}"), value.as_bytes())?;

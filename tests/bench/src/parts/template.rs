@@ -1,5 +1,5 @@
-//! A thousand templates over ten thousand keys, rendered by the agent: how soon all files are there, how soon one follows its
-//! key, and what a template takes that nothing happens to.
+//! Benchmarks an agent that renders 1,000 templates over 10,000 keys: the time until all files exist, the latency from
+//! a key change to its file, and the memory per idle template.
 
 use std::fs;
 use std::io;
@@ -14,22 +14,22 @@ use crate::report::{EACH, Figure, P50, P99, TIME};
 use crate::subject::{Mode, Subject, Target, data_folder};
 use crate::wire;
 
-/// From telling the agent of the templates until every file is there.
+/// The report line for the time from configuring the templates until all files exist.
 pub const START: &str = "1 000 templates over 10 000 keys, all files there";
-/// From the beginning of a write until the file has the new value.
+/// The report line for the time from the start of a write until the file has the new value.
 pub const CHANGE: &str = "1 000 templates over 10 000 keys, a file after its key";
-/// Memory of a template that reads ten keys.
+/// The report line for the memory of a template that reads 10 keys.
 pub const IDLE: &str = "1 000 templates over 10 000 keys, each";
 
 const TEMPLATES: usize = 1_000;
 const KEYS_EACH: usize = 10;
-/// Writes that are waited for.
+/// The number of timed writes.
 const WRITES: usize = 500;
-/// The longest pause until the memory is read.
+/// The maximum time to let the agent settle before measuring memory.
 const GATHERED: Duration = Duration::from_secs(10);
-/// How long to wait before a file is looked at again.
+/// The polling interval for files.
 const LOOK: Duration = Duration::from_micros(200);
-/// How long a file may take at all.
+/// The timeout for a file to be written.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn key(template: usize, place: usize) -> String {
@@ -40,7 +40,7 @@ fn file(folder: &Path, template: usize) -> PathBuf {
     folder.join(format!("{template:04}"))
 }
 
-/// All templates as the agent's configuration has them.
+/// Returns the agent configuration for all templates.
 fn configuration(folder: &Path) -> String {
     let template = |template: usize| {
         let key = |place| format!("{{{{ key \\\"template/{template:04}/{place}\\\" }}}} ");
@@ -50,12 +50,12 @@ fn configuration(folder: &Path) -> String {
     (0..TEMPLATES).map(template).collect()
 }
 
-/// Every file's own number: another one means that it was written anew.
+/// Returns the inode number of each file. A changed number means that the file was rewritten.
 fn inodes(folder: &Path) -> io::Result<Vec<u64>> {
     (0..TEMPLATES).map(|template| Ok(fs::metadata(file(folder, template))?.ino())).collect()
 }
 
-/// Waits until `is_there`, looking again and again.
+/// Polls until `is_there` returns `true`.
 fn wait_until(subject: &Subject, what: &str, is_there: impl Fn() -> bool) -> io::Result<()> {
     let begun = tokio::time::Instant::now();
     while !is_there() {
@@ -67,7 +67,7 @@ fn wait_until(subject: &Subject, what: &str, is_there: impl Fn() -> bool) -> io:
     Ok(())
 }
 
-/// Tells the agent of the templates, and changes one key after the other.
+/// Configures the templates, then changes keys one at a time.
 pub fn template(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let folder = tempfile::Builder::new().prefix("rendered-").tempdir_in(data_folder()?)?;
     let folder = folder.path();
@@ -118,7 +118,7 @@ pub fn template(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     ])
 }
 
-/// Whether it is a file in its place, and not one on its way there.
+/// Returns whether the entry is an installed file rather than a staged one.
 fn is_whole(entry: &fs::DirEntry) -> bool {
     !entry.file_name().to_string_lossy().starts_with('.')
 }

@@ -1,4 +1,4 @@
-//! Three servers with mutual TLS beside the same three without.
+//! Compares writes to three servers with and without mutual TLS.
 
 use std::io;
 use std::path::Path;
@@ -12,16 +12,16 @@ use crate::options::{Kind, Options};
 use crate::report::Figure;
 use crate::subject::Mode;
 
-/// The line of writes without TLS.
+/// The report line for writes without TLS.
 pub const PLAIN: &str = "KV PUT, three servers, plain";
-/// The line of writes with it.
+/// The report line for writes with TLS.
 pub const TLS: &str = "KV PUT, three servers, mutual TLS";
 
 const CLIENTS: usize = 64;
-/// Keys each client writes in turn; they bound the data.
+/// The number of keys that each client cycles through, which bounds the data size.
 const KEYS_EACH: u64 = 1_000;
 
-/// Writes at the leader, first without certificates and then with them.
+/// Measures writes at the leader, first without TLS and then with it.
 pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::ready(options, kind, Mode::Quick, 0)?;
     let mut figures = write(options, &mut cluster, PLAIN)?;
@@ -45,7 +45,7 @@ fn write(options: &Options, cluster: &mut Cluster, line: &'static str) -> io::Re
     Ok(written.without_errors()?.figures(line))
 }
 
-/// Makes an authority and a certificate for all servers; returns the settings that use them.
+/// Creates a CA and one certificate for all servers. Returns the settings that use them.
 fn certificates(options: &Options, folder: &Path) -> io::Result<String> {
     for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {
         let made = Command::new(&options.lictor).args(words).current_dir(folder).output()?;

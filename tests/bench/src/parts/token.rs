@@ -1,4 +1,4 @@
-//! Reads by tokens, beside the same reads while access is not controlled.
+//! Compares reads that use ACL tokens with the same reads with ACLs disabled.
 
 use std::io;
 
@@ -9,19 +9,19 @@ use crate::options::{Kind, Options};
 use crate::report::Figure;
 use crate::subject::{Mode, Subject};
 
-/// The line of reads without access control.
+/// The report line for reads with ACLs disabled.
 pub const OPEN: &str = "KV GET, access open";
-/// The line of reads with it, each by one of many tokens.
+/// The report line for reads that each use one of many tokens.
 pub const TOKEN: &str = "KV GET by a token";
 
 const CLIENTS: usize = 64;
-/// Tokens that are in use.
+/// The number of tokens in use.
 const TOKENS: u64 = 1_000;
 
-/// The secret of the token that makes the others.
+/// The secret of the bootstrap token.
 const FIRST: &str = "5d1f6f60-0000-4000-8000-000000000000";
 
-/// Reads keys by tokens that may read them, then restarts the agent without access control and reads the same keys.
+/// Reads keys with authorized tokens, then restarts the agent with ACLs disabled and reads the same keys.
 pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
     let settings = format!(
@@ -39,14 +39,14 @@ pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         let secret = secret(number);
         put("/v1/acl/token".to_owned(), &format!(r#"{{"SecretID": "{secret}", "Policies": [{{"Name": "bench"}}]}}"#))?;
     }
-    // Both loads come after a start.
+    // Restart, so that both loads run on a freshly started agent.
     subject.configure(options, &settings)?;
-    // Written once: what the generator takes, the agent lacks.
+    // Precompute the headers, because the load generator competes with the agent for CPU.
     let headers = (0..TOKENS).map(|number| format!("X-Consul-Token: {}\r\n\r\n", secret(number)).into_bytes());
     let headers: &'static [Vec<u8>] = headers.collect::<Vec<_>>().leak();
     let by_token = |turn: Turn, request: &mut Vec<u8>| {
         read_key(turn, request);
-        // Behind the other headers.
+        // Append the token after the other headers.
         request.truncate(request.len() - 2);
         request.extend_from_slice(&headers[turn.pick(TOKENS) as usize]);
     };
@@ -56,7 +56,7 @@ pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// The secret of one of the tokens: they begin differently, as random ones do.
+/// Returns a token's secret. The secrets have different prefixes, like random ones.
 fn secret(number: u64) -> String {
     format!("{:08x}-0000-4000-8000-000000000000", (number + 1).wrapping_mul(0x9e37_79b1) & 0xffff_ffff)
 }

@@ -1,4 +1,4 @@
-//! Ten thousand blocking queries: what each costs in memory, and how soon the last one learns of a write.
+//! Benchmarks 10,000 blocking queries: the memory per query, and the time until the last one returns after a write.
 
 use std::io;
 use std::time::Duration;
@@ -12,32 +12,32 @@ use crate::report::{CPU, EACH, Figure, Metric, TIME, WATCHER_ANONYMOUS};
 use crate::subject::{Mode, Subject, Target};
 use crate::wire;
 
-/// Memory with every watcher on one key.
+/// The report line for memory with all watchers on one key.
 pub const ONE_KEY: &str = "10 000 watchers of one key";
-/// The last one awake after a write to it.
+/// The report line for the time until the last watcher wakes after a write to that key.
 pub const ONE_KEY_AWAKE: &str = "10 000 watchers of one key, last awake";
-/// Memory with every watcher on a key of its own.
+/// The report line for memory with each watcher on its own key.
 pub const MANY_KEYS: &str = "10 000 watchers of 10 000 keys";
-/// The one awake after a write to its key, 99 times in 100.
+/// The report line for the p99 time until a watcher wakes after a write to its key.
 pub const MANY_KEYS_AWAKE: &str = "10 000 watchers of 10 000 keys, the one awake (p99)";
-/// The last one awake after all keys are deleted by one write.
+/// The report line for the time until the last watcher wakes after one write deletes all keys.
 pub const ALL_KEYS_AWAKE: &str = "10 000 watchers of 10 000 keys, last awake";
 
 const WATCHERS: usize = 10_000;
-/// Writes that wake everyone; the slowest counts.
+/// The number of writes that wake all watchers. The slowest is reported.
 const BROADCASTS: u32 = 3;
-/// The longest pause between two of them: an agent that still tidies up may do so.
+/// The maximum time to let the agent settle between writes.
 const BREATH: Duration = Duration::from_secs(1);
-/// The longest pause before the memory of a crowd is read.
+/// The maximum time to let the agent settle before measuring memory.
 const GATHERED: Duration = Duration::from_secs(3);
-/// Writes that wake one watcher each.
+/// The number of writes that wake one watcher each.
 const SINGLES: usize = 200;
 
 fn figure(line: &'static str, metric: Metric, value: f64) -> Figure {
     Figure { line, metric, value }
 }
 
-/// Both scenes, each on a process of its own; the limit has only the first.
+/// Runs both scenarios, each on a fresh process. The baseline runs only the single-key scenario.
 pub fn watch(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = one_key(options, kind)?;
     if kind != Kind::Limit {
@@ -46,7 +46,7 @@ pub fn watch(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// The memory each of a gathered crowd takes.
+/// Returns the resident and anonymous memory per watcher.
 pub fn memory(line: &'static str, count: usize, before: Usage, after: Usage) -> [Figure; 2] {
     let each = |after: u64, before: u64| (after as f64 - before as f64) / 1024.0 / count as f64;
     [

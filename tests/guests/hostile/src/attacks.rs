@@ -1,4 +1,4 @@
-//! What it can be told to do.
+//! The actions that the hostile guest can perform.
 
 use std::hint::black_box;
 use std::io::{Read, Write};
@@ -80,7 +80,7 @@ fn recurse(depth: u64) -> u64 {
     recurse(depth + 1) + here[(depth % 64) as usize]
 }
 
-/// Logs a message that is as long as memory: what the host copies is beside what the guest holds.
+/// Logs a message as large as the guest's memory. The host's copy is in addition to the memory that the guest holds.
 fn alias(bytes: usize) -> Result<String, String> {
     let message = "m".repeat(bytes);
     logging::log(logging::Level::Info, &message);
@@ -126,7 +126,7 @@ fn send(to: &str) -> Result<String, String> {
     socket.send_to(b"hello", to).map(|sent| sent.to_string()).map_err(text)
 }
 
-/// `http://host:port/path`, without any care.
+/// Requests a URL of the form `http://host:port/path`, with minimal parsing.
 fn get(url: &str) -> Result<String, String> {
     let (scheme, rest) = url.split_once("://").ok_or("no scheme")?;
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));

@@ -1,6 +1,7 @@
-//! A check that does whatever its config says, for seeing what the host lets happen: `{"do": "connect", "with": "10.0.0.1:80"}`.
+//! A check that performs the action named in its config, for testing the host's sandbox: `{"do": "connect", "with":
+//! "10.0.0.1:80"}`.
 //!
-//! What was done without an error is a passing check; what the host refused is a critical one with the error as its output.
+//! The check passes if the action succeeds. If the host denies it, the check is critical with the error as its output.
 
 wit_bindgen::generate!({ path: "../../../wit", world: "health-check" });
 
