@@ -220,6 +220,10 @@ mutants FILES *ARGS:
 fuzz SECONDS="60":
     tests/fuzz/run {{SECONDS}}
 
+# Build the manual as a searchable site in <target>/manual/html. Needs mdbook.
+docs:
+    docs/build-site
+
 # Build the release binary and print its size.
 release:
     cargo build --release
