@@ -30,7 +30,7 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 /// The prefix of peering IDs in the `Authority` collection.
 pub const PEER_PREFIX: &str = "peer/";
 
-/// The error for anything that involves a peer while peering is disabled.
+/// The error returned for any peer operation while peering is disabled.
 pub const PEERING_DISABLED: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";
 
 /// The config entry that lists the exported services.
@@ -48,13 +48,13 @@ pub struct Peer {
     pub peer_id: String,
     /// The CA certificate of the peer's servers, as Base64 DER. Empty until the peering is established.
     pub authority: String,
-    /// The name in its servers' certificates, such as `server.dc1.consul`.
+    /// The name in the peer's server certificates, such as `server.dc1.consul`.
     pub server_name: String,
-    /// The addresses of its servers; empty if the peer dials.
+    /// The peer's server addresses; empty if the peer is the dialing side.
     pub addresses: Vec<String>,
     /// The peer's datacenter.
     pub datacenter: String,
-    /// The trust domain of its mesh; empty if it has none.
+    /// The trust domain of the peer's mesh; empty if it has none.
     pub trust_domain: String,
     /// The digest of the secret in an unused token.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -70,9 +70,9 @@ pub struct StoredPeering {
     pub name: String,
     /// The stored content.
     pub content: Content<Peer>,
-    /// When it appeared.
+    /// The Raft index at which the peering was created.
     pub create_index: Index,
-    /// When it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
@@ -87,14 +87,14 @@ pub struct PeerHandshake {
     pub secret: String,
     /// The CA certificate of the dialing servers, as DER.
     pub authority: Vec<u8>,
-    /// The name in their certificates.
+    /// The name in the dialing servers' certificates.
     pub server_name: String,
     /// The dialing cluster's description of itself.
     pub about: PeerInfo,
 }
 
 impl fmt::Debug for PeerHandshake {
-    /// Without the secret.
+    /// Omits the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} to {} of {:?}", self.from, self.to, self.about)
     }
@@ -105,7 +105,7 @@ impl fmt::Debug for PeerHandshake {
 pub struct PeerInfo {
     /// The datacenter.
     pub datacenter: String,
-    /// The trust domain of its mesh; empty if it has none.
+    /// The trust domain of the cluster's mesh; empty if it has none.
     pub trust_domain: String,
 }
 
@@ -116,9 +116,9 @@ pub struct Token {
     /// The CA certificates of the accepting servers, as PEM.
     #[serde(rename = "CA")]
     pub authorities: Vec<String>,
-    /// Their addresses.
+    /// The addresses of the accepting servers.
     pub server_addresses: Vec<String>,
-    /// The name in their certificates, such as `server.dc1.consul`.
+    /// The name in the accepting servers' certificates, such as `server.dc1.consul`.
     pub server_name: String,
     /// The accepting cluster's ID for the peering.
     #[serde(rename = "PeerID")]
@@ -132,7 +132,7 @@ pub struct Token {
 }
 
 impl fmt::Debug for Token {
-    /// Without the secret.
+    /// Omits the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -157,7 +157,7 @@ impl Token {
     /// Encodes the token.
     ///
     /// # Panics
-    /// Never: it is plain data.
+    /// Never: a token always serializes.
     #[must_use]
     pub fn text(&self) -> String {
         STANDARD.encode(serde_json::to_vec(self).expect("a peering token is serializable"))
@@ -213,7 +213,7 @@ impl StoredPeering {
 /// The check-and-set operation that stores a peering. Index zero creates it.
 ///
 /// # Panics
-/// Never: a struct is an object.
+/// Never: the content serializes to a JSON object.
 #[must_use]
 pub fn put(name: &str, content: &Content<Peer>, index: Index) -> DocumentOp {
     let text = content.text().expect("a struct serializes to a JSON object");
@@ -221,19 +221,19 @@ pub fn put(name: &str, content: &Content<Peer>, index: Index) -> DocumentOp {
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 
-/// Removes a peer.
+/// Returns the operation that deletes a peering.
 #[must_use]
 pub fn delete(name: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Authority, id: format!("{PEER_PREFIX}{name}"), cas: None }
 }
 
 impl State {
-    /// The peers, by name.
+    /// Lists the peerings, sorted by name.
     pub fn peers(&self) -> Vec<StoredPeering> {
         self.document_list(Collection::Authority).value.iter().filter_map(StoredPeering::of).collect()
     }
 
-    /// The peer of this name.
+    /// Looks up a peering by name.
     pub fn peer(&self, name: &str) -> Option<StoredPeering> {
         StoredPeering::of(
             &self.document(Collection::Authority, &format!("{PEER_PREFIX}{}", name.to_lowercase())).value?,
@@ -250,12 +250,12 @@ impl State {
         found.filter(|_| !is_ours && !trust_domain.is_empty())
     }
 
-    /// The last change of what is exported to anybody.
+    /// Returns the index of the last change to the `exported-services` entry.
     pub fn exports_changed(&self) -> Index {
         self.document(Collection::ConfigEntry, &Entry::id(EXPORTS.0, EXPORTS.1)).index
     }
 
-    /// The services that are exported to a peer, as people wrote them; `*` stands for all.
+    /// Returns the service names that the config entry exports to a peer, without expanding `*`.
     fn written_exports(&self, peer: &str) -> BTreeSet<String> {
         let entry = Entry::find(self, EXPORTS.0, EXPORTS.1);
         let services = entry.iter().flat_map(|entry| entry.list_of("Services"));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_sees_what_is_exported_to_it_and_nothing_else() {
+    fn a_peer_can_read_only_the_services_exported_to_it() {
         let mut state = State::default();
         for name in ["consul", "Web", "db"] {
             let node = Node { name: "n1".to_owned(), ..Node::default() };
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trust_domain_is_one_peers_alone() {
+    fn a_peer_is_found_by_its_trust_domain() {
         let mut state = State::default();
         let peer = Peer { trust_domain: "a.consul".to_owned(), ..Peer::default() };
         write(&mut state, Command::Documents(vec![put("east", &Content::new(peer), 0)]));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_however_a_terminal_broke_it() {
+    fn token_parsing_ignores_whitespace_and_rejects_invalid_tokens() {
         let token = Token {
             authorities: vec!["pem".to_owned()],
             peer_id: "1".to_owned(),
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_peers_fit_into_dns() {
+    fn peer_names_must_be_dns_labels() {
         assert_eq!(check_name("cluster-02"), Ok(()));
         for name in ["", "-a", "a-", "a.b", "A", "ü", &"a".repeat(64)] {
             assert!(check_name(name).is_err(), "{name}");

@@ -6,15 +6,16 @@
 /// A load shedding level. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Nothing.
+    /// No load shedding.
     #[default]
     None,
-    /// Answers that are kept to be quicker, or for the time without servers: all can be made or asked for again.
+    /// Drops responses cached for speed or for server outages. All of them can be recomputed or fetched again.
     Caches,
-    /// Blocking queries, which keep thousands of idle connections open, and new requests at gateways. Clients retry.
+    /// Sheds blocking queries, which keep thousands of idle connections open, and new requests at gateways. Clients
+    /// retry.
     BlockingQueries,
-    /// Every request that is not about this agent itself, and the open connections of gateways. Health checks, DNS,
-    /// gossip, Raft and sidecar proxies keep running.
+    /// Sheds every request that is not about this agent itself, and closes the open connections of gateways. Health
+    /// checks, DNS, gossip, Raft and sidecar proxies keep running.
     Requests,
 }
 
@@ -39,22 +40,22 @@ impl Level {
     }
 }
 
-/// The most connections, and the most requests in flight, of all ingress and API gateways of an agent. A request to a
-/// local service takes four file descriptors, so gateways leave half of them to the rest of the agent.
+/// Returns the limit on connections, and on in-flight requests, across an agent's ingress and API gateways. A request
+/// to a local service takes 4 file descriptors, so this leaves half of the descriptors to the rest of the agent.
 #[must_use]
 pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
     (open_files_max.unwrap_or(u64::MAX) / 8).clamp(1, 8192) as usize
 }
 
-/// Listeners accept connections only while fewer descriptors are in use. The rest are for checks, files and the
-/// connections that the agent opens.
+/// Returns the number of open file descriptors at which listeners stop accepting connections. The rest are reserved for
+/// checks, files and outbound connections.
 #[must_use]
 pub fn descriptors_for_clients(open_files_max: Option<u64>) -> u64 {
     let limit = open_files_max.unwrap_or(u64::MAX);
     limit - (limit / 4).min(256)
 }
 
-/// The least memory limit. Below it, an idle agent would shed all load.
+/// The minimum memory limit. Below it, an idle agent would shed all load.
 pub const LIMIT_BYTES_MIN: u64 = 16 << 20;
 
 /// With more memory than this, an agent has no default limit, because enforcing one costs throughput.
@@ -63,17 +64,17 @@ const SMALL_HOST_BYTES_MAX: u64 = 2 << 30;
 /// The memory that the kernel lets the agent use, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostMemory {
-    /// The RAM that the kernel does not keep for itself.
+    /// The total RAM, excluding what the kernel reserves.
     pub total: Option<u64>,
     /// The lowest limit of the agent's cgroup and its ancestors.
     pub cgroup: Option<u64>,
     /// The limit of the address space (`ulimit -v`).
     pub address_space: Option<u64>,
-    /// The most that the kernel commits, if it does not overcommit (`vm.overcommit_memory=2`).
+    /// The kernel's commit limit, if overcommit is disabled (`vm.overcommit_memory=2`).
     pub commit_limit: Option<u64>,
 }
 
-/// The address space that is not heap: the program, the stacks of its threads and running plugins.
+/// The non-heap address space: the executable, thread stacks and running plugins.
 const MAPPED_BYTES: u64 = 128 << 20;
 
 fn lowest(limits: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
@@ -100,13 +101,13 @@ impl HostMemory {
     }
 }
 
-/// The levels, and at what share of the limit each begins, in percent.
+/// The threshold of each level, in percent of the limit.
 const MARKS: [(Level, u64); 3] = [(Level::Caches, 75), (Level::BlockingQueries, 85), (Level::Requests, 95)];
 
-/// How far below its mark memory must be for a level to end, in percent of the limit.
+/// How far below its threshold memory must fall for a level to end, in percent of the limit.
 const RELIEF: u64 = 5;
 
-/// An agent's memory under its limit.
+/// Tracks the load shedding level for a memory limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Pressure {
     limit_bytes: u64,
@@ -114,17 +115,17 @@ pub struct Pressure {
 }
 
 impl Pressure {
-    /// Nothing is given up yet of what may take `limit_bytes`.
+    /// Creates a tracker for `limit_bytes`, initially shedding nothing.
     pub fn new(limit_bytes: u64) -> Self {
         Pressure { limit_bytes, level: Level::None }
     }
 
-    /// What is given up.
+    /// Returns the current level.
     pub fn level(&self) -> Level {
         self.level
     }
 
-    /// Takes how much is resident now, in bytes. Returns the level where it is another one from now on.
+    /// Records the resident memory, in bytes. Returns the new level if it changed.
     pub fn step(&mut self, resident_bytes: u64) -> Option<Level> {
         let share = resident_bytes.saturating_mul(100) / self.limit_bytes.max(1);
         let holds = |(level, mark): &(Level, u64)| {
@@ -141,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_is_given_up_the_nearer_the_limit_comes_and_taken_back_with_a_margin() {
+    fn the_level_rises_with_memory_use_and_falls_with_hysteresis() {
         let mut pressure = Pressure::new(1000);
         let told: Vec<Option<Level>> =
             [100, 749, 750, 710, 860, 955, 905, 899, 860, 799, 702, 699].map(|bytes| pressure.step(bytes)).into();
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn no_figure_is_too_large() {
+    fn extreme_values_do_not_overflow() {
         assert_eq!(Pressure::new(0).step(u64::MAX), Some(Level::Requests));
         assert_eq!(Pressure::new(u64::MAX).step(1), None);
     }

@@ -2,31 +2,31 @@
 //!
 //! Use it for shuffling and jitter, never for secrets. The simulator's traces depend on the exact sequence.
 
-/// The sequence of a seed.
+/// The generator state.
 #[derive(Clone, Debug)]
 pub struct SplitMix64(u64);
 
 impl SplitMix64 {
-    /// A sequence from its beginning.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> SplitMix64 {
         SplitMix64(seed)
     }
 
-    /// The next number.
+    /// Returns the next number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mixed(self.0)
     }
 
-    /// The next number below `bound`, which is above zero. Bounds are far below 2^32, so the bias of the modulo is
-    /// nothing.
+    /// Returns the next number below `bound`, which must be positive. Bounds are far below 2^32, so the modulo bias is
+    /// negligible.
     pub fn below(&mut self, bound: usize) -> usize {
         (self.next_u64() % bound as u64) as usize
     }
 }
 
-/// Brings a list into an order that follows from a seed (Fisher and Yates).
+/// Shuffles a list deterministically from a seed (Fisher-Yates).
 pub fn shuffle<T>(list: &mut [T], seed: u64) {
     let mut sequence = SplitMix64::new(seed);
     for last in (1..list.len()).rev() {
@@ -34,7 +34,7 @@ pub fn shuffle<T>(list: &mut [T], seed: u64) {
     }
 }
 
-/// Spreads what differs in a few bits over all of them; each number has its own result.
+/// The SplitMix64 finalizer: a bijection that spreads each input bit across all output bits.
 #[must_use]
 pub fn mixed(mut bits: u64) -> u64 {
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,10 +1,8 @@
 //! The published state: one writer, any number of readers that never block.
 //!
-//! The writer (Raft's apply) publishes a new [`State`] and what it touched;
-//! readers take a snapshot and may wait for topics. The order is fixed:
-//! publish, then wake, so a woken reader always sees the change. A reader
-//! registers its [`Watch`] before it takes its snapshot, so that no change
-//! falls between the two:
+//! The writer (Raft's apply loop) publishes a new [`State`] with the topics that changed. Readers take a snapshot and
+//! may wait for topics. The writer always publishes before it wakes readers, so a woken reader sees the change. A
+//! reader registers its [`Watch`] before it takes its snapshot, so that it misses no change in between:
 //!
 //! ```text
 //! let mut watch = store.watch(&topics);
@@ -50,7 +48,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// A store that starts from `state`.
+    /// Creates a store with an initial state.
     pub fn new(state: State) -> Self {
         Store {
             state: ArcSwap::from_pointee(state),
@@ -60,13 +58,13 @@ impl Store {
         }
     }
 
-    /// The latest published state. Holding it costs memory only for what changes meanwhile.
+    /// Returns the latest published state. Holding it costs memory only for the parts that change in the meantime.
     pub fn snapshot(&self) -> Arc<State> {
         self.state.load_full()
     }
 
-    /// Asks the latest published state. Cheaper than a snapshot, since it counts nothing that others count too; `ask`
-    /// must be short.
+    /// Runs a query on the latest published state. This is cheaper than a snapshot, because it updates no shared
+    /// reference count. `ask` must return quickly.
     pub fn read<T>(&self, ask: impl FnOnce(&State) -> T) -> T {
         ask(&self.state.load())
     }
@@ -86,7 +84,7 @@ impl Store {
         self.readiness.store(readiness as u8, Ordering::Release);
     }
 
-    /// Marks the state as [`Readiness::Behind`], and wakes all readers, who would otherwise miss the changes.
+    /// Marks the state as [`Readiness::Behind`], and wakes all readers, which would otherwise miss the changes.
     pub fn fall_behind(&self) {
         self.reset_readiness(Readiness::Behind);
         let due = lock(&self.waiting).fire_all();
@@ -101,17 +99,17 @@ impl Store {
         }
     }
 
-    /// When checks changed, as far as this server has seen it.
+    /// Returns the check transitions that this server has observed.
     pub fn history(&self) -> History {
         lock(&self.history).clone()
     }
 
-    /// Notes what became of checks. To be published afterwards: who is woken finds it here.
+    /// Records check transitions. Call this before publishing, so that woken readers see them.
     pub fn note(&self, now_ms: UnixMs, turns: Vec<Transition>) {
         lock(&self.history).note(now_ms, turns);
     }
 
-    /// Makes `state` the latest and wakes those who wait for `changes`, in the order they began to wait.
+    /// Publishes `state` and wakes the watchers of `changes`, in registration order.
     pub fn publish(&self, state: State, changes: &[Topic]) {
         if changes.contains(&Topic::Everything) {
             return self.replace(state);
@@ -121,7 +119,7 @@ impl Store {
         wake(due);
     }
 
-    /// Makes `state` the latest and wakes everyone: what changed is not known (a snapshot was installed).
+    /// Publishes `state` and wakes all watchers. Used when the changes are unknown, as after installing a snapshot.
     pub fn replace(&self, state: State) {
         *lock(&self.history) = History::default();
         self.set(state);
@@ -134,17 +132,17 @@ impl Store {
         self.state.store(Arc::new(State { restoring: None, ..state }));
     }
 
-    /// Waits for any of `topics` to be touched, from this call on.
+    /// Watches `topics` for changes, starting now.
     pub fn watch(&self, topics: &[Topic]) -> Watch {
         let ticket = lock(&self.waiting).register(topics);
         Watch { waiting: self.waiting.clone(), topics: topics.into(), ticket }
     }
 }
 
-/// Resolves when a topic was touched since it was made or last resolved.
+/// A future that resolves if a watched topic has changed since it was created or last resolved.
 ///
-/// May be awaited again after it resolved (`(&mut watch).await`): it stays
-/// registered until dropped, and remembers what happens while nobody awaits it.
+/// It can be awaited again after resolving (`(&mut watch).await`). It stays registered until dropped, and remembers
+/// changes that occur while it is not being polled.
 pub struct Watch {
     waiting: Arc<Mutex<Waiting>>,
     topics: Box<[Topic]>,
@@ -162,19 +160,19 @@ impl Future for Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let waiter = lock(&self.waiting).deregister(self.ticket, &self.topics);
-        // A waker may run code of its own when dropped: not under the lock.
+        // Dropping a waker can run arbitrary code, so do it outside the lock.
         drop(waiter);
     }
 }
 
-/// Everyone who waits.
+/// The registered watches and their wakers.
 #[derive(Default)]
 struct Waiting {
     watches: Watches,
     waiters: BTreeMap<Ticket, Waiter>,
 }
 
-/// One who waits.
+/// The wake state of one watch.
 #[derive(Default)]
 struct Waiter {
     due: bool,
@@ -231,7 +229,7 @@ fn wake(due: Vec<Waker>) {
     }
 }
 
-/// Every change of what is locked here is complete in itself, so a panic elsewhere leaves it usable.
+/// Ignores poisoning. Every update under these locks is self-contained, so a panic leaves the data consistent.
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

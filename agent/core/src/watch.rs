@@ -8,63 +8,62 @@ use std::ops::Bound;
 
 use crate::state::tables::fold;
 
-/// Something a query can wait for, and what `apply` says it touched.
+/// A part of the state that a query can watch, and that `apply` reports as touched.
 ///
-/// The same type serves both sides. A touched [`Topic::KvKey`] wakes the
-/// waiters of that key and of every [`Topic::KvPrefix`] the key starts with; a
-/// touched `KvPrefix` (a subtree was deleted) wakes those of keys and prefixes
-/// below and of prefixes above. All others match themselves. Names are folded:
-/// see [`Topic::node`], [`Topic::node_services`], [`Topic::service`] and [`Topic::service_instances`].
+/// A touched [`Topic::KvKey`] wakes the watchers of that key and of every [`Topic::KvPrefix`] that the key starts with.
+/// A touched `KvPrefix` (a deleted subtree) wakes the watchers of the keys and prefixes below it, and of the prefixes
+/// above it. All other topics match only themselves. Names are case-folded: see [`Topic::node`],
+/// [`Topic::node_services`], [`Topic::service`] and [`Topic::service_instances`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
-    /// All there is: a saved state has taken the place of this one.
+    /// The whole state, touched when a snapshot is restored.
     Everything,
     /// One key.
     KvKey(String),
-    /// All keys that start with this.
+    /// All keys with this prefix.
     KvPrefix(String),
     /// The set of nodes.
     Nodes,
-    /// Anything of one node: itself, its services, its checks. By name or by id.
+    /// One node with its services and checks, by name or ID.
     Node(String),
-    /// One node itself and its services, whatever its checks do. By name or by id.
+    /// One node with its services, excluding checks, by name or ID.
     NodeServices(String),
     /// The set of service instances, names and tags.
     Services,
-    /// Anything of one service: its instances, their nodes and checks.
+    /// One service's instances with their nodes and checks.
     Service(String),
-    /// The instances of one service and their nodes, whatever their checks do.
+    /// One service's instances with their nodes, excluding checks.
     ServiceInstances(String),
     /// Any check.
     Checks,
-    /// Any record of one of the other tables, by the table's name. Its family has a constant for it.
+    /// Any record of another table, by table name. The table's module defines a constant for it.
     Table(&'static str),
-    /// One record of such a table, by the record's name or id. Its family has a function for it.
+    /// One record of such a table, by name or ID. The table's module defines a constructor for it.
     Record(&'static str, String),
 }
 
 impl Topic {
-    /// The topic of a node, by name or id as a client wrote it.
+    /// Returns the topic of a node, case-folding its name or ID.
     pub fn node(name_or_id: &str) -> Topic {
         Topic::Node(fold(name_or_id))
     }
 
-    /// The topic of a node's services, by the node's name or id as a client wrote it.
+    /// Returns the topic of a node's services, case-folding the node's name or ID.
     pub fn node_services(name_or_id: &str) -> Topic {
         Topic::NodeServices(fold(name_or_id))
     }
 
-    /// The topic of a service, by name as a client wrote it.
+    /// Returns the topic of a service, case-folding its name.
     pub fn service(name: &str) -> Topic {
         Topic::Service(fold(name))
     }
 
-    /// The topic of a service's instances, by the service's name as a client wrote it.
+    /// Returns the topic of a service's instances, case-folding the service's name.
     pub fn service_instances(name: &str) -> Topic {
         Topic::ServiceInstances(fold(name))
     }
 
-    /// Whether touching this topic wakes those who wait for `watched`.
+    /// Whether touching this topic wakes the watchers of `watched`.
     pub fn wakes(&self, watched: &Topic) -> bool {
         match (self, watched) {
             (Topic::Everything, _) => true,
@@ -78,7 +77,7 @@ impl Topic {
     }
 }
 
-/// A subscription. Smaller tickets subscribed earlier.
+/// A subscription ID. Earlier subscriptions have smaller IDs.
 pub type Ticket = u64;
 
 type Tickets = BTreeSet<Ticket>;
@@ -89,13 +88,13 @@ pub struct Watches {
     next: Ticket,
     keys: BTreeMap<String, Tickets>,
     prefixes: BTreeMap<String, Tickets>,
-    /// How many watched prefixes have each length in bytes: only these lengths of a touched key are looked up.
+    /// The number of watched prefixes of each byte length. Only these lengths of a touched key are looked up.
     prefix_lengths: BTreeMap<usize, usize>,
     others: BTreeMap<Topic, Tickets>,
 }
 
 impl Watches {
-    /// Waits for any of `topics` until [`Watches::cancel`].
+    /// Subscribes to `topics` until [`Watches::cancel`] is called.
     pub fn subscribe(&mut self, topics: &[Topic]) -> Ticket {
         let ticket = self.next;
         self.next += 1;
@@ -114,7 +113,7 @@ impl Watches {
         ticket
     }
 
-    /// Ends a subscription. `topics` are those it was made with.
+    /// Cancels a subscription. `topics` must be the topics that it was created with.
     pub fn cancel(&mut self, ticket: Ticket, topics: &[Topic]) {
         for topic in topics {
             match topic {
@@ -133,7 +132,7 @@ impl Watches {
         }
     }
 
-    /// Who is due when `changes` were touched, each once, in the order they subscribed.
+    /// Returns the subscriptions that `changes` wake, deduplicated and in subscription order.
     pub fn touched(&self, changes: &[Topic]) -> BTreeSet<Ticket> {
         let mut due = Tickets::new();
         for change in changes {
@@ -153,12 +152,12 @@ impl Watches {
         due
     }
 
-    /// Whether nobody waits for anything.
+    /// Whether there are no subscriptions.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.prefixes.is_empty() && self.others.is_empty()
     }
 
-    /// Those who watch a prefix of `key` of at most `length_max` bytes.
+    /// Adds the subscriptions to prefixes of `key` that are at most `length_max` bytes long.
     fn add_prefixes_of(&self, key: &str, length_max: usize, due: &mut Tickets) {
         for length in self.prefix_lengths.range(..=length_max).map(|(length, _)| *length) {
             if let Some(prefix) = key.get(..length) {
@@ -188,7 +187,7 @@ fn insert<K: Ord + Clone>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: Tic
     }
 }
 
-/// Returns whether that was the last ticket of an entry, which is then gone.
+/// Removes a ticket. Returns whether it was the entry's last, in which case the entry is removed too.
 fn remove<K: Ord>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: Ticket) -> bool {
     let Some(tickets) = table.get_mut(key) else { return false };
     tickets.remove(&ticket);

@@ -1,9 +1,8 @@
-//! The stored bytes of every command and of a snapshot, pinned.
+//! Golden tests for the encoding of every command and of snapshots.
 //!
-//! Logs and snapshots outlive the program that wrote them. When a test here
-//! fails, old data would no longer be read as it was meant: append instead of
-//! changing, or raise the version and keep a reader for the old one. Only then
-//! write the files anew with `BLESS=1 cargo nextest run -p agent-core --test golden`.
+//! Logs and snapshots outlive the version that wrote them. A failure here means that old data would be misread. Append
+//! instead of changing, or raise the format version and keep a reader for the old one. Only then regenerate the files
+//! with `BLESS=1 cargo nextest run -p agent-core --test golden`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -21,14 +20,14 @@ use agent_core::state::tables::{
 use agent_core::state::{Command, Proposal, State, apply, snapshot};
 
 #[test]
-fn commands_keep_their_bytes() {
+fn command_encodings_match_the_golden_file() {
     let commands = commands();
     let lines = commands.iter().map(|(name, command)| (*name, proposal(command.clone()).encode()));
     compare("commands.hex", &text(lines));
 }
 
 #[test]
-fn pinned_commands_read_back() {
+fn golden_commands_decode() {
     let pinned = read(&path("commands.hex"));
     for (line, (name, command)) in pinned.lines().zip(commands()) {
         let bytes = bytes(line.strip_prefix(name).expect("the file has the commands in order"));
@@ -36,7 +35,7 @@ fn pinned_commands_read_back() {
     }
 }
 
-/// Each file with the state it holds: what was written before a table existed has to read back, too.
+/// Each golden file with its state. Snapshots written before a table existed must still decode.
 const SNAPSHOTS: [(&str, fn() -> State); 4] = [
     ("snapshot.hex", state),
     ("snapshot-documents.hex", state_with_documents),
@@ -45,7 +44,7 @@ const SNAPSHOTS: [(&str, fn() -> State); 4] = [
 ];
 
 #[test]
-fn snapshots_keep_their_bytes() {
+fn snapshot_encodings_match_the_golden_files() {
     for (name, state) in SNAPSHOTS {
         let bytes = snapshot::encode(&state());
         compare(name, &text(bytes.chunks(32).map(|chunk| ("", chunk.to_vec()))));
@@ -53,7 +52,7 @@ fn snapshots_keep_their_bytes() {
 }
 
 #[test]
-fn pinned_snapshots_read_back() {
+fn golden_snapshots_decode() {
     for (name, state) in SNAPSHOTS {
         let pinned: Vec<u8> = read(&path(name)).lines().flat_map(bytes).collect();
         assert_eq!(snapshot::decode(&pinned), Ok(state()), "{name}");
@@ -64,7 +63,7 @@ fn proposal(command: Command) -> Proposal {
     Proposal { id: 0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10, now_ms: 1_700_000_000_123, command }
 }
 
-/// Every command and every operation, with every field set to something.
+/// Returns every command and operation, with every field set.
 fn commands() -> Vec<(&'static str, Command)> {
     let mut all = vec![
         ("register", Command::Register(Box::new(register()))),
@@ -125,7 +124,7 @@ fn put(collection: Collection, id: &str, cas: Option<u64>) -> DocumentOp {
     DocumentOp::Put { document: Box::new(document), cas }
 }
 
-/// What agents know from level 2 on.
+/// Writes to the ACL collections, which require feature level 2.
 fn access_control() -> Command {
     Command::Documents(vec![
         put(Collection::AclPolicy, "p1", None),
@@ -316,7 +315,7 @@ fn session(id: &str, behavior: SessionBehavior) -> Session {
     }
 }
 
-/// A state with documents as well.
+/// Returns the base state plus documents.
 fn state_with_documents() -> State {
     let mut state = state();
     let index = state.index + 1;
@@ -331,14 +330,14 @@ fn state_with_access_control() -> State {
     state
 }
 
-/// A state that waits for the rest of a snapshot.
+/// Returns a state with a restore in progress.
 fn state_that_is_being_restored() -> State {
     let pieces = vec![b"piece".as_slice().into()];
     let draft = RestoreDraft { id: 7, size: 300_000, until_ms: 1_800_000_000_000, pieces };
     State { restoring: Some(draft.into()), ..state_with_access_control() }
 }
 
-/// A state with something in every table but that of documents.
+/// Returns a state with a record in every table except documents.
 fn state() -> State {
     let write = |key: &str| KvWrite { key: key.to_string(), value: b"value".as_slice().into(), flags: 42 };
     let lock = |key: &str, session: &str| Command::Kv(KvOp::Lock { write: write(key), session: session.to_string() });

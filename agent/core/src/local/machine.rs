@@ -22,25 +22,26 @@ use crate::state::tables::{CheckId, Node, NodeName, ServiceId, Status};
 /// The initial settings. [`Input::Adjust`], [`Input::Plugins`] and [`Input::Policy`] update some of them.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// This node's record as it goes to the catalog; indexes are ignored.
+    /// This node's catalog record. Its indexes are ignored.
     pub node: Node,
-    /// What definitions may cause. The view has the current policy.
+    /// The initial policy on what definitions are allowed to do. The view has the current policy.
     pub policy: Arc<Policy>,
-    /// The plugins that checks may name.
+    /// The plugins available to checks.
     pub plugins: Plugins,
     /// The services and checks from the hub. The caller has validated them against the site's limits.
     pub hub: Arc<Definitions>,
-    /// The first and the last port for proxies that services ask for.
+    /// The inclusive port range for sidecar proxies.
     pub sidecar_ports: (u16, u16),
-    /// How long a change of output alone may wait before it goes to the catalog; zero for at once. Consul's default is five minutes.
+    /// The maximum delay before an output-only change is synced to the catalog; zero syncs immediately. Consul's
+    /// default is 5 minutes.
     pub check_update_interval: Duration,
-    /// Keep no output at all (`discard_check_output`).
+    /// Whether to discard check output (`discard_check_output`).
     pub discard_check_output: bool,
-    /// Longest output of a check that names no limit of its own (`check_output_max_size`), in bytes.
+    /// The default maximum size of a check's output (`check_output_max_size`), in bytes.
     pub output_bytes_max: usize,
-    /// Time between full comparisons with the catalog, before the random part (`-dev` and tests may shorten it).
+    /// The interval between full syncs with the catalog, before jitter. `-dev` and tests may shorten it.
     pub sync_interval: Duration,
-    /// Where the machine's own random choices start from: spreads first runs and syncs.
+    /// The random seed for staggering first check runs and syncs.
     pub seed: u64,
 }
 
@@ -62,21 +63,21 @@ impl Settings {
     }
 }
 
-/// What the machine remembers of a check beside its record.
+/// The runtime state of a check that is not part of its catalog record.
 #[derive(Debug, Default)]
 pub(super) struct Track {
     pub(super) streak: Streak,
-    /// Since when it has been critical by a result, not by default.
+    /// When a result made the check critical. The initial critical status does not count.
     pub(super) critical_since: Option<Instant>,
     /// The latest note of a TTL check.
     pub(super) note: String,
-    /// The status that a probe of it was last logged with.
+    /// The last probe status that was logged.
     pub(super) logged: Option<Status>,
     /// Whether its status came from the catalog after a restart, and no probe has confirmed it yet.
     pub(super) is_resumed: bool,
 }
 
-/// Everything this agent registered.
+/// The services and checks registered with this agent.
 #[derive(Debug)]
 pub struct Local {
     pub(super) settings: Settings,
@@ -85,31 +86,31 @@ pub struct Local {
     pub(super) schedule: Schedule,
     pub(super) timers: Timers,
     pub(super) cadence: Cadence,
-    /// What the catalog does not have yet, as far as known.
+    /// The changes not yet synced to the catalog.
     pub(super) pending: Pending,
-    /// The tokens of services that were removed here, until the catalog has removed them too.
+    /// The tokens of locally deregistered services, retained until the catalog has removed the services too.
     pub(super) parting_services: BTreeMap<ServiceId, String>,
-    /// The same of checks.
+    /// Like `parting_services`, for checks.
     pub(super) parting_checks: BTreeMap<CheckId, String>,
-    /// The catalog had this node when it was last looked at.
+    /// Whether the catalog had this node when it was last read.
     pub(super) was_there: bool,
-    /// Whether the catalog has been compared since the agent started.
+    /// Whether the local state has been compared with the catalog since startup.
     pub(super) has_compared: bool,
-    /// The checks that the agent started with and that have no result yet.
+    /// The checks loaded at startup that have no result yet.
     pub(super) unprobed: BTreeSet<CheckId>,
     /// Alias checks.
     pub(super) aliases: BTreeSet<CheckId>,
     /// The catalog's records of nodes that alias checks mirror.
     pub(super) mirrored: BTreeMap<NodeName, Remote>,
-    /// Nodes that alias checks mirror, as last told.
+    /// The nodes that alias checks mirror, as last sent in `Output::WatchNodes`.
     pub(super) watched: BTreeSet<NodeName>,
-    /// Services (empty for the node) and nodes of which something changed that aliases may mirror.
+    /// The changed alias targets, as node and service ID (empty for the node itself).
     pub(super) touched: BTreeSet<(NodeName, ServiceId)>,
-    /// Results of TTL checks from an earlier life, until their checks are registered.
+    /// TTL check results from before the restart, retained until their checks are registered.
     pub(super) restored: BTreeMap<CheckId, TtlState>,
-    /// The ports of proxies from an earlier life, until they are registered.
+    /// Proxy ports from before the restart, reserved until the proxies are registered.
     pub(super) kept_ports: Vec<(ServiceId, u16)>,
-    /// The checks that have no result since the hub changed them or their plugin.
+    /// The checks that have had no result since the hub changed them or their plugin.
     pub(super) awaited: BTreeSet<CheckId>,
     /// Whether the results of the last [`Input::Recheck`] have yet to reach the catalog.
     pub(super) is_rechecking: bool,
@@ -118,7 +119,7 @@ pub struct Local {
 }
 
 impl Local {
-    /// An agent that registered nothing yet.
+    /// Creates a state machine with no services or checks.
     pub fn new(settings: Settings) -> Self {
         Local {
             view: LocalView { policy: Arc::clone(&settings.policy), ..LocalView::default() },
@@ -156,7 +157,7 @@ impl Local {
         &self.settings.node.name
     }
 
-    /// Takes one input and says what should be done.
+    /// Handles one input and returns the actions to perform.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         let changes_definitions = matches!(
             input,
@@ -255,7 +256,7 @@ impl Local {
         std::mem::take(&mut self.out)
     }
 
-    /// When to step with [`Input::Tick`] at the latest, and why.
+    /// Returns when the next [`Input::Tick`] is due, and why.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         let runs = self.schedule.deadline().map(|at| (at, "waiting to run the next health check"));
         [runs, self.timers.deadline(), self.cadence.deadline()].into_iter().flatten().min_by_key(|(at, _)| *at)
@@ -273,12 +274,12 @@ impl Local {
         self.emit(Output::Reply(result));
     }
 
-    /// Notes that the view differs from what was published.
+    /// Marks the view as changed since it was last published.
     pub(super) fn changed(&mut self) {
         self.view.version += 1;
     }
 
-    /// A random time from zero up to `span`.
+    /// Returns a random duration from zero up to `span`.
     pub(super) fn draw(&mut self, span: Duration) -> Duration {
         let random = self.random.next_u64();
         part(span, random)

@@ -13,7 +13,7 @@ use crate::origin::{Author, Effect};
 use crate::state::tables::NodeName;
 
 impl Local {
-    /// Notes that a service of this agent (empty for the node) or a check of it changed.
+    /// Marks a local service (the node, if `service_id` is empty) or one of its checks as changed.
     pub(super) fn touch(&mut self, service_id: &str) {
         self.touched.insert((NodeName::new(), service_id.to_owned()));
     }
@@ -23,7 +23,8 @@ impl Local {
         self.mirrored.insert(node, remote);
     }
 
-    /// Evaluates what may have changed. An alias of an alias takes another round; one round more than there are aliases ends any cycle.
+    /// Reevaluates the aliases whose targets changed. An alias of an alias takes another round, so limiting the rounds
+    /// to the number of aliases plus one breaks any cycle.
     pub(super) fn mirror(&mut self, now: Instant) {
         for _ in 0..=self.aliases.len() {
             let touched = std::mem::take(&mut self.touched);
@@ -33,7 +34,7 @@ impl Local {
             let results: Vec<_> =
                 self.aliases.iter().filter_map(|id| Some((id.clone(), self.look(id, &touched)?))).collect();
             for (id, Outcome { status, output }) in results {
-                // Mirrors that face each other must not grow each other's output without end.
+                // Aliases of each other must not grow each other's output without bound.
                 let output = text::cap_note(output, self.settings.output_bytes_max);
                 self.set_result(now, &id, Outcome { status, output });
             }
@@ -41,7 +42,7 @@ impl Local {
         self.touched.clear();
     }
 
-    /// What the alias check `id` shows now; `None` when nothing it mirrors was touched, or nothing is known of it yet.
+    /// Evaluates the alias check `id`. Returns `None` if its target is unchanged or not yet known.
     fn look(&self, id: &str, touched: &BTreeSet<(NodeName, String)>) -> Option<Outcome> {
         let local = self.view.checks.get(id)?;
         let CheckKind::Alias { node, service } = &local.spec.kind else { return None };
@@ -63,7 +64,7 @@ impl Local {
         }
     }
 
-    /// Says which nodes' records are needed.
+    /// Updates the set of watched nodes to match the alias targets.
     pub(super) fn watch_nodes(&mut self) {
         let wanted: BTreeSet<NodeName> = self.aliases.iter().filter_map(|id| self.alias_target(id)).collect();
         let is_same = wanted.iter().eq(self.watched.iter());

@@ -4,9 +4,8 @@
 //! Readers get a [`LocalView`]. Probes, file writes and server requests are returned as [`Output`]s for `agent-local`
 //! to perform.
 //!
-//! The rules are in `register` (definitions), `permits` (what their origins may cause),
-//! `results` (check results), `mirror` (alias checks), `settle` (due work
-//! and syncing), `sidecar` (sidecar proxies) and `hub` (definitions from a hub).
+//! The rules are in `register` (definitions), `permits` (permissions by origin), `results` (check results), `mirror`
+//! (alias checks), `settle` (timers and syncing), `sidecar` (sidecar proxies) and `hub` (definitions from a hub).
 
 pub mod anti_entropy;
 mod cadence;
@@ -37,14 +36,14 @@ pub use machine::{Local, Settings};
 pub use permits::ProxyAddresses;
 pub use view::{LocalCheck, LocalService, LocalView, Source};
 
-/// The id of the check that stands for maintenance of the whole node.
+/// The ID of the node maintenance check.
 pub const NODE_MAINTENANCE_ID: &str = "_node_maintenance";
 
-/// What the id of a check that stands for maintenance of a service begins with; the service's id follows.
+/// The ID prefix of a service maintenance check. The service ID follows it.
 pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 
-/// The most services one agent may register.
+/// The maximum number of services per agent.
 pub const SERVICES_MAX: usize = 16_384;
 
-/// The most checks one agent may register.
+/// The maximum number of checks per agent.
 pub const CHECKS_MAX: usize = 65_536;

@@ -19,14 +19,14 @@ use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use crate::origin::{Denial, Origin};
 use crate::state::tables::{Check, Service, Status};
 
-/// The shortest time between two runs, in milliseconds.
+/// The minimum check interval, in milliseconds.
 const INTERVAL_FLOOR_MS: u64 = 1_000;
 
-/// The shortest time a check may be critical before its service is removed, in milliseconds.
+/// The minimum time a check must be critical before its service is deregistered, in milliseconds.
 const DEREGISTER_FLOOR_MS: u64 = 60_000;
 
 impl Local {
-    /// The agent starts.
+    /// Loads the configured and persisted definitions at startup.
     pub(super) fn load(&mut self, now: Instant, config: Definitions, persisted: PersistedState) -> Result<(), Refusal> {
         self.restored = persisted.ttl;
         let kept = persisted.services.iter().map(|spec| &spec.service).filter(|service| service.kind == PROXY);
@@ -47,7 +47,7 @@ impl Local {
         self.redefine_hub(now);
         for mut spec in persisted.checks {
             let id = spec.id.clone();
-            // A service that was healthy before the restart may not be so now: checks start over.
+            // A service that was healthy before the restart may no longer be, so reset the status.
             spec.initial_status = None;
             let service_is_gone = !spec.service_id.is_empty() && !self.view.services.contains_key(&spec.service_id);
             if self.view.checks.get(&id).is_some_and(|check| check.source != Source::Hub) || service_is_gone {
@@ -85,7 +85,7 @@ impl Local {
         Ok(())
     }
 
-    /// Configuration files were read again.
+    /// Applies reloaded configuration files.
     pub(super) fn reload(&mut self, now: Instant, definitions: Definitions) -> Result<(), Refusal> {
         let services: BTreeSet<_> = definitions.services.iter().map(|s| s.service.id.clone()).collect();
         let of_services = definitions.services.iter().flat_map(|s| &s.checks);
@@ -110,7 +110,7 @@ impl Local {
         self.define(now, definitions)
     }
 
-    /// The catalog gets the node's record anew where its metadata differ.
+    /// Sets the node metadata, and marks the node for syncing if it changed.
     pub(super) fn set_node_meta(&mut self, meta: BTreeMap<String, String>) {
         if self.settings.node.meta != meta {
             self.settings.node.meta = meta;
@@ -205,7 +205,7 @@ impl Local {
         Ok(())
     }
 
-    /// A plugin that no version of serves yet judges its configs when they are run.
+    /// Validates a plugin check's config. If the plugin has no active version yet, the config is validated at run time.
     fn admit_config(&self, plugin: &str, config: &str) -> Result<(), Refusal> {
         let known = self.settings.plugins.get(plugin).ok_or_else(|| Refusal::UnknownPlugin(plugin.to_owned()))?;
         let Some(schema) = known else { return Ok(()) };
@@ -247,7 +247,7 @@ impl Local {
         self.changed();
     }
 
-    /// Tells a service's checks its name and tags.
+    /// Copies a service's name and tags to its checks.
     fn name_checks(&mut self, service: &Service) {
         let is_stale = |c: &Check| c.service_name != service.name || c.service_tags != service.tags;
         let stale: Vec<_> =
@@ -322,7 +322,7 @@ impl Local {
         }
     }
 
-    /// Starts what makes a check have results. A definition that says the same as before keeps its place in the schedule.
+    /// Schedules a check's probes or TTL timer, or registers it as an alias. An unchanged check keeps its schedule.
     fn arm(&mut self, now: Instant, spec: &CheckSpec, starts_over: bool) {
         if starts_over {
             self.disarm(&spec.id);
@@ -443,7 +443,7 @@ impl Local {
         self.maintenance(now, enable, spec)
     }
 
-    /// Maintenance that is already as wanted stays as it is, with its first reason.
+    /// Enables or disables maintenance mode. Enabling it again keeps the original reason.
     fn maintenance(&mut self, now: Instant, enable: bool, spec: CheckSpec) -> Result<(), Refusal> {
         if enable == self.view.checks.contains_key(&spec.id) {
             return Ok(());

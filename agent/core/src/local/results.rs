@@ -14,7 +14,7 @@ use crate::health::spec::{CheckKind, Outcome};
 use crate::health::text;
 use crate::state::tables::{CheckId, Status};
 
-/// How often to look for services that were critical for too long.
+/// The interval between scans for services that have been critical for too long.
 const REAP_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Local {
@@ -58,7 +58,7 @@ impl Local {
             {
                 self.pending.checks.insert(id.to_owned());
             }
-            // A warning on the way to `failures_before_critical` is not the final result.
+            // An interim warning before `failures_before_critical` is reached is not the final result.
             if status == outcome.status {
                 self.awaited.remove(id);
             }
@@ -67,7 +67,7 @@ impl Local {
         }
     }
 
-    /// Gives a check its latest result.
+    /// Records a check's latest result.
     pub(super) fn set_result(&mut self, now: Instant, id: &str, outcome: Outcome) {
         let Outcome { status, mut output } = outcome;
         if self.settings.discard_check_output {
@@ -95,8 +95,7 @@ impl Local {
         }
     }
 
-    /// Logs what a probe found when it differs from what the one before found, so that a check which fails all night
-    /// fills no disk.
+    /// Logs a probe's status only when it changes, so that a persistently failing check does not fill the disk.
     fn log_status(&mut self, id: &str, status: Status) {
         let Some(track) = self.tracks.get_mut(id) else { return };
         if track.logged.replace(status) == Some(status) {
@@ -121,7 +120,7 @@ impl Local {
         }
     }
 
-    /// Lets a changed output wait for half the update interval up to one and a half.
+    /// Defers an output-only change by 0.5 to 1.5 times the update interval.
     fn defer(&mut self, now: Instant, id: &str) {
         let alarm = Alarm::Flush(id.to_owned());
         if self.timers.is_set(&alarm) || self.pending.checks.contains(id) {
@@ -132,7 +131,7 @@ impl Local {
         self.timers.set(alarm, now + wait);
     }
 
-    /// Removes services that have a check which was critical for longer than it allows.
+    /// Deregisters services with a check that has been critical for longer than its limit.
     pub(super) fn reap(&mut self, now: Instant) {
         let mut overdue: Vec<(CheckId, String)> = Vec::new();
         let mut is_waiting = false;
@@ -161,7 +160,7 @@ impl Local {
     }
 }
 
-/// The line for a status that needs no attention, or that a client reported itself.
+/// Returns the debug log line for a passing status or a TTL update.
 fn updated(id: &str, status: Status) -> LogLine {
     LogLine { status: Some(status), ..LogLine::new(Weight::Debug, "Check status updated").check(id) }
 }

@@ -61,7 +61,7 @@ impl Local {
         self.emit(Output::Sync { id, commands, tokens });
     }
 
-    /// The token of the first service or check among these that has one.
+    /// Returns the first non-empty token among these services and checks.
     fn token_for(&self, covered: &[SyncedRecords]) -> String {
         let tokens = covered.iter().map(|covered| match covered {
             SyncedRecords::Node(_) => "",
@@ -73,7 +73,8 @@ impl Local {
         tokens.into_iter().find(|token| !token.is_empty()).unwrap_or_default().to_owned()
     }
 
-    /// A check's own token, or that of its service: services are registered with one for all.
+    /// Returns the check's token, falling back to its service's: a service and its checks are registered with one
+    /// token.
     pub(super) fn token_of_check<'a>(&'a self, check: &'a LocalCheck) -> &'a str {
         let of_service = || self.view.services.get(&check.check.service_id).map_or("", |service| &service.token);
         if check.spec.token.is_empty() { of_service() } else { &check.spec.token }
@@ -103,7 +104,7 @@ impl Local {
         }
     }
 
-    /// The catalog's records of this node changed. Most often that was our own doing.
+    /// Handles a change to this node's catalog records, usually caused by this agent's own write.
     pub(super) fn remote_changed(&mut self, now: Instant, remote: &Remote) {
         self.look_for_node(remote);
         if !self.drift(remote).is_empty() {
@@ -126,7 +127,7 @@ impl Local {
 
     fn adopt(&mut self, Drift { pending, tags }: Drift) {
         let before = std::mem::replace(&mut self.pending, pending);
-        // The comparison shows only what the agent token may read. A record that had a token of its own may be hidden.
+        // The comparison sees only records that the agent token can read. A record with its own token may be hidden.
         let services = before.gone_services.into_iter().filter(|id| self.parting_services.contains_key(id));
         self.pending.gone_services.extend(services);
         let checks = before.gone_checks.into_iter().filter(|(id, _)| self.parting_checks.contains_key(id));
@@ -189,7 +190,7 @@ impl Local {
         }
     }
 
-    /// Leaves what a token may not write until the next comparison.
+    /// Logs records that ACLs blocked, and skips them until the next full sync.
     fn give_up(&mut self, covered: Vec<SyncedRecords>, why: &str) {
         self.note_blocked(&covered, true);
         let line = |message| LogLine::new(Weight::Warn, message).error(why);
@@ -211,7 +212,7 @@ impl Local {
         self.was_there = was_there;
     }
 
-    /// Says what the catalog has now. Checks that came or went with their service have no line of their own.
+    /// Logs the synced records. Checks synced together with their service are not logged separately.
     fn log_synced(&mut self, covered: &[SyncedRecords]) {
         let line = |message| LogLine::new(Weight::Info, message);
         let of_service = covered.iter().any(|c| matches!(c, SyncedRecords::Service(_) | SyncedRecords::GoneService(_)));
@@ -227,7 +228,7 @@ impl Local {
         }
     }
 
-    /// The catalog has this now, unless it changed again meanwhile.
+    /// Marks a record as synced, unless it has changed again in the meantime.
     fn settled(&mut self, covered: SyncedRecords) {
         match covered {
             SyncedRecords::Node(sent) => {

@@ -10,13 +10,13 @@ use super::view::LocalView;
 use crate::health::spec::{CheckKind, ServiceSpec};
 use crate::state::tables::Service;
 
-/// What a proxy's kind is called.
+/// The service kind of a sidecar proxy.
 pub const PROXY: &str = "connect-proxy";
 
-/// What follows the id of a service in that of its proxy.
+/// The suffix appended to a service's ID to form its proxy's ID.
 pub const SUFFIX: &str = "-sidecar-proxy";
 
-/// The port in a check's address that stands for that of its proxy.
+/// The placeholder for the proxy's port in a check's address.
 const ITS_PORT: &str = ":0";
 
 #[derive(Default, Deserialize)]
@@ -27,7 +27,7 @@ struct Proxy {
 }
 
 impl Local {
-    /// Gives a proxy without a port the one that it has already, or the first that no other service has.
+    /// Assigns a port to a proxy that has none: its previous port, or else the first free one.
     pub(super) fn give_port(&self, spec: &mut ServiceSpec) -> Result<(), Refusal> {
         let service = &mut spec.service;
         if service.kind != PROXY || service.port != 0 {
@@ -56,7 +56,7 @@ impl Local {
 }
 
 impl LocalView {
-    /// The proxy that came with a service.
+    /// Returns a service's sidecar proxy.
     pub(crate) fn sidecar_of(&self, id: &str) -> Option<&Service> {
         let sidecar = &self.services.get(&format!("{id}{SUFFIX}"))?.service;
         let proxy: Proxy = serde_json::from_str(&sidecar.proxy_json).unwrap_or_default();

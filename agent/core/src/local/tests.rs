@@ -1,4 +1,4 @@
-//! Stories of local state, with stepped time and a real catalog state to sync with.
+//! Scenario tests for the local state, with simulated time and a real catalog state to sync with.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,7 @@ mod syncing;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// An agent with a catalog that answers at once.
+/// An agent with a catalog that responds immediately.
 struct World {
     local: Local,
     now: Instant,
@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// Steps, performs what is wanted, and returns the reply if there was one.
+    /// Steps the machine, performs its outputs, and returns the reply, if any.
     fn step(&mut self, input: Input) -> Option<Result<(), Refusal>> {
         let mut inputs = vec![input];
         let mut reply = None;
@@ -112,7 +112,7 @@ impl World {
         apply(&mut self.catalog, index, &Proposal { id: index.into(), now_ms: 1, command }).reply
     }
 
-    /// Lets time pass, stopping at every deadline.
+    /// Advances time, ticking at every deadline.
     fn pass(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some((at, _)) = self.local.deadline().filter(|(at, _)| *at <= end) {

@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::Instant;
 use crate::state::tables::CheckId;
 
-/// What becomes due.
+/// The name of a timer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Alarm {
-    /// A TTL check was silent for too long.
+    /// A TTL check expires.
     Expire(CheckId),
-    /// An output that changed alone has waited long enough to be synced.
+    /// A deferred output-only change is due to be synced.
     Flush(CheckId),
-    /// Look for services that were critical for too long.
+    /// A scan for services that have been critical for too long is due.
     Reap,
     /// The agent stops waiting for the first results of its checks.
     Startup,
 }
 
-/// The alarms that are set.
+/// The pending alarms.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     by_time: BTreeSet<(Instant, Alarm)>,
@@ -42,7 +42,7 @@ impl Timers {
         self.by_alarm.contains_key(alarm)
     }
 
-    /// The next alarm that is due; it is set no more.
+    /// Removes and returns the next alarm that is due.
     pub(super) fn next_due(&mut self, now: Instant) -> Option<Alarm> {
         if self.by_time.first()?.0 > now {
             return None;

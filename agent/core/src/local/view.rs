@@ -16,16 +16,17 @@ use crate::state::tables::{Check, CheckId, Service, ServiceId};
 /// Where a definition is stored, which decides what replaces and removes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// The HTTP API: kept in the data directory, survives a restart.
+    /// The HTTP API. The definition is persisted in the data directory and survives a restart.
     Api,
-    /// A configuration file: read again at every start and reload.
+    /// A configuration file, which is read at every start and reload.
     Config,
     /// The desired state from a hub. Definitions of the other sources take precedence.
     Hub,
 }
 
 impl Source {
-    /// The origin of a definition from this source. Only stored registrations have several, and name their own.
+    /// Returns the origin of a definition from this source. Only API registrations can have different origins, given by
+    /// `named`.
     pub(super) fn origin(self, named: Origin) -> Origin {
         match self {
             Source::Api => named,
@@ -38,13 +39,13 @@ impl Source {
 /// A service of this agent.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LocalService {
-    /// The record as it goes to the catalog; its indexes are zero.
+    /// The catalog record. Its indexes are zero.
     pub service: Service,
-    /// ACL token to sync with, empty for the agent's.
+    /// The ACL token to sync with. If empty, the agent's token is used.
     pub token: String,
-    /// Where it is stored.
+    /// Where the definition is stored.
     pub source: Source,
-    /// The author.
+    /// The author of the definition.
     pub origin: Origin,
 }
 
@@ -58,37 +59,37 @@ impl fmt::Debug for LocalService {
 /// A check of this agent with its latest result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalCheck {
-    /// How it runs.
+    /// The check definition.
     pub spec: Arc<CheckSpec>,
-    /// The record as it goes to the catalog, with the latest status and output; its indexes are zero.
+    /// The catalog record, with the latest status and output. Its indexes are zero.
     pub check: Check,
-    /// Who defined it.
+    /// Where the definition is stored.
     pub source: Source,
 }
 
-/// Everything this agent registered at one moment. `clone` copies nothing.
+/// A snapshot of this agent's services and checks. Cloning is cheap.
 #[derive(Clone, Debug, Default)]
 pub struct LocalView {
-    /// Counts the changes of this view; equal versions of one agent are equal views.
+    /// The change counter. Two views of one agent with the same version are equal.
     pub version: u64,
-    /// Services by id.
+    /// Services by ID.
     pub services: OrdMap<ServiceId, Arc<LocalService>>,
-    /// Checks by id.
+    /// Checks by ID.
     pub checks: OrdMap<CheckId, Arc<LocalCheck>>,
     /// The services whose last registration in the catalog was denied by ACLs.
     pub blocked: OrdSet<ServiceId>,
     /// The state of the definitions from the hub.
     pub hub: Arc<HubStatus>,
-    /// Whether the catalog still lacks the first results of the checks that the agent started with.
+    /// Whether the first results of the checks loaded at startup have yet to reach the catalog.
     pub is_starting: bool,
-    /// What definitions may cause.
+    /// The policy on what definitions are allowed to do.
     pub policy: Arc<Policy>,
     /// The addresses of the proxies that this agent runs, by the proxy's ID.
     pub proxies: OrdMap<ServiceId, ProxyAddresses>,
 }
 
 impl LocalView {
-    /// The checks of one service instance, by id; with an empty `service_id` those of the node.
+    /// Returns the checks of a service instance, ordered by ID, or the node checks if `service_id` is empty.
     pub fn checks_of<'a>(&'a self, service_id: &'a str) -> impl Iterator<Item = &'a Arc<LocalCheck>> {
         self.checks.values().filter(move |c| c.check.service_id == service_id)
     }

@@ -23,14 +23,14 @@ const LEAF_TTL_MS: u64 = 72 * 3600 * 1000;
 const LEAF_TTL_MS_MIN: u64 = 3600 * 1000;
 const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 
-/// How long before it would start to shorten leaf certificates a root is due for renewal.
+/// The margin by which a root is renewed before its expiry would start to shorten leaf certificates.
 const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// A root certificate. A replaced root stays trusted until its leaf certificates have expired.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Root {
-    /// Its certificate, as PEM.
+    /// The PEM-encoded certificate.
     pub certificate: String,
     /// The private key; empty once the root has been replaced.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -67,9 +67,9 @@ pub struct MeshCaRecord {
 pub struct StoredCa {
     /// The stored content.
     pub content: Content<MeshCaRecord>,
-    /// When it appeared.
+    /// The Raft index at which the CA was created.
     pub create_index: Index,
-    /// When it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
@@ -83,7 +83,7 @@ impl State {
 }
 
 impl MeshCaRecord {
-    /// The root that signs.
+    /// Returns the active signing root.
     #[must_use]
     pub fn active(&self) -> Option<&Root> {
         self.roots.first()
@@ -94,7 +94,7 @@ impl MeshCaRecord {
         self.trust_domain.split('-').next().unwrap_or_default()
     }
 
-    /// The roots that are trusted.
+    /// Returns the roots that are trusted at `now_ms`.
     pub fn trusted(&self, now_ms: UnixMs) -> impl Iterator<Item = &Root> {
         self.roots.iter().filter(move |root| root.trusted_until_ms == 0 || now_ms < root.trusted_until_ms)
     }
@@ -129,7 +129,7 @@ impl MeshCaRecord {
 /// The configured lifetime of leaf certificates.
 ///
 /// # Errors
-/// Too short, too long, or no duration.
+/// The value is too short, too long, or not a valid duration.
 pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
     let Some(said) = config.get("LeafCertTTL").filter(|said| !said.is_null()) else { return Ok(LEAF_TTL_MS) };
     let parsed = match said {
@@ -149,7 +149,7 @@ pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
 /// The check-and-set operation that stores the CA.
 ///
 /// # Panics
-/// Never: it is an object.
+/// Never: the content serializes to a JSON object.
 #[must_use]
 pub fn put(content: &Content<MeshCaRecord>, cas: Index) -> DocumentOp {
     let text = content.text().expect("a struct serializes to a JSON object");
@@ -159,16 +159,16 @@ pub fn put(content: &Content<MeshCaRecord>, cas: Index) -> DocumentOp {
 /// The SPIFFE ID of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpiffeId {
-    /// The trust domain of its mesh.
+    /// The trust domain of the mesh.
     pub trust_domain: String,
-    /// Where it runs.
+    /// The service's datacenter.
     pub datacenter: String,
-    /// The service.
+    /// The service name.
     pub service: String,
 }
 
 impl SpiffeId {
-    /// Its URI.
+    /// Formats the ID as a URI.
     #[must_use]
     pub fn uri(&self) -> String {
         let SpiffeId { trust_domain, datacenter, service } = self;
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_is_trusted_as_long_as_what_it_has_signed() {
+    fn a_replaced_root_is_trusted_until_its_leaf_certificates_expire() {
         let mut authority = MeshCaRecord::default();
         authority.config.insert("LeafCertTTL".to_owned(), "2h".into());
         let hour = 3_600_000;
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_life_of_certificates_has_bounds() {
+    fn leaf_cert_ttl_is_bounded() {
         let of = |said: Value| leaf_ttl_ms(json!({"LeafCertTTL": said}).as_object().expect("an object"));
         assert_eq!(of(json!("48h")), Ok(48 * 3_600_000));
         assert_eq!(of(json!("1m")), Err("leaf cert TTL must be greater or equal than 1h0m0s".to_owned()));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_known_by_its_uri() {
+    fn spiffe_ids_round_trip_and_invalid_uris_are_rejected() {
         let [trust_domain, datacenter, service] = ["a.consul", "dc1", "web/ü"].map(str::to_owned);
         let name = SpiffeId { trust_domain, datacenter, service };
         assert_eq!(SpiffeId::parse(&name.uri()), Some(name));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_is_due_before_it_shortens_leaves_but_never_when_new() {
+    fn a_root_needs_renewal_before_it_shortens_leaves_but_not_when_new() {
         let (mut authority, day) = (MeshCaRecord::default(), 24 * 3_600_000);
         authority.activate(root(1), 0);
         assert_eq!([34, 33, 0].map(|days| authority.root_needs_renewal(ROOT_TTL_MS - days * day)), [false, true, true]);

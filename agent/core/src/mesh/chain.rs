@@ -23,11 +23,11 @@ pub use graph::{Chain, Failover, MeshGateway, Node, Resolver, Route, Split, Subs
 /// The default connect timeout.
 const CONNECT_TIMEOUT: &str = "5s";
 
-/// The kinds of entries that chains are made of.
+/// The kinds of config entries that affect a chain.
 pub const KINDS: [&str; 5] =
     ["proxy-defaults", "service-defaults", "service-resolver", "service-router", "service-splitter"];
 
-/// Finds the entry of a kind with a name.
+/// Looks up a config entry by kind and name.
 pub type EntryLookup<'a> = dyn Fn(&str, &str) -> Option<Entry> + 'a;
 
 /// The parameters of a compilation.
@@ -49,13 +49,13 @@ pub struct ChainRequest<'a> {
     pub mesh_gateway: String,
 }
 
-/// Instances that connections may go to.
+/// Identifies a target: a set of service instances.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TargetKey {
     service: String,
     subset: String,
     datacenter: String,
-    /// The peer that exports it; then there is no data centre.
+    /// The peer that exports the service. If set, `datacenter` is empty.
     peer: String,
 }
 
@@ -68,7 +68,7 @@ impl TargetKey {
         }
     }
 
-    /// The same service as a peer exports it.
+    /// Returns the key of the same service as exported by a peer.
     fn at_peer(self, peer: &str) -> TargetKey {
         TargetKey { subset: String::new(), datacenter: String::new(), peer: peer.to_owned(), ..self }
     }
@@ -157,9 +157,9 @@ impl Compiler<'_> {
         protocol(self.find, service)
     }
 
-    /// Refuses a service that speaks another protocol than the first one.
+    /// Rejects a target whose protocol differs from the chain's.
     fn check_protocol(&self, target: &TargetKey) -> Result<(), String> {
-        // What a peer's speaks is known there.
+        // Only the peer knows the protocol of its services.
         if !target.peer.is_empty() {
             return Ok(());
         }
@@ -189,7 +189,7 @@ impl Compiler<'_> {
             };
             routes.push(Route { definition: route.clone(), next_node: next });
         }
-        // What no route is for goes to the service itself.
+        // Requests that match no route go to the service itself.
         let rest = json!({
             "Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": {"Service": service, "Namespace": "default"},
         });
@@ -212,7 +212,7 @@ impl Compiler<'_> {
         Ok(self.add(Node::Splitter { name: format!("{service}.default"), splits }))
     }
 
-    /// The shares of a splitter, with those of other splitters that it leads to in their place.
+    /// Returns a splitter's splits, with nested splitters flattened.
     fn shares(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<Split>, String> {
         let Some(splitter) = (self.find)("service-splitter", service) else {
             let next_node = self.resolver(self.target(service, ""))?;
@@ -241,7 +241,7 @@ impl Compiler<'_> {
         Ok(shares)
     }
 
-    /// Where a target leads after all redirects, and the resolver that says so last.
+    /// Follows all redirects, and returns the final target and its resolver entry.
     fn redirected(&self, mut target: TargetKey) -> Result<(TargetKey, Option<Entry>), String> {
         let mut seen = vec![target.clone()];
         loop {
@@ -342,7 +342,7 @@ impl Compiler<'_> {
         Ok(ids)
     }
 
-    /// Notes that the chain leads to a target.
+    /// Adds a target to the chain and returns its ID.
     fn lead_to(&mut self, target: &TargetKey, resolver: Option<&Entry>) -> Result<String, String> {
         let subsets = resolver.and_then(|resolver| resolver.members.get("Subsets"));
         let subset = subsets.and_then(|subsets| subsets.get(&target.subset));
@@ -374,7 +374,7 @@ impl Compiler<'_> {
         Ok(id)
     }
 
-    /// How a target in another data centre is reached.
+    /// Returns the mesh gateway setting for a target. Only targets in a remote datacenter have one.
     fn gateway(&mut self, target: &TargetKey, defaults: Option<&Entry>) -> MeshGateway {
         if target.datacenter == self.question.here || !target.peer.is_empty() {
             return MeshGateway::default();
@@ -424,7 +424,7 @@ pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter
     };
     let services = after.iter().chain(&before).filter(|((kind, _), _)| *kind != "proxy-defaults");
     let services: std::collections::BTreeSet<&str> = services.map(|(_, entry)| entry.name.as_str()).collect();
-    // What is wrong is said of the service that was changed, if it is wrong there.
+    // Check the changed service first, so that the error names it if its own chain is broken.
     for service in [changed].into_iter().filter(|changed| services.contains(changed)).chain(services.iter().copied()) {
         if let Err(why) = holds(&after, service)
             && holds(&before, service).is_ok()

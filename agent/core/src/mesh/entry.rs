@@ -11,10 +11,10 @@ use crate::replication::records::SOURCE;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 
-/// The name of kinds of which there is one entry.
+/// The entry name for singleton kinds.
 const GLOBAL: &str = "global";
 
-/// What entries of every kind may say besides their own members. Indexes are not theirs to say.
+/// The fields that every kind accepts in addition to its own. The indexes are ignored on input.
 const COMMON: [&str; 6] = ["Kind", "Name", "Namespace", "Partition", "CreateIndex", "ModifyIndex"];
 
 /// A config entry.
@@ -28,16 +28,16 @@ pub struct Entry {
     pub members: Map<String, Value>,
     /// The datacenter from which the entry was replicated; empty for a local entry.
     pub source: String,
-    /// When it appeared.
+    /// The Raft index at which the entry was created.
     pub create_index: Index,
-    /// When it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
-/// A kind by its name.
+/// Looks up a kind by name.
 ///
 /// # Errors
-/// There is none.
+/// The kind is unknown.
 pub fn kind(name: &str) -> Result<&'static str, String> {
     let found = KINDS.iter().find(|(known, _)| *known == name);
     found.map(|(known, _)| *known).ok_or_else(|| format!("invalid config entry kind: {name}"))
@@ -52,7 +52,7 @@ fn stored_name<'a>(kind: &str, name: &'a str) -> &'a str {
     }
 }
 
-/// The members of a kind in the order in which people expect them.
+/// Returns the fields of a kind in display order.
 #[must_use]
 pub fn order(kind: &str) -> Vec<&'static str> {
     let own = KINDS.iter().find(|(known, _)| *known == kind).map_or(&[][..], |(_, members)| members);
@@ -107,7 +107,7 @@ impl Entry {
             }
         }
         let (_, members) = KINDS.iter().find(|(known, _)| *known == kind).expect("the kind was already validated");
-        // Newer kinds have it, and it is taken for all.
+        // Only newer kinds have `Meta`, but it is accepted for all.
         let meta = own.iter().find(|(name, _)| name.eq_ignore_ascii_case("meta")).map(|(name, _)| name.clone());
         let meta = meta.and_then(|name| own.remove(&name)).filter(|meta| !meta.is_null());
         let mut members = shape::read(&own.into(), members)?;
@@ -136,7 +136,8 @@ impl Entry {
         format!("{kind}/{}", name.to_lowercase())
     }
 
-    /// Writes it, if its record still has this index; zero stands for none.
+    /// Returns the operation that stores the entry. `cas` is the expected modify index; zero means the entry must not
+    /// exist.
     #[must_use]
     pub fn put(&self, cas: Option<Index>) -> DocumentOp {
         let mut members = self.members.clone();
@@ -146,19 +147,19 @@ impl Entry {
         DocumentOp::Put { document: Box::new(document), cas }
     }
 
-    /// Removes it, if its record still has this index.
+    /// Returns the operation that deletes the entry. `cas` is the expected modify index.
     #[must_use]
     pub fn delete(&self, cas: Option<Index>) -> DocumentOp {
         DocumentOp::Delete { collection: Collection::ConfigEntry, id: Entry::id(self.kind, &self.name), cas }
     }
 
-    /// The entry of a kind with a name.
+    /// Looks up an entry by kind and name.
     #[must_use]
     pub fn find(state: &State, kind: &str, name: &str) -> Option<Entry> {
         state.document(Collection::ConfigEntry, &Entry::id(kind, name)).value.as_deref().and_then(Entry::of)
     }
 
-    /// The entries of a kind, or all, by kind and name.
+    /// Lists the entries of one kind, or of all kinds, sorted by kind and name.
     #[must_use]
     pub fn list(state: &State, kind: Option<&str>) -> Vec<Entry> {
         let all = state.document_list(Collection::ConfigEntry).value;
@@ -178,7 +179,7 @@ impl Entry {
         }
     }
 
-    /// As [`Entry::view`], with a placeholder for a private key.
+    /// Like [`Entry::view`], but replaces the private key with a placeholder.
     #[must_use]
     pub fn redacted_view(&self) -> Value {
         let mut view = self.view();
@@ -188,7 +189,7 @@ impl Entry {
         view
     }
 
-    /// As the API shows it.
+    /// Returns the entry's API representation.
     #[must_use]
     pub fn view(&self) -> Value {
         let mut view = self.members.clone();
@@ -203,7 +204,7 @@ impl Entry {
         view.into()
     }
 
-    /// A member that is a text; empty when it is missing.
+    /// Returns a string field, or an empty string if it is missing.
     #[must_use]
     pub fn text(&self, member: &str) -> &str {
         self.members.get(member).and_then(Value::as_str).unwrap_or_default()
@@ -214,19 +215,19 @@ impl Entry {
         shape::select_in(&self.members, path)
     }
 
-    /// A member that is a list; empty when it is missing.
+    /// Returns a list field, or an empty list if it is missing.
     #[must_use]
     pub fn list_of(&self, member: &str) -> &[Value] {
         items(self.members.get(member))
     }
 }
 
-/// The items of a list that may be missing.
+/// Returns the items of an optional list.
 pub(super) fn items(value: Option<&Value>) -> &[Value] {
     value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-/// A text inside an object; empty when it is missing.
+/// Returns a string field of an object, or an empty string if it is missing.
 pub(super) fn text_in<'a>(object: &'a Value, member: &str) -> &'a str {
     object.get(member).and_then(Value::as_str).unwrap_or_default()
 }
@@ -238,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_its_document() {
+    fn an_entry_round_trips_through_its_document() {
         let written = json!({
             "kind": "service-defaults", "name": "Web", "protocol": "http", "external_sni": "a.b", "meta": {"a": "b"},
             "namespace": "default", "ModifyIndex": 7,
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_entry_is_refused() {
+    fn malformed_entries_are_rejected() {
         for (written, why) in [
             (json!({}), "Payload does not contain a kind/Kind key at the top level"),
             (json!({"Kind": "odd"}), "invalid config entry kind: odd"),

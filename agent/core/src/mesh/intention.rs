@@ -17,10 +17,10 @@ use crate::filter;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, Index};
 
-/// The kind of entries that hold them.
+/// The kind of the config entries that store intentions.
 pub const KIND: &str = "service-intentions";
 
-/// Every service.
+/// The wildcard that matches every service.
 pub const ALL: &str = "*";
 
 /// An intention.
@@ -30,13 +30,13 @@ pub struct Intention {
     pub id: String,
     /// The client service.
     pub source: Namespaced,
-    /// The cluster that the source is in; empty for this one.
+    /// The source's peer; empty for the local cluster.
     pub peer: String,
     /// The destination service.
     pub destination: Namespaced,
-    /// `allow` or `deny`; empty where it depends on the request.
+    /// `allow` or `deny`; empty if the action depends on the request.
     pub action: String,
-    /// The field with a condition that a connection cannot satisfy by itself.
+    /// The name of a field whose condition cannot be evaluated from the connection alone.
     pub condition: Option<&'static str>,
     /// The HTTP permissions, under the field names of the API.
     pub permissions: Vec<Value>,
@@ -44,17 +44,17 @@ pub struct Intention {
     pub description: String,
     /// User-defined metadata.
     pub meta: BTreeMap<String, String>,
-    /// When it was made, as RFC 3339 has it.
+    /// The creation time, in RFC 3339 format.
     pub created_at: String,
-    /// When it was last changed.
+    /// The time of the last update.
     pub updated_at: String,
-    /// When its entry appeared.
+    /// The create index of the containing entry.
     pub create_index: Index,
-    /// When its entry last changed.
+    /// The modify index of the containing entry.
     pub modify_index: Index,
 }
 
-/// How exact an intention is, by Consul's numbers.
+/// Returns an intention's precedence, as Consul computes it.
 #[must_use]
 pub fn precedence(source: &Namespaced, destination: &Namespaced) -> u8 {
     1 + 3 * destination.exactness() + source.exactness()
@@ -117,16 +117,16 @@ impl Intention {
         source
     }
 
-    /// How exact it is.
+    /// Returns the precedence. More specific intentions have higher values.
     #[must_use]
     pub fn precedence(&self) -> u8 {
         precedence(&self.source, &self.destination)
     }
 
-    /// Everything that is wrong with it, as one list.
+    /// Validates the intention.
     ///
     /// # Errors
-    /// There is something.
+    /// Lists every problem found.
     pub fn check(&self) -> Result<(), String> {
         let mut wrong = Vec::new();
         for (side, Namespaced { namespace, name }) in [("Source", &self.source), ("Destination", &self.destination)] {
@@ -151,7 +151,7 @@ impl Intention {
         if wrong.is_empty() { Ok(()) } else { Err(error_list(&wrong)) }
     }
 
-    /// In one line, as Consul names it.
+    /// Formats the intention on one line, as Consul does.
     #[must_use]
     pub fn line(&self) -> String {
         let Intention { id, source, destination, action, .. } = self;
@@ -159,12 +159,12 @@ impl Intention {
         format!("{action} {source} => {destination} (ID: {id}, Precedence: {})", self.precedence())
     }
 
-    /// All that an entry says.
+    /// Returns the intentions in an entry.
     fn in_entry(entry: &Entry) -> impl Iterator<Item = Intention> {
         entry.list_of("Sources").iter().map(|source| Intention::of(entry, source))
     }
 
-    /// All of them, the most exact first.
+    /// Lists all intentions, highest precedence first.
     #[must_use]
     pub fn all(state: &State) -> Vec<Intention> {
         let mut all: Vec<Intention> = Entry::list(state, Some(KIND)).iter().flat_map(Intention::in_entry).collect();
@@ -174,13 +174,13 @@ impl Intention {
         all
     }
 
-    /// The one with this id.
+    /// Looks up an intention by ID.
     #[must_use]
     pub fn by_id(state: &State, id: &str) -> Option<Intention> {
         Intention::all(state).into_iter().find(|one| one.id == id)
     }
 
-    /// The one for exactly these names.
+    /// Looks up the intention with exactly this source and destination.
     #[must_use]
     pub fn exact(state: &State, source: &Namespaced, destination: &Namespaced) -> Option<Intention> {
         Intention::exact_for_peer(state, source, "", destination)
@@ -198,7 +198,7 @@ impl Intention {
         Intention::in_entry(&entry).find(|one| one.source.is(source) && is_same(&one.peer, peer))
     }
 
-    /// Those that a connection from or to a service may depend on, the most exact first.
+    /// Lists the intentions that match a service as source or destination, highest precedence first.
     #[must_use]
     pub fn matching(state: &State, service: &Namespaced, by_source: bool) -> Vec<Intention> {
         let mut all = Intention::all(state);
@@ -209,7 +209,7 @@ impl Intention {
     /// The operations that store the intention and replace `before`, which may have another source or destination.
     ///
     /// # Errors
-    /// There is another one for its names.
+    /// Another intention has the same source and destination.
     pub fn write(&self, state: &State, before: Option<&Intention>) -> Result<Vec<DocumentOp>, String> {
         let other = Intention::exact_for_peer(state, &self.source, &self.peer, &self.destination);
         if let Some(other) = other.filter(|other| before.is_none_or(|before| before.id != other.id)) {
@@ -268,7 +268,7 @@ impl filter::Selectable for Intention {
     }
 }
 
-/// The most exact first.
+/// Sorts sources by name, with the wildcard last.
 fn in_order(mut sources: Vec<Value>) -> Vec<Value> {
     sources.sort_by_cached_key(|source| (text_in(source, "Name") == ALL, text_in(source, "Name").to_owned()));
     sources
@@ -322,10 +322,10 @@ fn best_match(entry: &Entry, source: &Namespaced, peer: &str) -> Option<Intentio
     candidates.filter(|one| one.source.covers(source)).max_by_key(|one| (one.precedence(), one.action != "allow"))
 }
 
-/// Checks an entry of intentions that somebody has written.
+/// Validates and normalizes a `service-intentions` entry.
 ///
 /// # Errors
-/// What makes no sense.
+/// Describes the first invalid source, or the lack of any.
 pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
     let sources = entry.list_of("Sources");
     if sources.is_empty() {
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_exact_intention_counts() {
+    fn the_most_specific_intention_applies() {
         let all = [
             ("*", "*", "deny"),
             ("web", "*", "allow"),
@@ -412,7 +412,7 @@ mod tests {
             ("web", "db", "allow"),
             ("api", "log", "deny"),
         ];
-        // The order in which they were written says nothing.
+        // The write order must not matter.
         for turn in 0..all.len() {
             let mut all = all;
             all.rotate_left(turn);
@@ -441,8 +441,8 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_have_intentions_of_their_own() {
-        // What Consul 1.8.7 answers.
+    fn intentions_match_by_namespace() {
+        // The expected results come from Consul 1.8.7.
         let all =
             [("foo/*", "foo/bar", "deny"), ("api", "foo/*", "deny"), ("*/*", "*/*", "deny"), ("*/*", "db", "allow")];
         let state = state(&all);
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn an_intention_moves_with_its_names_and_leaves_nothing_behind() {
+    fn changing_the_destination_moves_an_intention_to_another_entry() {
         let mut state = state(&[("web", "db", "allow"), ("api", "db", "allow")]);
         let before = Intention::exact(&state, &named("web"), &named("db")).expect("it is there");
         let twice = intention("api", "db", "deny");
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_restrictions_cover_every_source_that_they_could_apply_to() {
+    fn stored_restrictions_deny_every_source_they_could_apply_to() {
         let allow = json!({"Name": "web", "Action": "allow"});
         for entry in [
             json!({"Kind": KIND, "Name": "db", "jwt": [{"providers": [{"name": "idp"}]}], "Sources": allow}),

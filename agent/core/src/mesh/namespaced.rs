@@ -5,18 +5,18 @@
 
 use super::intention::ALL;
 
-/// The namespace that services are in.
+/// The namespace of all local services.
 pub const DEFAULT: &str = "default";
 
-/// Stands between namespace and name in the names of entries, for names of services have no zero.
+/// Separates the namespace from the name in entry names. Service names cannot contain NUL.
 const BETWEEN: char = '\0';
 
-/// A service, or all of a namespace.
+/// A service name qualified by a namespace. Either part may be a wildcard.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Namespaced {
-    /// Its namespace; `*` for all.
+    /// The namespace, or `*` for all.
     pub namespace: String,
-    /// Its name; `*` for all.
+    /// The service name, or `*` for all.
     pub name: String,
 }
 
@@ -27,17 +27,17 @@ impl Default for Namespaced {
 }
 
 impl Namespaced {
-    /// By a namespace, which may be left out, and a name.
+    /// Creates a name. An empty namespace means `default`.
     #[must_use]
     pub fn new(namespace: &str, name: &str) -> Namespaced {
         let namespace = if namespace.is_empty() { DEFAULT } else { namespace };
         Namespaced { namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
-    /// As people write it: `db` or `shop/db`.
+    /// Parses a name such as `db` or `shop/db`.
     ///
     /// # Errors
-    /// It has more parts.
+    /// The name contains more than one `/`.
     pub fn parse(text: &str) -> Result<Namespaced, String> {
         match text.split_once('/') {
             None => Ok(Namespaced::new("", text)),
@@ -46,14 +46,14 @@ impl Namespaced {
         }
     }
 
-    /// By the name of its entry.
+    /// Parses the name of a config entry.
     #[must_use]
     pub fn of_entry(name: &str) -> Namespaced {
         let (namespace, name) = name.split_once(BETWEEN).unwrap_or((DEFAULT, name));
         Namespaced::new(namespace, name)
     }
 
-    /// The name of its entry.
+    /// Returns the name of the corresponding config entry.
     #[must_use]
     pub fn entry(&self) -> String {
         match self.namespace.eq_ignore_ascii_case(DEFAULT) {
@@ -62,20 +62,20 @@ impl Namespaced {
         }
     }
 
-    /// How much it says: 2 for one service, 1 for those of a namespace, 0 for all.
+    /// Returns the specificity: 2 for one service, 1 for a whole namespace, 0 for all services.
     #[must_use]
     pub fn exactness(&self) -> u8 {
         u8::from(self.namespace != ALL) + u8::from(self.name != ALL)
     }
 
-    /// Whether it stands for another one.
+    /// Whether this name matches `other`, taking wildcards into account.
     #[must_use]
     pub fn covers(&self, other: &Namespaced) -> bool {
         let fits = |own: &str, other: &str| own == ALL || own.eq_ignore_ascii_case(other);
         fits(&self.namespace, &other.namespace) && fits(&self.name, &other.name)
     }
 
-    /// Whether both are the same.
+    /// Whether the names are equal, ignoring case.
     #[must_use]
     pub fn is(&self, other: &Namespaced) -> bool {
         self.namespace.eq_ignore_ascii_case(&other.namespace) && self.name.eq_ignore_ascii_case(&other.name)

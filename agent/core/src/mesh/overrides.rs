@@ -14,7 +14,7 @@ pub struct Overrides {
 }
 
 impl Overrides {
-    /// The first digits of what Go's package `hashstructure` makes of it.
+    /// Returns the first 8 hex digits of the hash that Go's `hashstructure` package computes.
     #[must_use]
     pub fn hash(&self) -> String {
         let timeout_ns = duration::parse(&self.connect_timeout).unwrap_or(0);
@@ -29,12 +29,12 @@ impl Overrides {
     }
 }
 
-/// FNV-1 of 64 bits.
+/// 64-bit FNV-1.
 fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| hash.wrapping_mul(0x0100_0000_01b3) ^ u64::from(*byte))
 }
 
-/// The hash of a structure does not depend on the order of its members.
+/// Hashes a struct. The result does not depend on field order.
 fn structure(name: &str, members: &[(&str, u64)]) -> u64 {
     let member = |(name, value): &(&str, u64)| fnv(&[fnv(name.as_bytes()).to_le_bytes(), value.to_le_bytes()].concat());
     members.iter().map(member).fold(fnv(name.as_bytes()), |hash, member| hash ^ member)
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_those_of_consul() {
+    fn hashes_match_consul() {
         for (mesh_gateway, protocol, connect_timeout, expected) in [
             ("local", "grpc", "22s", "98809527"),
             ("", "grpc", "", "ef15b5b5"),

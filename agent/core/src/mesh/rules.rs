@@ -122,7 +122,7 @@ fn router(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-/// The service that a part of an entry names; its own where it names none.
+/// Returns the service that part of an entry refers to, defaulting to the entry's own.
 fn service_of<'a>(part: &'a Value, entry: &'a Entry) -> &'a str {
     match text_in(part, "Service") {
         "" => &entry.name,
@@ -149,14 +149,14 @@ fn splitter(entry: &mut Entry) -> Result<(), String> {
         }
         sum += weight;
     }
-    // What is below a hundredth is lost in rounding.
+    // Differences below 0.01 are lost in rounding.
     match ((sum - WEIGHTS) * 100.0).round() == 0.0 {
         true => Ok(()),
         false => Err(format!("the sum of all split weights must be 100, not {sum:.6}")),
     }
 }
 
-/// Whether a subset can be part of a host's name.
+/// Whether a subset name is a valid DNS label.
 fn is_label(name: &str) -> bool {
     let is_letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = name.as_bytes();
@@ -289,7 +289,7 @@ fn terminating(entry: &mut Entry) -> Result<(), String> {
         if !seen.insert(name) {
             return Err(format!("Service {name:?} was specified more than once"));
         }
-        // With an authority alone, the gateway proves nothing of itself.
+        // `CAFile` alone is valid: the gateway then presents no client certificate.
         if given(service, &["CertFile", "KeyFile"]) > 0 && given(service, &["CAFile", "CertFile", "KeyFile"]) < 3 {
             return Err(format!(
                 "Service {name:?} must have a CertFile, CAFile, and KeyFile specified for TLS origination"
@@ -321,7 +321,7 @@ mod tests {
 
     use super::*;
 
-    /// What is said of an entry; empty when it is right.
+    /// Returns the validation error for an entry, or an empty string if it is valid.
     fn judged(kind: &str, members: Value) -> String {
         let mut written = members;
         written["Kind"] = kind.into();
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_make_no_sense_are_refused() {
+    fn invalid_entries_are_rejected() {
         let v1 = json!({"v1": {"Filter": "Service.Meta.version == v1"}});
         for (kind, members, expected) in [
             ("service-splitter", json!({}), "no splits configured"),

@@ -7,44 +7,44 @@ use agent_compat::duration;
 use agent_compat::go::{error_list, json_kind};
 use serde_json::{Map, Number, Value};
 
-/// What a value may be.
+/// The expected type of a value.
 pub(super) enum Shape {
-    /// A text.
+    /// A string.
     Text,
-    /// A switch.
+    /// A boolean.
     Flag,
-    /// A whole number.
+    /// An integer.
     Integer,
     /// A number.
     Number,
-    /// A duration, as a text or in nanoseconds.
+    /// A duration, as a string or in nanoseconds.
     Duration,
-    /// Whatever there is.
+    /// Any value.
     Any,
-    /// Values by names that people choose.
+    /// A map with user-defined keys.
     Map(&'static Shape),
     /// A list.
     List(&'static Shape),
-    /// An object with these members.
+    /// An object with these fields.
     Object(&'static [Member]),
 }
 
-/// A member: its name, what it is, and whether it is shown when it says nothing.
+/// A field: its name, its type, and whether it is included when empty.
 pub(super) struct Member(pub &'static str, pub Shape, pub FieldVisibility);
 
-/// When a member is shown.
+/// When a field is included in the result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FieldVisibility {
     /// Always.
     Always,
-    /// When it says something.
+    /// Only when it is not empty.
     IfSet,
 }
 
-/// Reads a value.
+/// Decodes a value.
 ///
 /// # Errors
-/// Everything that is wrong, in Consul's words: values of another type before names that are not known.
+/// Lists the problems in Consul's format. Type errors take precedence over unknown fields.
 pub(super) fn read(value: &Value, members: &'static [Member]) -> Result<Map<String, Value>, String> {
     let mut reader = Reader::default();
     let found = reader.object(value, members, "");
@@ -64,7 +64,7 @@ struct Reader {
     unknown: Vec<String>,
 }
 
-/// `connect_timeout`, `ConnectTimeout` and `connecttimeout` are one name.
+/// Compares field names, so that `connect_timeout`, `ConnectTimeout` and `connecttimeout` are equal.
 pub(super) fn is_same(written: &str, name: &str) -> bool {
     let letters = written.bytes().filter(|byte| *byte != b'_');
     letters.map(|byte| byte.to_ascii_lowercase()).eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
@@ -82,7 +82,7 @@ pub(super) fn select<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     }
 }
 
-/// As [`select`], starting from the fields of an object.
+/// Like [`select`], but starts from the fields of an object.
 pub(super) fn select_in<'a>(fields: &'a Map<String, Value>, path: &str) -> Vec<&'a Value> {
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     let matching = fields.iter().filter(|(written, _)| name == "*" || is_same(written, name));
@@ -93,7 +93,7 @@ fn below(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
 
-/// The value of a member that says nothing.
+/// Returns the zero value of a type.
 fn nothing(shape: &Shape) -> Value {
     match shape {
         Shape::Text | Shape::Duration => "".into(),
@@ -104,7 +104,7 @@ fn nothing(shape: &Shape) -> Value {
     }
 }
 
-/// Whether a value says as much as none. An empty object says that somebody wrote one.
+/// Whether a value is equivalent to unset. An empty object counts as set, because it was written explicitly.
 fn says_nothing(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -125,7 +125,7 @@ impl Reader {
         }
         let object = match value {
             Value::Object(object) => object,
-            // How HCL reads a block.
+            // HCL parses a block as a list of one object.
             Value::Array(items) if items.len() == 1 && items[0].is_object() => {
                 return self.object(&items[0], members, path);
             }
@@ -179,7 +179,7 @@ impl Reader {
                 let each = object.iter();
                 each.map(|(key, one)| (key.clone(), self.value(one, item, &format!("{path}[{key}]")))).collect()
             }
-            // Blocks that repeat, each with a name of its own.
+            // Repeated HCL blocks, each with its own label.
             Value::Array(blocks) => {
                 let mut all = Map::new();
                 for block in blocks {
@@ -197,7 +197,7 @@ impl Reader {
     }
 }
 
-/// What Go calls a value that it has read from JSON.
+/// Returns Go's name for the type of a decoded JSON value.
 fn go_kind(value: &Value) -> &'static str {
     match value {
         Value::Number(_) => "float64",
@@ -258,13 +258,13 @@ fn number(value: &Value) -> Result<Value, String> {
         }
         other => return Err(mismatch(other, "float32")),
     };
-    // Consul keeps 33.33 in half the digits, and so do its snapshots.
+    // Consul and its snapshots store weights such as 33.33 as `float32`.
     let half = number as f32;
     let number = if f64::from(half) == number { half.to_string().parse().unwrap_or(number) } else { number };
     Ok(short(number))
 }
 
-/// A number without a fraction that it does not have.
+/// Converts a number to JSON, as an integer if it has no fractional part.
 pub(super) fn short(number: f64) -> Value {
     match number.fract() == 0.0 && number.abs() < 1e15 {
         true => (number as i64).into(),
@@ -301,7 +301,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_value_is_read_however_it_was_written() {
+    fn values_are_decoded_leniently() {
         let written = json!({
             "name": 5, "connect_timeout": "1500ms", "WEIGHT": 33.33000183105469, "paths": {"local_port": "80"},
             "Subsets": [{"v1": [{"only_passing": "true"}]}, {"v2": {"OnlyPassing": false}}], "config": {"a_b": [1]},
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_their_place() {
+    fn errors_include_the_field_path() {
         let of = |value: Value| read(&value, MEMBERS).map(Value::from).expect_err("there is a mistake");
         assert_eq!(
             of(json!({"Odd": 1, "Paths": [{"Odder": 2}]})),

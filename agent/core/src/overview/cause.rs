@@ -9,22 +9,22 @@ use super::condition::Condition;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::{Check, UnixMs};
 
-/// How many causes are told; the others are only counted.
+/// The maximum number of causes listed. The rest are only counted.
 pub(super) const TOLD_MAX: usize = 6;
 
-/// How many nodes or services are named.
+/// The maximum number of nodes or services listed per cause.
 const NAMED_MAX: usize = 3;
 
-/// As much of an output as fits into three lines, in characters.
+/// The maximum output length in characters, about 3 lines.
 const OUTPUT_CHARACTERS_MAX: usize = 500;
 
-/// A check that somebody should look at.
+/// A check that needs an operator's attention.
 pub(super) struct FailingCheck<'a> {
     pub(super) check: &'a Check,
     pub(super) condition: Condition,
-    /// Since when, if that is recorded.
+    /// When the check entered this condition, if recorded.
     pub(super) since_ms: Option<UnixMs>,
-    /// The services on its node, for a check of the node itself.
+    /// For a node check, the services on the node.
     pub(super) services: BTreeSet<&'a str>,
 }
 
@@ -32,29 +32,29 @@ pub(super) struct FailingCheck<'a> {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Cause {
-    /// How bad it is.
+    /// The severity.
     pub condition: Condition,
-    /// The service that has it; empty for a node.
+    /// The affected service; empty for a node check.
     pub service: String,
-    /// Whether it is a node that nobody reaches.
+    /// Whether the cause is an unreachable node.
     pub is_away: bool,
-    /// The name of the check that says so.
+    /// The name of the failing check.
     pub check: String,
-    /// What that one says.
+    /// The check's output.
     pub output: String,
-    /// Since when; zero for unknown.
+    /// When the failure started; zero if unknown.
     pub since: UnixMs,
-    /// The first nodes that have it.
+    /// The first few affected nodes.
     pub nodes: Vec<String>,
-    /// How many there are.
+    /// The total number of affected nodes.
     pub node_count: usize,
-    /// The first services that a node takes along.
+    /// For a node check, the first few services on the node.
     pub services: Vec<String>,
-    /// How many there are.
+    /// The total number of those services.
     pub service_count: usize,
 }
 
-/// An output without its figures: those of forty nodes differ in addresses and times.
+/// Replaces each number in an output with `0`, because outputs of the same failure differ in addresses and times.
 fn without_figures(output: &str) -> String {
     let mut text = String::with_capacity(output.len());
     for letter in output.trim().chars() {
@@ -66,7 +66,7 @@ fn without_figures(output: &str) -> String {
     text
 }
 
-/// The causes of all that is in trouble, the worst first.
+/// Groups failing checks into causes, most severe first.
 pub(super) fn of(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
     let mut groups: BTreeMap<_, Vec<&FailingCheck<'_>>> = BTreeMap::new();
     for trouble in troubles {

@@ -5,25 +5,25 @@ use serde::{Serialize, Serializer};
 use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::{Check, Status};
 
-/// How something is, the worst first.
+/// A health state, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Condition {
-    /// It does not work.
+    /// Critical.
     Failing,
-    /// It works, with trouble ahead.
+    /// Working, but with a warning.
     Warning,
-    /// Somebody works on it: that is no failure.
+    /// In maintenance mode, which is not a failure.
     Maintenance,
-    /// All is well.
+    /// Healthy.
     Passing,
-    /// Nobody checks it.
+    /// Has no checks.
     Unchecked,
-    /// Nobody has written down how it was.
+    /// No status was recorded.
     Unknown,
 }
 
-/// All of them, in their order.
+/// All conditions and their names, in order.
 const ALL: [(Condition, &str); 6] = [
     (Condition::Failing, "failing"),
     (Condition::Warning, "warning"),
@@ -34,7 +34,7 @@ const ALL: [(Condition, &str); 6] = [
 ];
 
 impl Condition {
-    /// That of a check with a status; none while it was not there.
+    /// Returns a check's condition for a status. `status` is `None` for a time when the check did not exist.
     pub(super) fn of_check(check: &Check, status: Option<Status>) -> Condition {
         let is_maintenance = check.id == NODE_MAINTENANCE_ID || check.id.starts_with(SERVICE_MAINTENANCE_PREFIX);
         match status {
@@ -46,7 +46,7 @@ impl Condition {
         }
     }
 
-    /// That of whatever these are checks of.
+    /// Returns the combined condition of a node's or an instance's checks.
     pub(super) fn of_checks(checks: &[Condition]) -> Condition {
         match checks.contains(&Condition::Maintenance) {
             true => Condition::Maintenance,
@@ -58,13 +58,13 @@ impl Condition {
         of.iter().copied().min().unwrap_or(Condition::Unchecked)
     }
 
-    /// Whether somebody should look at it.
+    /// Whether the condition needs an operator's attention.
     pub(super) fn is_trouble(self) -> bool {
         matches!(self, Condition::Failing | Condition::Warning)
     }
 }
 
-/// How many things are in which condition. Of two, the greater is the worse.
+/// The number of items in each condition. Greater compares as worse.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Counts([u32; ALL.len()]);
 
@@ -75,8 +75,8 @@ impl Counts {
         counts
     }
 
-    /// The condition of a service with such instances. It fails once half of them do: of three hundred sites a few always have
-    /// something.
+    /// Returns the condition of a service with these instance counts. It is failing only if at least half of its
+    /// instances are, because across 300 sites a few are always down.
     pub(super) fn of_service(&self) -> Condition {
         let Counts([failing, ..]) = self;
         let all: u32 = self.0.iter().sum();
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_written_with_words() {
+    fn counts_serialize_with_condition_names() {
         let counts = Counts::of(&[Passing, Failing, Passing]);
         assert_eq!(serde_json::to_string(&counts).unwrap(), r#"{"failing":1,"passing":2}"#);
         assert_eq!(serde_json::to_string(&Unchecked).unwrap(), r#""unchecked""#);

@@ -32,66 +32,67 @@ use cause::FailingCheck;
 /// Decides whether the caller can read a node or a service.
 pub type Visibility<'a> = &'a dyn Fn(Resource<'_>) -> bool;
 
-/// Everything at a glance.
+/// A health summary of all services and nodes.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Overview {
-    /// Since when changes are recorded; zero for not yet.
+    /// When history recording started; zero if it has not.
     pub since: UnixMs,
-    /// What needs somebody, the worst first; a few of them.
+    /// The first few failure causes, most severe first.
     pub causes: Vec<Cause>,
-    /// How many there are.
+    /// The total number of causes.
     pub cause_count: usize,
-    /// All services but that of the servers, by name.
+    /// All services except the servers' own, sorted by name.
     pub services: Vec<ServiceRow>,
-    /// All nodes, by name.
+    /// All nodes, sorted by name.
     pub nodes: Vec<NodeRow>,
-    /// Whether any service that is seen speaks the mesh protocol.
+    /// Whether any visible service is in the mesh.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub mesh: bool,
 }
 
-/// A service at a glance.
+/// A service's health summary.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceRow {
-    /// Its name.
+    /// The service name.
     pub name: String,
     /// The tags of all its instances.
     pub tags: BTreeSet<String>,
-    /// How it is.
+    /// The current condition.
     pub condition: Condition,
-    /// How its instances were; the last is how they are.
+    /// The history of instance counts per condition. The last entry is current.
     pub story: Timeline<Counts>,
 }
 
-/// A node at a glance.
+/// A node's health summary.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NodeRow {
-    /// Its name.
+    /// The node name.
     pub name: String,
-    /// Its address.
+    /// The node's address.
     pub address: String,
-    /// How it is: as its worst service, or itself.
+    /// The worst condition of the node and its services.
     pub condition: Condition,
-    /// How it was.
+    /// The history of the node's condition.
     pub story: Timeline<Counts>,
-    /// Its services, by their places in the list of all.
+    /// The node's services, as indexes into the overview's service list.
     pub services: BTreeSet<usize>,
 }
 
-/// What an overview depends on.
+/// The topics that an overview depends on.
 pub const TOPICS: [Topic; 3] = [Topic::Checks, Topic::Services, Topic::Nodes];
 
-/// The last change of an overview.
+/// Returns the index of the last change that affects the overview.
 #[must_use]
 pub fn index(state: &State) -> Index {
     let indexes = state.indexes;
     indexes.checks.max(indexes.service_names).max(indexes.nodes).max(1)
 }
 
-/// An instance that lives among the checks of its node: how it was. Before the first of its own checks was there, nobody knows.
+/// Combines an instance's checks and its node's checks into one timeline. The condition is unknown until the instance's
+/// first own check exists.
 fn instance(of_node: &[Timeline<Condition>], own: Vec<Timeline<Condition>>, since_ms: UnixMs) -> Timeline<Condition> {
     let own_count = own.len();
     let all = [own, of_node.to_vec()].concat();
@@ -109,7 +110,7 @@ struct Draft<'a> {
     instances: Vec<Timeline<Condition>>,
 }
 
-/// An overview that is being made.
+/// Builds an overview.
 struct Making<'a> {
     state: &'a State,
     history: &'a History,
@@ -119,7 +120,7 @@ struct Making<'a> {
 }
 
 impl Overview {
-    /// All that somebody sees.
+    /// Builds the overview of everything visible to the caller.
     pub fn of(state: &State, history: &History, sees: Visibility<'_>) -> Overview {
         let names = state.service_list(&BTreeMap::new()).value;
         let names: Vec<&str> = names.keys().map(String::as_str).collect();
@@ -151,7 +152,7 @@ impl Overview {
 }
 
 impl<'a> Making<'a> {
-    /// Takes in a node with its services.
+    /// Adds a node and its services.
     fn node(&mut self, folded: &'a String, node: &'a Node) -> NodeRow {
         let history = self.history;
         let checks: Vec<&Check> = self.state.checks_of(folded).map(|check| &**check).collect();
@@ -189,7 +190,7 @@ impl<'a> Making<'a> {
         }
     }
 
-    /// Notes a check that somebody should look at.
+    /// Records a check if it needs attention.
     fn note(&mut self, check: &'a Check, services: BTreeSet<&'a str>) {
         let condition = Condition::of_check(check, Some(check.status));
         if condition.is_trouble() {

@@ -14,17 +14,17 @@ use crate::state::State;
 use crate::state::catalog::{HealthInstance, SERF_HEALTH};
 use crate::state::tables::{Check, UnixMs};
 
-/// One service.
+/// The health details of one service.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceDetail {
-    /// Since when changes are recorded; zero for not yet.
+    /// When history recording started; zero if it has not.
     pub since: UnixMs,
-    /// How it is.
+    /// The current condition.
     pub condition: Condition,
-    /// How many of its instances clients are given.
+    /// The number of instances that service discovery returns.
     pub given: usize,
-    /// Its instances, by node and id.
+    /// The instances, sorted by node and ID.
     pub instances: Vec<InstanceDetail>,
 }
 
@@ -32,26 +32,26 @@ pub struct ServiceDetail {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct InstanceDetail {
-    /// Where it runs.
+    /// The node name.
     pub node: String,
-    /// Its id there.
+    /// The service ID on that node.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Where clients reach it.
+    /// The address that clients connect to.
     pub address: String,
-    /// Its port; zero for none.
+    /// The port; zero if there is none.
     pub port: u16,
-    /// Its tags.
+    /// The service tags.
     pub tags: Vec<String>,
-    /// Its metadata.
+    /// The service metadata.
     pub meta: BTreeMap<String, String>,
-    /// How it is.
+    /// The current condition.
     pub condition: Condition,
-    /// Whether nobody reaches its node.
+    /// Whether the node is unreachable.
     pub is_away: bool,
-    /// How it was.
+    /// The history of the instance's condition.
     pub story: Timeline<Counts>,
-    /// What decides that: its own checks and those of the node.
+    /// The checks that determine the condition: the instance's and the node's.
     pub checks: Vec<CheckDetail>,
 }
 
@@ -59,28 +59,28 @@ pub struct InstanceDetail {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CheckDetail {
-    /// Its id on the node.
+    /// The check ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Its name.
+    /// The check name.
     pub name: String,
-    /// Its type, such as `http` or `plugin`.
+    /// The check type, such as `http` or `plugin`.
     #[serde(rename = "Type")]
     pub kind: String,
-    /// How it is.
+    /// The current condition.
     pub condition: Condition,
-    /// Since when; zero for unknown.
+    /// When the status last changed; zero if unknown.
     pub since: UnixMs,
-    /// What it printed.
+    /// The latest output.
     pub output: String,
-    /// What people noted about it.
+    /// The notes from the check definition.
     pub notes: String,
-    /// Whether it is one of the node.
+    /// Whether this is a node check.
     pub is_of_node: bool,
 }
 
 impl ServiceDetail {
-    /// The service with a name, as far as somebody sees it.
+    /// Builds the details of the named service, limited to the instances visible to the caller.
     pub fn of(state: &State, history: &History, name: &str, sees: Visibility<'_>) -> ServiceDetail {
         let mut found = state.health_instances(name, &[]).value;
         found.retain(|one| sees(Resource::Service(&one.service.name)) && sees(Resource::Node(&one.node.name)));

@@ -1,4 +1,4 @@
-//! What the pages say of small data centres.
+//! Tests for the web UI's summaries of small datacenters.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use crate::state::tables::{Check, Status};
 use crate::state::trial::{Trial, check, node, registration, service};
 use Status::{Critical, Passing, Warning};
 
-/// An agent's node with a service and its check for each status.
+/// Registers a node with the given services, each with one check.
 fn site(trial: &mut Trial, name: &str, services: &[(&str, Status, &str)]) {
     trial.add(registration(node(name), None, vec![check(SERF_HEALTH, "", Passing)]));
     for (service_name, status, output) in services {
@@ -23,14 +23,14 @@ fn overview(trial: &Trial) -> Value {
     serde_json::to_value(Overview::of(&trial.state, &trial.history, &|_| true)).expect("it is plain data")
 }
 
-/// The members of each row.
+/// Extracts the given fields from each row.
 fn rows(list: &Value, members: &[&str]) -> Value {
     let row = |row: &Value| Value::from_iter(members.iter().map(|member| row[*member].clone()));
     list.as_array().expect("a list").iter().map(row).collect()
 }
 
 #[test]
-fn a_node_out_of_reach_is_one_cause_and_takes_its_services_along() {
+fn an_unreachable_node_is_one_cause_for_all_its_services() {
     let mut trial = Trial::new();
     site(&mut trial, "till-1", &[("printer", Passing, ""), ("till", Passing, "")]);
     site(&mut trial, "till-2", &[("till", Passing, "")]);
@@ -63,7 +63,7 @@ fn the_same_failure_on_many_nodes_is_one_cause() {
 }
 
 #[test]
-fn maintenance_is_no_failure() {
+fn maintenance_is_not_a_failure() {
     let mut trial = Trial::new();
     site(&mut trial, "n1", &[("web", Critical, "stopped")]);
     let sign = check("_service_maintenance:web", "web", Critical);
@@ -75,7 +75,7 @@ fn maintenance_is_no_failure() {
 }
 
 #[test]
-fn nobody_sees_what_is_not_theirs() {
+fn unreadable_nodes_and_services_are_filtered_out() {
     let mut trial = Trial::new();
     site(&mut trial, "n1", &[("secret", Critical, "down"), ("web", Passing, "")]);
     site(&mut trial, "n2", &[("web", Critical, "")]);
@@ -87,7 +87,7 @@ fn nobody_sees_what_is_not_theirs() {
 }
 
 #[test]
-fn a_service_tells_what_its_clients_are_given() {
+fn service_details_count_the_discoverable_instances() {
     let mut trial = Trial::new();
     site(&mut trial, "n1", &[("web", Passing, "")]);
     site(&mut trial, "n2", &[("web", Passing, "")]);

@@ -7,18 +7,18 @@ use crate::state::tables::{Check, UnixMs};
 /// A timeline of conditions, each with its start time. The last one is current.
 pub type Timeline<T> = Vec<(UnixMs, T)>;
 
-/// Pictures show this much, in milliseconds.
+/// The time span of a chart, in milliseconds.
 const SHOWN_MS: u64 = 3_600_000;
 
-/// A picture with more steps shows one a minute.
+/// A timeline with more steps than this is reduced to one step per minute.
 const STEPS_MAX: usize = 60;
 
-/// How a check was.
+/// Returns a check's timeline.
 pub(super) fn of_check(history: &History, check: &Check) -> Timeline<Condition> {
     history.of(check).into_iter().map(|(at, status)| (at, Condition::of_check(check, status))).collect()
 }
 
-/// How something was that consists of parts: each time one of them changed, `combine` says what they made together.
+/// Merges several timelines, calling `combine` on their conditions whenever one of them changes.
 pub(super) fn combined<T: PartialEq>(
     parts: &[Timeline<Condition>],
     since_ms: UnixMs,
@@ -44,7 +44,7 @@ pub(super) fn combined<T: PartialEq>(
     story
 }
 
-/// As much of a story as a picture shows. Of a minute with too many steps it keeps the worst.
+/// Trims a timeline to a chart's time span. If it has too many steps, keeps the worst of each minute.
 pub(super) fn shown(mut story: Timeline<Counts>, latest_ms: UnixMs) -> Timeline<Counts> {
     let from = latest_ms.saturating_sub(SHOWN_MS);
     let begins = story.iter().rposition(|(at, _)| *at <= from).unwrap_or(0);
@@ -69,7 +69,7 @@ mod tests {
     use Condition::{Failing, Passing, Unchecked, Unknown};
 
     #[test]
-    fn parts_make_a_whole_at_every_time() {
+    fn timelines_are_combined_at_every_change() {
         let parts = [vec![(10, Passing), (30, Failing), (50, Passing)], vec![(20, Passing), (30, Failing)]];
         let whole = combined(&parts, 1, Condition::worst);
         assert_eq!(whole, [(10, Passing), (30, Failing)]);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picture_has_the_last_hour_and_no_short_failure_gets_lost() {
+    fn a_chart_covers_the_last_hour_and_keeps_short_failures() {
         let (failing, passing) = (Counts::of(&[Failing]), Counts::of(&[Passing]));
         let step = |number: u64| (number * 10_000, if number == 1_001 { failing } else { passing });
         let all = shown((0..=1_200).map(step).collect(), 12_000_000);

@@ -15,7 +15,7 @@ pub enum AdmissionError {
     /// No peering has the presented ID.
     #[error("{}", Disconnect::Deleted.to_wire())]
     Deleted,
-    /// The secret is not that of the current token.
+    /// The secret does not match the current token.
     #[error("the peering token was used already or replaced by a newer one: generate a new token")]
     InvalidSecret,
     /// The cluster claims a trust domain that is not its own.
@@ -134,7 +134,7 @@ mod tests {
         }
     }
 
-    /// A state with a token for `east` that nobody has used.
+    /// Returns a state with an unused token for `east`.
     fn invited() -> State {
         let mut state = State::default();
         let secret = Some(Digest::of(b"secret"));
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lets_one_cluster_in_and_that_one_again() {
+    fn a_token_admits_one_cluster_which_can_then_reconnect() {
         let mut state = invited();
         let refused = |state: &State, who| state.admit_peer(&who).expect_err("a rejection").to_string();
         assert!(refused(&state, come("guess", b"a")).contains("generate a new token"));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_token_leaves_the_peer_in_until_it_is_used() {
+    fn the_current_peer_stays_admitted_until_a_newer_token_is_used() {
         let mut state = invited();
         let first = state.admit_peer(&come("secret", b"a")).expect("it has the secret");
         write(&mut state, first.change.expect("it is new"));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_takes_the_trust_domain_of_another() {
+    fn a_peer_cannot_claim_another_peers_trust_domain() {
         let mut state = invited();
         peer(&mut state, "west", Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() });
         assert!(state.admit_peer(&come("secret", b"a")).expect_err("west has it").to_string().contains("east.consul"));

@@ -7,7 +7,7 @@ use std::fmt;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-/// What stands before the digits.
+/// The prefix of the text format.
 const PREFIX: &str = "sha256:";
 
 /// The SHA-256 of a file.
@@ -15,12 +15,12 @@ const PREFIX: &str = "sha256:";
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// The digest of these bytes.
+    /// Hashes a byte slice.
     pub fn of(bytes: &[u8]) -> Digest {
         Digest::of_chunks([bytes])
     }
 
-    /// The digest of a file in pieces.
+    /// Hashes a file given as a sequence of chunks.
     pub fn of_chunks<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Digest {
         let mut context = Context::new(&SHA256);
         for piece in pieces {
@@ -29,15 +29,15 @@ impl Digest {
         Digest::finish(context)
     }
 
-    /// The digest of all that a SHA-256 was given.
+    /// Finalizes a SHA-256 context.
     pub fn finish(context: Context) -> Digest {
         Digest(context.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes"))
     }
 
-    /// Reads `sha256:<hex>`, or the digits alone; blanks around it don't count.
+    /// Parses `sha256:<hex>` or bare hex digits, ignoring surrounding whitespace.
     ///
     /// # Errors
-    /// What it should look like.
+    /// The text is not a digest. The message describes the expected format.
     pub fn parse(text: &str) -> Result<Digest, String> {
         let text = text.trim();
         let digits = text.strip_prefix(PREFIX).unwrap_or(text).as_bytes();
@@ -58,7 +58,7 @@ impl Digest {
         &self.0
     }
 
-    /// The digits alone, in lower case: what files are called.
+    /// Returns the lowercase hex digits without the prefix, as used in file names.
     pub fn hex(&self) -> String {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -89,13 +89,13 @@ mod tests {
     const ABC: &str = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
     #[test]
-    fn pieces_are_one_file() {
+    fn chunked_input_has_the_same_digest() {
         assert_eq!(Digest::of(b"abc").to_string(), ABC);
         assert_eq!(Digest::of_chunks([&b"a"[..], b"", b"bc"]), Digest::of(b"abc"));
     }
 
     #[test]
-    fn texts_are_read_with_and_without_the_prefix() {
+    fn digests_parse_with_or_without_the_prefix() {
         for text in [ABC, &ABC[7..], &ABC[7..].to_uppercase(), &format!(" {ABC}\n")] {
             assert_eq!(Digest::parse(text), Ok(Digest::of(b"abc")), "{text:?}");
         }

@@ -1,63 +1,64 @@
 //! The input and output of a renderer plugin.
 
-/// What is to be rendered.
+/// The input of a renderer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RenderRequest {
-    /// The config as a JSON object; hold it against the plugin's schema first.
+    /// The config as a JSON object. Validate it against the plugin's schema first.
     pub config: String,
     /// The template's text; empty for renderers that need none.
     pub template: String,
-    /// The node that renders.
+    /// The name of the rendering node.
     pub node: String,
-    /// Its data centre.
+    /// The node's datacenter.
     pub datacenter: String,
 }
 
-/// A file that a renderer made.
+/// A file produced by a renderer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// Relative to the destination, of plain segments (no `..`, no `.`, no empty one), at most 1,024 bytes; empty for the destination itself.
+    /// The path relative to the destination, or empty for the destination itself. At most 1,024 bytes, with no `..`,
+    /// `.` or empty segments.
     pub path: String,
-    /// What is in it.
+    /// The file's contents.
     pub content: Vec<u8>,
 }
 
-/// One thing a renderer read: what must change for it to render again.
+/// A dependency of a renderer. A change to it triggers a new render.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Read {
     /// The instances of a service.
     Instances {
         /// The service.
         service: String,
-        /// With this tag, unless empty.
+        /// The tag to filter by, unless empty.
         tag: String,
-        /// Those alone that pass.
+        /// Whether to include only passing instances.
         passing: bool,
-        /// Empty: the agent's own.
+        /// The datacenter; empty for the local one.
         datacenter: String,
     },
     /// The names and tags of all services.
     Services {
-        /// Empty: the agent's own.
+        /// The datacenter; empty for the local one.
         datacenter: String,
     },
     /// All nodes.
     Nodes {
-        /// Empty: the agent's own.
+        /// The datacenter; empty for the local one.
         datacenter: String,
     },
     /// One key.
     Key {
-        /// The key, whole.
+        /// The full key.
         path: String,
-        /// Empty: the agent's own.
+        /// The datacenter; empty for the local one.
         datacenter: String,
     },
     /// All keys with a prefix.
     Tree {
-        /// How they begin.
+        /// The key prefix.
         prefix: String,
-        /// Empty: the agent's own.
+        /// The datacenter; empty for the local one.
         datacenter: String,
     },
 }

@@ -8,7 +8,7 @@ use crate::state::tables::Status;
 /// An event in a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input<V> {
-    /// The plugin's source names this version.
+    /// The plugin's source selects this version.
     Wanted(V),
     /// A version is ready to run.
     Loaded(V),
@@ -167,8 +167,8 @@ impl<V: Clone + PartialEq> Rollout<V> {
     }
 }
 
-/// The reason to reject a candidate after both versions have run the same check: the candidate failed where the active
-/// version did not, or reported a worse status. An error stands for a run that returned no status.
+/// Returns the reason to reject a candidate after both versions have run the same check: the candidate failed where the
+/// active version did not, or reported a worse status. An `Err` argument is a run that returned no status.
 pub fn fault(check: &str, serving: Result<Status, String>, candidate: Result<Status, String>) -> Option<String> {
     match (serving, candidate) {
         (Err(_), _) => None,
@@ -240,12 +240,12 @@ mod tests {
     }
 
     #[test]
-    fn the_first_version_serves_as_soon_as_it_is_loaded() {
+    fn the_first_version_is_activated_as_soon_as_it_loads() {
         assert_eq!(serving(1, 3).serving(), Some(&1));
     }
 
     #[test]
-    fn another_version_serves_after_its_trials() {
+    fn a_new_version_is_activated_after_its_trials() {
         let mut rollout = serving(1, 2);
         assert_eq!(rollout.step(Input::Wanted(2)), Some(Output::Load(2)));
         assert_eq!(rollout.step(Input::Loaded(2)), Some(Output::Try(2)));
@@ -257,14 +257,14 @@ mod tests {
     }
 
     #[test]
-    fn without_trials_it_serves_at_once() {
+    fn without_trials_a_new_version_is_activated_immediately() {
         let mut rollout = serving(1, 0);
         rollout.step(Input::Wanted(2));
         assert_eq!(rollout.step(Input::Loaded(2)), Some(Output::Serve(2)));
     }
 
     #[test]
-    fn a_version_that_fails_is_refused_once_and_the_old_one_stays() {
+    fn a_failing_version_is_rejected_once_and_the_old_one_stays_active() {
         for failure in [Input::Refused { version: 2, reason: "torn".to_owned() }, tried(2, Some("torn"))] {
             let mut rollout = serving(1, 2);
             rollout.step(Input::Wanted(2));
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_wish_overtakes_a_version_on_its_way() {
+    fn a_newly_wanted_version_replaces_the_candidate() {
         let mut rollout = serving(1, 1);
         rollout.step(Input::Wanted(2));
         assert_eq!(rollout.step(Input::Wanted(3)), Some(Output::Load(3)));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn going_back_to_what_serves_calls_the_other_off() {
+    fn reverting_to_the_active_version_cancels_the_candidate() {
         let mut rollout = serving(1, 1);
         rollout.step(Input::Wanted(2));
         assert_eq!(rollout.step(Input::Wanted(1)), None);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn worse_than_the_serving_version_is_a_fault() {
+    fn a_worse_status_than_the_active_version_is_a_fault() {
         use Status::{Critical, Passing, Warning};
         let failed = || Err("trapped".to_owned());
         for (serving, candidate, faulty) in [

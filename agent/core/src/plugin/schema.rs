@@ -11,13 +11,14 @@ use regex::Regex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes of a schema's text.
+/// The maximum size of a schema's text, in bytes.
 pub const TEXT_BYTES_MAX: usize = 64 << 10;
-/// Schemas within schemas.
+/// The maximum nesting depth.
 pub const DEPTH_MAX: usize = 32;
-/// What one schema may weigh: each schema in it, itself included, each value of `enum` and each name of `required` one, a pattern sixteen.
+/// The maximum weight of a schema. The root, each subschema, each `enum` value and each `required` name count as 1, and
+/// each pattern as 16.
 pub const WEIGHT_MAX: usize = 1024;
-/// Messages of one check.
+/// The maximum number of messages per validation.
 pub const MESSAGES_MAX: usize = 16;
 
 /// A parsed schema.
@@ -27,29 +28,30 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// Parses a schema. The empty text is the schema `{"type": "object"}`: any object will do. A schema whose root allows no object is refused,
-    /// since a config always is one.
+    /// Parses a schema. An empty string means `{"type": "object"}`, which accepts any object. A schema whose root
+    /// allows no object is rejected, because a config is always an object.
     pub fn parse(text: &str) -> Result<Schema, SchemaError> {
         parse::parse(text).map(|root| Schema { root })
     }
 
-    /// Checks a config. The messages name the field by its JSON pointer, say what is wrong and what is allowed; at most [`MESSAGES_MAX`].
+    /// Validates a config. Each message gives the field's JSON pointer, the violation and the allowed values. Returns
+    /// at most [`MESSAGES_MAX`] messages.
     pub fn check(&self, value: &Value) -> Result<(), Vec<String>> {
         check::check(&self.root, value)
     }
 }
 
-/// Why a schema is refused.
+/// An error in a schema.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the schema{}{pointer} {reason}", if .pointer.is_empty() { "" } else { " at " })]
 pub struct SchemaError {
-    /// Where in the schema, as a JSON pointer; empty for the whole.
+    /// The location in the schema, as a JSON pointer; empty for the root.
     pub pointer: String,
-    /// What is wrong there.
+    /// A description of the error.
     pub reason: String,
 }
 
-/// One schema: what is absent allows everything.
+/// A schema or subschema. An absent keyword imposes no constraint.
 #[derive(Clone, Debug, Default)]
 struct Rule {
     /// The schema `false`.
@@ -72,10 +74,10 @@ struct Rule {
     any_of: Vec<Rule>,
 }
 
-/// A number of the schema, always finite.
+/// A numeric bound, always finite.
 type Bound = serde_json::Number;
 
-/// The types of JSON Schema. A number without fraction is an integer and a number.
+/// A JSON Schema type. A number without a fractional part is both an integer and a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Type {
     Array,
@@ -102,7 +104,7 @@ impl Type {
         Type::ALL.iter().find(|(_, w, _)| *w == word).map(|(t, _, _)| *t)
     }
 
-    /// With its article, for messages.
+    /// Returns the type as a phrase for messages, such as "an integer".
     fn phrase(self) -> &'static str {
         Type::ALL.iter().find(|(t, _, _)| *t == self).map_or("", |(_, _, phrase)| *phrase)
     }
@@ -125,7 +127,7 @@ fn is_whole(number: &serde_json::Number) -> bool {
     number.is_i64() || number.is_u64() || number.as_f64().is_some_and(|f| f.fract() == 0.0)
 }
 
-/// A step deeper in a JSON pointer.
+/// Appends a segment to a JSON pointer.
 fn below(pointer: &str, name: &str) -> String {
     format!("{pointer}/{}", name.replace('~', "~0").replace('/', "~1"))
 }

@@ -10,30 +10,30 @@ use serde::{Deserialize, Serialize};
 
 use super::digest::Digest;
 
-/// What stands before the digest in the message that is signed.
+/// The domain separation prefix of the signed message.
 pub const DOMAIN: &[u8] = b"lictor plugin signature v1\0";
 
 /// The first word of a `.sig` file. The public key and the signature follow in base64.
 pub const FILE_MAGIC: &str = "lictor-plugin-signature-v1";
 
-/// PKCS#8 of an ed25519 key up to its seed (RFC 8410, section 7).
+/// The PKCS#8 encoding of an Ed25519 key, up to the seed (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
 /// An Ed25519 public key that identifies a signer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublicKey(pub [u8; 32]);
 
-/// A signature with the key that it claims to be by. It proves nothing until it is verified.
+/// A signature and its claimed signer. It must be verified before it is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signature {
-    /// By whom.
+    /// The claimed signer.
     pub key: PublicKey,
     /// The two halves of the 64 bytes: R and S of RFC 8032.
     pub halves: [[u8; 32]; 2],
 }
 
 impl Signature {
-    /// A signature of 64 bytes.
+    /// Creates a signature from its 64 bytes.
     pub fn new(key: PublicKey, bytes: &[u8; 64]) -> Signature {
         let (r, s) = bytes.split_at(32);
         let half = |half: &[u8]| half.try_into().expect("64 bytes have two halves of 32");
@@ -62,25 +62,25 @@ impl Signature {
         bytes
     }
 
-    /// Whether it is really by its key, and for the file with this digest.
+    /// Whether the signature is valid for its key and the file with this digest.
     pub fn verifies(&self, digest: &Digest) -> bool {
         UnparsedPublicKey::new(&ED25519, self.key.0).verify(&message(digest), &self.bytes()).is_ok()
     }
 }
 
-/// Why a file is not to be trusted.
+/// The reason a file is not trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignatureError {
-    /// Nobody vouches for it.
+    /// The file has no signature.
     Unsigned,
-    /// The signature is not by its key, or for another file.
+    /// The signature does not match its key or the file.
     Forged,
-    /// The signature is good, and by a key that is not trusted.
+    /// The signature is valid, but its key is not trusted.
     Unknown(PublicKey),
 }
 
-/// Checks a file's signature. A signature that is there must be good, whether or not any key is `trusted`; where some
-/// are, it must be there, and by one of them.
+/// Verifies a file's signature. A signature that is present must always be valid. If `trusted` is not empty, the file
+/// must be signed by one of those keys.
 ///
 /// # Errors
 /// [`SignatureError`].
@@ -95,31 +95,31 @@ pub fn check(digest: &Digest, signature: Option<&Signature>, trusted: &[PublicKe
     }
 }
 
-/// A key that signs.
+/// An Ed25519 private key.
 pub struct SigningKey(Ed25519KeyPair);
 
 impl SigningKey {
-    /// The key of a seed: 32 bytes that nobody can guess. Returns its PKCS#8 form (RFC 8410) beside it.
+    /// Derives a key from a secret, random 32-byte seed. Also returns its PKCS#8 encoding (RFC 8410).
     pub fn from_seed(seed: &[u8; 32]) -> (SigningKey, Vec<u8>) {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a valid Ed25519 seed");
         (SigningKey(pair), [&PKCS8_PREFIX[..], seed].concat())
     }
 
-    /// Reads PKCS#8, with or without the public key in it.
+    /// Parses a PKCS#8 key, with or without the embedded public key.
     ///
     /// # Errors
-    /// It is no ed25519 key.
+    /// The input is not an Ed25519 key.
     pub fn from_pkcs8(der: &[u8]) -> Result<SigningKey, String> {
         let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der);
         pair.map(SigningKey).map_err(|error| format!("not an ed25519 key in PKCS#8 format: {error}"))
     }
 
-    /// The key that others verify with.
+    /// Returns the public key.
     pub fn public(&self) -> PublicKey {
         PublicKey(self.0.public_key().as_ref().try_into().expect("an ed25519 key has 32 bytes"))
     }
 
-    /// Vouches for the file with this digest.
+    /// Signs the file with this digest.
     pub fn sign(&self, digest: &Digest) -> Signature {
         let signature = self.0.sign(&message(digest));
         Signature::new(self.public(), signature.as_ref().try_into().expect("an ed25519 signature has 64 bytes"))
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_survives_its_file() {
+    fn a_key_round_trips_through_pkcs8() {
         let (key, pkcs8) = SigningKey::from_seed(&[7; 32]);
         let read = SigningKey::from_pkcs8(&pkcs8).unwrap();
         assert_eq!(read.public(), key.public());
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_is_for_one_file_by_one_key() {
+    fn a_signature_is_valid_only_for_its_file_and_key() {
         let (file, other) = (Digest::of(b"file"), Digest::of(b"other"));
         let good = key(1).sign(&file);
         let mut bent = good;
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_message_has_a_domain() {
+    fn the_signed_message_is_domain_separated() {
         let file = Digest::of(b"file");
         let bare = key(1).0.sign(file.as_bytes());
         let bare = Signature::new(key(1).public(), bare.as_ref().try_into().unwrap());

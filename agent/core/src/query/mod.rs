@@ -13,42 +13,42 @@ use crate::state::State;
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Collection, Document, Index, Status};
 
-/// A prepared query. Its members stand in Consul's order.
+/// A prepared query. The fields are in Consul's order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Query {
     /// A UUID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// What it is asked by; empty for its id alone.
+    /// The query's name; empty if it can be executed only by ID.
     pub name: String,
-    /// It goes with this session.
+    /// The session that the query is bound to. The query is deleted when it ends.
     pub session: String,
-    /// What it may show, whoever asks; empty for what that one may see.
+    /// The ACL token that the query runs with; empty to use the caller's token.
     pub token: String,
-    /// How it answers for other names.
+    /// The template settings.
     pub template: Template,
-    /// What it looks for.
+    /// The service lookup.
     pub service: ServiceQuery,
-    /// How DNS answers.
+    /// The DNS settings.
     #[serde(rename = "DNS")]
     pub dns: Dns,
-    /// When it appeared.
+    /// The Raft index at which the query was created.
     pub create_index: Index,
-    /// When it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
-/// How a query answers for all names that begin like its own.
+/// The settings that make a query match every name that has its name as a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Template {
-    /// `name_prefix_match`, or empty for a query that is none.
+    /// `name_prefix_match`, or empty if the query is not a template.
     #[serde(rename = "Type")]
     pub kind: String,
-    /// Takes the name apart for `${match(N)}`.
+    /// The regular expression whose capture groups `${match(N)}` refers to.
     pub regexp: String,
-    /// Tags that come out empty are left out.
+    /// Whether to remove tags that are empty after interpolation.
     pub remove_empty_tags: bool,
 }
 
@@ -58,60 +58,60 @@ pub struct Template {
 pub struct ServiceQuery {
     /// The service.
     pub service: String,
-    /// Where to look when there is no instance here.
+    /// The datacenters to try when no local instance matches.
     pub failover: Failover,
-    /// Warnings count as failures.
+    /// Whether to exclude instances with warnings.
     pub only_passing: bool,
-    /// Checks that do not count.
+    /// The IDs of checks to ignore.
     #[serde(rename = "IgnoreCheckIDs")]
     pub ignore_check_ids: Option<Vec<String>>,
-    /// The node that the nearest instances are wanted of.
+    /// The node to sort instances by distance from.
     pub near: String,
-    /// Tags that it must have, or with `!` must not have.
+    /// The required tags. A `!` prefix excludes a tag.
     pub tags: Option<Vec<String>>,
-    /// What its node must carry.
+    /// The required node metadata.
     pub node_meta: Option<BTreeMap<String, String>>,
-    /// What it must carry itself.
+    /// The required service metadata.
     pub service_meta: Option<BTreeMap<String, String>>,
-    /// Only what speaks the mesh protocol.
+    /// Whether to return only mesh-capable instances.
     pub connect: bool,
 }
 
-/// Other data centres.
+/// The failover policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Failover {
-    /// How many of the nearest are asked.
+    /// The number of nearest datacenters to try.
     pub nearest_n: i64,
-    /// Those that are asked after them.
+    /// The datacenters to try after the nearest ones.
     pub datacenters: Option<Vec<String>>,
-    /// The peer that alone is asked: for questions of DNS, which are no stored queries.
+    /// The peer to query exclusively. Used only by DNS lookups, which are not stored queries.
     #[serde(skip)]
     pub peer: String,
 }
 
-/// How DNS answers.
+/// The DNS settings of a query.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Dns {
-    /// How long resolvers may keep an answer; empty for what configuration says.
+    /// The TTL of DNS answers; empty for the configured default.
     #[serde(rename = "TTL")]
     pub ttl: String,
 }
 
-/// Stands for a token that somebody may not see.
+/// The placeholder for a redacted token.
 pub const HIDDEN: &str = "<hidden>";
 
-/// What the template is found by that answers for every name: names of users have no zero in them.
+/// The index key of the catch-all template. User-defined names cannot contain NUL.
 const EVERY_NAME: &str = "\0";
 
 impl Query {
-    /// What a document says; `None` where this version can't read it.
+    /// Decodes a document. Returns `None` if this version cannot parse it.
     fn read(document: &Document) -> Option<Query> {
         serde_json::from_str(&document.text).ok()
     }
 
-    /// The same with its indexes; `None` also where its session has ended.
+    /// Like `read`, but sets the indexes, and also returns `None` if the query's session has ended.
     fn of(state: &State, document: &Document) -> Option<Query> {
         let query = Query::read(document)?;
         let lives = query.session.is_empty() || state.sessions.contains_key(&query.session);
@@ -119,20 +119,20 @@ impl Query {
         lives.then_some(Query { create_index, modify_index, ..query })
     }
 
-    /// All of them, by id.
+    /// Lists all queries, sorted by ID.
     #[must_use]
     pub fn all(state: &State) -> Vec<Query> {
         let found = state.document_list(Collection::Query).value;
         found.iter().filter_map(|document| Query::of(state, document)).collect()
     }
 
-    /// The one with an id.
+    /// Looks up a query by ID.
     #[must_use]
     pub fn by_id(state: &State, id: &str) -> Option<Query> {
         Query::of(state, &*state.document(Collection::Query, id).value?)
     }
 
-    /// The document to write.
+    /// Encodes the query as a document.
     #[must_use]
     pub fn document(&self) -> Document {
         let text = serde_json::to_string(self).expect("a prepared query is serializable");
@@ -143,10 +143,10 @@ impl Query {
         Document { names: Vec::from_iter(name), ..Document::new(Collection::Query, &self.id, text.into()) }
     }
 
-    /// The query for an id or a name, ready to be carried out.
+    /// Resolves an ID or name to an executable query, rendering a template if needed.
     ///
     /// # Errors
-    /// It is a template, which only a name makes something of.
+    /// The ID belongs to a template, which can be resolved only by name.
     pub fn find(state: &State, asked: &str) -> Result<Option<Query>, &'static str> {
         if let Some(query) = Query::by_id(state, asked) {
             return match query.is_template() {
@@ -168,16 +168,16 @@ impl Query {
         Ok(longest.map(|template| template::rendered(template, asked)))
     }
 
-    /// Whether it answers for other names.
+    /// Whether the query is a template.
     #[must_use]
     pub fn is_template(&self) -> bool {
         !self.template.kind.is_empty()
     }
 
-    /// Refuses what can't be carried out, in Consul's words.
+    /// Validates the query, with Consul's error messages.
     ///
     /// # Errors
-    /// What is wrong.
+    /// Describes the invalid field.
     pub fn check(&self) -> Result<(), String> {
         let invalid = |why: String| Err(format!("Invalid prepared query: {why}"));
         let service = &self.service;
@@ -206,14 +206,14 @@ impl Query {
         }
     }
 
-    /// How long resolvers may keep an answer, in seconds, if it says so.
+    /// Returns the DNS TTL in seconds, if the query sets one.
     #[must_use]
     pub fn ttl_s(&self) -> Option<u32> {
         let ttl_ms = duration::parse_ms(&self.dns.ttl).ok().filter(|_| !self.dns.ttl.is_empty())?;
         u32::try_from(ttl_ms / 1000).ok()
     }
 
-    /// The instances that fit and may be given out, by node and id.
+    /// Returns the healthy instances that match the query, sorted by node and ID.
     #[must_use]
     pub fn instances(&self, state: &State) -> Vec<HealthInstance> {
         let ServiceQuery { service, only_passing, ignore_check_ids, tags, node_meta, service_meta, connect, .. } =
@@ -236,14 +236,14 @@ impl Query {
         found
     }
 
-    /// Whether there is anywhere to look after here.
+    /// Whether the query has any failover datacenters.
     #[must_use]
     pub fn has_failover_targets(&self) -> bool {
         let Failover { nearest_n, datacenters, .. } = &self.service.failover;
         *nearest_n > 0 || datacenters.as_ref().is_some_and(|named| !named.is_empty())
     }
 
-    /// Where to look after here, in this order. `nearest` are the other data centres, the nearest first.
+    /// Returns the failover datacenters in order. `nearest` lists the other datacenters, nearest first.
     #[must_use]
     pub fn elsewhere(&self, nearest: &[String]) -> Vec<String> {
         let Failover { nearest_n, datacenters, .. } = &self.service.failover;
@@ -258,7 +258,7 @@ impl Query {
     }
 }
 
-/// The ids of the queries that go with a session, in order.
+/// Returns the sorted IDs of the queries bound to a session.
 pub(crate) fn of_session(state: &State, session: &str) -> Vec<String> {
     let all = state.document_list(Collection::Query).value;
     let is_its = |document: &Document| Query::read(document).is_some_and(|query| query.session == session);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn it_finds_what_fits() {
+    fn a_query_returns_the_matching_instances() {
         let mut trial = Trial::new();
         for (id, tags, status) in [("w1", &["a", "b"][..], Passing), ("w2", &["b"], Warning), ("w3", &["b"], Critical)]
         {
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_answers_for_all_names_that_begin_like_its_own() {
+    fn a_template_matches_names_by_prefix() {
         let mut trial = Trial::new();
         web(&mut trial, "w1", &["a"], Passing);
         let template = |regexp: &str| json!({"Type": "name_prefix_match", "Regexp": regexp});
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_with_its_session() {
+    fn a_query_is_deleted_with_its_session() {
         let mut trial = Trial::new();
         trial.add(registration(node("n1"), None, vec![]));
         trial.session(session("s1", "n1", &[]));
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn other_data_centres_are_asked_in_their_order() {
+    fn failover_tries_the_nearest_datacenters_then_the_listed_ones() {
         let query = query(json!({"Service": {"Failover": {"NearestN": 2, "Datacenters": ["dc3", "dc9"]}}}));
         let nearest = ["dc2", "dc3", "dc4"].map(str::to_owned);
         assert_eq!(query.elsewhere(&nearest), ["dc2", "dc3", "dc9"]);

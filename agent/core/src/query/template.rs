@@ -13,7 +13,7 @@ fn pattern(text: &str) -> Result<Regex, String> {
     go::RegexCompiler::new(PATTERN_BYTES_MAX).compile(text).map_err(|error| error.to_string())
 }
 
-/// The texts that may have variables, each with its place.
+/// Returns the strings that may contain variables, each with its field path.
 fn texts(wanted: &mut ServiceQuery) -> Vec<(String, &mut String)> {
     let ServiceQuery { service, failover, ignore_check_ids, near, tags, node_meta, service_meta, .. } = wanted;
     let mut texts = vec![("Service".to_owned(), service), ("Near".to_owned(), near)];
@@ -29,7 +29,7 @@ fn texts(wanted: &mut ServiceQuery) -> Vec<(String, &mut String)> {
     texts
 }
 
-/// What a variable stands for; `None` where there is none of its name.
+/// Returns a variable's value, or `None` if the variable is unknown.
 fn value<'a>(variable: &str, asked: &'a str, prefix: &str, found: Option<&Captures<'a>>) -> Option<&'a str> {
     match variable {
         "name.full" => Some(asked),
@@ -43,10 +43,10 @@ fn value<'a>(variable: &str, asked: &'a str, prefix: &str, found: Option<&Captur
     }
 }
 
-/// Refuses a template that nothing can be made of, in Consul's words.
+/// Validates a template, with Consul's error messages.
 ///
 /// # Errors
-/// What is wrong.
+/// The type, the regular expression or an interpolation is invalid.
 pub(super) fn check(query: &Query) -> Result<(), String> {
     let template = &query.template;
     if template.kind != "name_prefix_match" {
@@ -62,12 +62,12 @@ pub(super) fn check(query: &Query) -> Result<(), String> {
     Ok(())
 }
 
-/// What a template comes to for a name.
+/// Renders a template for the requested name.
 pub(super) fn rendered(query: &Query, asked: &str) -> Query {
     let found = pattern(&query.template.regexp).ok().and_then(|pattern| pattern.captures(asked));
     let mut query = query.clone();
     for (_, text) in texts(&mut query.service) {
-        // Where nothing can be made of it, it was written by a newer version, and stays.
+        // A string that cannot be interpolated was written by a newer version. Leave it unchanged.
         if let Ok(filled) = fill(text, |variable| value(variable, asked, &query.name, found.as_ref())) {
             *text = filled;
         }

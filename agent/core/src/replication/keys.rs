@@ -12,38 +12,38 @@ use crate::state::command::{Command, KvOp, KvWrite};
 use crate::state::plugin::{self, KEY_PREFIX};
 use crate::state::txn::TxnOp;
 
-/// How many writes one transaction has at most.
+/// The maximum number of writes per transaction.
 const OPS_MAX: usize = 64;
 
-/// What the values of one transaction may have together, in bytes, unless one alone has more.
+/// The maximum total value size per transaction, in bytes. A single larger value gets its own transaction.
 const VALUE_BYTES_MAX: usize = 512 << 10;
 
-/// What is copied, and where to. The names are those of consul-replicate.
+/// A replication rule. The field names match consul-replicate's.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rule {
-    /// The data centre that the keys come from.
+    /// The source datacenter.
     pub datacenter: String,
-    /// What they begin with there.
+    /// The key prefix in the source datacenter.
     pub source: String,
-    /// What they begin with here; as there if it is not given.
+    /// The local key prefix. Defaults to `source`.
     pub destination: Option<String>,
-    /// Keys that begin so there are neither copied nor removed here.
+    /// Source prefixes whose keys are neither replicated nor deleted locally.
     #[serde(default)]
     pub exclude: Vec<String>,
 }
 
-/// What has changed, as `?recurse&since=` answers.
+/// The response to a `?recurse&since=` request.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct KeyChanges {
-    /// `changed` is all there is.
+    /// Whether `changed` is the complete list of keys.
     reset: bool,
-    /// Keys that are gone.
+    /// The deleted keys.
     deleted: Vec<String>,
-    /// Keys that are new or other.
+    /// The created or modified keys.
     changed: Vec<Entry>,
-    /// Keys were left out that the asking token may not see: what is not named is not gone.
+    /// Whether ACLs filtered the response. If so, a missing key has not necessarily been deleted.
     #[serde(skip)]
     pub is_partial: bool,
 }
@@ -65,13 +65,13 @@ impl KeyChanges {
 }
 
 impl Rule {
-    /// What keys begin with here.
+    /// Returns the local key prefix.
     #[must_use]
     pub fn destination(&self) -> &str {
         self.destination.as_ref().unwrap_or(&self.source)
     }
 
-    /// The name that a key of the other data centre has here, if it is copied.
+    /// Maps a source key to its local key. Returns `None` if the key is not replicated.
     fn here(&self, there: &str) -> Option<String> {
         let rest = there.strip_prefix(&self.source).filter(|_| !self.excludes(there))?;
         Some(format!("{}{rest}", self.destination()))
@@ -94,10 +94,10 @@ impl Rule {
         self.exclude.iter().any(|begin| there.starts_with(begin.as_str()))
     }
 
-    /// The writes that make the keys here what they are there.
+    /// Returns the writes that bring the local keys in line with the source.
     ///
     /// # Errors
-    /// A value can't be read.
+    /// A value is not valid Base64.
     pub fn plan(&self, news: KeyChanges, state: &State) -> Result<Vec<Command>, String> {
         let mut ops = Vec::new();
         let mut there = BTreeSet::new();
@@ -131,10 +131,10 @@ impl Rule {
     }
 }
 
-/// Refuses rules that would undo each other's work, or copy a data centre to itself.
+/// Rejects rules with overlapping destinations, or with the local datacenter as their source.
 ///
 /// # Errors
-/// Which one, and what to change.
+/// Names the invalid rule and the remedy.
 pub fn check(rules: &[Rule], datacenter: &str) -> Result<(), String> {
     for (place, rule) in rules.iter().enumerate() {
         if rule.datacenter.is_empty() || rule.datacenter.eq_ignore_ascii_case(datacenter) {
@@ -155,7 +155,7 @@ pub fn check(rules: &[Rule], datacenter: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The same in transactions that are not too large.
+/// Splits operations into transactions within the size limits.
 fn transactions(ops: Vec<KvOp>) -> Vec<Command> {
     let mut commands = Vec::new();
     let (mut together, mut bytes) = (Vec::new(), 0);
@@ -193,7 +193,7 @@ mod tests {
         serde_json::from_value(news).expect("it is well formed")
     }
 
-    /// Carries out what is planned, and tells how many transactions that took and what is there then.
+    /// Applies the plan, and returns the number of transactions and the resulting keys.
     fn copied(trial: &mut Trial, news: KeyChanges) -> (usize, Vec<String>) {
         let commands = rule().plan(news, &trial.state).expect("the values can be read");
         let count = commands.len();
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_become_what_they_are_there() {
+    fn local_keys_converge_to_the_source() {
         let mut trial = Trial::new();
         for key in ["copy/old", "copy/own/x", "other"] {
             let write = KvWrite { key: key.to_owned(), ..KvWrite::default() };
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_undo_each_other_are_refused() {
+    fn overlapping_rules_and_local_sources_are_rejected() {
         let below = Rule { destination: Some("copy/more/".to_owned()), ..rule() };
         assert_eq!(check(&[rule()], "dc2"), Ok(()));
         for (rules, datacenter, why) in [

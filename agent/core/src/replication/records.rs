@@ -13,28 +13,29 @@ use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Command, QueryResult, State};
 
-/// What is copied of access control. Roles name policies, and tokens name both, which may come later: until then they grant less.
+/// The replicated ACL collections. Roles refer to policies, and tokens to both. Until a referenced record arrives, they
+/// grant less.
 pub const ACCESS: &[Collection] = &[Collection::AclPolicy, Collection::AclRole, Collection::AclToken];
 
-/// What is copied of the service mesh: configuration entries, and intentions with them.
+/// The replicated mesh collections: config entries, including intentions.
 pub const ENTRIES: &[Collection] = &[Collection::ConfigEntry];
 
-/// The member in which a copy names its data centre.
+/// The field that holds a replica's source datacenter.
 pub(crate) const SOURCE: &str = "SourceDatacenter";
 
-/// What the texts of one command have together, in bytes, unless one alone has more.
+/// The maximum total document size per command, in bytes. A single larger document gets its own command.
 const TEXT_BYTES: usize = 256 << 10;
 
-/// What has changed. Data centres of neighbouring versions send it to each other: fields are only appended.
+/// A set of record changes. Datacenters running adjacent versions exchange it, so only append fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RecordChanges {
-    /// The ids of all that there is; nothing where nobody has removed anything.
+    /// The IDs of all records, or `None` if this is an incremental update without deletions.
     all: Option<Vec<(Collection, String)>>,
-    /// Records that are new or other.
+    /// The created or modified records.
     changed: Vec<Document>,
 }
 
-/// What has changed of these collections after an index. Topics: theirs.
+/// Returns the changes to these collections since an index. Topics: those of the collections.
 #[must_use]
 pub fn news(state: &State, collections: &[Collection], since: Index) -> QueryResult<RecordChanges> {
     let lists: Vec<_> = collections.iter().map(|collection| state.document_list(*collection)).collect();
@@ -56,20 +57,20 @@ fn is_replicated(document: &Document) -> bool {
     !has_key && !is_local(&Record::of(document))
 }
 
-/// Whether a token is for its own data centre alone.
+/// Whether a token is local to its datacenter.
 #[must_use]
 pub fn is_local(record: &Record) -> bool {
     record.members.get("Local").is_some_and(|local| *local == true)
 }
 
-/// The data centre that a record was copied from, if it was.
+/// Returns a replica's source datacenter, or `None` for a local record.
 #[must_use]
 pub fn source(record: &Record) -> Option<&str> {
     Some(record.text(SOURCE)).filter(|source| !source.is_empty())
 }
 
-/// The writes that make the copies here what their records are in a data centre, and the names of records that can't be copied,
-/// since something else has their name here.
+/// Returns the writes that bring the local replicas in line with the source datacenter, and the names of the records
+/// that cannot be replicated because a local record has the same name.
 #[must_use]
 pub fn plan(
     news: RecordChanges,
@@ -96,7 +97,7 @@ pub fn plan(
         if known.is_some_and(|known| !is_copy(&known) || is_same(&known)) {
             continue;
         }
-        // Names may have changed hands: whoever has lost one is among those that are written, too.
+        // A name may have moved to another record. Its previous holder has then changed too, and is rewritten.
         let holder = copy.names.first().and_then(|name| state.document_named(document.collection, name).value);
         match holder.filter(|holder| holder.id != document.id) {
             Some(holder) if !is_copy(&holder) => in_the_way.push(describe(&record)),
@@ -109,7 +110,7 @@ pub fn plan(
     let mut ops: Vec<DocumentOp> =
         gone.into_iter().map(|(collection, id)| DocumentOp::Delete { collection, id, cas: None }).collect();
     ops.extend(written);
-    // Somebody who has copies of tokens needs no first one, and must not get it.
+    // With replicated tokens, a bootstrap token is not needed and must not be issued.
     if collections == ACCESS && !ops.is_empty() && !is_bootstrapped(state) {
         let marker = Document::new(Collection::Setting, BOOTSTRAP_ID, "{}".into());
         ops.push(DocumentOp::Put { document: Box::new(marker), cas: None });
@@ -117,7 +118,7 @@ pub fn plan(
     (commands(ops), in_the_way)
 }
 
-/// A record as people know it; of a token not the secret.
+/// Describes a record for operators, without revealing a token's secret.
 fn describe(record: &Record) -> String {
     match record.collection {
         Collection::AclToken => format!("token {}", record.id),
@@ -164,7 +165,7 @@ mod tests {
         trial.apply(Command::Documents(vec![op]));
     }
 
-    /// Copies what has changed after an index; returns where to go on, and what could not be copied.
+    /// Replicates the changes since an index. Returns the next index and the records with name conflicts.
     fn copy(primary: &Trial, other: &mut Trial, since: Index) -> (Index, Vec<String>) {
         copy_of(ACCESS, primary, other, since)
     }
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_follow_their_records() {
+    fn replicas_track_their_source_records() {
         let (mut primary, mut other) = (Trial::new(), Trial::new());
         put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "x"}));
         put(&mut primary, Collection::AclPolicy, "p2", "write", json!({"Rules": "y"}));
@@ -200,7 +201,7 @@ mod tests {
         copy(&primary, &mut other, 0);
         assert_eq!(other.state.index, before, "nothing is written twice");
 
-        // Two policies exchange their names, and the token goes.
+        // Two policies swap names, and the token is deleted.
         put(&mut primary, Collection::AclPolicy, "p1", "third", json!({}));
         put(&mut primary, Collection::AclPolicy, "p2", "read", json!({}));
         put(&mut primary, Collection::AclPolicy, "p1", "write", json!({}));
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_here_stays() {
+    fn local_records_are_not_overwritten() {
         let (mut primary, mut other) = (Trial::new(), Trial::new());
         put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "theirs"}));
         put(&mut primary, Collection::AclRole, "r1", "ops", json!({"Policies": ["p1"]}));
@@ -225,7 +226,7 @@ mod tests {
         assert_eq!(names(&other, Collection::AclRole), ["other"]);
     }
     #[test]
-    fn entries_follow_theirs_and_leave_those_that_were_made_here() {
+    fn config_entries_are_replicated_without_overwriting_local_ones() {
         let write = |trial: &mut Trial, name: &str, protocol: &str| {
             let entry = json!({"Kind": "service-defaults", "Name": name, "Protocol": protocol});
             trial.apply(Command::Documents(vec![Entry::read(&entry).expect("it is one").put(None)]));

@@ -9,8 +9,7 @@ use super::write::Write;
 
 /// Applies `proposal` at log index `index`. A pure function of its arguments.
 ///
-/// A refused command changes nothing but [`State::index`]. `changes` come in
-/// the order of [`crate::watch::Topic`], each once.
+/// A rejected command changes only [`State::index`]. `changes` is deduplicated and sorted by [`crate::watch::Topic`].
 pub fn apply(state: &mut State, index: Index, proposal: &Proposal) -> ApplyResult {
     state.index = index;
     let mut write = Write::new(state, index, proposal.now_ms);

@@ -11,30 +11,30 @@ use super::invariants::indexes_in_order;
 use super::tables::{Index, State};
 use super::write::Write;
 
-/// How the leader cares for the servers (`operator autopilot set-config`). There is one such record or none.
+/// The autopilot settings (`operator autopilot set-config`). There is at most one record.
 ///
-/// Durations are in nanoseconds and may be negative, as Consul takes them; the rules count those as zero.
+/// Durations are in nanoseconds. Consul accepts negative ones, which autopilot treats as zero.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AutopilotConfig {
-    /// Whether dead servers are removed without being asked.
+    /// Whether dead servers are removed automatically.
     pub cleanup_dead_servers: bool,
-    /// The longest silence of a healthy server.
+    /// The maximum time without leader contact for a healthy server.
     pub last_contact_threshold_ns: i64,
-    /// How many entries a healthy server may be behind.
+    /// The maximum number of log entries by which a healthy server may lag.
     pub max_trailing_logs: u64,
     /// No dead server is removed when fewer voters than this would remain.
     pub min_quorum: u64,
-    /// How long a server must have been healthy before it gets a vote.
+    /// How long a server must be healthy before it is promoted to voter.
     pub server_stabilization_time_ns: i64,
-    /// Kept for those who read it back; there are no redundancy zones.
+    /// Stored for API compatibility only. Redundancy zones are not supported.
     pub redundancy_zone_tag: String,
-    /// Kept for those who read it back; servers are not replaced by version.
+    /// Stored for API compatibility only. Upgrade migration is not supported.
     pub disable_upgrade_migration: bool,
-    /// Kept for those who read it back.
+    /// Stored for API compatibility only.
     pub upgrade_version_tag: String,
-    /// When the record appeared.
+    /// The Raft index at which the record was created.
     pub create_index: Index,
-    /// When it was last written.
+    /// The Raft index of the last write.
     pub modify_index: Index,
 }
 
@@ -57,8 +57,8 @@ impl Default for AutopilotConfig {
 }
 
 impl Write<'_> {
-    /// Writes the record, always or only over the one that a client saw. A write that changes no setting still counts as
-    /// one, as in Consul.
+    /// Writes the record, as a check-and-set if `cas` is given. As in Consul, a write that changes no setting still
+    /// advances the modify index.
     pub(super) fn autopilot(&mut self, config: &AutopilotConfig, cas: Option<Index>) -> Reply {
         let before = self.state.autopilot.as_ref();
         let seen = before.map_or(0, |config| config.modify_index);
@@ -75,7 +75,7 @@ impl Write<'_> {
     }
 }
 
-/// What must hold of the record in every state.
+/// Checks the invariants of the autopilot record.
 pub(super) fn invariants(state: &State) -> Result<(), String> {
     let record = state.autopilot.iter().map(|config| (config.create_index, config.modify_index));
     indexes_in_order("autopilot", record, state.index)
@@ -92,13 +92,13 @@ mod tests {
         trial.apply(Command::Autopilot { config: Box::new(config), cas })
     }
 
-    /// Minimum quorum, creation and last write of the record.
+    /// Returns the record's minimum quorum, create index and modify index.
     fn stored(trial: &Trial) -> Option<(u64, Index, Index)> {
         trial.state.autopilot.as_ref().map(|config| (config.min_quorum, config.create_index, config.modify_index))
     }
 
     #[test]
-    fn a_record_keeps_when_it_was_made() {
+    fn an_update_keeps_the_create_index() {
         let mut trial = Trial::new();
         assert_eq!(put(&mut trial, 1, None), Reply::Done);
         assert_eq!(stored(&trial), Some((1, 10, 10)));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_is_about_what_the_client_saw() {
+    fn check_and_set_compares_the_modify_index() {
         let mut trial = Trial::new();
         assert_eq!(put(&mut trial, 1, Some(9)), Reply::Bool(false));
         assert_eq!(put(&mut trial, 2, Some(0)), Reply::Bool(true));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_holds_it() {
+    fn the_config_survives_a_snapshot_round_trip() {
         let mut trial = Trial::new();
         put(&mut trial, 5, None);
         assert_eq!(snapshot::decode(&snapshot::encode(&trial.state)), Ok(trial.state));

@@ -29,89 +29,90 @@ pub const COMMAND_VERSION: u8 = 1;
 /// A command with the ID and timestamp that its proposer assigned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Random, unique to this proposal: tells a retried write from a second one.
+    /// A random, unique ID that distinguishes a retried write from a new one.
     pub id: u128,
     /// The proposer's wall clock.
     pub now_ms: UnixMs,
-    /// What to do.
+    /// The command to apply.
     pub command: Command,
 }
 
 /// A change of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Add or update a node with optionally a service and checks. Indexes inside the records are ignored.
+    /// Add or update a node, optionally with a service and checks. Indexes inside the records are ignored.
     Register(Box<Register>),
     /// Remove a check, a service or a whole node.
     Deregister {
         /// The node.
         node: NodeName,
-        /// Only this service and its checks.
+        /// If set, remove only this service and its checks.
         service_id: Option<ServiceId>,
-        /// Only this check.
+        /// If set, remove only this check.
         check_id: Option<CheckId>,
     },
     /// One key/value operation outside a transaction.
     Kv(KvOp),
-    /// Create a session. The id was chosen by the proposer.
+    /// Create a session. The proposer chooses the ID.
     SessionCreate(Box<Session>),
-    /// End a session: its keys are released or deleted and get its lock-delay.
+    /// Destroy a session. Its keys are released or deleted, and its lock delay applies to them.
     SessionDestroy {
         /// The session.
         id: SessionId,
     },
-    /// Do all of these or none.
+    /// Apply these operations atomically.
     Txn(Vec<TxnOp>),
-    /// Forget tombstones up to this index.
+    /// Remove tombstones up to this index.
     TombstoneReap {
-        /// The newest index to forget.
+        /// The highest index to remove.
         up_to: Index,
     },
-    /// Write how the leader cares for the servers. Indexes inside the record are ignored.
+    /// Write the autopilot configuration. Indexes inside the record are ignored.
     Autopilot {
-        /// What to write.
+        /// The new configuration.
         config: Box<AutopilotConfig>,
-        /// Write only if the record's modify index is this; zero means that there must be none.
+        /// The expected modify index. Zero means that the record must not exist.
         cas: Option<Index>,
     },
-    /// A piece of a plugin's file. The first one begins the upload; one that is there already changes nothing.
+    /// A chunk of a plugin file. The first chunk starts the upload, and a duplicate has no effect.
     PluginChunk {
-        /// Which file.
+        /// The file's digest.
         digest: Digest,
-        /// How many bytes the whole file has.
+        /// The size of the whole file, in bytes.
         size: u64,
-        /// How many bytes come before this piece.
+        /// The chunk's byte offset.
         offset: u64,
-        /// The piece.
+        /// The chunk's contents.
         #[serde(with = "super::stored::shared_bytes")]
         bytes: Arc<[u8]>,
     },
-    /// Publish a file that is complete under a plugin's name, and have it run.
+    /// Publish a fully uploaded file under a plugin's name, and select it as the version to run.
     PluginSet {
-        /// What to publish. Its size and index are ignored.
+        /// The plugin name.
         name: String,
-        /// The file.
+        /// The version to publish. Its size and index are ignored.
         version: Box<PluginVersion>,
-        /// Publish only if the record's modify index is this; zero means that there must be none.
+        /// The expected modify index. Zero means that the record must not exist.
         cas: Option<Index>,
     },
-    /// Remove a plugin's record, its key, and the files that no other record names.
+    /// Remove a plugin's record, its key, and the files that no other record refers to.
     PluginRemove {
         /// The plugin.
         name: String,
     },
-    /// Do all of these operations on documents, or none.
+    /// Apply these document operations atomically.
     Documents(Vec<DocumentOp>),
-    /// A piece of a snapshot; with the last one that takes the place of the state.
+    /// A chunk of a snapshot. The last chunk replaces the state with the snapshot.
     Restore(RestoreChunk),
-    /// As [`Command::Restore`], for a larger snapshot, and without locking out the agents and tokens of either state.
+    /// Like [`Command::Restore`], but for larger snapshots, and without locking out the agents and tokens of either
+    /// state.
     Recover(RestoreChunk),
-    /// Applies the desired state from a hub: all of these operations, or none.
+    /// Atomically apply the desired state from a hub.
     ApplyBundle(Vec<BundleOp>),
 }
 
 impl Command {
-    /// The level that an agent needs to understand it: see [`crate::level`].
+    /// Returns the feature level that an agent needs to understand the command. See [`crate::level`].
     pub fn level(&self) -> Level {
         match self {
             Command::Register(_)
@@ -132,7 +133,7 @@ impl Command {
         }
     }
 
-    /// Has the command's family apply it.
+    /// Dispatches the command to its handler.
     pub(super) fn run(&self, write: &mut Write<'_>) -> Reply {
         match self {
             Command::Register(register) => write.register_whole(register).into(),
@@ -174,40 +175,40 @@ impl Command {
 /// The result of applying a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApplyResult {
-    /// The log index it was applied at.
+    /// The log index at which the proposal was applied.
     pub index: Index,
-    /// The answer to the proposer.
+    /// The reply to the proposer.
     pub reply: Reply,
-    /// What changed, for those who wait for it. Not part of the answer and not stored.
+    /// The changed topics, for waking blocking queries. Not part of the reply, and not stored.
     pub changes: Vec<Topic>,
-    /// The checks that came, went or changed their status. Not part of the answer either.
+    /// The checks that were added, removed or changed status. Not part of the reply.
     pub turns: Vec<Transition>,
 }
 
-/// The state machine's answer. A refusal is an answer, not an error: the command was applied and changed nothing.
+/// The state machine's reply. A rejection is a reply, not an error: the command was applied and changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Done: the answer to every command without a condition.
+    /// An unconditional command succeeded.
     Done,
     /// Whether a conditional write (`Cas`, `Lock`, `Unlock`, `DeleteCas`, `Autopilot` and `PluginSet` with an index,
     /// `Documents`) happened.
     Bool(bool),
-    /// What a transaction read or wrote, in order; deletions leave nothing.
+    /// The results of a transaction, in order. Deletions have no result.
     Txn(Vec<TxnResult>),
-    /// A transaction that was rolled back: what each failed operation said.
+    /// The transaction was rolled back. Holds the error of each failed operation.
     TxnRefused(Vec<TxnFailure>),
-    /// The command does not fit the state.
+    /// The command is not valid in the current state.
     Refused(Refusal),
 }
 
 impl From<Result<(), Refusal>> for Reply {
-    /// The answer to a command that has no condition.
+    /// Converts the result of an unconditional command.
     fn from(outcome: Result<(), Refusal>) -> Reply {
         outcome.map_or_else(Reply::Refused, |()| Reply::Done)
     }
 }
 
-/// Why a command was refused. `Display` gives Consul's text.
+/// The reason a command was rejected. `Display` gives Consul's message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// A service, check or session names a node that is not registered.
@@ -228,13 +229,13 @@ pub enum Refusal {
     /// A lock names a session that does not exist.
     #[error("{}", invalid_session(.0))]
     InvalidSession(SessionId),
-    /// Anything else, in Consul's words.
+    /// Any other error, with Consul's message.
     #[error("{0}")]
     Other(String),
-    /// A plugin's file is not there up to where it should be.
+    /// A plugin file has not been uploaded up to the required offset.
     #[error("the plugin upload is not complete: resume the upload at byte offset {have}")]
     PluginIncomplete {
-        /// How many bytes of it there are.
+        /// The number of bytes uploaded so far.
         have: u64,
     },
 }

@@ -26,44 +26,44 @@ use super::write::Write;
 use crate::level::{ACLS, ALERTS, FLEET, Level, MESH, ROLLOUTS, SNAPSHOTS, TLS};
 use crate::watch::Topic;
 
-/// How many operations one command may have.
+/// The maximum number of operations per command.
 pub const OPS_MAX: usize = 64;
 
-/// What the texts of one command may have together, in bytes.
+/// The maximum total size of the document bodies in one command, in bytes.
 pub const TEXT_BYTES_MAX: usize = 512 << 10;
 
-/// The longest id and the longest name, in bytes.
+/// The maximum length of an ID or a name, in bytes.
 pub const NAME_BYTES_MAX: usize = 512;
 
-/// How many names a document may have.
+/// The maximum number of names per document.
 pub const NAMES_MAX: usize = 16;
 
 /// The type of a document. Variants are only appended, and a new one raises the feature level of commands that use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Collection {
-    /// Settings of the whole data centre.
+    /// Datacenter-wide settings.
     Setting,
     /// Certificate authorities.
     Authority,
-    /// Invitations of new agents.
+    /// Invitations for new agents.
     Invitation,
-    /// Nodes that get no certificate any more.
+    /// Nodes that are blocked from renewing their certificates.
     Revocation,
-    /// What tokens may do, by name.
+    /// ACL policies, indexed by name.
     AclPolicy,
-    /// Policies and identities that several tokens have, by name.
+    /// ACL roles, indexed by name.
     AclRole,
-    /// Who may do something, by secret.
+    /// ACL tokens, indexed by secret.
     AclToken,
-    /// Ways to get a token for an identity that somebody else vouches for.
+    /// Auth methods, which exchange an external identity for a token.
     AuthMethod,
-    /// What such a token is given.
+    /// Binding rules, which determine the permissions of an auth method's tokens.
     BindingRule,
-    /// Prepared queries, by name.
+    /// Prepared queries, indexed by name.
     Query,
-    /// What people say of services to all their proxies.
+    /// Config entries for services and their proxies.
     ConfigEntry,
-    /// The authority of the service mesh, and those before it.
+    /// The mesh CA, including its previous roots.
     MeshAuthority,
     /// The records of hubs and sites: see [`crate::fleet`].
     Site,
@@ -80,7 +80,7 @@ pub enum Collection {
 }
 
 impl Collection {
-    /// The level that an agent needs to know it: see [`crate::level`].
+    /// Returns the feature level that an agent needs to understand the collection. See [`crate::level`].
     fn level(self) -> Level {
         match self {
             Collection::Setting | Collection::Authority | Collection::Invitation | Collection::Revocation => TLS,
@@ -97,12 +97,12 @@ impl Collection {
         }
     }
 
-    /// Whether what tokens may do depends on it.
+    /// Whether token permissions depend on the collection.
     fn grants_rights(self) -> bool {
         matches!(self, Collection::AclToken | Collection::AclPolicy | Collection::AclRole)
     }
 
-    /// What topics call it.
+    /// Returns the collection's table name in watch topics.
     fn table(self) -> &'static str {
         match self {
             Collection::Setting => "settings",
@@ -127,22 +127,22 @@ impl Collection {
     }
 }
 
-/// A record in JSON.
+/// A record with a JSON body.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Document {
-    /// What it is about.
+    /// The document's collection.
     pub collection: Collection,
-    /// Its id, unique in the collection.
+    /// The ID, unique in the collection.
     pub id: String,
-    /// Other names it can be found by, each unique in the collection.
+    /// Secondary lookup keys, each unique in the collection.
     pub names: Vec<String>,
     /// A JSON object. See [`Content`].
     pub text: Arc<str>,
-    /// From when on it counts as gone; zero for never.
+    /// The expiry time; zero for never.
     pub expires_ms: UnixMs,
-    /// When it appeared.
+    /// The Raft index at which the document was created.
     pub create_index: Index,
-    /// When it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
@@ -159,7 +159,7 @@ impl Document {
 }
 
 impl fmt::Debug for Document {
-    /// Without text and names, which may be secrets.
+    /// Omits the body and names, which may be secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Document { collection, id, names, text, expires_ms, create_index, modify_index } = self;
         write!(f, "{collection:?} {id:?} of {} bytes with {} names, ", text.len(), names.len())?;
@@ -167,38 +167,38 @@ impl fmt::Debug for Document {
     }
 }
 
-/// A part of [`super::Command::Documents`].
+/// One operation of [`super::Command::Documents`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DocumentOp {
     /// Write a document. Indexes inside the record are ignored.
     Put {
-        /// What to write.
+        /// The document to write.
         document: Box<Document>,
-        /// Write only if the record's modify index is this; zero means that there must be none.
+        /// The expected modify index. Zero means that the document must not exist.
         cas: Option<Index>,
     },
-    /// Remove a document. One that is gone already stays so.
+    /// Remove a document, if it exists.
     Delete {
-        /// What it is about.
+        /// The document's collection.
         collection: Collection,
-        /// Its id.
+        /// The document ID.
         id: String,
-        /// Remove it only if its modify index is this.
+        /// The expected modify index.
         cas: Option<Index>,
     },
-    /// Write nothing, but do the rest only if the record's modify index is this; zero means that there must be none.
+    /// Write nothing, but abort the whole command unless the document has the expected modify index.
     Expect {
-        /// What it is about.
+        /// The document's collection.
         collection: Collection,
-        /// Its id.
+        /// The document ID.
         id: String,
-        /// The index it must have.
+        /// The expected modify index. Zero means that the document must not exist.
         index: Index,
     },
 }
 
 impl DocumentOp {
-    /// The level that an agent needs to understand it.
+    /// Returns the feature level that an agent needs to understand the operation.
     pub(super) fn level(&self) -> Level {
         match self {
             DocumentOp::Put { document, .. } => document.collection.level(),
@@ -212,24 +212,24 @@ type Key = (Collection, String);
 /// All documents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Documents {
-    /// By collection and id.
+    /// The documents by collection and ID.
     records: OrdMap<Key, Arc<Document>>,
-    /// Ids by collection and name.
+    /// The IDs by collection and name.
     names: OrdMap<Key, String>,
-    /// Those that expire, the soonest first.
+    /// The expiring documents, soonest first.
     expiries: OrdMap<(UnixMs, Key), ()>,
-    /// The last change of each collection that ever had one.
+    /// The change indexes of each collection that has ever changed.
     indexes: OrdMap<Collection, DocumentIndexes>,
-    /// The last change of any that grants rights: each request asks for it.
+    /// The index of the last change that affects permissions. Cached, because every request reads it.
     permissions_index: Index,
 }
 
-/// The last change of a collection.
+/// The change indexes of a collection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DocumentIndexes {
-    /// Any change of a document.
+    /// The index of the last change to any document.
     pub changed: Index,
-    /// A document was removed or lost a name.
+    /// The index at which a document was last removed or lost a name.
     pub extinction: Index,
 }
 
@@ -253,8 +253,8 @@ impl Documents {
         Some(document)
     }
 
-    /// Takes from another state what decides who belongs to the data centre: its settings, and, where it has an authority, all
-    /// that certificates go by.
+    /// Carries over the documents that determine datacenter membership from `before`: its settings and, if it has a CA,
+    /// its CAs, invitations and revocations.
     pub(super) fn keep_membership(&mut self, before: &Documents) {
         let of_certificates = [Collection::Authority, Collection::Invitation, Collection::Revocation];
         let has_any = before.records.keys().any(|(collection, _)| *collection == Collection::Authority);
@@ -304,7 +304,7 @@ impl Documents {
         self.indexes.values().map(|indexes| indexes.changed).max().unwrap_or(0)
     }
 
-    /// Those that expire, the soonest first.
+    /// Returns the expiring documents, soonest first.
     pub fn expiring(&self) -> impl Iterator<Item = &Arc<Document>> {
         self.expiries.keys().filter_map(|(_, key)| self.records.get(key))
     }
@@ -317,18 +317,18 @@ impl Documents {
         })
     }
 
-    /// What a snapshot holds of them.
+    /// Returns the snapshot records for all documents.
     pub(super) fn stored(&self) -> impl Iterator<Item = Record> {
         let indexes = self.indexes.iter().map(|(collection, at)| Record::DocumentIndexes(*collection, *at));
         self.records.values().cloned().map(Record::Document).chain(indexes)
     }
 
-    /// Puts a document of a snapshot back.
+    /// Inserts a document from a snapshot.
     pub(super) fn restore(&mut self, document: Arc<Document>) {
         self.insert(document);
     }
 
-    /// Notes the last change of a collection.
+    /// Sets the change indexes of a collection.
     pub(super) fn set_indexes(&mut self, collection: Collection, indexes: DocumentIndexes) {
         self.indexes.insert(collection, indexes);
         if collection.grants_rights() {
@@ -338,29 +338,29 @@ impl Documents {
 }
 
 impl Topic {
-    /// A document that expires was written.
+    /// A document with an expiry time was written.
     pub const EXPIRIES: Topic = Topic::Table("expiries");
 
-    /// Any document of a collection.
+    /// The topic for changes to any document in a collection.
     pub fn documents(collection: Collection) -> Topic {
         Topic::Table(collection.table())
     }
 
-    /// One document.
+    /// The topic for changes to one document.
     pub fn document(collection: Collection, id: &str) -> Topic {
         Topic::Record(collection.table(), id.to_owned())
     }
 }
 
 impl State {
-    /// One document. Topic: `document`.
+    /// Looks up a document by ID. Topic: `document`.
     pub fn document(&self, collection: Collection, id: &str) -> QueryResult<Option<Arc<Document>>> {
         let value = self.documents.records.get(&(collection, id.to_owned())).cloned();
         let gone = self.document_indexes(collection).extinction;
         QueryResult { index: value.as_ref().map_or(gone, |document| document.modify_index).max(1), value }
     }
 
-    /// The document with a name. Topic: `documents`.
+    /// Looks up a document by name. Topic: `documents`.
     pub fn document_named(&self, collection: Collection, name: &str) -> QueryResult<Option<Arc<Document>>> {
         match self.documents.names.get(&(collection, name.to_owned())) {
             Some(id) => self.document(collection, id),
@@ -368,7 +368,7 @@ impl State {
         }
     }
 
-    /// All documents of a collection, by id. Topic: `documents`.
+    /// Lists the documents of a collection, sorted by ID. Topic: `documents`.
     pub fn document_list(&self, collection: Collection) -> QueryResult<Vec<Arc<Document>>> {
         let from = (Bound::Included((collection, String::new())), Bound::Unbounded);
         let found = self.documents.records.range(from).take_while(|((of, _), _)| *of == collection);
@@ -387,17 +387,17 @@ impl State {
         found.map_while(move |((_, id), document)| Some((id.strip_prefix(prefix.as_ref())?, document)))
     }
 
-    /// When a collection last changed; zero for never.
+    /// Returns the index of a collection's last change, or zero.
     pub fn documents_changed(&self, collection: Collection) -> Index {
         self.document_indexes(collection).changed
     }
 
-    /// When a document of a collection was last removed or lost a name; zero for never.
+    /// Returns the index at which a document of the collection was last removed or lost a name, or zero.
     pub fn documents_removed_index(&self, collection: Collection) -> Index {
         self.document_indexes(collection).extinction
     }
 
-    /// When anything last changed that what tokens may do depends on; zero for never.
+    /// Returns the index of the last change that affects token permissions, or zero.
     pub fn permissions_index(&self) -> Index {
         self.documents.permissions_index
     }
@@ -408,7 +408,7 @@ impl State {
 }
 
 impl Write<'_> {
-    /// Does all operations or none. Answers whether all conditions held.
+    /// Applies the operations atomically, and replies whether all conditions held.
     pub(super) fn documents(&mut self, ops: &[DocumentOp]) -> Reply {
         if let Err(refusal) = check_sizes(ops) {
             return Reply::Refused(refusal);
@@ -438,7 +438,7 @@ impl Write<'_> {
         if index.is_none_or(|index| index == modified) { Ok(()) } else { Err(Reply::Bool(false)) }
     }
 
-    /// Writes a document. One that is the same already keeps its index. A refusal leaves the draft without the document.
+    /// Writes a document. An unchanged document keeps its index. On failure, the document is missing from the draft.
     fn document_put(&mut self, document: &Document) -> Result<(), Refusal> {
         let before = self.state.documents.remove(&document.key());
         let (create_index, modify_index) =
@@ -473,7 +473,7 @@ impl Write<'_> {
         }
     }
 
-    /// `is_gone` tells that the document can't be found any more by its id or by one of its names.
+    /// `is_gone` means that the document can no longer be found by its ID or by one of its names.
     fn mark_document(&mut self, collection: Collection, id: &str, is_gone: bool) {
         let before = self.state.document_indexes(collection);
         let extinction = if is_gone { self.index } else { before.extinction };
@@ -511,7 +511,7 @@ fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// What must hold of documents in every state.
+/// Checks the invariants of the document table.
 pub(super) fn invariants(state: &State) -> Result<(), String> {
     let Documents { records, names, expiries, indexes, permissions_index } = &state.documents;
     for (key, document) in records {

@@ -1,13 +1,13 @@
 //! State invariants, checked by tests and the simulator.
 //!
-//! The rules of each family are in its own file; `INVARIANTS` lists them.
+//! Each record type's invariants are in its own file. `INVARIANTS` lists them.
 
 use super::tables::{INVARIANTS, Index, State};
 
-/// Checks everything that can be seen in one state.
+/// Checks all invariants of a state.
 ///
 /// # Errors
-/// The first rule that is broken, with the record that breaks it.
+/// Describes the first violated invariant and the offending record.
 pub fn check(state: &State) -> Result<(), String> {
     for invariants in INVARIANTS {
         invariants(state)?;
@@ -15,7 +15,7 @@ pub fn check(state: &State) -> Result<(), String> {
     no_index_from_the_future(state)
 }
 
-/// Fails with `rule` unless it holds.
+/// Fails with the message from `rule` unless `holds` is true.
 pub(super) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(rule()) }
 }

@@ -27,25 +27,25 @@ use crate::watch::Topic;
 /// The largest value accepted by default, in bytes (Consul's `kv_max_value_size`).
 pub const VALUE_BYTES_MAX: usize = 512 * 1024;
 
-/// How many tombstones one [`super::Command::TombstoneReap`] forgets at most; the next takes the rest.
+/// The maximum number of tombstones that one [`super::Command::TombstoneReap`] removes. The next one continues.
 const REAPED_MAX: usize = 100_000;
 
-/// The longest lock-delay, in milliseconds (Consul's documentation of sessions); longer ones are cut.
+/// The maximum lock delay, in milliseconds, from Consul's session documentation. Longer delays are capped.
 const LOCK_DELAY_MS_MAX: u64 = 60_000;
 
 impl State {
-    /// Whether a lock-delay holds some key back at this time.
+    /// Whether any key is under a lock delay at `now_ms`.
     pub fn has_lock_delay(&self, now_ms: UnixMs) -> bool {
         self.lock_delays.values().any(|until_ms| delays(*until_ms, now_ms))
     }
 
-    /// One key. The index is that of its last change or deletion. Topic: `KvKey`.
+    /// Looks up a key. The index is that of its last change or deletion. Topic: `KvKey`.
     pub fn kv_get(&self, key: &str) -> QueryResult<Option<Arc<KvEntry>>> {
         let QueryResult { index, value } = self.kv_get_ref(key);
         QueryResult { index, value: value.cloned() }
     }
 
-    /// The same for who only looks: a reference counted up and down by every processor costs more than the lookup.
+    /// Like `kv_get`, but borrows the entry. Updating a reference count from many CPUs costs more than the lookup.
     pub fn kv_get_ref(&self, key: &str) -> QueryResult<Option<&Arc<KvEntry>>> {
         let value = self.kv.get(key);
         let index = match value {
@@ -55,13 +55,13 @@ impl State {
         QueryResult { index, value }
     }
 
-    /// Every key that starts with `prefix`, in order. Topic: `KvPrefix`.
+    /// Lists the entries under `prefix`, in key order. Topic: `KvPrefix`.
     pub fn kv_list(&self, prefix: &str) -> QueryResult<Vec<Arc<KvEntry>>> {
         QueryResult { index: self.kv_prefix_index(prefix), value: self.kv.under(prefix).cloned().collect() }
     }
 
-    /// What changed under `prefix` after an index, up to now: the entries that are new or other, and the names of those that are gone.
-    /// `None` where that is too long ago to tell. Topic: `KvPrefix`.
+    /// Returns the entries written and the keys deleted under `prefix` since an index. Returns `None` if the index is
+    /// too old to compute the changes. Topic: `KvPrefix`.
     pub fn kv_since(&self, prefix: &str, since: Index) -> Option<(Vec<Arc<KvEntry>>, Vec<String>)> {
         if since < self.indexes.tombstones_reaped.max(1) || since > self.index {
             return None;
@@ -72,10 +72,10 @@ impl State {
         Some((changed, gone.map(|(key, _)| key.clone()).collect()))
     }
 
-    /// The names under `prefix`, cut after the first `separator` that follows it
-    /// (an empty separator cuts nothing), without repeats, in order. Topic: `KvPrefix`.
+    /// Lists the keys under `prefix`, sorted and deduplicated, each truncated after the first `separator` that follows
+    /// the prefix. An empty separator disables truncation. Topic: `KvPrefix`.
     ///
-    /// As in Consul the index moves with every change below the prefix, not only when names do.
+    /// As in Consul, the index advances with every change under the prefix, not only when the keys change.
     pub fn kv_keys(&self, prefix: &str, separator: &str) -> QueryResult<Vec<String>> {
         let names = self.kv.names_under(prefix, separator, |_| true).flatten();
         QueryResult { index: self.kv_prefix_index(prefix), value: names.map(str::to_owned).collect() }
@@ -96,7 +96,7 @@ impl State {
 }
 
 impl State {
-    /// Puts a key of a snapshot back.
+    /// Inserts an entry from a snapshot.
     pub(super) fn restore_key(&mut self, entry: Arc<KvEntry>) {
         if !entry.session.is_empty() {
             self.session_keys.insert((entry.session.clone(), entry.key.clone()), ());
@@ -112,12 +112,12 @@ fn under<'a, V: Clone>(table: &'a OrdMap<String, V>, prefix: &'a str) -> impl It
     table.range::<_, str>(range).take_while(move |(key, _)| key.starts_with(prefix))
 }
 
-/// What a key/value operation came to.
+/// The outcome of a KV operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KvOutcome {
-    /// The key is as the operation wants it, whether or not that was a change.
+    /// The operation succeeded, possibly without changing anything.
     Done,
-    /// The modify index is not the one given.
+    /// The modify index does not match.
     StaleIndex,
     /// Another session has the lock.
     LockHeld,
@@ -127,7 +127,7 @@ pub(super) enum KvOutcome {
     NotHolder,
 }
 
-/// Who holds a key after a write.
+/// A key's lock state after a write.
 struct Holder {
     session: SessionId,
     lock_index: u64,
@@ -178,7 +178,7 @@ impl Write<'_> {
         self.state.kv.get(key).map_or(0, |entry| entry.modify_index)
     }
 
-    /// A write without a lock leaves the holder but restarts the lock's count, as Consul does.
+    /// Writes a key without locking it. As in Consul, this keeps the lock holder but resets the lock index.
     fn kv_set(&mut self, write: &KvWrite) {
         let session = self.state.kv.get(&write.key).map(|entry| entry.session.clone()).unwrap_or_default();
         self.kv_put(write, Holder { session, lock_index: 0 });
@@ -219,7 +219,7 @@ impl Write<'_> {
         }
     }
 
-    /// Stores a key unless it already is exactly so.
+    /// Stores an entry unless it is unchanged.
     fn kv_put(&mut self, write: &KvWrite, holder: Holder) {
         let existing = self.state.kv.get(&write.key).cloned();
         let mut entry = KvEntry {
@@ -287,7 +287,7 @@ impl Write<'_> {
         self.touched.insert(Topic::KvKey(key.to_string()));
     }
 
-    /// Takes the lock from a session that ends: the key is released or deleted and may not be acquired for a while.
+    /// Revokes an invalidated session's lock: releases or deletes the key, and starts its lock delay.
     pub fn kv_invalidate(&mut self, key: &str, delete: bool, lock_delay_ms: u64) {
         if delete {
             self.kv_delete(key);
@@ -303,7 +303,7 @@ impl Write<'_> {
         }
     }
 
-    /// Forgets tombstones up to an index, and lock-delays that are over.
+    /// Removes tombstones up to an index, and expired lock delays.
     pub fn reap(&mut self, up_to: Index) {
         let old = self.state.tombstones.iter().filter(|(_, at)| **at <= up_to);
         let dead: Vec<(String, Index)> = old.take(REAPED_MAX).map(|(key, at)| (key.clone(), *at)).collect();
@@ -321,13 +321,13 @@ impl Write<'_> {
     }
 }
 
-/// Whether a lock-delay holds a lock back. One that seems longer than any may be was set by a clock that has been set
-/// back since: it would hold the lock for as long as the clock jumped.
+/// Whether a lock delay is active. A remaining time above the maximum means that the clock has been set back. Such a
+/// delay is ignored, or it would block the lock for the length of the jump.
 fn delays(until_ms: u64, now_ms: u64) -> bool {
     until_ms > now_ms && until_ms - now_ms <= LOCK_DELAY_MS_MAX
 }
 
-/// What must hold of keys in every state.
+/// Checks the invariants of the KV tables.
 pub(super) fn invariants(state: &State) -> Result<(), String> {
     let mut held = 0;
     for (key, entry) in state.kv.iter() {

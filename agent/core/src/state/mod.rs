@@ -1,24 +1,23 @@
-//! The replicated state machine: what every server agrees on.
+//! The replicated state machine.
 //!
-//! [`tables`] holds the [`State`]: a set of persistent maps, so a clone is a
-//! snapshot that costs nothing and never changes. [`command`] lists all that may
-//! change it. The other files hold one family each: its records and commands,
-//! its rules (called when a command is applied) and its queries (called by the API).
+//! [`tables`] holds the [`State`]: a set of persistent maps, so a clone is a cheap, immutable snapshot. [`command`]
+//! lists the commands that change it. Each other file holds one family of records: its records and commands, its rules
+//! (called when a command is applied) and its queries (called by the API).
 //!
-//! Records that will gain members, and those that are only looked up by id or name, need no family of their own: they are
-//! a [`document::Collection`]. A new family touches five files:
+//! Records that will gain fields, and records that are only looked up by ID or name, should be a
+//! [`document::Collection`] instead of a new family. Adding a family touches five files:
 //!
 //! 1. its own, with its records, commands, rules, queries, topics, invariants and
 //!    tests: `session.rs` is a small example, `plugin.rs` one with its own indexes;
 //! 2. this one: the `mod` line;
-//! 3. `tables.rs`: its field of [`State`], its variant of `Record` (the compiler
-//!    asks how it is restored, `State::records` has to write it) and its invariants;
-//! 4. `command.rs`: one variant of [`Command`] that holds an enum of the family's own,
-//!    as [`Command::Kv`] does, the function that applies it, and its [level](crate::level);
+//! 3. `tables.rs`: its field of [`State`], its variant of `Record` (the compiler enforces that it is restored, but not
+//!    that `State::records` writes it) and its invariants;
+//! 4. `command.rs`: one variant of [`Command`] that holds the family's own enum, as [`Command::Kv`] does, the function
+//!    that applies it, and its [level](crate::level);
 //! 5. `tests/golden.rs`: an example of each command. `BLESS=1` appends the bytes.
 //!
-//! Never reads a clock, configuration or randomness: whatever servers must
-//! agree on travels inside the [`command::Proposal`].
+//! The state machine never reads a clock, configuration or randomness. Every input that servers must agree on is part
+//! of the [`command::Proposal`].
 
 pub mod apply;
 mod autopilot;
@@ -53,8 +52,8 @@ pub use tables::State;
 /// A query result and its index for blocking queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryResult<T> {
-    /// The last change that could have altered the value; never zero, never going back.
+    /// The index of the last change that could have affected the value. It is never zero and never decreases.
     pub index: tables::Index,
-    /// What was found.
+    /// The result.
     pub value: T,
 }

@@ -29,42 +29,42 @@ use crate::watch::Topic;
 /// The size of every chunk but the last of a file, in bytes.
 pub const CHUNK_BYTES: u64 = 256 << 10;
 
-/// The largest file, in bytes.
+/// The maximum file size, in bytes.
 pub const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// What all files may take together, whole or not, in bytes. An upload counts with the size it will have.
+/// The maximum total size of all files, in bytes. An incomplete upload counts at its final size.
 pub const STORE_BYTES_MAX: u64 = 64 << 20;
 
-/// How many files may be there without a name.
+/// The maximum number of unpublished files.
 pub const UPLOADS_MAX: usize = 4;
 
-/// How many plugins there may be.
+/// The maximum number of plugins.
 pub const PLUGINS_MAX: usize = 256;
 
-/// How many files a plugin keeps.
+/// The number of versions retained per plugin.
 pub const VERSIONS_MAX: usize = 3;
 
-/// The longest name, in bytes.
+/// The maximum length of a plugin name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// The longest version, in bytes.
+/// The maximum length of a version string, in bytes.
 pub const VERSION_BYTES_MAX: usize = 64;
 
-/// The longest summary, in bytes.
+/// The maximum length of a summary, in bytes.
 pub const SUMMARY_BYTES_MAX: usize = 1024;
 
-/// What the keys that say which file is to run begin with.
+/// The prefix of the KV keys that select plugin versions.
 pub const KEY_PREFIX: &str = "lictor/plugins/";
 
-/// The key that says which of a plugin's files is to run.
+/// Returns the KV key that selects a plugin's version.
 pub fn key(name: &str) -> String {
     format!("{KEY_PREFIX}{name}")
 }
 
-/// Whether this can be a plugin's name: 1 to 64 of `a-z`, `0-9` and `-`, as `wit/about.wit` has it.
+/// Validates a plugin name: 1 to 64 characters of `a-z`, `0-9` and `-`, as specified in `wit/about.wit`.
 ///
 /// # Errors
-/// What a name looks like.
+/// The name is invalid. The message states the rule.
 pub fn check_name(name: &str) -> Result<(), String> {
     let plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(plain) {
@@ -74,51 +74,51 @@ pub fn check_name(name: &str) -> Result<(), String> {
     Err(format!("{shown:?} is not a plugin name: use 1 to {NAME_BYTES_MAX} characters of a-z, 0-9 and -"))
 }
 
-/// A file that was published as a plugin.
+/// A published version of a plugin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PluginVersion {
-    /// Which file.
+    /// The file's digest.
     pub digest: Digest,
-    /// What the plugin says its version is; for people.
+    /// The plugin's self-reported version, for display.
     pub version: String,
-    /// What it says it does; for people.
+    /// The plugin's self-reported description, for display.
     pub summary: String,
     /// The file's size, in bytes.
     pub size: u64,
-    /// Who vouches for it.
+    /// The file's signature.
     pub signature: Option<Signature>,
-    /// When it was last published.
+    /// The Raft index at which the version was last published.
     pub publish_index: Index,
 }
 
 /// A named plugin and its available versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plugin {
-    /// Its name.
+    /// The plugin name.
     pub name: String,
-    /// Its latest files, at most [`VERSIONS_MAX`] and at least one; the newest first.
+    /// The retained versions, newest first: at least one and at most [`VERSIONS_MAX`].
     pub versions: Vec<PluginVersion>,
-    /// When the name appeared.
+    /// The Raft index at which the plugin was created.
     pub create_index: Index,
-    /// When anything of it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
-/// The last change of the plugins as a whole.
+/// The change indexes of the plugin table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PluginIndexes {
-    /// Any change of a record.
+    /// The index of the last change to any record.
     pub changed: Index,
-    /// A record was removed.
+    /// The index of the last removal of a record.
     pub extinction: Index,
 }
 
-/// Which file of a plugin is to run.
+/// The version that a plugin's KV key selects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VersionSelector {
-    /// The one at this place among its versions.
+    /// The version at this position in the plugin's list.
     Version(usize),
-    /// The key says something else: a digest that the plugin does not have, or no digest. Its value, cut to 128 bytes.
+    /// The key's value is not the digest of a retained version. Holds the value, truncated to 128 bytes.
     Unknown(String),
 }
 
@@ -127,12 +127,12 @@ pub enum VersionSelector {
 pub struct PluginFound {
     /// The record.
     pub plugin: Arc<Plugin>,
-    /// Which file is to run.
+    /// The selected version.
     pub wanted: VersionSelector,
 }
 
 impl PluginFound {
-    /// The version that is to run.
+    /// Returns the selected version, if it exists.
     pub fn version(&self) -> Option<&PluginVersion> {
         match self.wanted {
             VersionSelector::Version(at) => self.plugin.versions.get(at),
@@ -142,17 +142,17 @@ impl PluginFound {
 }
 
 impl Topic {
-    /// Any plugin's record.
+    /// The topic for changes to any plugin's record.
     pub const PLUGINS: Topic = Topic::Table("plugins");
 
-    /// One plugin's record.
+    /// The topic for changes to one plugin's record.
     pub fn plugin(name: &str) -> Topic {
         Topic::Record("plugins", name.to_owned())
     }
 }
 
 impl State {
-    /// One plugin. Topics: `plugin`, and `KvKey` of [`key`].
+    /// Looks up a plugin. Topics: `plugin`, and `KvKey` of [`key`].
     pub fn plugin(&self, name: &str) -> QueryResult<Option<PluginFound>> {
         let wanted = self.kv_get_ref(&key(name)).index;
         let plugin = self.plugins.get(name);
@@ -160,7 +160,7 @@ impl State {
         QueryResult { index, value: plugin.map(|plugin| self.plugin_found(plugin)) }
     }
 
-    /// All plugins, by name. Topics: `PLUGINS`, and `KvPrefix` of [`KEY_PREFIX`].
+    /// Lists all plugins, sorted by name. Topics: `PLUGINS`, and `KvPrefix` of [`KEY_PREFIX`].
     pub fn plugin_list(&self) -> QueryResult<Vec<PluginFound>> {
         let wanted = self.kv_prefix_index(KEY_PREFIX);
         let value = self.plugins.values().map(|plugin| self.plugin_found(plugin)).collect();
@@ -184,7 +184,7 @@ impl State {
 }
 
 impl Write<'_> {
-    /// Publishes a file. Answers whether the condition held.
+    /// Publishes a file. Returns whether the `cas` condition held.
     pub(super) fn plugin_set(
         &mut self,
         name: &str,
@@ -216,12 +216,12 @@ impl Write<'_> {
         Ok(true)
     }
 
-    /// The digest that was published last.
+    /// Returns the most recently published digest.
     fn plugin_newest(&self, name: &str) -> Digest {
         self.state.plugins[name].versions[0].digest
     }
 
-    /// A plugin's versions, the one in use first: that is what one would want to go back to.
+    /// Returns a plugin's versions with the selected one first, because it is the likeliest rollback target.
     fn plugin_versions(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
         let mut versions = plugin.versions.clone();
         if let VersionSelector::Version(at) = self.state.plugin_found(plugin).wanted {
@@ -280,7 +280,7 @@ fn check_texts(version: &PluginVersion) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// What must hold of plugins in every state.
+/// Checks the invariants of the plugin store.
 pub(super) fn invariants(state: &State) -> Result<(), String> {
     ensure(state.plugins.len() <= PLUGINS_MAX, || format!("{} plugins", state.plugins.len()))?;
     for (name, plugin) in &state.plugins {

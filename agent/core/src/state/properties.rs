@@ -1,14 +1,13 @@
-//! Random commands against what must hold whatever happens.
+//! Property tests that apply random commands and check that:
 //!
-//! - keys and values are those of a plain map;
+//! - keys and values match a plain map;
 //! - every invariant of [`super::invariants`] holds after every command;
-//! - no query's index is zero or goes back;
-//! - when what a query answers changes, its index moves and a touched topic
-//!   wakes those who wait for it: no change is missed;
-//! - a snapshot reads back as the state it was taken of, and damage never panics.
+//! - no query's index is zero or decreases;
+//! - when a query's result changes, its index advances and a touched topic wakes its blocking queries;
+//! - a snapshot decodes to the original state, and corrupt input never causes a panic.
 //!
-//! A family with commands of its own checks them by [`no_change_is_missed`] and
-//! [`read_damaged`] in its own tests, as plugins do.
+//! A family with its own commands checks them with [`no_change_is_missed`] and [`read_damaged`] in its own tests, as
+//! plugins do.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +39,7 @@ pub fn one_of(texts: &'static [&'static str]) -> impl Strategy<Value = String> {
     prop::sample::select(texts).prop_map(str::to_string)
 }
 
-/// An index that is often that of a record.
+/// Generates an index that often matches a record's.
 pub fn index() -> impl Strategy<Value = Index> {
     prop_oneof![Just(0), 10..40u64]
 }
@@ -122,7 +121,7 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
     ]
 }
 
-/// Any command about the catalog, keys, sessions and autopilot.
+/// Generates any catalog, KV, session or autopilot command.
 pub fn command() -> impl Strategy<Value = Command> {
     let gone = (prop::option::of(one_of(&["i1", "i2"])), prop::option::of(one_of(&CHECKS)));
     prop_oneof![
@@ -138,17 +137,17 @@ pub fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// A query with its answer.
+/// A query with its result.
 pub struct Query {
-    /// What is asked.
+    /// A description of the query.
     pub what: String,
-    /// The topics that those who ask it wait for.
+    /// The topics that a blocking query would watch.
     pub topics: Vec<Topic>,
-    /// The answer.
+    /// The result.
     pub seen: Observation,
 }
 
-/// An answer in a form that can be compared.
+/// A query result in a comparable form.
 pub struct Observation {
     index: Index,
     value: String,
@@ -158,7 +157,7 @@ pub fn seen<T: std::fmt::Debug>(answer: QueryResult<T>) -> Observation {
     Observation { index: answer.index, value: format!("{:?}", answer.value) }
 }
 
-/// Every query worth asking of the catalog, keys and sessions.
+/// Runs all relevant catalog, KV and session queries.
 fn queries(state: &State) -> Vec<Query> {
     let mut all = Vec::new();
     let mut ask = |what: String, topic: Topic, seen: Observation| all.push(Query { what, topics: vec![topic], seen });
@@ -198,10 +197,10 @@ fn queries(state: &State) -> Vec<Query> {
     all
 }
 
-/// Applies commands and asks the queries after each.
+/// Applies commands and runs the queries after each.
 ///
 /// # Errors
-/// An index went back, or a change would not be seen by those who wait for it.
+/// An index decreased, or a blocking query would miss a change.
 pub fn no_change_is_missed(commands: Vec<Command>, queries: fn(&State) -> Vec<Query>) -> Result<(), TestCaseError> {
     let mut trial = Trial::new();
     let mut before = queries(&trial.state);
@@ -227,15 +226,15 @@ pub fn no_change_is_missed(commands: Vec<Command>, queries: fn(&State) -> Vec<Qu
     Ok(())
 }
 
-/// Bytes to overwrite, and with what.
+/// Positions to overwrite, with their new bytes.
 pub type Damage = Vec<(prop::sample::Index, u8)>;
 
-/// One to three damaged bytes.
+/// Generates 1 to 3 corrupt bytes.
 pub fn damage() -> impl Strategy<Value = Damage> {
     prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)
 }
 
-/// Reads a command and a snapshot with damaged bytes: they may be refused or read, but never panic.
+/// Decodes a corrupted command and snapshot. Decoding may fail, but must not panic.
 pub fn read_damaged(command: Command, damage: &Damage) {
     let mut trial = Trial::new();
     trial.apply(command.clone());
@@ -251,17 +250,17 @@ pub fn read_damaged(command: Command, damage: &Damage) {
 
 proptest! {
     #[test]
-    fn no_change_is_missed_and_no_index_goes_back(commands in prop::collection::vec(command(), 1..40)) {
+    fn no_change_is_missed_and_no_index_decreases(commands in prop::collection::vec(command(), 1..40)) {
         no_change_is_missed(commands, queries)?;
     }
 
     #[test]
-    fn damaged_bytes_are_refused_or_read_but_never_panic(command in command(), damage in damage()) {
+    fn decoding_corrupt_bytes_never_panics(command in command(), damage in damage()) {
         read_damaged(command, &damage);
     }
 
     #[test]
-    fn keys_and_values_are_those_of_a_map(ops in prop::collection::vec(kv_op(), 1..60)) {
+    fn the_kv_store_behaves_like_a_map(ops in prop::collection::vec(kv_op(), 1..60)) {
         let mut trial = Trial::new();
         let mut model: BTreeMap<String, (KvWrite, Index)> = BTreeMap::new();
         for op in ops {
@@ -277,7 +276,7 @@ proptest! {
     }
 }
 
-/// The same operation on a plain map. There are no sessions here, so that locks are refused.
+/// Applies an operation to the model, a plain map. It has no sessions, so locks are rejected.
 fn model_apply(model: &mut BTreeMap<String, (KvWrite, Index)>, now: Index, op: KvOp) -> Reply {
     let modified = |model: &BTreeMap<String, (KvWrite, Index)>, key: &str| model.get(key).map(|(_, index)| *index);
     let put = |model: &mut BTreeMap<String, (KvWrite, Index)>, write: KvWrite| {

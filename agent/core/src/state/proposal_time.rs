@@ -9,19 +9,19 @@ use std::time::Duration;
 use super::tables::UnixMs;
 use crate::Instant;
 
-/// What a clock may be off by and is followed at once: it was adjusted, not set.
+/// The largest clock deviation that is adopted immediately, because it is an adjustment rather than a step.
 const ADJUSTED_MS_MAX: u64 = 1_000;
 
 /// Wall time that does not jump while a lock delay is active.
 #[derive(Debug, Default)]
 pub struct ProposalTime {
-    /// What the clock showed when it was last followed.
+    /// The last adopted wall clock reading, and when it was taken.
     followed: Option<(Instant, UnixMs)>,
 }
 
 impl ProposalTime {
-    /// The time for a proposal made `now`, when the clock shows `wall_ms`. `matters` says whether something that is
-    /// replicated still has to last at a given time.
+    /// Returns the timestamp for a proposal made at `now`, when the wall clock reads `wall_ms`. `matters` reports
+    /// whether a replicated deadline is still pending at a given time.
     pub fn tell(&mut self, now: Instant, wall_ms: UnixMs, matters: impl FnOnce(UnixMs) -> bool) -> UnixMs {
         let steady_ms = self.followed.map_or(wall_ms, |(at, then_ms)| {
             let passed: Duration = now.saturating_since(at);
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_is_followed_once_nothing_counts_on_the_time_before() {
+    fn a_clock_step_is_adopted_once_no_deadline_is_pending() {
         let until_ms = |end: UnixMs| move |now_ms: UnixMs| now_ms < end;
         for (before, after) in [(5_000, TODAY_MS), (TODAY_MS, 5_000)] {
             let mut time = ProposalTime::default();
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_adjusted_is_followed_at_once() {
+    fn a_small_clock_adjustment_is_adopted_immediately() {
         let mut time = ProposalTime::default();
         time.tell(at(0), TODAY_MS, |_| true);
         assert_eq!(time.tell(at(1), TODAY_MS + 1_900, |_| true), TODAY_MS + 1_900);

@@ -21,7 +21,7 @@ use super::write::Write;
 use crate::level::release;
 use crate::watch::Topic;
 
-/// The size of every piece but the last, in bytes.
+/// The size of every chunk except the last, in bytes.
 pub const PIECE_BYTES: u64 = 256 << 10;
 
 /// The largest snapshot, in bytes: the most that the size field of a tar header can express.
@@ -40,39 +40,39 @@ pub const CHUNK_LENGTH: usize = PIECE_BYTES as usize;
 /// The rules of a restore. Old logs must replay with the rules that they were written for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rules {
-    /// Of [`super::Command::Restore`].
+    /// The rules of [`super::Command::Restore`].
     Original,
-    /// Of [`super::Command::Recover`].
+    /// The rules of [`super::Command::Recover`].
     Recovery,
 }
 
-/// How long the next piece may take before what came is dropped.
+/// How long to wait for the next chunk before discarding the staged ones.
 const PATIENCE_MS: u64 = 600_000;
 
 /// A chunk of a snapshot that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreChunk {
-    /// Random, the same for all pieces of a snapshot. One that begins ends what was begun before.
+    /// A random ID shared by all chunks of a snapshot. Starting a new restore cancels the previous one.
     pub id: u128,
-    /// How many bytes the whole has.
+    /// The size of the whole snapshot, in bytes.
     pub size: u64,
-    /// How many come before this piece.
+    /// The chunk's byte offset.
     pub offset: u64,
-    /// The piece.
+    /// The chunk's contents.
     #[serde(with = "super::stored::shared_bytes")]
     pub bytes: Arc<[u8]>,
 }
 
-/// A snapshot of which some pieces have come.
+/// A partially uploaded snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreDraft {
-    /// Which one.
+    /// The restore ID.
     pub id: u128,
-    /// How many bytes the whole has.
+    /// The size of the whole snapshot, in bytes.
     pub size: u64,
-    /// When it is given up.
+    /// The deadline for the next chunk.
     pub until_ms: UnixMs,
-    /// What has come.
+    /// The chunks received so far.
     pub pieces: Vec<Arc<[u8]>>,
 }
 
@@ -117,7 +117,7 @@ impl Read for Pieces {
 }
 
 impl State {
-    /// What a snapshot holds of a restore that is under way.
+    /// Returns the snapshot records for a restore in progress.
     pub(super) fn restore_records(&self) -> impl Iterator<Item = Record> {
         self.restoring.iter().flat_map(|draft| {
             let RestoreDraft { id, size, until_ms, pieces } = &**draft;
@@ -132,7 +132,7 @@ impl State {
         })
     }
 
-    /// Puts a piece of a restore that was under way back.
+    /// Loads a staged chunk of a restore in progress from a snapshot.
     pub(super) fn restore_piece(&mut self, piece: RestoreChunk, until_ms: UnixMs) {
         let RestoreChunk { id, size, bytes, .. } = piece;
         let begun = || Arc::new(RestoreDraft { id, size, until_ms, pieces: Vec::new() });
@@ -141,14 +141,14 @@ impl State {
 }
 
 impl Write<'_> {
-    /// Gives up a restore whose next piece has not come for too long.
+    /// Abandons a restore whose next chunk is overdue.
     pub(super) fn forget_old_restore(&mut self) {
         if self.state.restoring.as_ref().is_some_and(|draft| draft.until_ms < self.now_ms) {
             self.state.restoring = None;
         }
     }
 
-    /// Takes a piece. With the last one, the whole takes the place of this state.
+    /// Stages a chunk. After the last one, the snapshot replaces the state.
     pub(super) fn restore(&mut self, piece: &RestoreChunk, rules: Rules) -> Result<(), Refusal> {
         let RestoreChunk { id, size, offset, bytes } = piece;
         let (staged, size_max) = match rules {
@@ -204,9 +204,9 @@ fn refuse(why: &str) -> Result<(), Refusal> {
     Err(Refusal::Other(why.to_owned()))
 }
 
-/// A record as if it had been written at `index`.
+/// Rewrites a record's indexes as if it had been written at `index`.
 fn renewed(record: Record, index: Index) -> Record {
-    /// Gives a shared record these indexes.
+    /// Sets both indexes of a shared record.
     macro_rules! at {
         ($record:ident) => {{
             let mut record = Arc::unwrap_or_clone($record);
@@ -250,7 +250,7 @@ mod tests {
     use crate::state::tables::{Collection, Document, DocumentOp, Status};
     use crate::state::trial::{Trial, check, node, registration, service, session};
 
-    /// The commands that restore a snapshot.
+    /// Returns the commands that restore a snapshot.
     fn pieces(bytes: &[u8], id: u128) -> Vec<Command> {
         let piece = |(place, part): (usize, &[u8])| {
             let offset = place as u64 * PIECE_BYTES;
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(written, Reply::Bool(true));
     }
 
-    /// A state with something of everything, larger than a piece.
+    /// Returns a state with many record types that is larger than one chunk.
     fn filled() -> Trial {
         let mut trial = Trial::new();
         let checks = vec![check("c1", "web", Status::Passing)];
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_back_but_for_its_indexes() {
+    fn a_restore_reproduces_the_saved_state_except_its_indexes() {
         let saved = filled();
         let bytes = snapshot::encode(&saved.state);
         let mut trial = Trial::new();
@@ -300,7 +300,7 @@ mod tests {
         for (place, command) in commands.iter().enumerate() {
             let entries = (trial.state.kv.clone(), before.kv.clone());
             assert!(place == 0 || entries.0 == entries.1, "nothing changes before the last piece");
-            // A server that starts anew in the middle goes on from its own snapshot.
+            // A server that restarts midway resumes from its own snapshot.
             trial.state = snapshot::decode(&snapshot::encode(&trial.state)).unwrap();
             assert_eq!(trial.apply(command.clone()), Reply::Done);
         }
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn who_belongs_to_the_data_centre_stays_as_it_is() {
+    fn a_restore_keeps_the_current_cas_and_revocations() {
         let bytes = snapshot::encode(&filled().state);
         let mut trial = Trial::new();
         put(&mut trial, Collection::Authority, "a2", r#"{"of":"new"}"#);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_or_is_damaged_changes_nothing() {
+    fn out_of_order_or_corrupt_chunks_change_nothing() {
         let bytes = snapshot::encode(&filled().state);
         let mut trial = Trial::new();
         trial.set("a", "1");

@@ -17,76 +17,76 @@ use super::write::Write;
 use crate::query::of_session;
 use crate::watch::Topic;
 
-/// A session's id: a UUID in text form.
+/// A session ID: a UUID in text form.
 pub type SessionId = String;
 
 /// The effect of a session's invalidation on its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionBehavior {
-    /// Locks are released, values stay.
+    /// Locks are released and values are retained.
     #[default]
     Release,
     /// Keys are deleted.
     Delete,
 }
 
-/// A lease that locks hang on.
+/// A lease for holding locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     /// UUID in text form.
     pub id: SessionId,
-    /// Human name.
+    /// Human-readable name.
     pub name: String,
-    /// The node whose life it shares.
+    /// The node that the session is bound to.
     pub node: NodeName,
-    /// Checks of the node that end it by turning critical. IDs from the deprecated field `Checks` appear twice.
+    /// Node checks that invalidate the session when critical. IDs from the deprecated field `Checks` appear twice.
     pub node_checks: Vec<CheckId>,
-    /// Service checks that end it by turning critical.
+    /// Service checks that invalidate the session when critical.
     pub service_checks: Vec<CheckId>,
-    /// How long a key stays unacquirable after the session was invalidated.
+    /// How long the session's keys cannot be acquired after it is invalidated.
     pub lock_delay_ms: u64,
-    /// What becomes of its keys.
+    /// The effect of invalidation on the session's keys.
     pub behavior: SessionBehavior,
     /// The TTL as the client wrote it (`15s`), empty for none.
     pub ttl: String,
     /// The TTL in milliseconds, zero for none.
     pub ttl_ms: u64,
-    /// When it was created.
+    /// The Raft index at which the session was created.
     pub create_index: Index,
-    /// When it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
 impl Topic {
-    /// Any session.
+    /// The topic for changes to any session.
     pub const SESSIONS: Topic = Topic::Table("sessions");
 
-    /// One session.
+    /// The topic for changes to one session.
     pub fn session(id: &str) -> Topic {
         Topic::Record("sessions", id.to_owned())
     }
 }
 
 impl State {
-    /// One session. Topic: `session`.
+    /// Looks up a session. Topic: `session`.
     pub fn session(&self, id: &str) -> QueryResult<Option<Arc<Session>>> {
         let value = self.sessions.get(id).cloned();
         let index = value.as_ref().map_or(self.indexes.session_extinction, |session| session.modify_index);
         QueryResult { index: index.max(1), value }
     }
 
-    /// All sessions, by id. Topic: `SESSIONS`.
+    /// Lists all sessions, sorted by ID. Topic: `SESSIONS`.
     pub fn session_list(&self) -> QueryResult<Vec<Arc<Session>>> {
         QueryResult { index: self.indexes.sessions.max(1), value: self.sessions.values().cloned().collect() }
     }
 
-    /// The sessions of one node, by id. Topic: `SESSIONS`.
+    /// Lists a node's sessions, sorted by ID. Topic: `SESSIONS`.
     pub fn node_sessions(&self, node: &str) -> QueryResult<Vec<Arc<Session>>> {
         let value = self.sessions_of(&fold(node)).filter_map(|id| self.sessions.get(id).cloned()).collect();
         QueryResult { index: self.indexes.sessions.max(1), value }
     }
 
-    /// The ids of the sessions of a node, given its folded name.
+    /// Returns the IDs of a node's sessions. `node` must be case-folded.
     fn sessions_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a SessionId> {
         let from = (Bound::Included((node.clone(), SessionId::new())), Bound::Unbounded);
         self.node_sessions
@@ -98,7 +98,7 @@ impl State {
 }
 
 impl State {
-    /// Puts a session of a snapshot back.
+    /// Inserts a session from a snapshot.
     pub(super) fn restore_session(&mut self, session: Arc<Session>) {
         self.node_sessions.insert((fold(&session.node), session.id.clone()), ());
         self.sessions.insert(session.id.clone(), session);
@@ -106,7 +106,7 @@ impl State {
 }
 
 impl Write<'_> {
-    /// Creates a session. One that exists already under this id stays as it is.
+    /// Creates a session. Does nothing if the ID already exists.
     pub fn session_create(&mut self, session: &Session) -> Result<(), Refusal> {
         if self.state.sessions.contains_key(&session.id) {
             return Ok(());
@@ -129,7 +129,7 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// Ends a session and takes its locks away. Ending one that is gone does nothing.
+    /// Invalidates a session and revokes its locks. Does nothing if the session does not exist.
     pub fn session_end(&mut self, id: &str) {
         let Some(session) = self.state.sessions.remove(id) else { return };
         self.state.node_sessions.remove(&(fold(&session.node), session.id.clone()));
@@ -147,7 +147,7 @@ impl Write<'_> {
         }
     }
 
-    /// Ends every session of a node, given its folded name.
+    /// Invalidates every session of a node. `node` must be case-folded.
     pub fn end_sessions_of_node(&mut self, node: &NodeName) {
         let ids: Vec<SessionId> = self.state.sessions_of(node).cloned().collect();
         for id in ids {
@@ -155,7 +155,7 @@ impl Write<'_> {
         }
     }
 
-    /// Ends the sessions tied to a check that is gone or critical. `node` is folded.
+    /// Invalidates the sessions bound to a removed or critical check. `node` must be case-folded.
     pub fn end_sessions_of_check(&mut self, node: &NodeName, check: &CheckId) {
         let tied: Vec<SessionId> = self
             .state
@@ -188,7 +188,7 @@ impl Write<'_> {
     }
 }
 
-/// What must hold of sessions in every state.
+/// Checks the invariants of the session tables.
 pub(super) fn invariants(state: &State) -> Result<(), String> {
     for (id, session) in &state.sessions {
         let node = fold(&session.node);

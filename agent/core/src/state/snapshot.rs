@@ -1,4 +1,4 @@
-//! The whole state as a stream of records.
+//! The snapshot format: the whole state as a stream of records.
 //!
 //! `[SNAPSHOT_VERSION]`, then frames `[u32 little-endian length][postcard Record]`,
 //! the last of which is `Record::End` with the number of frames before it. Only
@@ -13,7 +13,7 @@ use super::tables::{Record, Restore, State};
 /// The version byte in front of every snapshot.
 pub const SNAPSHOT_VERSION: u8 = 1;
 
-/// The longest record accepted, in bytes: far above the largest value a key may be configured to hold.
+/// The maximum record size, in bytes. It is far above the largest configurable KV value.
 pub const RECORD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A generous allowance for the memory of a record beyond its stored size: its struct, allocations and index entries.
@@ -21,14 +21,14 @@ const RECORD_OVERHEAD_BYTES: u64 = 512;
 
 const WHAT: &str = "snapshot";
 
-/// The stored form of `state`, in memory.
+/// Encodes `state` in memory.
 pub fn encode(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
     write(state, &mut bytes).expect("writing to a Vec cannot fail");
     bytes
 }
 
-/// How many bytes [`write()`] writes.
+/// Returns the number of bytes that [`write()`] writes.
 pub fn size(state: &State) -> u64 {
     let frame = |record: &Record| 4 + size_of_postcard(record) as u64;
     let mut count = 0;
@@ -36,10 +36,10 @@ pub fn size(state: &State) -> u64 {
     1 + records + frame(&Record::End { records: count })
 }
 
-/// Writes the stored form of `state`, one record at a time.
+/// Encodes `state` to a writer, one record at a time.
 ///
 /// # Errors
-/// Those of `out`; what was written is then of no use.
+/// Writing to `out` failed. The partial output is unusable.
 pub fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
     out.write_all(&[SNAPSHOT_VERSION])?;
     let mut frame = Vec::new();
@@ -60,24 +60,24 @@ fn write_record(record: &Record, frame: &mut Vec<u8>, out: &mut impl Write) -> i
     out.write_all(frame)
 }
 
-/// Reads the stored form from memory.
+/// Decodes a snapshot from memory.
 ///
 /// # Errors
-/// [`DecodeError`] when it was written by a newer version, cut off or damaged.
+/// [`DecodeError`] if the snapshot is from a newer version, truncated or corrupt.
 pub fn decode(mut bytes: &[u8]) -> Result<State, DecodeError> {
     let state = read(&mut bytes)?;
     if bytes.is_empty() { Ok(state) } else { Err(malformed(format!("{} unexpected trailing bytes", bytes.len()))) }
 }
 
-/// Reads the stored form, one record at a time. Reads nothing past its end.
+/// Decodes a snapshot from a reader, one record at a time. Reads nothing past its end.
 ///
 /// # Errors
-/// [`DecodeError`] when it was written by a newer version, cut off or damaged, or when `from` fails.
+/// [`DecodeError`] if the snapshot is from a newer version, truncated or corrupt, or if reading fails.
 pub fn read(from: &mut impl Read) -> Result<State, DecodeError> {
     read_as(from, |record| record)
 }
 
-/// The same with each record as `change` makes it.
+/// Like `read`, but transforms each record with `change`.
 pub(super) fn read_as(from: &mut impl Read, mut change: impl FnMut(Record) -> Record) -> Result<State, DecodeError> {
     let mut restore = Restore::default();
     read_records(from, |record| restore.record(change(record)))?;
@@ -132,7 +132,7 @@ fn read_frame(from: &mut impl Read, frame: &mut Vec<u8>) -> Result<(), DecodeErr
         return Err(malformed(format!("a record has {length} bytes; the limit is {RECORD_BYTES_MAX}")));
     }
     frame.clear();
-    // Grows with what really arrives: a false length costs nothing.
+    // Grow the buffer as data arrives, so that a bogus length allocates nothing.
     from.by_ref().take(length as u64).read_to_end(frame).map_err(|error| malformed(error.to_string()))?;
     if frame.len() == length { Ok(()) } else { Err(malformed("the data is truncated".to_string())) }
 }
@@ -148,7 +148,7 @@ mod tests {
     use crate::state::{Command, Proposal, apply};
 
     #[test]
-    fn what_is_damaged_is_refused() {
+    fn corrupt_snapshots_are_rejected() {
         let good = encode(&State::default());
         let newer = [&[SNAPSHOT_VERSION + 1], &good[1..]].concat();
         let endless = [&[SNAPSHOT_VERSION][..], &u32::MAX.to_le_bytes()].concat();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_is_known_before() {
+    fn size_matches_the_encoded_length() {
         let mut state = State::default();
         for (index, key) in [(300, "a"), (301, "bc")] {
             let write = KvWrite { key: key.to_owned(), value: vec![7; 200].into(), flags: 0 };
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_record_is_noticed() {
+    fn a_missing_record_is_detected() {
         let mut bytes = vec![SNAPSHOT_VERSION];
         write_record(&Record::End { records: 1 }, &mut Vec::new(), &mut bytes).unwrap();
         assert_eq!(decode(&bytes), Err(malformed("found 0 records, expected 1".to_string())));

@@ -7,47 +7,47 @@ use serde::de::DeserializeOwned;
 
 use super::command::{COMMAND_VERSION, Proposal};
 
-/// Why stored bytes could not be read. Nothing was changed.
+/// An error decoding stored bytes. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Not even a version byte.
+    /// The input is empty.
     #[error("could not read the {what}: the data is empty")]
     Empty {
-        /// What was to be read.
+        /// The kind of data being decoded.
         what: &'static str,
     },
-    /// Written by a newer version of the program.
+    /// The input was written by a newer version.
     #[error(
         "could not read the {what}: format version {found} is not supported (the newest supported is {known}); upgrade lictor"
     )]
     UnknownVersion {
-        /// What was to be read.
+        /// The kind of data being decoded.
         what: &'static str,
         /// The version that was found.
         found: u8,
         /// The newest version this program reads.
         known: u8,
     },
-    /// Cut off or damaged.
+    /// The input is truncated or corrupt.
     #[error("could not read the {what}: {why}")]
     Malformed {
-        /// What was to be read.
+        /// The kind of data being decoded.
         what: &'static str,
-        /// What is wrong with it.
+        /// The cause.
         why: String,
     },
 }
 
 impl Proposal {
-    /// The stored form: `[COMMAND_VERSION][postcard]`.
+    /// Encodes the proposal as `[COMMAND_VERSION][postcard]`.
     pub fn encode(&self) -> Vec<u8> {
         to_postcard(self, vec![COMMAND_VERSION])
     }
 
-    /// Reads the stored form.
+    /// Decodes a proposal.
     ///
     /// # Errors
-    /// [`DecodeError`] when it was written by a newer version, cut off or damaged.
+    /// [`DecodeError`] if the input is from a newer version, truncated or corrupt.
     pub fn decode(bytes: &[u8]) -> Result<Proposal, DecodeError> {
         let what = "command";
         let body = after_version(what, bytes, COMMAND_VERSION)?;
@@ -69,12 +69,12 @@ pub(super) fn to_postcard<T: Serialize>(record: &T, bytes: Vec<u8>) -> Vec<u8> {
     postcard::to_extend(record, bytes).expect("records are serializable, and writing to a Vec cannot fail")
 }
 
-/// How many bytes [`to_postcard`] adds.
+/// Returns the number of bytes that [`to_postcard`] appends.
 pub(super) fn size_of_postcard<T: Serialize>(record: &T) -> usize {
     postcard::experimental::serialized_size(record).expect("records are serializable")
 }
 
-/// Reads a record that is all of `bytes`.
+/// Decodes a record that must span all of `bytes`.
 pub(super) fn from_postcard<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
     match postcard::take_from_bytes(bytes) {
         Ok((record, [])) => Ok(record),
@@ -83,7 +83,7 @@ pub(super) fn from_postcard<T: DeserializeOwned>(what: &'static str, bytes: &[u8
     }
 }
 
-/// Values in one piece instead of byte by byte. The stored bytes are the same.
+/// Serializes a byte slice in one call instead of byte by byte. The encoding is the same.
 pub(super) mod shared_bytes {
     use std::fmt;
     use std::sync::Arc;
@@ -124,12 +124,12 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_reads_back() {
+    fn a_proposal_round_trips() {
         assert_eq!(Proposal::decode(&proposal().encode()), Ok(proposal()));
     }
 
     #[test]
-    fn what_is_not_ours_is_refused_with_the_reason() {
+    fn invalid_input_is_rejected_with_the_reason() {
         let good = proposal().encode();
         let newer = [&[COMMAND_VERSION + 1], &good[1..]].concat();
         let longer = [&good[..], &[0]].concat();

@@ -23,13 +23,13 @@ pub use super::session::{Session, SessionBehavior, SessionId};
 use super::{autopilot, catalog, document, kv, plugin, session};
 use crate::plugin::digest::Digest;
 
-/// The Raft log index of a change. Zero means "never"; answers never carry it.
+/// The Raft log index of a change. Zero means "never", and is never returned by a query.
 pub type Index = u64;
 
 /// Wall time in milliseconds since the Unix epoch, stamped by the proposer.
 pub type UnixMs = u64;
 
-/// The form of a name that tables are keyed by.
+/// Case-folds a name for use as a table key.
 pub fn fold(name: &str) -> String {
     name.to_ascii_lowercase()
 }
@@ -37,30 +37,30 @@ pub fn fold(name: &str) -> String {
 /// The indexes of the last change to each table, and of deletions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableIndexes {
-    /// Any change of a node.
+    /// The last change to any node.
     pub nodes: Index,
-    /// Any change of a service instance.
+    /// The last change to any service instance.
     pub services: Index,
-    /// Any change of a check.
+    /// The last change to any check.
     pub checks: Index,
-    /// Any change of a key.
+    /// The last change to any key.
     pub kv: Index,
-    /// Any change of a session.
+    /// The last change to any session.
     pub sessions: Index,
-    /// A service lost its last instance.
+    /// The last time a service lost its last instance.
     pub service_extinction: Index,
-    /// A node was removed, or gave up its id.
+    /// The last time a node was removed or lost its ID.
     pub node_extinction: Index,
-    /// The newest tombstone that has been reaped; absent keys answer at least this.
+    /// The index of the newest reaped tombstone. Queries for missing keys return at least this.
     pub tombstones_reaped: Index,
-    /// An instance came, went, or changed its name or tags.
+    /// The last time an instance was added, removed, renamed or retagged.
     pub service_names: Index,
-    /// A session ended.
+    /// The last invalidation of a session.
     pub session_extinction: Index,
 }
 
 impl TableIndexes {
-    /// Everything changed at once.
+    /// Sets every index to `index`.
     pub(super) fn all(index: Index) -> TableIndexes {
         TableIndexes {
             nodes: index,
@@ -77,62 +77,62 @@ impl TableIndexes {
     }
 }
 
-/// All replicated state. `clone` is a snapshot and copies nothing.
+/// All replicated state. Cloning takes a cheap snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     /// The index of the last applied command.
     pub index: Index,
-    /// Nodes by folded name.
+    /// Nodes by case-folded name.
     pub nodes: OrdMap<NodeName, Arc<Node>>,
-    /// Folded node names by folded node id, for the nodes that have one.
+    /// Case-folded node names by case-folded node ID, for the nodes that have one.
     pub node_ids: OrdMap<String, NodeName>,
-    /// Instances by folded node name and id.
+    /// Instances by case-folded node name and ID.
     pub services: NodeTable<Service>,
-    /// Instances with their nodes and checks, by folded service name: the index behind every lookup.
+    /// Instances with their nodes and checks, by case-folded service name. All service lookups use this index.
     pub instances: OrdMap<ServiceName, NodeTable<HealthInstance>>,
     /// The service names with their tags.
     pub service_tags: OrdMap<Arc<str>, Arc<ServiceTags>>,
-    /// Instances that speak the mesh protocol, by the folded name of the service that they speak for.
+    /// Mesh-capable instances, by the case-folded name of the service that they serve.
     pub speakers: OrdMap<(ServiceName, NodeName, ServiceId), ()>,
-    /// Checks by folded node name and id.
+    /// Checks by case-folded node name and ID.
     pub checks: NodeTable<Check>,
     /// The checks of each [`Status`].
     pub checks_by_status: [NodeTable<Check>; 3],
-    /// Keys.
+    /// The KV entries.
     pub kv: Keys,
-    /// When a key that is gone was deleted.
+    /// The deletion index of each deleted key.
     pub tombstones: OrdMap<String, Index>,
     /// The last change under each directory of keys.
     pub kv_directories: Directories,
     /// Sessions.
     pub sessions: OrdMap<SessionId, Arc<Session>>,
-    /// Sessions by folded node name.
+    /// Sessions by case-folded node name.
     pub node_sessions: OrdMap<(NodeName, SessionId), ()>,
-    /// Keys held by a session.
+    /// Locked keys by session.
     pub session_keys: OrdMap<(SessionId, String), ()>,
-    /// Until when a key may not be acquired, after the session that held it was invalidated.
+    /// The end of each key's lock delay, which starts when the session holding it is invalidated.
     pub lock_delays: OrdMap<String, UnixMs>,
-    /// The last change of each service that has instances: of an instance, its node or its checks.
+    /// The last change to each service's instances, their nodes or their checks. Covers only services with instances.
     pub service_indexes: OrdMap<ServiceName, Index>,
-    /// The last change of each node: of itself, its services or its checks.
+    /// The last change to each node, its services or its checks.
     pub node_indexes: OrdMap<NodeName, Index>,
-    /// How the leader cares for the servers; `None` until the first leader has said so.
+    /// The autopilot configuration; `None` until the first leader writes it.
     pub autopilot: Option<Arc<AutopilotConfig>>,
     /// Plugins by name.
     pub plugins: OrdMap<String, Arc<Plugin>>,
-    /// Their files, and those under way.
+    /// The plugin files, including partial uploads.
     pub plugin_files: OrdMap<Digest, Arc<PluginFile>>,
-    /// The last change of the plugins as a whole.
+    /// The change indexes of the plugin table.
     pub plugin_indexes: PluginIndexes,
     /// Documents of all collections.
     pub documents: Documents,
-    /// A snapshot that is being restored; `None` but for that time.
+    /// The snapshot being restored, if a restore is in progress.
     pub restoring: Option<Arc<RestoreDraft>>,
-    /// The last change of whole tables.
+    /// The change indexes of the tables.
     pub indexes: TableIndexes,
 }
 
-/// What must hold of the tables of each family, in every state.
+/// The invariant checks of each record family.
 pub(super) const INVARIANTS: [fn(&State) -> Result<(), String>; 6] = [
     catalog::invariants::check,
     kv::invariants,
@@ -159,34 +159,34 @@ pub(super) enum Record {
     Tombstone(String, Index),
     /// A session.
     Session(Arc<Session>),
-    /// Until when a key may not be acquired.
+    /// The end of a key's lock delay.
     LockDelay(String, UnixMs),
-    /// The last change of a service, by folded name.
+    /// The last change to a service, by case-folded name.
     ServiceIndex(ServiceName, Index),
-    /// The last change of a node, by folded name.
+    /// The last change to a node, by case-folded name.
     NodeIndex(NodeName, Index),
-    /// The last record: how many there were before it.
+    /// The last record, with the number of preceding records.
     End { records: u64 },
-    /// How the leader cares for the servers.
+    /// The autopilot configuration.
     Autopilot(Arc<AutopilotConfig>),
     /// A plugin.
     Plugin(Arc<Plugin>),
     /// A plugin's file; its chunks follow, one record each.
     PluginFile { digest: Digest, size: u64, create_index: Index },
-    /// A chunk of the file that was begun last.
+    /// A chunk of the preceding plugin file.
     PluginChunk(Chunk),
-    /// The last change of the plugins as a whole. Left out while there never was one.
+    /// The change indexes of the plugin table. Omitted if it has never changed.
     PluginIndexes(PluginIndexes),
     /// A document.
     Document(Arc<Document>),
     /// The last change of a collection of documents.
     DocumentIndexes(Collection, DocumentIndexes),
-    /// A piece of a snapshot that is being restored, and when that is given up.
+    /// A staged chunk of a restore in progress, with the deadline for the next chunk.
     #[serde(rename = "RestorePiece")]
     RestoreChunk { piece: RestoreChunk, until_ms: UnixMs },
 }
 
-/// Bytes in one piece.
+/// A byte buffer that is serialized in one call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Chunk(#[serde(with = "super::stored::shared_bytes")] pub Arc<[u8]>);
 
@@ -199,7 +199,7 @@ impl State {
         [nodes, services, checks, kv, sessions].into_iter().chain(others).fold(0, Index::max)
     }
 
-    /// All that a snapshot holds of the state: the tables that can't be derived from others.
+    /// Returns the snapshot records: the tables that cannot be derived from others.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
         let start = Record::Start { index: self.index, indexes: self.indexes };
         std::iter::once(start)
@@ -219,20 +219,20 @@ impl State {
     }
 }
 
-/// A state that is put together again from the records of a snapshot.
+/// Rebuilds a state from snapshot records.
 #[derive(Default)]
 pub(super) struct Restore {
-    /// What has been restored so far.
+    /// The state restored so far.
     pub state: State,
-    /// The plugin file that was begun last: the next chunk is its.
+    /// The plugin file that the next chunk belongs to.
     pub plugin_file: Option<Digest>,
 }
 
 impl Restore {
-    /// Puts a record back, and what is derived from it.
+    /// Inserts a record and updates the derived tables.
     ///
     /// # Errors
-    /// Why the record can't come here.
+    /// The record is not valid at this position.
     pub fn record(&mut self, record: Record) -> Result<(), String> {
         let state = &mut self.state;
         match record {

@@ -12,9 +12,9 @@ pub struct Trial {
     pub state: State,
     pub index: Index,
     pub now_ms: UnixMs,
-    /// What the latest command touched.
+    /// The topics that the latest command touched.
     pub changes: Vec<Topic>,
-    /// What became of checks.
+    /// The history of check transitions.
     pub history: History,
 }
 
@@ -55,7 +55,7 @@ impl Trial {
         self.apply(Command::Register(Box::new(register)))
     }
 
-    /// Registers what must be accepted.
+    /// Registers and asserts success.
     pub fn add(&mut self, register: Register) {
         assert_eq!(self.register(register), Reply::Done);
     }
@@ -78,7 +78,7 @@ impl Trial {
         self.apply(Command::Txn(ops))
     }
 
-    /// Whether the latest command wakes those who wait for `topic`.
+    /// Whether the latest command wakes the watchers of `topic`.
     pub fn touched(&self, topic: &Topic) -> bool {
         self.changes.iter().any(|change| change.wakes(topic))
     }
@@ -92,12 +92,12 @@ pub fn node(name: &str) -> Node {
     Node { name: name.to_string(), address: "10.0.0.1".to_string(), ..Node::default() }
 }
 
-/// A node with an id made of one letter.
+/// Returns a node whose ID is derived from `letter`.
 pub fn node_with_id(name: &str, letter: char) -> Node {
     Node { id: id(letter), ..node(name) }
 }
 
-/// A UUID made of one letter.
+/// Returns a UUID derived from `letter`.
 pub fn id(letter: char) -> String {
     format!("{}-0000-0000-0000-000000000000", letter.to_string().repeat(8))
 }
@@ -115,7 +115,7 @@ pub fn session(id: &str, node: &str, checks: &[&str]) -> Session {
     Session { id: id.to_string(), node: node.to_string(), node_checks, lock_delay_ms: 15_000, ..Session::default() }
 }
 
-/// A registration of a node with perhaps a service and checks.
+/// Returns a registration of a node with an optional service and checks.
 pub fn registration(node: Node, service: Option<Service>, checks: Vec<Check>) -> Register {
     Register { node, skip_node_update: false, service, checks }
 }

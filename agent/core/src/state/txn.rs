@@ -15,14 +15,14 @@ use super::write::Write;
 /// One operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnOp {
-    /// A write that refuses the transaction where a plain one would answer `false`.
+    /// A KV write. It fails the transaction where a standalone write would return `false`.
     Kv(KvOp),
-    /// `get`: refuses when the key is absent.
+    /// `get`: fails if the key is missing.
     KvGet {
         /// The key.
         key: String,
     },
-    /// `get-or-empty`: answers an entry without value when the key is absent.
+    /// `get-or-empty`: returns an entry without a value if the key is missing.
     KvGetOrEmpty {
         /// The key.
         key: String,
@@ -36,14 +36,14 @@ pub enum TxnOp {
     KvCheckIndex {
         /// The key.
         key: String,
-        /// The modify index it must have.
+        /// The expected modify index.
         index: Index,
     },
     /// `check-session`.
     KvCheckSession {
         /// The key.
         key: String,
-        /// The session that must hold it.
+        /// The session that must hold the lock.
         session: SessionId,
     },
     /// `check-not-exists`.
@@ -53,26 +53,26 @@ pub enum TxnOp {
     },
     /// A node verb.
     Node {
-        /// What to do.
+        /// The operation.
         verb: CatalogVerb,
-        /// The node; only name or id are read by `get` and `delete`.
+        /// The node. `get` and `delete` read only its name or ID.
         node: Node,
     },
     /// A service verb. The service names its node.
     Service {
-        /// What to do.
+        /// The operation.
         verb: CatalogVerb,
-        /// The instance; only node and id are read by `get` and `delete`.
+        /// The instance. `get` and `delete` read only its node and ID.
         service: Service,
     },
     /// A check verb. The check names its node.
     Check {
-        /// What to do.
+        /// The operation.
         verb: CatalogVerb,
-        /// The check; only node and id are read by `get` and `delete`.
+        /// The check. `get` and `delete` read only its node and ID.
         check: Check,
     },
-    /// `session` verb `delete`: end a session.
+    /// The session verb `delete`: destroys a session.
     SessionDelete {
         /// The session.
         id: SessionId,
@@ -82,22 +82,22 @@ pub enum TxnOp {
 /// A transaction's operation on a catalog record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogVerb {
-    /// Read it; refuse when absent.
+    /// Read the record; fail if it is missing.
     Get,
-    /// Write it.
+    /// Write the record.
     Set,
-    /// Write it if its modify index is the record's.
+    /// Write the record if the modify index matches.
     Cas,
-    /// Remove it.
+    /// Remove the record.
     Delete,
-    /// Remove it if its modify index is the record's.
+    /// Remove the record if the modify index matches.
     DeleteCas,
 }
 
-/// Something a transaction read or wrote.
+/// A record that a transaction read or wrote.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnResult {
-    /// A key. Writes answer it without its value, as Consul does.
+    /// A KV entry. As in Consul, writes return it without its value.
     Kv(Arc<KvEntry>),
     /// A node.
     Node(Arc<Node>),
@@ -107,12 +107,12 @@ pub enum TxnResult {
     Check(Arc<Check>),
 }
 
-/// Why an operation refused its transaction.
+/// The failure of one operation in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnFailure {
-    /// Its place in the transaction, from zero.
+    /// The operation's zero-based position.
     pub op_index: u32,
-    /// Consul's text for it.
+    /// Consul's error message.
     pub what: String,
 }
 
@@ -135,7 +135,8 @@ pub(super) fn run(write: &mut Write<'_>, ops: &[TxnOp]) -> Reply {
     outcome.map_or_else(Reply::TxnRefused, Reply::Txn)
 }
 
-/// What is wrong with operations whatever the state. Consul reports these alone, before it tries anything.
+/// Validates operations independently of the state. As in Consul, only these errors are reported if there are any, and
+/// no operation runs.
 pub fn validate_ops(ops: &[TxnOp]) -> Vec<TxnFailure> {
     let faults = ops.iter().enumerate().filter_map(|(op_index, op)| Some(failure(op_index, fault(op)?.to_string())));
     faults.collect()
@@ -208,7 +209,7 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// A write answers the entry it leaves, without its value; a deletion nothing.
+    /// Runs a KV operation. A write returns the resulting entry without its value, and a deletion returns `None`.
     fn txn_kv(&mut self, op: &KvOp) -> Result<Option<Arc<KvEntry>>, String> {
         let key = key_of(op);
         let outcome = self.kv(op).map_err(text)?;

@@ -1,4 +1,4 @@
-//! Waking: order, memory of what happened, and no change missed between threads.
+//! Tests for wake order, pending notifications and lost wakeups between threads.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Wake;
@@ -26,7 +26,7 @@ fn key(text: &str) -> Topic {
 }
 
 #[test]
-fn waiters_wake_in_the_order_they_began() {
+fn watchers_wake_in_registration_order() {
     let store = Store::new(State::default());
     let woken = Arc::new(Mutex::new(Vec::new()));
     let mut watches: Vec<Watch> = (0..4).map(|_| store.watch(&[key("a"), Topic::KvPrefix(String::new())])).collect();
@@ -49,7 +49,7 @@ fn a_change_before_the_first_poll_is_remembered_once() {
 }
 
 #[test]
-fn another_topic_wakes_nobody() {
+fn an_unrelated_topic_wakes_no_watcher() {
     let store = Store::new(State::default());
     let mut watch = store.watch(&[key("a")]);
     store.publish(State::default(), &[key("b"), Topic::Nodes]);
@@ -57,7 +57,7 @@ fn another_topic_wakes_nobody() {
 }
 
 #[test]
-fn replacing_the_state_wakes_everyone() {
+fn replacing_the_state_wakes_all_watchers() {
     let store = Store::new(State::default());
     let mut watch = store.watch(&[key("a")]);
     store.replace(State::default());
@@ -65,7 +65,7 @@ fn replacing_the_state_wakes_everyone() {
 }
 
 #[test]
-fn a_dropped_watch_is_forgotten() {
+fn a_dropped_watch_is_deregistered() {
     let store = Store::new(State::default());
     let mut watch = store.watch(&[key("a")]);
     poll(&mut watch, Waker::noop());
@@ -96,7 +96,7 @@ fn follow(store: &Store, last: u64, wakes: &AtomicUsize) {
 }
 
 #[test]
-fn no_reader_sleeps_past_the_last_change() {
+fn no_reader_misses_the_last_change() {
     const LAST: u64 = 2_000;
     let store = Store::new(State::default());
     let wakes = AtomicUsize::new(0);

@@ -31,14 +31,14 @@ pub const NAME_BYTES_MAX: usize = 256;
 /// The instances that a subscription covers. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Subject {
-    /// The instances of a service, by its folded name.
+    /// The instances of a service, by its case-folded name.
     Service(ServiceName),
-    /// The proxies and native instances of a service in the mesh. The name is not folded, because ACLs apply to it.
+    /// The proxies and native instances of a mesh service. The name is not case-folded, because ACLs apply to it.
     Connect(ServiceName),
 }
 
 impl Subject {
-    /// The subject for a name as a client wrote it; `None` if the name is empty or too long.
+    /// Creates a subject from a client-supplied name. Returns `None` if the name is empty or too long.
     pub fn new(name: &str, connect: bool) -> Option<Subject> {
         let subject = || if connect { Subject::Connect(name.to_owned()) } else { Subject::Service(fold(name)) };
         (1..=NAME_BYTES_MAX).contains(&name.len()).then(subject)
@@ -58,7 +58,7 @@ impl Subject {
     }
 }
 
-/// The folded node name and the ID of an instance.
+/// The case-folded node name and the ID of an instance.
 pub type InstanceKey = (NodeName, ServiceId);
 
 fn key_of(service: &Service) -> InstanceKey {

@@ -31,7 +31,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a server may be unreachable before it is marked as failed. Reconnecting to a restarted hub takes less.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The minimum time between two batches of updates, for each neighbor and at most.
+/// The minimum time between batches of updates grows by this much per neighbor, up to `BATCH_INTERVAL_MAX`.
 const BATCH_INTERVAL_PER_NEIGHBOR: Duration = Duration::from_millis(25);
 const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
@@ -306,7 +306,7 @@ impl Pool {
         if is_excluded(&header.src.datacenter) {
             return Ok(());
         }
-        // Only tombstones, or two live servers with one name would supersede each other without pause.
+        // Consider only tombstones. Otherwise two live servers with one name would supersede each other endlessly.
         self.supersede(updates.members.iter().map(Member::id).filter(|server| server.leaves), effects)?;
         updates.members.insert(0, Member::new(header.src.clone(), header.src_incarnation, State::Alive));
         self.merge(updates, &header.src.name, is_excluded, effects)?;
@@ -349,7 +349,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Decides what to apply for another server's update.
+    /// Returns the member update to apply, if any, for one received from another server.
     fn review(
         &mut self,
         update: Member<Server>,
@@ -365,7 +365,7 @@ impl Pool {
             return None;
         }
         if !server.is_pruned() && is_excluded(&server.datacenter) {
-            // A live one is connected to another datacenter, and would refute every tombstone.
+            // A live server is connected to another datacenter, and would refute every tombstone.
             return is_down.then(|| server.tombstone(true));
         }
         let is_known = known.is_some_and(|known| known.id() == server);
@@ -388,7 +388,7 @@ impl Pool {
     }
 
     fn announce_links(&mut self) {
-        // The notices of a later generation are newer, however many the previous one had.
+        // A later generation's notices must have higher versions, however many the previous generation sent.
         self.notice.version = self.notice.version.saturating_add(1).max(self.me().life << 20);
         self.directory.learn(self.notice.clone());
         self.routes = None;

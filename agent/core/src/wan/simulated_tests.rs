@@ -28,9 +28,9 @@ const SETTLED: Duration = Duration::from_secs(90);
 enum Event {
     /// A message arrives at the first of these servers, which forwards it to the rest.
     Arrive { through: Vec<Name>, bytes: Vec<u8> },
-    /// A server's deadline may be over.
+    /// A server's deadline may have passed.
     Due(Name),
-    /// A server notices which of its links are there.
+    /// A server observes which of its connections are up.
     Notice(Name),
     /// A write for another datacenter is in flight.
     Write(Write),
@@ -50,7 +50,7 @@ struct World {
     now: Instant,
     random: SplitMix64,
     pools: BTreeMap<Name, Pool>,
-    /// Links that could be there, the smaller name first.
+    /// The possible connections, each with the smaller name first.
     cables: BTreeSet<(Name, Name)>,
     cut: BTreeSet<(Name, Name)>,
     /// The connections that each server has observed and synced state over.
@@ -60,7 +60,7 @@ struct World {
     turn: u64,
     /// The time of the last fault.
     quiet_since: Instant,
-    /// How often each write was carried out.
+    /// The number of times each write was applied.
     written: Vec<u32>,
     wrong: Vec<String>,
     /// The bytes of gossip between datacenters.
@@ -88,7 +88,8 @@ fn server(name: &Name, now: Instant) -> Server {
 }
 
 impl World {
-    /// Sites of `servers` each. The first is the hub: every server elsewhere has links to two of its servers, and to its siblings.
+    /// Creates `sites` datacenters of `servers` each. The first is the hub. Each server connects to the others in its
+    /// datacenter, and each non-hub server to two hub servers.
     fn new(seed: u64, sites: usize, servers: usize) -> World {
         let mut cables = BTreeSet::new();
         for site in 0..sites {
@@ -159,7 +160,7 @@ impl World {
         self.cables.iter().filter_map(other_end).filter(|other| self.has_link(name, other)).collect()
     }
 
-    /// The ends of all links, by server.
+    /// Returns each server's neighbors.
     fn links(&self) -> BTreeMap<Name, Vec<Name>> {
         self.pools.keys().map(|name| (name.clone(), self.neighbors(name))).collect()
     }
@@ -182,7 +183,7 @@ impl World {
         if let Some(at) = pool.deadline() {
             self.at(at.saturating_since(self.now), Event::Due(Arc::clone(name)));
         }
-        // Messages to an earlier life of a server are refused, which is no fault.
+        // Messages to an earlier generation of a server are rejected, which is expected.
         drop(result);
         for output in outputs {
             match output {
@@ -213,7 +214,7 @@ impl World {
         }
     }
 
-    /// Some server writes to a datacenter, by the routes that it knows.
+    /// Sends a write from a random server to a random datacenter, over its known routes.
     fn write_somewhere(&mut self) {
         let names: Vec<Name> = self.pools.keys().cloned().collect();
         if names.is_empty() {
@@ -344,7 +345,7 @@ fn reached(links: &BTreeMap<Name, Vec<Name>>, from: &Name) -> BTreeSet<Name> {
     reached
 }
 
-/// A number from the environment, for longer runs by hand.
+/// Reads a number from an environment variable, for longer manual runs.
 fn from_environment(name: &str, default: usize) -> usize {
     std::env::var(name).ok().and_then(|count| count.parse().ok()).unwrap_or(default)
 }
@@ -363,7 +364,7 @@ fn servers_that_start_together_agree_within_ten_seconds() {
     panic!("{wrong:?}");
 }
 
-/// Cuts, restarts and lost hubs; then quiet. Returns what went wrong.
+/// Injects broken connections, restarts and hub failures, then lets the pool converge. Returns the violations.
 fn trouble(seed: u64) -> Vec<String> {
     let mut world = World::new(seed, 4, 2);
     world.run(Duration::from_secs(20));
@@ -387,7 +388,7 @@ fn trouble(seed: u64) -> Vec<String> {
                 world.start(&victim);
             }
             _ => {
-                // The whole hub.
+                // Restart all hub servers.
                 (0..2).for_each(|server| world.stop(&name(0, server)));
                 world.run(pause);
                 (0..2).for_each(|server| world.start(&name(0, server)));

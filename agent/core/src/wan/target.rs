@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-/// Whom a question is for.
+/// The remote destination of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemoteTarget<'a> {
-    /// Another data centre.
+    /// Another datacenter.
     Datacenter(&'a str),
     /// A peer.
     Peer(&'a str),

@@ -1,4 +1,4 @@
-//! Who wakes whom, as a table, and against the plain rule of [`Topic::wakes`].
+//! Tests for topic matching, from a table of cases and against [`Topic::wakes`] as a model.
 
 use proptest::prelude::*;
 
@@ -13,7 +13,7 @@ fn prefix(text: &str) -> Topic {
 }
 
 #[test]
-fn a_touched_topic_wakes_those_it_concerns() {
+fn a_touched_topic_wakes_only_matching_subscriptions() {
     let cases = [
         (key("a/b"), key("a/b"), true),
         (key("a/b"), key("a"), false),
@@ -72,7 +72,7 @@ fn any_topic() -> impl Strategy<Value = Topic> {
 
 proptest! {
     #[test]
-    fn the_registry_agrees_with_the_rule(
+    fn the_registry_agrees_with_topic_wakes(
         watched in prop::collection::vec(prop::collection::vec(any_topic(), 1..3), 0..12),
         gone in prop::collection::vec(any::<bool>(), 12),
         touched in prop::collection::vec(any_topic(), 0..4),

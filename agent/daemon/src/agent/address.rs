@@ -14,10 +14,11 @@ use super::host_addresses::HostAddresses;
 use crate::config;
 use crate::config::checked::NetworkConfig;
 
-/// The time between two looks at the interfaces. Nobody looks once there is a network.
+/// The interval for polling the network interfaces. Polling stops once there is a network.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Resolves with the address that an agent which was started with `given` should begin again with, where it knows `network`.
+/// Waits for a new advertise address for the agent to restart with. `given` are its flags, and `network` is its current
+/// network configuration.
 pub async fn another(given: &ParsedFlags, network: &NetworkConfig) -> IpAddr {
     if network.is_fallback { better_than_fallback(given).await } else { next_after(given, network.advertise).await }
 }
@@ -32,11 +33,12 @@ async fn better_than_fallback(given: &ParsedFlags) -> IpAddr {
     }
 }
 
-/// The address after `current`, once the host has that no more; never where the operator wrote down which to tell.
+/// Waits until the host loses `current`, and returns the replacement. Never resolves if the advertise address is set
+/// explicitly.
 async fn next_after(given: &ParsedFlags, current: IpAddr) -> IpAddr {
     let mut addresses = HostAddresses::listen();
     loop {
-        // One more address is no reason to leave the one that others know.
+        // An additional address is no reason to abandon the advertised one.
         let is_gone = tokio::task::spawn_blocking(move || is_gone(current)).await.unwrap_or(false);
         if is_gone && let Some(address) = by_now(given).await.filter(|address| *address != current) {
             return address;
@@ -45,13 +47,13 @@ async fn next_after(given: &ParsedFlags, current: IpAddr) -> IpAddr {
     }
 }
 
-/// What others would be told by an agent that starts now.
+/// Returns the address that an agent starting now would advertise.
 async fn by_now(given: &ParsedFlags) -> Option<IpAddr> {
     let given = given.clone();
     tokio::task::spawn_blocking(move || config::current_advertise_address(&given)).await.ok().flatten()
 }
 
-/// Whether an address is none of this host's.
+/// Whether an address is not assigned to this host.
 fn is_gone(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }

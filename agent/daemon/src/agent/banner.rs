@@ -4,12 +4,12 @@ use agent_core::API_VERSION;
 
 use crate::config::Config;
 
-/// What the agent calls itself where the program is called so: scripts wait for lines with that name.
+/// Returns the product name to print, based on the executable's name. Scripts wait for lines that contain it.
 pub fn name(program: &str) -> &'static str {
     if program == "consul" { "Consul" } else { "lictor" }
 }
 
-/// The lines Consul's users look for: version, node, data centre, addresses.
+/// Returns the banner in Consul's format: version, node, datacenter and addresses.
 pub fn text(name: &str, config: &Config, node_id: &str) -> String {
     let port = |port: Option<u16>| port.map_or_else(|| "-1".to_owned(), |port| port.to_string());
     let ports = &config.network.ports;
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_agent_calls_itself_as_it_was_called() {
+    fn the_banner_name_depends_on_the_executable_name() {
         let config = Config::dev_for_tests("a");
         for (program, called) in [("consul", "Consul"), ("lictor", "lictor"), ("agent", "lictor")] {
             let first = format!("==> Starting {called} agent...\n");

@@ -10,20 +10,21 @@ use tokio::task::JoinSet;
 
 use crate::config::Config;
 
-/// How long to wait for more: a certificate and its key are two files.
+/// The debounce delay. A certificate and its key are written as two files.
 const SETTLE: Duration = Duration::from_millis(500);
 
-/// The files of a configuration: its own, and those of certificates.
+/// Watches the configuration files and the certificate files that they name.
 pub struct ChangedFiles {
     changed: mpsc::Receiver<()>,
-    /// One has changed, and nobody was told yet.
+    /// Whether a change is waiting to be reported.
     is_due: bool,
-    /// One for each file. They end with this.
+    /// One task per file, aborted on drop.
     _watches: JoinSet<()>,
 }
 
 impl ChangedFiles {
-    /// Those of an agent that was started with `given`; none unless its configuration says so.
+    /// Watches the files of an agent started with the flags `given`. Watches nothing unless `auto_reload_config` is
+    /// set.
     pub fn of(given: &ParsedFlags, config: &Config) -> ChangedFiles {
         let (sender, changed) = mpsc::channel(1);
         let mut watches = JoinSet::new();
@@ -45,7 +46,7 @@ impl ChangedFiles {
         ChangedFiles { changed, is_due: false, _watches: watches }
     }
 
-    /// Resolves when one has changed and nothing more follows at once. Nothing is lost when this is dropped before.
+    /// Resolves after a change, once the debounce delay has passed. Cancel safe.
     pub async fn next(&mut self) {
         if !self.is_due && self.changed.recv().await.is_none() {
             std::future::pending::<()>().await;
@@ -58,7 +59,7 @@ impl ChangedFiles {
 
 async fn tell(watch: FileWatch, changed: mpsc::Sender<()>) {
     while watch.changed().await.is_ok() {
-        // One that waits already says the same.
+        // If the channel is full, a notification is already pending.
         let _ = changed.try_send(());
     }
 }

@@ -14,7 +14,7 @@ use agent_tls::AgentTls;
 
 use super::{Running, Settings, certificates};
 
-/// The parts of a client.
+/// The components of a client agent.
 pub(super) struct ClientParts {
     pub(super) servers: Arc<Servers>,
 }
@@ -51,7 +51,7 @@ impl ClientParts {
         Arc::new(ServersCatalog(Arc::clone(&self.servers)))
     }
 
-    /// Follows the servers in the pool.
+    /// Starts tracking the servers in the LAN pool.
     pub(super) fn start(self, agent: AgentApi, settings: &Settings, running: &mut Running) -> Arc<ClientApi> {
         let ClientParts { servers } = self;
         let (pool, datacenter) = (agent.gossip.clone(), agent.identity.datacenter.clone());

@@ -31,8 +31,8 @@ use super::{Agent, Parts, address, banner};
 use crate::agent::disks::SystemDisks;
 use crate::config::{self, Config, LoadedConfig, Reloadable};
 
-/// Runs an agent until it leaves or is stopped, and returns the exit code: zero only after leaving. `program` is the name
-/// it was called by.
+/// Runs an agent until it leaves or is stopped. Returns the exit code, which is zero only after a graceful leave.
+/// `program` is the executable's name.
 pub fn run(given: &ParsedFlags, program: &str) -> u8 {
     let name = banner::name(program);
     match prepare(given, name) {
@@ -60,13 +60,13 @@ pub fn run(given: &ParsedFlags, program: &str) -> u8 {
     }
 }
 
-/// The configuration, and what follows from it on this host.
+/// The configuration and the memory limit derived from it for this host.
 struct Prepared {
     loaded: LoadedConfig,
     memory_limit: Option<u64>,
 }
 
-/// Everything that can fail before there is a log to say it in.
+/// Runs the startup steps that can fail before logging is set up.
 fn prepare(given: &ParsedFlags, name: &str) -> Result<(Prepared, Runtime, LogStream), String> {
     if !given.positional.is_empty() {
         return Err(format!("Unexpected extra arguments: [{}]", given.positional.join(" ")));
@@ -105,32 +105,32 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(Prepared, Runtime, LogStr
     Ok((Prepared { loaded, memory_limit }, runtime, log))
 }
 
-/// How long a server that leaves waits for the others to do without it.
+/// How long a leaving server waits to be removed from the Raft configuration.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What can happen to a running agent.
+/// An event in the agent's main loop.
 enum Event {
     Hangup,
     Interrupt,
     Terminate,
     Control(Control),
-    /// A file of the configuration was written, and is to be read at once.
+    /// A configuration file changed and must be reloaded.
     FilesChanged,
-    /// The service manager waits for a sign of life.
+    /// A watchdog notification to the service manager is due.
     Beat,
     RaftStopped(String),
     JoinFailed(&'static str),
-    /// The host has an address that others reach, and had none before or has lost the one they know.
+    /// The host has a new routable address, and either had none before or lost the advertised one.
     OtherAddress(IpAddr),
 }
 
 /// How an agent ended.
 enum End {
-    /// It left: nobody misses it.
+    /// The agent left the cluster gracefully.
     Left,
-    /// It was stopped: it is expected back.
+    /// The agent stopped without leaving, and is expected to return.
     Stopped,
-    /// It begins again at once, in the same process: an address can only be chosen before an agent starts.
+    /// The agent restarts immediately in the same process, because the advertise address can only be chosen at startup.
     Again,
 }
 
@@ -182,7 +182,7 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
         log.print("==> Joining cluster...\n");
         match agent.gossip().join(&start_join).await {
             Ok(count) => log.print(&format!("    Join completed. Synced with {count} initial agents\n")),
-            // It joins when there is a network, for it begins again then.
+            // The agent restarts when the network is available, and joins then.
             Err(error) if config.network.is_fallback => {
                 tracing::warn!(%error, "could not join the cluster; will retry when the network is available")
             }
@@ -216,7 +216,7 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
         }
     };
     drop(broken);
-    // A manager that is told of a stop ends what does not.
+    // Report a restart as a reload, because a service manager kills a process that reports a stop but keeps running.
     running.manager.tell(if matches!(end, End::Again) { State::Reloading } else { State::Stopping });
     agent.shutdown().await;
     tracing::info!("shutdown complete");
@@ -224,7 +224,7 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
     Ok(end)
 }
 
-/// Joins as soon as somebody answers; resolves only when that has failed for good, which it has not without a network.
+/// Retries joining the cluster. Resolves only on permanent failure, and never while the host has no network.
 async fn join_in_time(pool: GossipHandle, wanted: RetryJoin, has_no_network: bool) -> &'static str {
     match retry_join::maintain_membership(pool, wanted, crate::auto_join::discover).await {
         Err(reason) if !has_no_network => reason,
@@ -232,7 +232,7 @@ async fn join_in_time(pool: GossipHandle, wanted: RetryJoin, has_no_network: boo
     }
 }
 
-/// Resolves when a sign of life is due, never where nobody waits for one.
+/// Resolves when a watchdog notification is due. Never resolves if there is no watchdog.
 async fn beat(beats: &mut Option<Interval>) {
     match beats {
         Some(beats) => _ = beats.tick().await,
@@ -261,7 +261,7 @@ fn announce(agent: &Agent) {
     }
 }
 
-/// What the main loop remembers.
+/// The state of the main loop.
 struct Running {
     given: ParsedFlags,
     config: Config,
@@ -272,7 +272,7 @@ struct Running {
 }
 
 impl Running {
-    /// Does what an event asks for; returns how the agent ends if it does.
+    /// Handles an event. Returns `Some` if the agent must exit or restart.
     async fn handle(&mut self, agent: &mut Agent, event: Event) -> Option<End> {
         match event {
             Event::Hangup | Event::FilesChanged => {
@@ -286,13 +286,13 @@ impl Running {
                 None
             }
             Event::Control(Control::Reload { reply }) => {
-                // Whoever asked may be gone; the reload happened all the same.
+                // The requester may have disconnected. The reload takes effect regardless.
                 let _ = reply.send(self.reload(agent).await);
                 None
             }
             Event::Control(Control::Leave { reply }) => {
                 self.leave(agent).await;
-                // Whoever asked may be gone; the agent leaves all the same.
+                // The requester may have disconnected. The agent leaves regardless.
                 let _ = reply.send(Ok(()));
                 Some(End::Left)
             }
@@ -317,7 +317,7 @@ impl Running {
         }
     }
 
-    /// Reads the configuration again and applies what may change while running. Nothing changes on an error.
+    /// Rereads the configuration and applies the reloadable settings. Nothing changes if the files are invalid.
     async fn reload(&mut self, agent: &mut Agent) -> Result<(), String> {
         tracing::info!("Reloading configuration...");
         self.manager.tell(State::Reloading);
@@ -376,7 +376,7 @@ impl Running {
         }
     }
 
-    /// Goes on answering those who have not heard yet that this server leaves, unless a signal calls for haste.
+    /// Keeps serving the agents that have not yet learned that this server is leaving. A signal ends the wait early.
     async fn drain(&mut self, time: Duration) {
         let mut over = std::pin::pin!(tokio::time::sleep(time));
         loop {
@@ -390,7 +390,7 @@ impl Running {
     }
 }
 
-/// Tells the pool that this agent is not expected back, and has the other servers do without it.
+/// Leaves the gossip pools and, on a server, the Raft configuration.
 async fn resign(agent: &Agent) {
     let server = agent.server();
     tracing::info!("{} starting leave", if server.is_some() { "server" } else { "client" });
@@ -399,7 +399,7 @@ async fn resign(agent: &Agent) {
     }
     let Some(server) = server else { return };
     server.wan.leave().await;
-    // Not a voter that is missed from now on, if the others can agree on that in time.
+    // Give up the vote, so that this server no longer counts toward the quorum, if the others agree in time.
     match tokio::time::timeout(RESIGN_TIMEOUT, server.consensus.resign()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),
@@ -437,7 +437,7 @@ impl Signals {
     }
 }
 
-/// A file with the process id, removed when dropped.
+/// A PID file, removed on drop.
 struct PidFile(Option<PathBuf>);
 
 impl PidFile {

@@ -9,21 +9,21 @@ use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::disk::open::{OnDamage, OpenError};
 use agent_runtime::env::BoxFuture;
 
-/// Opens what the Raft log is kept on.
+/// Opens the storage of the Raft log.
 pub trait Disks: Send + Sync {
-    /// The log under `data_dir`, or one that is forgotten with the process when there is none (`-dev`).
+    /// Opens the log under `data_dir`, or an in-memory log if there is none (`-dev`).
     ///
     /// # Errors
     /// [`OpenError`].
     fn open<'a>(&'a self, data_dir: Option<&'a Path>) -> BoxFuture<'a, Result<Arc<dyn Disk>, OpenError>>;
 }
 
-/// Disks of the operating system.
+/// Storage backed by the file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemDisks {
-    /// What each log takes of the host.
+    /// The resource limits of each log.
     pub tuning: Tuning,
-    /// What happens to a damaged log.
+    /// How to handle a corrupt log.
     pub on_damage: OnDamage,
 }
 

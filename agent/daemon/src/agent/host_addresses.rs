@@ -12,17 +12,17 @@ use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 use tokio::net::UnixDatagram;
 
-/// rtnetlink(7): news of IPv4 and of IPv6 addresses.
+/// The rtnetlink(7) multicast groups for IPv4 and IPv6 address changes.
 const NEWS: u32 = 0x10 | 0x100;
 
-/// How long nothing must have changed. A host that changes networks loses an address before it gets another.
+/// The debounce delay. A host that switches networks loses its address before it gets a new one.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// News of this host's addresses.
+/// A subscription to changes of this host's addresses.
 pub(super) struct HostAddresses(Option<UnixDatagram>);
 
 impl HostAddresses {
-    /// Listens from now on. Where the kernel tells nobody (a sandbox without netlink), nothing is ever heard.
+    /// Starts listening. Without netlink, as in some sandboxes, no change is ever reported.
     pub(super) fn listen() -> HostAddresses {
         let socket = open().inspect_err(
             |error| tracing::debug!(%error, "could not watch this host's addresses; the agent will not detect IP address changes"),
@@ -30,16 +30,16 @@ impl HostAddresses {
         HostAddresses(socket.ok())
     }
 
-    /// Returns when addresses have changed, and nothing more has for a moment.
+    /// Resolves after an address change, once the debounce delay has passed.
     pub(super) async fn changed(&mut self) {
         self.next().await;
         while tokio::time::timeout(QUIET, self.next()).await.is_ok() {}
     }
 
-    /// Returns when something is said, whatever it is: whoever wants to know looks at the addresses.
+    /// Waits for any notification. Its content is ignored, because the caller checks the addresses itself.
     async fn next(&mut self) {
         let Some(socket) = &self.0 else { return pending().await };
-        // What does not fit is cut off. More news than the socket has room for are news as well.
+        // Longer messages are truncated. A receive buffer overflow also counts as a notification.
         if let Err(error) = socket.recv(&mut [0; 64]).await
             && error.raw_os_error() != Some(Errno::NOBUFS.raw_os_error())
         {
@@ -49,10 +49,10 @@ impl HostAddresses {
     }
 }
 
-/// The standard library knows no sockets of netlink; those of Unix receive in the same way.
+/// Opens the netlink socket as a Unix socket, which receives the same way. The standard library has no netlink type.
 fn open() -> io::Result<UnixDatagram> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    // Without a protocol it is the one of routes and addresses.
+    // The default protocol is `NETLINK_ROUTE`.
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, None)?;
     bind(&socket, &SocketAddrNetlink::new(0, NEWS))?;
     UnixDatagram::from_std(StdDatagram::from(socket))
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_kernel_lets_us_listen() {
+    async fn the_netlink_socket_can_be_opened() {
         open().expect("it does where there is netlink");
     }
 }

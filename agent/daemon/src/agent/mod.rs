@@ -70,13 +70,13 @@ use running::Running;
 use server::ServerParts;
 use templates::Templates;
 
-/// The parts of the outside world that are not in [`Env`], because only the agent as a whole uses them.
+/// The external dependencies that are not in [`Env`], because only the top-level agent uses them.
 pub struct Parts {
     /// Stores the Raft log.
     pub disks: Arc<dyn Disks>,
     /// Runs health checks.
     pub prober: Arc<dyn Prober>,
-    /// The plugins it may run; `None` where there can't be any (the simulator).
+    /// The plugins; `None` if they are unavailable, as in the simulator.
     pub plugins: Option<Arc<Plugins>>,
     /// Delivers the messages of notifiers.
     pub notification_sender: Option<Arc<dyn NotificationSender>>,
@@ -84,7 +84,7 @@ pub struct Parts {
     pub log: Option<LogStream>,
 }
 
-/// A running agent. Dropping it ends every task at once, as a crash would.
+/// A running agent. Dropping it aborts every task immediately, as a crash would.
 pub struct Agent {
     /// Reload and leave requests from the API.
     pub control: mpsc::Receiver<Control>,
@@ -100,16 +100,16 @@ pub struct Agent {
     running: Running,
 }
 
-/// How long a server that stops waits for another one to lead in its place.
+/// How long a stopping server waits for the leadership transfer.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a hub's leader may take to save the reports of its sites.
 const SAVE_REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long the loops of an agent may take to end; writes of other agents are finished in that time.
+/// How long the background tasks may take to stop. Other agents' in-flight writes complete during this time.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// What is ready before the disk is opened, by the agent's role: all that the system can refuse.
+/// The role-specific resources acquired before the disk is opened: everything that the operating system can deny.
 enum Prepared {
     Server(Box<server::Prepared>),
     Client(ClientParts),
@@ -164,7 +164,7 @@ fn addresses(listeners: &[Box<dyn Listener>]) -> Vec<ListenAddress> {
     listeners.iter().map(|found| found.local_address()).collect()
 }
 
-/// Access control, with the tokens that were set by the API in an earlier life.
+/// Creates the ACL state, including the agent tokens that were set through the API before the restart.
 async fn access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
     let kept = match settings.access.tokens_directory() {
         Some(folder) => spawn_blocking(move || AgentTokens::load_from(&folder)).await.unwrap_or_default(),
@@ -175,7 +175,7 @@ async fn access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
     Arc::new(AccessControl::new(settings.access.clone(), kept, env.clone(), place, bytes_max))
 }
 
-/// Services and checks of configuration files have a token of their own, where there is one for them.
+/// Assigns the registration token, if there is one, to configured services and checks that have no token.
 fn give_token(access: &AccessControl, definitions: &mut Definitions) {
     let Some(token) = access.own_token(TokenUse::Registration) else { return };
     let Definitions { services, checks } = definitions;
@@ -278,7 +278,7 @@ impl Agent {
         &self.https
     }
 
-    /// The DNS server; without an address when it is disabled.
+    /// The DNS server. It has no addresses if DNS is disabled.
     pub fn dns(&self) -> &DnsServer {
         &self.dns
     }
@@ -293,7 +293,7 @@ impl Agent {
         &self.api.gossip
     }
 
-    /// What only a server has: the replicated state and consensus. `None` for a client.
+    /// The server-only components: the replicated state and consensus. `None` on a client.
     pub fn server(&self) -> Option<&Arc<ServerApi>> {
         match &*self.api {
             Api::Server(server) => Some(server),
@@ -349,13 +349,13 @@ impl Agent {
         }
     }
 
-    /// Its metrics.
+    /// The agent's metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.api.metrics
     }
 
-    /// Hands leadership over, lets running requests finish for a moment, stops every loop, then Raft. Returns when the
-    /// disk is closed.
+    /// Transfers leadership, briefly lets in-flight requests finish, stops the background tasks, then stops Raft.
+    /// Returns when the disk is closed.
     pub async fn shutdown(self) {
         if let Some(server) = self.server() {
             // A report that is not saved in time is replaced when its site reconnects.
@@ -368,13 +368,13 @@ impl Agent {
         if let Some(templates) = templates {
             templates.stop().await;
         }
-        // Handlers that run are killed with their watches.
+        // Dropping a watch kills its running handler.
         drop((discovery, watches, hub, api));
         if let Some(consensus) = &consensus {
-            // Whoever can't hand over in time is missed for an election's time.
+            // If the transfer times out, the cluster has no leader until the next election.
             let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, consensus.step_down()).await;
         }
-        // Nobody is listening only if every loop has ended already.
+        // Sending fails only if every task has already stopped.
         let _ = stop.send(true);
         drop(control);
         dns.shutdown().await;
@@ -389,7 +389,7 @@ impl Agent {
     }
 }
 
-/// A task that is ended when this is dropped, like those of a [`JoinSet`].
+/// A task that is aborted on drop, like those of a [`JoinSet`].
 struct AbortOnDropTask(JoinHandle<()>);
 
 impl AbortOnDropTask {
@@ -435,7 +435,7 @@ async fn listen_on(
     Ok(listeners)
 }
 
-/// What Go's server says to a client without TLS.
+/// The response that Go's HTTPS server sends to a plaintext client.
 const SPEAKS_NO_TLS: &str = "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
 async fn listen_with_tls(
@@ -448,7 +448,8 @@ async fn listen_with_tls(
     Ok(listeners.into_iter().map(|listener| tls.secure(listener, timeout, SPEAKS_NO_TLS)).collect())
 }
 
-/// Nobody asked for the address, so that the agent starts without it. Its port may be another program's.
+/// Logs a failure to bind an implicit loopback address. The agent starts without it, as another process may own the
+/// port.
 fn do_without(what: &str, address: SocketAddr, error: &io::Error) {
     tracing::warn!(%address, %error, "could not listen for {what} on this loopback address; continuing on the agent's other addresses");
 }
@@ -498,7 +499,7 @@ async fn start_dns(
     agent_dns::start(options).await.map_err(AgentError::Dns)
 }
 
-/// Joins the pool of this datacenter with what this agent registered.
+/// Starts LAN gossip, with access to this agent's local registrations.
 async fn start_gossip(
     settings: &Settings,
     env: &Env,
@@ -517,7 +518,7 @@ async fn start_gossip(
     gossip::start(deps, &mut running.tasks, &stopped).await.map_err(AgentError::Gossip)
 }
 
-/// Starts the loop around local state. Returns when every definition that was kept or configured is loaded.
+/// Starts the local state task. Returns once all persisted and configured definitions are loaded.
 async fn start_local(
     settings: &Settings,
     env: &Env,
@@ -535,7 +536,7 @@ async fn start_local(
     })
     .await
     .map_err(AgentError::Definitions)?;
-    // Nobody sees the API before: whoever asks it sees every definition.
+    // The API is not served yet, so every request sees all definitions.
     running.tasks.spawn(AbortOnDropTask(sync).ended());
     Ok(local)
 }

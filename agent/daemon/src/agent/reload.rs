@@ -24,12 +24,12 @@ pub(super) enum ReloadError {
 }
 
 impl Agent {
-    /// Runs on with `new` in place of `old`, and with these definitions.
+    /// Replaces the settings `old` with `new`, and applies the definitions.
     ///
     /// # Errors
-    /// An unusable certificate; nothing has changed then.
-    /// Or the first definition that was refused. Plugins are declared as in `new` then, and what was not refused is
-    /// registered; nothing else has changed.
+    /// A certificate is unusable, in which case nothing has changed. Or a definition was rejected, in which case the
+    /// other definitions are registered and the tokens, plugins and hub settings of `new` apply, but nothing else has
+    /// changed.
     pub(super) async fn reload(
         &mut self,
         old: &Reloadable,
@@ -58,7 +58,7 @@ impl Agent {
         self.api.access.reload(tokens);
         let mut definitions = definitions;
         give_token(&self.api.access, &mut definitions);
-        // Checks may be of plugins that are new.
+        // Declare the plugins first, because checks may use new ones.
         let meta = settings::adjustable(&node_meta, http_conns_per_client_max).meta;
         let change = |node: &mut super::hub::NodeConfig| {
             (node.plugins, node.limits, node.meta) = (plugins, fleet, meta);

@@ -17,30 +17,30 @@ use super::{Settings, gateways, shortages, sidecars, stored_origins};
 use crate::config::checked::Containers;
 use crate::memory;
 
-/// The loops of an agent and what ends them.
+/// An agent's background tasks and their stop signal.
 pub(super) struct Running {
     pub stop: watch::Sender<bool>,
     pub tasks: JoinSet<()>,
 }
 
 impl Running {
-    /// Resolves when the agent is told to stop, or was dropped.
+    /// Resolves when the agent is stopped or dropped.
     pub fn until_stopped(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut stopped = self.stop.subscribe();
         async move {
-            // An error means that the agent is gone: that is a reason to stop, too.
+            // An error means that the agent was dropped, which also counts as a stop.
             let _ = stopped.wait_for(|stop| *stop).await;
         }
     }
 
-    /// Answers the API's requests.
+    /// Serves the HTTP API on the listeners.
     pub fn serve(&mut self, listeners: impl Iterator<Item = Box<dyn Listener>>, api: &Arc<Api>) {
         for listener in listeners {
             self.tasks.spawn(agent_endpoints::server::serve(listener, Arc::clone(api), self.until_stopped()));
         }
     }
 
-    /// Starts the loops that the settings ask for.
+    /// Starts the background tasks that the settings enable.
     pub fn run_configured(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
         self.enforce_limit(settings.memory_bytes_max, api, dns);
         self.spawn_until_stopped(shortages::follow(Arc::clone(api)));
@@ -76,7 +76,7 @@ impl Running {
         }
     }
 
-    /// Sends metrics to whoever gathers them.
+    /// Pushes metrics to the configured collectors.
     fn send_metrics(&mut self, collectors: Vec<Collector>, api: &Arc<Api>) {
         if !collectors.is_empty() {
             let (metrics, api) = (Arc::clone(&api.metrics), Arc::clone(api));
@@ -88,7 +88,7 @@ impl Running {
         }
     }
 
-    /// Registers services as their containers come and go.
+    /// Registers and deregisters services as their containers start and stop.
     fn follow_containers(&mut self, containers: &Containers, local: &LocalHandle) {
         if let Some(socket) = containers.socket.clone() {
             let rules = Rules {
@@ -122,7 +122,7 @@ impl Running {
         });
     }
 
-    /// Runs something that never ends by itself.
+    /// Spawns a long-running task that is canceled when the agent stops.
     pub fn spawn_until_stopped(&mut self, work: impl Future<Output = ()> + Send + 'static) {
         let stopped = self.until_stopped();
         self.tasks.spawn(async move {

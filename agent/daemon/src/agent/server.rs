@@ -26,10 +26,10 @@ use super::acl::AclStartup;
 use super::disks::Disks;
 use super::{AgentError, Running, Settings};
 
-/// Session renewals on their way to the leader's timers; more wait at the sender.
+/// The capacity of the channel for session renewals to the leader's timers. Senders wait when it is full.
 const RENEWALS: usize = 1024;
 
-/// What a server needs before Raft starts: all that can be refused by the system.
+/// The resources that a server acquires before Raft starts: everything that the operating system can deny.
 pub(super) struct Prepared {
     store: Arc<Store>,
     levels: Arc<FeatureLevels>,
@@ -46,7 +46,7 @@ pub(super) struct Prepared {
     access: Arc<AccessControl>,
 }
 
-/// The parts of a server.
+/// The components of a server.
 pub(super) struct ServerParts {
     prepared: Prepared,
     consensus: Consensus,
@@ -91,7 +91,7 @@ impl Prepared {
         Ok(Prepared { store, levels, listener, identity, pool, book, cluster, started: Arc::default(), wan, access })
     }
 
-    /// What the DNS server answers from. It starts before Raft.
+    /// Returns the data source of the DNS server, which starts before Raft.
     pub(super) fn dns_source(&self) -> agent_dns::Source {
         let started = Arc::clone(&self.started);
         let leader = LeaderDns {
@@ -106,7 +106,7 @@ impl Prepared {
         }
     }
 
-    /// Recovers what is on the disk and starts Raft.
+    /// Recovers the stored state and starts Raft.
     pub(super) async fn settle(
         self,
         disks: &dyn Disks,
@@ -142,7 +142,7 @@ impl Prepared {
             false => None,
         };
         if let Some(known) = consensus.cluster() {
-            // Empty until here.
+            // Cannot fail: the cell has not been set yet.
             let _ = self.cluster.set(known);
         }
         let (store, levels, metrics) = (Arc::clone(&self.store), Arc::clone(&self.levels), Arc::clone(metrics));
@@ -160,12 +160,12 @@ impl ServerParts {
         Arc::clone(&self.catalog) as Arc<dyn Catalog>
     }
 
-    /// The cluster this server was a member of before it stopped.
+    /// The ID of the cluster that this server belonged to before it stopped.
     pub(super) fn cluster(&self) -> Option<u128> {
         self.consensus.cluster()
     }
 
-    /// Starts the duties of a server, and answers other agents.
+    /// Starts the server's background tasks and its RPC service.
     pub(super) fn start(
         self,
         agent: AgentApi,
@@ -252,7 +252,8 @@ fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &Ra
     wan::FleetDeps { store, consensus: consensus.clone(), levels, metrics, access }
 }
 
-/// Starts what a server does by itself, beside its duties as a leader: copying from other data centres, and what is written or signed once there is a leader.
+/// Starts the server tasks other than the leader loop: replication from other datacenters, and the writes and signing
+/// that wait for a leader.
 fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessControl>, running: &mut Running) {
     let copying = replication::Deps {
         env: api.env.clone(),
@@ -282,7 +283,7 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
     running.spawn_until_stopped(agent_endpoints::ca::site::prepare(Arc::clone(api), Arc::clone(tls)));
 }
 
-/// Keeps this server linked with other data centres, once there are any.
+/// Maintains this server's WAN connections to other datacenters, once there are any.
 async fn link_sites(
     api: Arc<ServerApi>,
     tls: Arc<AgentTls>,

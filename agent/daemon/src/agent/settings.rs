@@ -45,7 +45,7 @@ pub struct Settings {
     pub limits: Limits,
     /// The HTTP API settings that a reload can change.
     pub adjustable: ReloadableSettings,
-    /// Where the HTTP API listens.
+    /// The HTTP listen addresses.
     pub http: Vec<ListenAddress>,
     /// An additional HTTP address, bound if possible.
     pub http_extra_loopback: Option<SocketAddr>,
@@ -53,25 +53,25 @@ pub struct Settings {
     pub https: Vec<ListenAddress>,
     /// The HTTPS certificates.
     pub https_tls: PortTlsSettings,
-    /// The certificates between agents.
+    /// The TLS settings for traffic between agents.
     pub agent_tls: AgentTlsSettings,
     /// The certificate from the built-in CA, if the agent was invited.
     pub issued: Option<IssuedCertificate>,
-    /// Owner and mode of the Unix sockets among them.
+    /// The owner and mode of Unix socket listeners.
     pub unix_sockets: UnixSockets,
-    /// Where DNS listens; empty switches it off.
+    /// The DNS listen addresses. DNS is disabled if there are none.
     pub dns_addresses: Vec<SocketAddr>,
     /// An additional DNS address, bound if possible.
     pub dns_extra_loopback: Option<SocketAddr>,
-    /// Where DNS listens for encrypted questions.
+    /// The listen addresses for encrypted DNS.
     pub encrypted_dns: EncryptedAddresses,
-    /// How DNS answers.
+    /// The DNS settings.
     pub dns: DnsConfig,
     /// The advertised RPC address.
     pub rpc_address: SocketAddr,
-    /// Where its RPC listens.
+    /// The RPC listen address.
     pub rpc_bind: SocketAddr,
-    /// How many servers form a new cluster together; zero when this one does alone or joins one.
+    /// The number of servers to wait for before bootstrapping; zero if this one bootstraps alone or joins a cluster.
     pub expect: usize,
     /// The autopilot settings that apply until an operator replaces them.
     pub autopilot: AutopilotConfig,
@@ -79,7 +79,7 @@ pub struct Settings {
     pub elects_itself: bool,
     /// Raft timeouts.
     pub timing: Timing,
-    /// How long a write or read waits for a leader, or for a server to answer.
+    /// How long a request waits for a leader, or for a server to respond.
     pub hold_time: Duration,
     /// WAN federation.
     pub wan: WanSettings,
@@ -87,11 +87,11 @@ pub struct Settings {
     pub replicate: Vec<Rule>,
     /// The LAN pool.
     pub gossip: gossip::PoolSettings,
-    /// How checks are run and synced.
+    /// The settings for running and syncing checks.
     pub local: local::Settings,
     /// Services and checks from configuration files.
     pub definitions: Definitions,
-    /// Where the Raft log and definitions registered over HTTP are kept; `None` keeps nothing.
+    /// The directory for the Raft log and definitions registered over HTTP. With `None`, nothing is persisted.
     pub data_dir: Option<PathBuf>,
     /// Metric naming and filters.
     pub metrics: Naming,
@@ -103,17 +103,17 @@ pub struct Settings {
     pub backup: Option<BackupSettings>,
     /// The `notify` blocks, by name.
     pub notifiers: NotifierDeclarations,
-    /// What a hub may cause on this node.
+    /// The limits on what a hub may do on this node.
     pub fleet: FleetLimits,
     /// The destinations of the node's own templates, which those from a hub must not overwrite.
     pub template_destinations: Vec<PathBuf>,
-    /// Whether it runs the proxies of its own services.
+    /// Whether the agent runs the sidecar proxies of its services.
     pub runs_sidecars: bool,
-    /// How it runs its gateways, if it does.
+    /// The gateway settings, if the agent runs gateways.
     pub gateways: Option<GatewaySettings>,
     /// The initial mesh CA configuration, as JSON.
     pub mesh_authority: Option<Secret>,
-    /// The invitation among the addresses to join.
+    /// The invitation, if one was given as a join address.
     pub invitation: Option<Invitation>,
     /// Config entries to create if they do not exist.
     pub mesh_entries: Vec<Value>,
@@ -125,10 +125,10 @@ pub struct Settings {
     pub memory_bytes_max: Option<u64>,
 }
 
-/// The id of this node: as configured, as kept in the data directory, or a new one that is kept from now on.
+/// Returns the node ID: the configured one, else the one in the data directory, else a new one, which is persisted.
 ///
 /// # Errors
-/// The data directory can't be read or written. The text names the file.
+/// The data directory cannot be read or written. The message names the file.
 pub fn node_id(config: &Config, persist: Option<&RecordStore>, env: &Env) -> io::Result<String> {
     match (&config.identity.node_id, persist) {
         (Some(id), _) => Ok(id.clone()),
@@ -138,7 +138,7 @@ pub fn node_id(config: &Config, persist: Option<&RecordStore>, env: &Env) -> io:
     }
 }
 
-/// The ports and the metrics' settings that clients look for.
+/// Returns the address, port and telemetry settings that the API exposes to clients.
 fn shown(config: &Config) -> Map<String, Value> {
     let (ports, telemetry) = (&config.network.ports, &config.telemetry);
     let port = |port: Option<u16>| port.map_or(-1, i32::from);
@@ -176,7 +176,7 @@ fn shown(config: &Config) -> Map<String, Value> {
 }
 
 impl Settings {
-    /// What is copied from other datacenters.
+    /// Returns the replication settings.
     pub(super) fn replication(&self) -> Replication {
         Replication::new(self.replicate.clone(), self.access.replicated_from(), self.entries_from())
     }
@@ -262,7 +262,7 @@ impl Settings {
         Enrollee { node: node_name.clone(), server: *server, server_name: self.agent_tls.server_name() }
     }
 
-    /// A lone server called `node_name` that keeps nothing on disk, for tests and the simulator.
+    /// Returns the settings of a single in-memory server called `node_name`, for tests and the simulator.
     pub fn alone(node_name: &str, node_id: &str, http: SocketAddr, seed: u64) -> Settings {
         let address = http.ip().to_string();
         let identity = AgentIdentity {
@@ -325,7 +325,8 @@ impl Settings {
     }
 }
 
-/// What definitions may cause. The plan of the hub's definitions adds the plugins and the `fleet` block.
+/// Returns the policy on what definitions are allowed to do. Planning the hub's definitions adds the plugins and the
+/// `fleet` block.
 fn policy(config: &Config) -> Policy {
     let ports = &config.network.ports;
     Policy {
@@ -343,7 +344,7 @@ fn policy(config: &Config) -> Policy {
     }
 }
 
-/// Who this agent is in its pool.
+/// Returns this agent's identity in the gossip pool.
 fn who(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdentity {
     gossip::MemberIdentity {
         name: identity.node_name.clone(),
@@ -359,7 +360,7 @@ fn who(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdentity {
     }
 }
 
-/// Where other datacenters are, and where this server is to them.
+/// Returns the WAN federation settings.
 fn wan_of(config: &Config) -> WanSettings {
     let port = config.network.ports.serf_wan.filter(|_| config.server.enabled).unwrap_or(0);
     let sources = config.wan.replicate.iter().map(|rule| &rule.datacenter).chain([&config.access.primary]);
@@ -378,11 +379,11 @@ fn wan_of(config: &Config) -> WanSettings {
     }
 }
 
-/// The LAN pool of this configuration.
+/// Returns the LAN pool settings.
 fn gossip_of(config: &Config, identity: &AgentIdentity) -> gossip::PoolSettings {
     let mut gossip = config.gossip.clone();
     if gossip.retry_join.addresses.is_empty() {
-        // Whoever was joined at the start is looked for again when the agent has lost everybody, however often it takes.
+        // If the agent loses all other members, retry the `start_join` addresses indefinitely.
         gossip.retry_join.addresses.clone_from(&gossip.start_join);
         gossip.retry_join.attempts_max = 0;
     }
@@ -405,7 +406,7 @@ fn gossip_of(config: &Config, identity: &AgentIdentity) -> gossip::PoolSettings 
     }
 }
 
-/// What the host of this agent's plugins needs.
+/// Returns the options for the plugin host.
 pub fn plugin_host(config: &Config) -> HostOptions {
     HostOptions {
         cache: config.data_dir.as_ref().map(|folder| folder.join("plugins").join("compiled")),
@@ -415,14 +416,14 @@ pub fn plugin_host(config: &Config) -> HostOptions {
     }
 }
 
-/// The node's metadata as others see them: Consul adds one on every node, which its templates and filters know.
+/// Returns the node metadata plus the key that Consul adds to every node, which its templates and filters expect.
 pub(super) fn node_meta(written: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut meta = written.clone();
     meta.insert("consul-network-segment".to_owned(), String::new());
     meta
 }
 
-/// Of the configuration what the API takes while it runs; no connections at all stands for no limit.
+/// Returns the reloadable API settings. A connection limit of zero means unlimited.
 pub(super) fn adjustable(
     node_meta_written: &BTreeMap<String, String>,
     conns_per_client_max: usize,
@@ -465,13 +466,13 @@ fn ui(web_ui: &config::checked::WebUi) -> Option<Ui> {
     is_there.then(|| Ui { path: web_ui.content_path.clone(), folder: web_ui.dir.clone() })
 }
 
-/// What every response says beside its own headers.
+/// Returns the extra headers for every response.
 fn response_headers(config: &Config) -> BTreeMap<String, String> {
     let translates = config.http.translate_wan_addrs.then(|| ("X-Consul-Translate-Addresses".into(), "true".into()));
     translates.into_iter().chain(config.http.response_headers.clone()).collect()
 }
 
-/// The host is the machine's name even where the node has another, as in Consul.
+/// Returns the metric naming. As in Consul, the host is the machine's hostname, even if the node name differs.
 fn naming(telemetry: &config::checked::Telemetry, node_name: &str) -> Naming {
     Naming {
         prefix: telemetry.prefix.clone(),
@@ -492,10 +493,10 @@ fn collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
     found.into_iter().filter_map(|(address, kind)| Some(Collector { kind, address: address.clone()? })).collect()
 }
 
-/// Raft's timeouts, stretched for slow hosts. Ours at the default of 5 are about as quick as Consul's at 1.
+/// Scales Raft's timeouts for slow hosts. At the default multiplier of 5, they are about as short as Consul's at 1.
 fn timing(multiplier: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
-    // Consul's default of 5 stands for twice our own: half the heartbeats, and a new leader after about two seconds.
+    // Consul's default of 5 doubles the base timeouts: half as many heartbeats, and a new leader after about 2 seconds.
     let stretch = |time: Duration| time * (2 * multiplier.max(1)) / 5;
     let heartbeat = stretch(heartbeat).max(heartbeat / 2);
     Timing {
@@ -527,7 +528,7 @@ fn node(config: &Config, identity: &AgentIdentity) -> Node {
     }
 }
 
-/// The log of this configuration; files that have no name of their own are called after the agent.
+/// Returns the log options. Log files without an explicit name are named after the agent.
 pub fn log_options(log: &config::checked::Log, agent_name: &str) -> LogOptions {
     LogOptions {
         level: log.level,

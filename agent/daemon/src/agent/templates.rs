@@ -15,23 +15,23 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::template_source::{AgentRenderer, AgentSource};
 
-/// How long to wait before templates are begun again that could not go on.
+/// The delay before restarting a failed template runner.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// How long templates may take to end, beside the time that their program gets.
+/// How long templates may take to stop, in addition to the kill timeout of their `exec` command.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Templates that are rendered.
+/// A running set of templates.
 pub(super) struct Templates {
     settings: Arc<Settings>,
-    /// What was in the files of the templates.
+    /// The digests of the template source files.
     sources: Vec<Option<Digest>>,
     controls: mpsc::Sender<Control>,
     task: JoinHandle<()>,
 }
 
 impl Templates {
-    /// Renders them from now on.
+    /// Starts rendering the templates.
     pub(super) async fn start(settings: Settings, api: OwnApi, states: Arc<TemplateStates>) -> Templates {
         let sources = sources(&settings).await;
         let settings = Arc::new(settings);
@@ -40,20 +40,20 @@ impl Templates {
         Templates { settings, sources, controls, task }
     }
 
-    /// Whether they are configured so, and their files are as they were.
+    /// Whether the templates are running with these settings and their source files are unchanged.
     pub(super) async fn are(&self, settings: &Settings) -> bool {
         *self.settings == *settings && self.sources == sources(settings).await
     }
 
-    /// Ends them, with the program that they may have.
+    /// Stops the templates and their `exec` command, if any.
     pub(super) async fn stop(self) {
         let program = self.settings.exec.as_ref().map(|exec| exec.kill_timeout).unwrap_or_default();
         self.stop_within(program).await;
     }
 
-    /// Stops them, and gives a running command `grace` to finish.
+    /// Stops the templates, giving a running command `grace` to finish.
     pub(super) async fn stop_within(mut self, grace: Duration) {
-        // One that has ended by itself hears nothing.
+        // Sending fails if the runner has already exited.
         let _ = self.controls.send(Control::Stop).await;
         if tokio::time::timeout(STOP_TIMEOUT + grace, &mut self.task).await.is_err() {
             self.task.abort();
@@ -70,11 +70,11 @@ pub(super) fn destinations(settings: Option<&Settings>) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Digests of the files of templates; nothing for those that can't be read.
+/// Returns the digest of each template source file, or `None` if it cannot be read.
 async fn sources(settings: &Settings) -> Vec<Option<Digest>> {
     let paths: Vec<String> = settings.templates.iter().map(|template| template.source.clone()).collect();
     let digested = |path: String| Some(Digest::of(&std::fs::read(path).ok()?));
-    // A task that has panicked says so itself.
+    // A panicking task reports its own panic.
     spawn_blocking(move || paths.into_iter().map(digested).collect()).await.unwrap_or_default()
 }
 

@@ -1,4 +1,4 @@
-//! All parts of an agent together, in one process.
+//! In-process tests of a complete agent.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -30,7 +30,7 @@ async fn started() -> Agent {
 }
 
 #[tokio::test]
-async fn a_new_agent_leads_and_is_in_its_own_catalog() {
+async fn a_new_server_becomes_leader_and_registers_itself() {
     let agent = started().await;
     assert!(agent.server().expect("it is one").consensus.leadership().is_self);
     let [ListenAddress::Tcp(address)] = agent.http_addresses() else { panic!("one TCP listener was asked for") };
@@ -49,7 +49,7 @@ async fn a_new_agent_leads_and_is_in_its_own_catalog() {
 }
 
 #[tokio::test]
-async fn a_reload_applies_what_is_reloadable() {
+async fn a_reload_applies_the_reloadable_settings() {
     let mut agent = started().await;
     let old = Reloadable::of(&Config::dev_for_tests("one"));
     let node_meta = BTreeMap::from([("rack".to_owned(), "2".to_owned())]);
@@ -63,7 +63,7 @@ async fn a_reload_applies_what_is_reloadable() {
 }
 
 #[tokio::test]
-async fn an_address_that_nobody_asked_for_may_be_taken() {
+async fn the_agent_starts_even_if_the_extra_loopback_address_is_in_use() {
     let others = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     let taken = Some(others.local_addr().expect("it is bound"));
     let free = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
@@ -84,7 +84,7 @@ async fn an_address_that_nobody_asked_for_may_be_taken() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_said_by_name() {
+async fn the_error_for_a_port_in_use_names_the_address() {
     let first = started().await;
     let [ListenAddress::Tcp(address)] = *first.http_addresses() else { panic!("one TCP listener was asked for") };
     let settings = Settings::alone("two", NODE_ID, address, 1);

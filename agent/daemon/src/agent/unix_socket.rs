@@ -10,23 +10,23 @@ use agent_runtime::env::ListenAddress;
 
 use crate::config::UnixSockets;
 
-/// Removes a socket that is in the way, as Consul does. Other files stay, and listening then fails.
+/// Removes an existing socket file, as Consul does. Other files are left in place, so binding fails.
 ///
 /// # Errors
-/// It can't be removed.
+/// The socket cannot be removed.
 pub(super) async fn clear_way(address: &ListenAddress) -> io::Result<()> {
     on_path(address, |path| match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.file_type().is_socket() => fs::remove_file(path),
-        // Nothing there, or nothing that is ours to remove.
+        // The path does not exist or is not a socket.
         Ok(_) | Err(_) => Ok(()),
     })
     .await
 }
 
-/// Gives a socket the owner and mode that the configuration names.
+/// Sets a socket's configured owner and mode.
 ///
 /// # Errors
-/// There is no such user, the group or mode is no number, or the system refuses.
+/// The user does not exist, the group or mode is not a number, or the system call fails.
 pub(super) async fn hand_over(address: &ListenAddress, unix_sockets: &UnixSockets) -> io::Result<()> {
     let unix_sockets = unix_sockets.clone();
     on_path(address, move |path| {
@@ -46,7 +46,7 @@ pub(super) async fn hand_over(address: &ListenAddress, unix_sockets: &UnixSocket
     .await
 }
 
-/// Runs `act` on the path of a Unix socket, where it may block.
+/// Runs `act` on a Unix socket's path, on a blocking thread.
 async fn on_path(
     address: &ListenAddress,
     act: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,

@@ -10,7 +10,7 @@ use agent_endpoints::own_api::OwnApi;
 use agent_local::checks::Prober;
 use serde_json::Value;
 
-/// Follows a watch for as long as it is polled.
+/// Runs a watch until the future is dropped.
 pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
     let Watch { plan, handler } = watch;
     let client = api.with_token(&plan.token).client();
@@ -43,7 +43,7 @@ pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
     }
 }
 
-/// Hands news over. What goes wrong is the handler's, and is only told.
+/// Invokes the handler with a new result. Handler failures are only logged.
 async fn handle(prober: &dyn Prober, handler: &Handler, index: u64, news: &Value) {
     let name = handler.name();
     let body = news.to_string();

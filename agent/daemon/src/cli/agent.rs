@@ -12,7 +12,7 @@ use agent_compat::goflag::FlagSpec;
 use crate::agent;
 use crate::config::{self, Config, Format};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "agent",
@@ -59,7 +59,7 @@ fn run(invocation: &mut Invocation) -> Result<(), Failure> {
     }
 }
 
-/// Checks files and folders as an agent would that is started with nothing else.
+/// Validates files and directories as an agent started with only those would.
 fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let paths: Vec<PathBuf> = invocation.args().iter().map(PathBuf::from).collect();
     if paths.is_empty() {
@@ -67,7 +67,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     }
     let invalid = |error| Failure::new(format!("Config validation failed: {error}"));
     let format = Format::parse(invocation.flags.last("config-format").unwrap_or_default())
-        // The missing quote is Consul's, and only here.
+        // The missing quote matches Consul, which omits it only in this command.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
     let config::LoadedConfig { config, mut warnings, definitions, templates, .. } =
         config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;

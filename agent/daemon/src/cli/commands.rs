@@ -27,7 +27,7 @@ pub fn all() -> Vec<&'static Command> {
     all
 }
 
-/// The longest command that the words start with, and how many words it takes.
+/// Returns the longest command that `words` starts with, and the number of words in its name.
 pub fn find(words: &[String]) -> Option<(&'static Command, usize)> {
     let matching = each().filter_map(|command| {
         let name: Vec<&str> = command.name.split(' ').collect();

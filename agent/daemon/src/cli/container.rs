@@ -13,34 +13,34 @@ use std::{fs, io};
 
 use agent_runtime::reexec;
 
-/// The name that asks for all this.
+/// The executable name that activates the entrypoint behavior.
 pub const NAME: &str = "docker-entrypoint.sh";
 
-/// The user and group of Consul's image, which its files belong to.
+/// The user and group that own the files in Consul's image.
 const USER: u32 = 100;
 const GROUP: u32 = 1000;
 
-/// A command line, and what is to be done before it is run.
+/// A command line, and the setup to perform before running it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Start {
     /// The arguments, without the program's name.
     pub arguments: Vec<String>,
-    /// `CONSUL_LOCAL_CONFIG` and where it belongs.
+    /// The destination path and contents of `CONSUL_LOCAL_CONFIG`.
     pub file: Option<(PathBuf, String)>,
-    /// Folders that must belong to the image's user; none when the rights of `root` are to be kept.
+    /// The directories that the image's user must own. Empty if the process keeps running as `root`.
     pub owned: Vec<PathBuf>,
 }
 
-/// Where the container's arguments run: its variables and its interfaces.
+/// The container's environment variables and network interfaces.
 pub struct Container<'a> {
     /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
-    /// Finds the IPv4 address of an interface, or says why it can't.
+    /// Looks up the IPv4 address of an interface.
     pub address: &'a dyn Fn(&str) -> Result<IpAddr, String>,
 }
 
 impl Start {
-    /// What the container's arguments and variables ask for.
+    /// Derives the command line and setup from the container's arguments and environment.
     ///
     /// # Errors
     /// A variable names an interface that has no address.
@@ -54,13 +54,13 @@ impl Start {
         };
         let is_agent = |word: &String| word == "agent";
         let line = match arguments.split_first() {
-            // A whole command line of its own says itself where its files are.
+            // A full command line specifies its own directories.
             Some((program, rest)) if matches!(program.as_str(), "consul" | "lictor") => rest.to_vec(),
             Some((first, rest)) if is_agent(first) => agent_line(rest, &config, &data, container)?,
             Some((flag, _)) if flag.starts_with('-') && !asks_about_program(flag) => {
                 agent_line(arguments, &config, &data, container)?
             }
-            // Another command, or none at all: as it is.
+            // Pass any other command, or none, through unchanged.
             _ => arguments.to_vec(),
         };
         let text = set("CONSUL_LOCAL_CONFIG").filter(|_| line.first().is_some_and(is_agent));
@@ -68,11 +68,11 @@ impl Start {
         Ok(Start { arguments: line, file, owned })
     }
 
-    /// Writes the file, if there is one, and gives up the rights of `root` where the process has them, which runs the program again.
-    /// Gives the arguments where it hasn't.
+    /// Writes the configuration file, if any. If the process runs as `root`, drops privileges by re-executing the
+    /// program. Otherwise returns the arguments.
     ///
     /// # Errors
-    /// The file can't be written, a folder can't be handed over, or the program can't be run again; the text names it.
+    /// Writing the file, changing a directory's owner or re-executing failed. The message says which.
     pub fn prepare(self) -> Result<Vec<String>, String> {
         if let Some((path, text)) = &self.file {
             let explain = |error| {
@@ -104,7 +104,7 @@ impl Start {
     }
 }
 
-/// `agent` with the image's folders, the addresses that variables name, and what was given.
+/// Builds the `agent` command line from the image's directories, the interface addresses and the given arguments.
 fn agent_line(given: &[String], config: &str, data: &str, container: &Container<'_>) -> Result<Vec<String>, String> {
     let mut line = vec!["agent".to_owned(), format!("-data-dir={data}"), format!("-config-dir={config}")];
     for (name, flag) in [("CONSUL_BIND_INTERFACE", "bind"), ("CONSUL_CLIENT_INTERFACE", "client")] {
@@ -121,7 +121,7 @@ fn asks_about_program(flag: &str) -> bool {
     matches!(flag, "-v" | "-version" | "--version" | "-h" | "-help" | "--help")
 }
 
-/// Makes a folder the image's user's. One that isn't there is nobody's.
+/// Changes a directory's owner to the image's user. A missing directory is ignored.
 fn hand_over(folder: &Path) -> io::Result<()> {
     match fs::metadata(folder) {
         Ok(found) if found.uid() != USER => chown(folder, Some(USER), Some(GROUP)),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_mean_what_they_mean_to_consuls_image() {
+    fn arguments_are_interpreted_as_in_consuls_image() {
         const FOLDERS: &str = "-data-dir=/consul/data -config-dir=/consul/config";
         for (given, expected) in [
             (&["agent", "-dev", "-client", "0.0.0.0"][..], format!("agent {FOLDERS} -dev -client 0.0.0.0")),
@@ -187,14 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn folders_are_handed_over_unless_that_is_disabled() {
+    fn directory_ownership_is_changed_unless_disabled() {
         let owned = |variables: &[(&str, &str)]| start(&["agent"], variables).unwrap().owned;
         assert_eq!(owned(&[("CONSUL_DATA_DIR", "/d")]), [Path::new("/d"), Path::new("/consul/config")]);
         assert!(owned(&[("CONSUL_DISABLE_PERM_MGMT", "")]).is_empty());
     }
 
     #[test]
-    fn a_folder_that_is_not_there_is_named() {
+    fn the_error_for_a_missing_directory_names_the_path() {
         let file = Some((PathBuf::from("/nonexistent/local.json"), String::new()));
         let error = Start { arguments: Vec::new(), file, owned: Vec::new() }.prepare().unwrap_err();
         assert!(error.contains("CONSUL_LOCAL_CONFIG to /nonexistent/local.json"), "{error}");

@@ -12,7 +12,7 @@ pub fn flags(command: &Command) -> Vec<FlagSpec> {
     [command.http.flags(), own_flags(command)].concat()
 }
 
-/// The flags a command has to itself. Those of `agent` come from the table of configuration keys.
+/// Returns a command's own flags. Those of `agent` come from the table of configuration keys.
 fn own_flags(command: &Command) -> Vec<FlagSpec> {
     let namespaces = if command.namespaced { options::NAMESPACE_FLAGS } else { &[] };
     match command.name {
@@ -28,7 +28,7 @@ pub fn listing(program: &str) -> String {
     format!("Usage: {program} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n{rows}\n{more}\n")
 }
 
-/// The help of one command, which for a group lists what is below it.
+/// Returns the help text of a command. For a group, it lists the subcommands.
 pub fn of(program: &str, command: &Command) -> String {
     let usage = format!("Usage: {program} {} {}", command.name, command.arguments);
     let mut text =
@@ -47,13 +47,13 @@ pub fn of(program: &str, command: &Command) -> String {
     text.trim_end().to_owned()
 }
 
-/// The complaint about flags that stand before the command's name.
+/// Returns the error for flags that precede the command name.
 pub fn early_flags(program: &str, command: &Command) -> String {
     let complaint = "Invalid flags before the subcommand. If these flags are for\nthe subcommand, please put them after the subcommand.";
     format!("{complaint}\n\n{}", of(program, command))
 }
 
-/// Name and synopsis of the commands right below `group`; of the top level for an empty one.
+/// Formats the name and synopsis of each direct subcommand of `group`, or of each top-level command if it is empty.
 fn rows(group: &str) -> String {
     let prefix = if group.is_empty() { String::new() } else { format!("{group} ") };
     let below: Vec<(&str, &str)> = commands::all()

@@ -55,11 +55,11 @@ pub fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Where a command line was typed.
+/// The environment in which a command line runs.
 pub struct Shell<'a> {
-    /// The name the program was called by, for usage lines.
+    /// The name under which the program was invoked, for usage lines.
     pub program: &'a str,
-    /// Whether a person reads the errors, who may be told what to try. Scripts match the bare texts.
+    /// Whether to add hints to errors, for interactive use. Scripts match the plain messages.
     pub hints: bool,
     /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
@@ -78,12 +78,12 @@ pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Wr
     };
     let text = unsupported::explain(args).unwrap_or(text);
     let text = text.trim_end_matches('\n');
-    // Nobody may be reading; that changes nothing about the exit code.
+    // A closed output stream does not affect the exit code.
     let _ = if code == 0 { writeln!(out, "{text}") } else { writeln!(err, "{text}") };
     code
 }
 
-/// What the arguments ask for.
+/// The action that the arguments request.
 enum Request<'a> {
     Version,
     Listing(u8),
@@ -143,7 +143,7 @@ fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut 
     };
     if !failure.message.is_empty() {
         let hint = if shell.hints && reachability.is_unreachable() { hint(shell.program) } else { String::new() };
-        // As above: a closed standard error leaves the exit code alone.
+        // A closed standard error does not affect the exit code.
         let _ = writeln!(err, "{}{hint}", agent_cli::terminal::text(&failure.message));
     }
     failure.code

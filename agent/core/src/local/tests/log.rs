@@ -1,9 +1,9 @@
-//! What an operator reads about local state. The lines are those of Consul 1.8.7.
+//! Tests for log messages about the local state. The messages match Consul 1.8.7.
 
 use super::*;
 
 #[test]
-fn what_reaches_the_catalog_is_told_once() {
+fn each_synced_change_is_logged_once() {
     let mut world = World::new();
     world.step(Input::ServersChanged);
     world.pass(120 * SECOND);
@@ -21,7 +21,7 @@ fn what_reaches_the_catalog_is_told_once() {
 }
 
 #[test]
-fn a_probe_is_told_when_it_finds_something_else_than_before() {
+fn a_probe_is_logged_only_when_its_status_changes() {
     let mut world = World::new();
     world.add_check(tcp("db"));
     world.told();
@@ -36,7 +36,7 @@ fn a_probe_is_told_when_it_finds_something_else_than_before() {
 }
 
 #[test]
-fn a_silent_ttl_check_is_told() {
+fn an_expired_ttl_check_is_logged() {
     let mut world = World::new();
     world.add_check(ttl("beat", 10));
     world.told();
@@ -45,7 +45,7 @@ fn a_silent_ttl_check_is_told() {
 }
 
 impl World {
-    /// The lines since the last call, those for debugging left out.
+    /// Returns the lines logged since the last call, excluding debug lines.
     fn told(&mut self) -> Vec<String> {
         std::mem::take(&mut self.log)
     }

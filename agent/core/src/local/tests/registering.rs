@@ -1,4 +1,4 @@
-//! What is registered, refused, registered again, and loaded from files.
+//! Tests for registration, rejection, re-registration and loading from configuration files.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::local::Plugins;
 use crate::plugin::Schema;
 
 #[test]
-fn a_registered_service_is_in_the_catalog_at_once_and_a_removed_one_is_not() {
+fn registration_and_deregistration_are_synced_immediately() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("service:web", 10)]);
     assert_eq!(world.catalog_services(), ["web"]);
@@ -23,7 +23,7 @@ fn a_registered_service_is_in_the_catalog_at_once_and_a_removed_one_is_not() {
 }
 
 #[test]
-fn refusals_read_as_consuls() {
+fn error_messages_match_consul() {
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
     let orphan = CheckSpec { service_id: "nope".into(), ..ttl("c", 1) };
     let add_check = |spec: &CheckSpec, source| Input::AddCheck { spec: Box::new(spec.clone()), source };
@@ -82,7 +82,7 @@ fn a_check_that_is_registered_again_keeps_its_status() {
 }
 
 #[test]
-fn checks_that_are_left_out_go_only_when_asked_for() {
+fn omitted_checks_are_removed_only_with_replace_existing_checks() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("a", 10), ttl("b", 10)]);
     world.step(Input::ServiceMaintenance { id: "web".into(), enable: true, reason: String::new() });
@@ -96,7 +96,7 @@ fn checks_that_are_left_out_go_only_when_asked_for() {
 }
 
 #[test]
-fn files_win_over_what_was_persisted_and_ttl_states_survive() {
+fn config_files_override_persisted_definitions_and_ttl_state_is_restored() {
     let mut world = World::new();
     let spec = |id: &str, tag: &str| ServiceSpec::new(service(id, &[tag]), vec![]);
     let of = |service_id: &str, check: CheckSpec| CheckSpec { service_id: service_id.into(), ..check };
@@ -122,7 +122,7 @@ fn files_win_over_what_was_persisted_and_ttl_states_survive() {
 }
 
 #[test]
-fn a_refused_definition_is_named_and_what_cannot_be_restored_is_only_logged() {
+fn load_fails_on_a_rejected_config_definition_but_not_on_a_persisted_one() {
     let orphan = || CheckSpec { service_id: "nope".into(), name: "orphan".into(), ..ttl("o", 100) };
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
     let service = ServiceSpec::new(service("web", &[]), vec![script.clone()]);
@@ -140,7 +140,7 @@ fn a_refused_definition_is_named_and_what_cannot_be_restored_is_only_logged() {
 }
 
 #[test]
-fn a_reload_replaces_what_files_defined_and_keeps_the_rest() {
+fn a_reload_replaces_only_definitions_from_config_files() {
     let mut world = World::new();
     let spec = |id: &str, checks| ServiceSpec::new(service(id, &[]), checks);
     let before = Definitions {
@@ -159,7 +159,7 @@ fn a_reload_replaces_what_files_defined_and_keeps_the_rest() {
 }
 
 #[test]
-fn a_plugin_check_needs_a_declared_plugin_and_a_config_that_fits_it() {
+fn a_plugin_check_requires_a_declared_plugin_and_a_valid_config() {
     let schema = Schema::parse(r#"{"properties": {"port": {"type": "integer"}}, "required": ["port"]}"#).unwrap();
     let plugins = Plugins::from([("redis".to_owned(), Some(Arc::new(schema))), ("loading".to_owned(), None)]);
     let mut world = World::with(|s| s.plugins = plugins);
@@ -179,7 +179,7 @@ fn a_plugin_check_needs_a_declared_plugin_and_a_config_that_fits_it() {
 }
 
 #[test]
-fn proxies_without_a_port_leave_the_ports_of_those_that_are_kept() {
+fn port_assignment_skips_the_ports_of_persisted_proxies() {
     let proxy = |id: &str, port: u16| {
         let kind = crate::local::sidecar::PROXY.to_owned();
         let service = Service { id: id.to_owned(), name: id.to_owned(), port, kind, ..Service::default() };

@@ -1,10 +1,10 @@
-//! How checks get their status: time to live, schedules, output, maintenance, and what mirrors others.
+//! Tests for check status: TTLs, scheduling, output, maintenance mode and aliases.
 
 use super::*;
 use crate::origin::Policy;
 
 #[test]
-fn a_ttl_check_speaks_until_it_is_silent_for_too_long() {
+fn a_ttl_check_keeps_its_status_until_the_ttl_expires() {
     let mut world = World::new();
     world.add_check(ttl("c", 10));
     assert_eq!(world.ttl("c", Passing, "hello"), Some(Ok(())));
@@ -17,7 +17,7 @@ fn a_ttl_check_speaks_until_it_is_silent_for_too_long() {
 }
 
 #[test]
-fn a_ttl_that_nobody_ever_spoke_for_expires_without_a_note() {
+fn a_ttl_check_that_was_never_updated_expires_without_a_note() {
     let mut world = World::new();
     world.add_check(CheckSpec { initial_status: Some(Passing), ..ttl("c", 2) });
     world.pass(2 * SECOND);
@@ -25,7 +25,7 @@ fn a_ttl_that_nobody_ever_spoke_for_expires_without_a_note() {
 }
 
 #[test]
-fn a_long_note_is_cut() {
+fn a_long_note_is_truncated() {
     let mut world = World::new();
     world.add_check(ttl("c", 10));
     world.ttl("c", Passing, &"x".repeat(5000));
@@ -35,7 +35,7 @@ fn a_long_note_is_cut() {
 }
 
 #[test]
-fn a_check_runs_within_its_first_interval_and_then_an_interval_after_each_end() {
+fn the_first_run_is_staggered_and_later_runs_start_an_interval_after_the_last() {
     let mut world = World::new();
     world.add_check(tcp("c"));
     world.pass(10 * SECOND);
@@ -63,7 +63,7 @@ fn the_cause_of_a_first_failure_reaches_the_catalog_at_once() {
 }
 
 #[test]
-fn a_run_of_an_older_definition_is_called_off() {
+fn redefining_a_check_cancels_its_running_probe() {
     let mut world = World::new();
     world.add_check(tcp("c"));
     world.pass(10 * SECOND);
@@ -75,7 +75,7 @@ fn a_run_of_an_older_definition_is_called_off() {
 }
 
 #[test]
-fn the_same_definition_again_does_not_disturb_the_schedule() {
+fn reregistering_an_unchanged_check_keeps_its_schedule() {
     let mut world = World::new();
     for _ in 0..20 {
         world.add_check(tcp("c"));
@@ -85,7 +85,7 @@ fn the_same_definition_again_does_not_disturb_the_schedule() {
 }
 
 #[test]
-fn an_output_that_changes_alone_waits_and_a_status_does_not() {
+fn output_only_changes_are_deferred_but_status_changes_are_not() {
     let mut world = World::new();
     world.add_check(ttl("c", 10_000));
     world.ttl("c", Passing, "one");
@@ -111,7 +111,7 @@ fn output_can_be_discarded() {
 }
 
 #[test]
-fn output_can_be_discarded_from_now_on() {
+fn discarding_output_can_be_enabled_at_runtime() {
     let mut world = World::new();
     world.add_check(ttl("c", 10));
     world.ttl("c", Passing, "kept");
@@ -163,7 +163,7 @@ fn without_acls() -> World {
 }
 
 #[test]
-fn an_alias_follows_what_it_mirrors_even_through_another_alias() {
+fn an_alias_tracks_its_target_through_another_alias() {
     let mut world = without_acls();
     world.add_service("web", vec![ttl("w", 1000)]);
     world.add_service("side", vec![alias("s", "", "web")]);
@@ -177,7 +177,7 @@ fn an_alias_follows_what_it_mirrors_even_through_another_alias() {
 }
 
 #[test]
-fn aliases_that_face_each_other_come_to_rest() {
+fn an_alias_cycle_terminates_with_bounded_output() {
     let mut world = World::new();
     world.add_service("a", vec![]);
     world.add_service("b", vec![]);

@@ -1,9 +1,9 @@
-//! How the catalog follows local state, through failures and what others change.
+//! Tests for anti-entropy sync, including failures and external changes to the catalog.
 
 use super::*;
 
 #[test]
-fn what_others_change_in_the_catalog_is_put_right_within_two_minutes() {
+fn external_catalog_changes_are_reverted_within_two_minutes() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 10_000)]);
     let node = Node { name: "n1".into(), ..Node::default() };
@@ -33,7 +33,7 @@ fn what_others_change_in_the_catalog_is_put_right_within_two_minutes() {
 }
 
 #[test]
-fn a_removed_node_comes_back_whole() {
+fn a_deregistered_node_is_restored_with_its_services() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 10_000)]);
     world.apply(Command::Deregister { node: "n1".into(), service_id: None, check_id: None });
@@ -73,7 +73,7 @@ fn a_check_is_synced_with_the_token_of_its_service() {
 }
 
 #[test]
-fn new_metadata_of_the_node_go_to_the_catalog_at_once() {
+fn new_node_metadata_is_synced_immediately() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     let node_meta = BTreeMap::from([("rack".to_owned(), "2".to_owned())]);
@@ -86,7 +86,7 @@ fn new_metadata_of_the_node_go_to_the_catalog_at_once() {
 }
 
 #[test]
-fn metadata_that_change_while_the_node_is_written_are_written_again() {
+fn node_metadata_changed_during_a_write_is_written_again() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     let adjust = |rack: &str| Input::Adjust {
@@ -106,7 +106,7 @@ fn metadata_that_change_while_the_node_is_written_are_written_again() {
 }
 
 #[test]
-fn the_catalog_decides_the_tags_where_it_may() {
+fn catalog_tags_win_only_with_enable_tag_override() {
     for (enable_tag_override, expected) in [(true, "theirs"), (false, "ours")] {
         let mut world = World::new();
         let ours = Service { enable_tag_override, ..service("web", &["ours"]) };
@@ -124,7 +124,7 @@ fn the_catalog_decides_the_tags_where_it_may() {
 }
 
 #[test]
-fn after_a_failure_it_waits_and_then_everything_arrives() {
+fn a_failed_sync_is_retried_after_a_backoff() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     world.is_reachable = false;
@@ -138,7 +138,7 @@ fn after_a_failure_it_waits_and_then_everything_arrives() {
 }
 
 #[test]
-fn a_new_leader_ends_the_wait() {
+fn a_new_leader_cancels_the_backoff() {
     let mut world = World::new();
     world.is_reachable = false;
     world.add_service("web", vec![]);
@@ -148,7 +148,7 @@ fn a_new_leader_ends_the_wait() {
 }
 
 #[test]
-fn a_leader_that_appears_while_the_catalog_is_read_is_asked_again_at_once() {
+fn a_failed_read_is_retried_immediately_if_a_leader_appeared_meanwhile() {
     let mut world = World::new();
     let first = world.local.step(world.now, Input::Tick);
     assert_eq!(first, [Output::ReadRemote]);
@@ -159,7 +159,7 @@ fn a_leader_that_appears_while_the_catalog_is_read_is_asked_again_at_once() {
 }
 
 #[test]
-fn a_change_during_a_write_goes_out_after_it() {
+fn a_change_during_a_write_is_synced_afterward() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 1000)]);
     let now = world.now;
@@ -173,7 +173,7 @@ fn a_change_during_a_write_goes_out_after_it() {
 }
 
 impl World {
-    /// Somebody else changes the catalog, and the agent hears that its records did.
+    /// Changes the catalog externally and notifies the agent.
     fn meddle(&mut self, command: Command) {
         self.apply(command);
         let remote = Box::new(Remote::of(&self.catalog, "n1"));
@@ -186,7 +186,7 @@ fn without_node() -> Command {
 }
 
 #[test]
-fn records_that_are_seen_to_be_gone_are_back_within_three_seconds() {
+fn records_reported_missing_are_restored_within_three_seconds() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 10_000)]);
     assert_eq!(world.introductions, 0);
@@ -198,7 +198,7 @@ fn records_that_are_seen_to_be_gone_are_back_within_three_seconds() {
 }
 
 #[test]
-fn new_servers_that_have_no_leader_yet_are_asked_again_soon() {
+fn sync_is_retried_quickly_while_new_servers_have_no_leader() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     world.meddle(without_node());
@@ -210,7 +210,7 @@ fn new_servers_that_have_no_leader_yet_are_asked_again_soon() {
 }
 
 #[test]
-fn a_catalog_that_changed_as_it_should_is_not_compared_again() {
+fn an_expected_catalog_change_does_not_trigger_a_full_sync() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 10_000)]);
     let before = world.local.deadline();
@@ -220,7 +220,7 @@ fn a_catalog_that_changed_as_it_should_is_not_compared_again() {
 }
 
 #[test]
-fn a_change_that_is_heard_of_while_the_catalog_is_read_is_looked_at_afterwards() {
+fn a_catalog_change_during_a_read_triggers_another_sync() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     world.pass(120 * SECOND);
@@ -235,7 +235,7 @@ fn a_change_that_is_heard_of_while_the_catalog_is_read_is_looked_at_afterwards()
 }
 
 #[test]
-fn a_write_that_was_refused_is_tried_again_when_the_records_change_meanwhile() {
+fn a_rejected_write_is_retried_if_the_catalog_changed_meanwhile() {
     let mut world = World::new();
     let outputs = world.local.step(world.now, add("web", &[], vec![]));
     assert!(outputs.contains(&Output::ReadRemote), "{outputs:?}");
@@ -250,7 +250,7 @@ fn a_write_that_was_refused_is_tried_again_when_the_records_change_meanwhile() {
 }
 
 #[test]
-fn who_always_finds_its_records_changed_grows_slow_to_write_them() {
+fn repairs_back_off_when_the_records_keep_being_changed() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     let before = world.writes.len();
@@ -260,7 +260,7 @@ fn who_always_finds_its_records_changed_grows_slow_to_write_them() {
         }
         world.pass(SECOND);
     }
-    // A node and a service each time; the full comparison comes every minute or two anyway.
+    // Each repair writes a node and a service. A full sync runs every 1 to 2 minutes regardless.
     let times = (world.writes.len() - before) / 2;
     assert!((8..=18).contains(&times), "{times} times in ten minutes");
 }

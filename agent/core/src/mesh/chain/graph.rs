@@ -118,7 +118,7 @@ pub struct Resolver {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Failover {
-    /// Their IDs, in order.
+    /// The target IDs, in order.
     pub targets: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Chains, and changes that would break them.
+//! Tests for compiling discovery chains and for rejecting changes that would break them.
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn defaults(name: &str, protocol: &str) -> Value {
 }
 
 #[test]
-fn a_service_without_entries_leads_to_itself() {
+fn a_service_without_entries_resolves_to_itself() {
     let found = chain(&[], "web").expect("there is nothing to fit");
     assert_eq!((&*found.protocol, &*found.start_node), ("tcp", "resolver:web.default.dc1"));
     let resolver = json!({"ConnectTimeout": "5s", "Default": true, "Target": "web.default.dc1"});
@@ -43,7 +43,7 @@ fn a_service_without_entries_leads_to_itself() {
 }
 
 #[test]
-fn splitters_that_lead_to_splitters_are_one() {
+fn nested_splitters_are_flattened() {
     let splits = |name: &str, splits: Value| json!({"Kind": "service-splitter", "Name": name, "Splits": splits});
     let http = json!({"Kind": "proxy-defaults", "Config": {"protocol": "http"}});
     let s1 = splits("s1", json!([{"Weight": 50, "Service": "s2"}, {"Weight": 50}]));
@@ -63,7 +63,7 @@ fn splitters_that_lead_to_splitters_are_one() {
 }
 
 #[test]
-fn resolvers_lead_to_subsets_other_services_and_spare_targets() {
+fn resolvers_support_subsets_redirects_and_failover() {
     let resolver = |name: &str, mut members: Value| {
         members["Kind"] = "service-resolver".into();
         members["Name"] = name.into();
@@ -97,7 +97,7 @@ fn resolvers_lead_to_subsets_other_services_and_spare_targets() {
 }
 
 #[test]
-fn a_change_must_leave_chains_whole_that_were() {
+fn a_change_must_not_break_a_valid_chain() {
     let splitter = json!({"Kind": "service-splitter", "Name": "db", "Splits": [{"Weight": 100}]});
     let (tcp, http) =
         (entries(&[defaults("db", "tcp"), splitter.clone()]), entries(&[defaults("db", "http"), splitter]));
@@ -105,12 +105,12 @@ fn a_change_must_leave_chains_whole_that_were() {
         "discovery chain \"db\" uses a protocol \"tcp\" that does not permit advanced routing or splitting behavior";
     assert_eq!(check_change(&http, &tcp, "db", "dc1"), Err(why.to_owned()));
     assert_eq!(check_change(&http[..1], &http, "db", "dc1"), Ok(()));
-    // What was broken before is no reason to refuse.
+    // A chain that was already broken does not cause a rejection.
     assert_eq!(check_change(&tcp, &tcp, "db", "dc1"), Ok(()));
 }
 
 #[test]
-fn a_service_may_be_a_peers_or_fail_over_to_one() {
+fn a_service_can_redirect_or_fail_over_to_a_peer() {
     let resolver = |name: &str, member: &str, to: Value| json!({"Kind": "service-resolver", "Name": name, member: to});
     let all = entries(&[
         resolver("web", "Redirect", json!({"Peer": "east"})),
@@ -127,7 +127,7 @@ fn a_service_may_be_a_peers_or_fail_over_to_one() {
 }
 
 #[test]
-fn what_the_question_changes_is_named_by_its_hash() {
+fn only_effective_overrides_produce_a_customization_hash() {
     let question = ChainRequest {
         service: "web",
         datacenter: "dc2",

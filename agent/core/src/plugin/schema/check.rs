@@ -4,7 +4,7 @@ use super::{Bound, MESSAGES_MAX, Rule, Type, below};
 use serde_json::{Map, Number, Value};
 use std::cmp::Ordering;
 
-/// Characters of a value or a list of choices that a message shows.
+/// The maximum number of characters of a value or a list of choices in a message.
 const SHOWN_MAX: usize = 120;
 
 pub(super) fn check(root: &Rule, value: &Value) -> Result<(), Vec<String>> {
@@ -146,7 +146,7 @@ fn any_of(rule_: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
     }
 }
 
-/// Equality as JSON Schema has it: 1 and 1.0 are one number.
+/// JSON Schema equality, under which 1 equals 1.0.
 pub(super) fn equal(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => compare(a, b) == Ordering::Equal,
@@ -158,7 +158,7 @@ pub(super) fn equal(a: &Value, b: &Value) -> bool {
     }
 }
 
-/// Exact for whole numbers, which f64 is not past 2^53.
+/// Compares integers exactly, because `f64` loses precision above 2^53.
 fn compare(a: &Number, b: &Number) -> Ordering {
     match (a.as_i128(), b.as_i128()) {
         (Some(a), Some(b)) => a.cmp(&b),

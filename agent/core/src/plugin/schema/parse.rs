@@ -8,9 +8,9 @@ use serde_json::{Map, Value};
 
 use super::{Bound, DEPTH_MAX, Rule, SchemaError, TEXT_BYTES_MAX, Type, WEIGHT_MAX, below};
 
-/// Bytes of a compiled pattern.
+/// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256 << 10;
-/// What a pattern weighs: 64 of them may take 16 MiB.
+/// The weight of a pattern. It allows 64 patterns, which take up to 16 MiB.
 const PATTERN_WEIGHT: usize = 16;
 
 pub(super) fn parse(text: &str) -> Result<Rule, SchemaError> {
@@ -134,7 +134,7 @@ impl Parser {
     }
 }
 
-/// Values that both `enum` and `const` allow, where a schema has both.
+/// Intersects the values of `enum` and `const` if a schema has both.
 fn join(before: Option<Vec<Value>>, now: Vec<Value>) -> Vec<Value> {
     match before {
         None => now,

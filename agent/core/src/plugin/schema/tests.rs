@@ -1,4 +1,4 @@
-//! Which schemas are taken, and what they say of a config.
+//! Tests for schema parsing and config validation.
 
 use super::*;
 use serde_json::json;
@@ -8,7 +8,7 @@ fn parsed(schema: Value) -> Schema {
 }
 
 #[test]
-fn each_keyword_holds_values_to_it() {
+fn each_keyword_is_enforced() {
     let of = |property: Value| json!({"properties": {"a": property}});
     for (property, value, message) in [
         (json!({"type": "string"}), json!("x"), None),
@@ -61,7 +61,7 @@ fn each_keyword_holds_values_to_it() {
 }
 
 #[test]
-fn keywords_for_people_are_skipped_and_others_are_refused_with_their_place() {
+fn annotations_are_skipped_and_invalid_keywords_are_reported_with_a_pointer() {
     parsed(json!({"$schema": "x", "title": "x", "description": "x", "default": {}, "examples": [], "type": "object"}));
     for (schema, message) in [
         (json!({"oneOf": []}).to_string(), "the schema at /oneOf uses a keyword that is not supported"),
@@ -88,7 +88,7 @@ fn keywords_for_people_are_skipped_and_others_are_refused_with_their_place() {
 }
 
 #[test]
-fn nothing_said_means_any_object() {
+fn an_empty_schema_accepts_any_object() {
     let any = Schema::parse("  ").unwrap();
     assert_eq!(any.check(&json!({"whatever": [1]})), Ok(()));
     assert_eq!(any.check(&json!(1)), Err(vec!["the config: must be an object, not an integer".to_owned()]));

@@ -7,7 +7,8 @@ use crate::state::tables::{CheckId, NodeName, ServiceId};
 use crate::state::write::Write;
 
 impl Write<'_> {
-    /// [`crate::state::Command::Deregister`]: a service if one is named, else a check if one is named, else the node.
+    /// Applies [`crate::state::Command::Deregister`]: removes the service if one is given, else the check if one is
+    /// given, else the node.
     pub fn deregister(&mut self, node: &str, service_id: Option<&str>, check_id: Option<&str>) {
         let node = fold_name(node);
         match (service_id, check_id) {
@@ -17,7 +18,7 @@ impl Write<'_> {
         }
     }
 
-    /// Removes a node with its sessions, instances and checks. `node` is folded.
+    /// Removes a node with its sessions, instances and checks. `node` must be case-folded.
     pub fn node_remove(&mut self, node: &NodeName) {
         let Some(record) = self.state.nodes.get(node).cloned() else { return };
         let services: Vec<ServiceId> = self.state.services_of(node).map(|service| service.id.clone()).collect();
@@ -34,7 +35,7 @@ impl Write<'_> {
         self.mark_node_gone(&record);
     }
 
-    /// Removes an instance with its checks. `node` is folded.
+    /// Removes an instance with its checks. `node` must be case-folded.
     pub fn service_remove(&mut self, node: &NodeName, id: &str) {
         let Some(record) = self.state.services.find(node, id).cloned() else { return };
         let checks: Vec<CheckId> = self
@@ -55,7 +56,7 @@ impl Write<'_> {
         self.mark_service_names();
     }
 
-    /// Removes a check; the sessions tied to it end. `node` is folded.
+    /// Removes a check and invalidates the sessions bound to it. `node` must be case-folded.
     pub fn check_remove(&mut self, node: &NodeName, id: &str) {
         let Some(record) = self.state.drop_check(node, id) else { return };
         self.mark_check(node, &record);

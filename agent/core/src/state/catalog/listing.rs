@@ -176,8 +176,7 @@ impl Listing<'_> {
         found
     }
 
-    /// A node with its instances: `None` instead of them when the token may read none.
-    /// Topic: `NodeServices`.
+    /// A node with its instances. The instances are `None` if the token can read none of them. Topic: `NodeServices`.
     pub fn node_services(
         &self,
         state: &State,
@@ -213,7 +212,7 @@ impl Near {
         Near { node: node.to_owned(), coordinates }
     }
 
-    /// Whether it changes the order of records.
+    /// Whether sorting is enabled.
     pub fn sorts(&self) -> bool {
         !self.node.is_empty()
     }

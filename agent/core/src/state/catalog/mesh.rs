@@ -10,7 +10,7 @@ use crate::state::tables::{Collection, Index, Service, ServiceName, State};
 use crate::state::write::Write;
 use crate::watch::Topic;
 
-/// The part of a proxy that says what it stands for.
+/// The field of a proxy's definition that names its destination service.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Proxy {
@@ -18,7 +18,7 @@ struct Proxy {
 }
 
 impl Service {
-    /// The folded name of the service that it speaks the mesh protocol for: natively, or as its proxy.
+    /// Returns the case-folded name of the mesh service that this instance serves, natively or as a proxy.
     #[must_use]
     pub fn mesh_service_name(&self) -> Option<ServiceName> {
         let destination = self.proxy_destination().map(|name| fold_name(&name));
@@ -40,12 +40,12 @@ impl Service {
 }
 
 impl Topic {
-    /// An instance began or ended to speak for a service.
+    /// An instance started or stopped serving a mesh service.
     pub const SPEAKERS: Topic = Topic::Table("speakers");
 }
 
 impl Write<'_> {
-    /// An instance served the mesh service `before`, and now serves `now`.
+    /// Records that an instance's mesh service changed from `before` to `now`.
     pub(super) fn mark_mesh_instance(&mut self, before: Option<ServiceName>, now: Option<ServiceName>) {
         if before != now {
             self.touched.insert(Topic::SPEAKERS);
@@ -54,7 +54,7 @@ impl Write<'_> {
 }
 
 impl State {
-    /// What a list of the instances that speak for a service depends on: any change of it wakes one of these.
+    /// Returns the topics to watch for changes to a service's mesh-capable instances.
     #[must_use]
     pub fn mesh_topics(&self, service: &str) -> Vec<Topic> {
         // The wildcard of a terminating gateway covers a service while it is registered.
@@ -62,7 +62,8 @@ impl State {
         self.mesh_names(service).into_iter().map(Topic::Service).chain([Topic::SPEAKERS]).chain(links).collect()
     }
 
-    /// When such a list last changed, or later: any instance may begin or end to speak for the service.
+    /// Returns an upper bound for the index of the last change to a service's mesh-capable instances. It is not exact,
+    /// because any instance may start or stop serving the service.
     #[must_use]
     pub fn mesh_index(&self, service: &str) -> Index {
         let names = self.mesh_names(service);
@@ -70,7 +71,7 @@ impl State {
         names.iter().map(|name| self.service_index(name)).fold(links, Index::max)
     }
 
-    /// The folded names under which the instances are registered that speak the mesh protocol for a service.
+    /// Returns the case-folded names under which a service's mesh-capable instances are registered.
     #[must_use]
     pub fn mesh_names(&self, service: &str) -> BTreeSet<ServiceName> {
         let service = fold_name(service);
@@ -80,7 +81,7 @@ impl State {
         instances.map(|instance| fold_name(&instance.name)).chain(self.gateways_of(TERMINATING, &service)).collect()
     }
 
-    /// The instances that speak the mesh protocol for a service, with their health, by node and id.
+    /// Returns a service's mesh-capable instances with their health, sorted by node and ID.
     #[must_use]
     pub fn mesh_instances(&self, service: &str) -> Vec<HealthInstance> {
         let (names, service) = (self.mesh_names(service), fold_name(service));

@@ -38,7 +38,7 @@ use super::write::Write;
 use crate::history::Transition;
 use crate::watch::Topic;
 
-/// The check that tells whether a node's agent is alive.
+/// The ID of the check that reports whether a node's agent is alive.
 pub const SERF_HEALTH: &str = "serfHealth";
 
 impl Topic {
@@ -47,27 +47,27 @@ impl Topic {
 }
 
 impl State {
-    /// The instances on a node, given its folded name, by id.
+    /// Returns the instances on a node, sorted by ID. `node` must be case-folded.
     pub(crate) fn services_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Service>> {
         self.services.on(node)
     }
 
-    /// The checks on a node, given its folded name, by id.
+    /// Returns the checks on a node, sorted by ID. `node` must be case-folded.
     pub(crate) fn checks_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Check>> {
         self.checks.on(node)
     }
 
-    /// The instances of a service with their health, given its folded name; `None` if there are none.
+    /// Returns a service's instances with their health, or `None` if it has none. `service` must be case-folded.
     pub fn instances(&self, service: &str) -> Option<&NodeTable<HealthInstance>> {
         self.instances.get(service)
     }
 
-    /// As [`State::instances`], by node and ID.
+    /// Iterates over [`State::instances`] in order of node and ID.
     fn instances_of<'a>(&'a self, service: &str) -> impl Iterator<Item = &'a HealthInstance> + use<'a> {
         self.instances(service).into_iter().flat_map(|instances| instances.iter()).map(|instance| &**instance)
     }
 
-    /// The folded name of a node that is named by its name or its id.
+    /// Resolves a node name or ID to the case-folded node name.
     pub(super) fn resolve_node(&self, name_or_id: &str) -> Option<NodeName> {
         let folded = fold_name(name_or_id);
         if self.nodes.contains_key(&folded) { Some(folded) } else { self.node_ids.get(&folded).cloned() }
@@ -79,13 +79,13 @@ fn fold_name(name: &str) -> String {
 }
 
 impl Write<'_> {
-    /// Something of a node changed. `node` is folded and registered.
+    /// Marks a node, or any record on it, as changed. `node` must be case-folded and registered.
     fn mark_node(&mut self, node: &NodeName) {
         self.state.node_indexes.insert(node.clone(), self.index);
         self.touch_node(node, Topic::Node);
     }
 
-    /// A node's own record or an instance on it changed. `node` is folded and registered.
+    /// Marks a node's record or one of its instances as changed. `node` must be case-folded and registered.
     fn mark_node_services(&mut self, node: &NodeName) {
         self.mark_node(node);
         self.touch_node(node, Topic::NodeServices);
@@ -98,7 +98,7 @@ impl Write<'_> {
         }
     }
 
-    /// A node's own record changed: all that show it did.
+    /// Marks a node's record as changed, along with every result that includes it.
     fn mark_node_record(&mut self, node: &NodeName) {
         self.state.indexes.nodes = self.index;
         self.touched.insert(Topic::Nodes);
@@ -106,7 +106,7 @@ impl Write<'_> {
         self.mark_services_of(node, Self::mark_service);
     }
 
-    /// A node record, or the name or id it was known by, is gone.
+    /// Marks a node, or its former name or ID, as removed.
     fn mark_node_gone(&mut self, record: &Node) {
         self.state.indexes.nodes = self.index;
         self.state.indexes.node_extinction = self.index;
@@ -120,7 +120,7 @@ impl Write<'_> {
         }
     }
 
-    /// Something that every service on a node shows changed.
+    /// Calls `mark` for every service on a node.
     fn mark_services_of(&mut self, node: &NodeName, mark: fn(&mut Self, &ServiceName)) {
         let names: Vec<ServiceName> = self.state.services_of(node).map(|service| fold_name(&service.name)).collect();
         for name in names {
@@ -128,13 +128,14 @@ impl Write<'_> {
         }
     }
 
-    /// An instance of a service, or the node of one, changed; perhaps it was the last. `name` is folded.
+    /// Marks a service as changed after one of its instances, or an instance's node, was changed or removed. `name`
+    /// must be case-folded.
     fn mark_service(&mut self, name: &ServiceName) {
         self.mark_service_health(name);
         self.touched.insert(Topic::ServiceInstances(name.clone()));
     }
 
-    /// Something of a service changed, if only a check. `name` is folded.
+    /// Marks a service's health results as changed, which includes changes to checks. `name` must be case-folded.
     fn mark_service_health(&mut self, name: &ServiceName) {
         if self.state.instances.contains_key(name) {
             self.state.service_indexes.insert(name.clone(), self.index);
@@ -145,26 +146,26 @@ impl Write<'_> {
         self.touched.insert(Topic::Service(name.clone()));
     }
 
-    /// An instance came, went, or changed in any field.
+    /// Records that an instance was added, removed or changed in any field.
     fn mark_instances(&mut self) {
         self.state.indexes.services = self.index;
         self.touched.insert(Topic::INSTANCES);
     }
 
-    /// An instance came, went, or changed its name or tags.
+    /// Records that an instance was added, removed, renamed or retagged.
     fn mark_service_names(&mut self) {
         self.state.indexes.service_names = self.index;
         self.touched.insert(Topic::Services);
     }
 
-    /// Notes what became of a check, for those who want to know since when.
+    /// Records a check's status transition for the history.
     fn note_turn(&mut self, node: &NodeName, check: &str, before: Option<Status>, after: Option<Status>) {
         if before != after {
             self.turns.push(Transition { node: node.clone(), check: check.to_owned(), before, after });
         }
     }
 
-    /// A check changed, came or went.
+    /// Records that a check was added, removed or changed.
     fn mark_check(&mut self, node: &NodeName, check: &Check) {
         self.state.indexes.checks = self.index;
         self.touched.insert(Topic::Checks);

@@ -11,25 +11,25 @@ use crate::state::tables::{Check, Index, Node, Service, ServiceName, State, Stat
 /// An instance with its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
-    /// Where it runs.
+    /// The instance's node.
     pub node: Arc<Node>,
     /// The instance.
     pub service: Arc<Service>,
 }
 
-/// An instance with its node and the checks that decide its health: its own and the node's.
+/// An instance with its node and the checks that determine its health: its own and the node's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthInstance {
-    /// Where it runs.
+    /// The instance's node.
     pub node: Arc<Node>,
     /// The instance.
     pub service: Arc<Service>,
-    /// Checks of the node (those without a service), then those of the instance, each by id.
+    /// The node checks, then the instance's checks, each sorted by ID.
     pub checks: Vec<Arc<Check>>,
 }
 
 impl HealthInstance {
-    /// The address it is reached at.
+    /// Returns the service address, falling back to the node's.
     #[must_use]
     pub fn address(&self) -> &str {
         if self.service.address.is_empty() { &self.node.address } else { &self.service.address }
@@ -44,27 +44,27 @@ impl HealthInstance {
 /// Which checks to list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckState {
-    /// All of them.
+    /// All checks.
     Any,
-    /// Those with this status.
+    /// Only checks with this status.
     Only(Status),
 }
 
 impl CheckState {
-    /// Reads `any` or a status.
+    /// Parses `any` or a status.
     pub fn parse(word: &str) -> Option<CheckState> {
         if word == "any" { Some(CheckState::Any) } else { Status::parse(word).map(CheckState::Only) }
     }
 }
 
 impl State {
-    /// A node by name or by id, whatever the case. Topic: `Node`.
+    /// Looks up a node by name or ID, ignoring case. Topic: `Node`.
     pub fn node(&self, name_or_id: &str) -> QueryResult<Option<Arc<Node>>> {
         let value = self.resolve_node(name_or_id).and_then(|name| self.nodes.get(&name).cloned());
         QueryResult { index: self.node_index(name_or_id), value }
     }
 
-    /// All nodes that carry every pair of `meta`, by name. Topic: `Nodes`.
+    /// Lists the nodes whose metadata includes `meta`, sorted by name. Topic: `Nodes`.
     pub fn node_list(&self, meta: &BTreeMap<String, String>) -> QueryResult<Vec<Arc<Node>>> {
         let value = self.nodes.values().filter(|node| carries(node, meta)).cloned().collect();
         QueryResult { index: self.node_list_index(), value }
@@ -75,7 +75,8 @@ impl State {
         self.indexes.nodes.max(1)
     }
 
-    /// Every service name with the tags of all its instances, on nodes that carry every pair of `meta`. Topic: `Services`.
+    /// Lists each service name with the tags of its instances, on nodes whose metadata includes `meta`. Topic:
+    /// `Services`.
     pub fn service_list(&self, meta: &BTreeMap<String, String>) -> QueryResult<BTreeMap<String, BTreeSet<String>>> {
         let mut value: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         if meta.is_empty() {
@@ -97,7 +98,8 @@ impl State {
         self.indexes.service_names.max(nodes).max(1)
     }
 
-    /// The instances of a service that carry all `tags` (whatever the case), by node and id. Topic: `ServiceInstances`.
+    /// Lists a service's instances that have all `tags` (ignoring case), sorted by node and ID. Topic:
+    /// `ServiceInstances`.
     pub fn service_instances(&self, service: &str, tags: &[String]) -> QueryResult<Vec<Instance>> {
         let name = fold_name(service);
         let value = self
@@ -108,17 +110,18 @@ impl State {
         QueryResult { index: self.service_instances_index(&name), value }
     }
 
-    /// The same with the checks that decide their health. Topic: `Service`.
+    /// Like `service_instances`, but includes each instance's health checks. Topic: `Service`.
     pub fn health_instances(&self, service: &str, tags: &[String]) -> QueryResult<Vec<HealthInstance>> {
         let name = fold_name(service);
         let value = self.instances_of(&name).filter(|instance| tagged(&instance.service, tags)).cloned().collect();
         QueryResult { index: self.service_index(&name), value }
     }
 
-    /// A node with its instances, by id. Topic: `NodeServices`.
+    /// Returns a node with its instances, sorted by ID. Topic: `NodeServices`.
     ///
-    /// What it answers moves the node's index and that of `State::instances_index`. The former also moves with checks, the
-    /// latter with other nodes: the older of them comes closest to the change that was asked about, and is never before it.
+    /// A change to the result advances both the node's index and `State::instances_index`. The former also advances
+    /// with checks, and the latter with other nodes. The lower of the two is used: it is the closest to the last
+    /// change, and never before it.
     pub fn node_services(&self, name_or_id: &str) -> QueryResult<Option<(Arc<Node>, Vec<Arc<Service>>)>> {
         let QueryResult { index, value } = self.node(name_or_id);
         let value = value.map(|node| {
@@ -128,7 +131,7 @@ impl State {
         QueryResult { index: index.min(self.instances_index()), value }
     }
 
-    /// All checks on a node, by id. Topic: `Node`.
+    /// Lists all checks on a node, sorted by ID. Topic: `Node`.
     pub fn node_checks(&self, name: &str) -> QueryResult<Vec<Arc<Check>>> {
         let value = match self.resolve_node(name) {
             Some(node) => self.checks_of(&node).cloned().collect(),
@@ -137,14 +140,14 @@ impl State {
         QueryResult { index: self.node_index(name), value }
     }
 
-    /// The checks of a service's instances (not those of their nodes), by node and id. Topic: `Service`.
+    /// Lists the checks of a service's instances, excluding node checks, sorted by node and ID. Topic: `Service`.
     pub fn service_checks(&self, service: &str) -> QueryResult<Vec<Arc<Check>>> {
         let name = fold_name(service);
         let value = self.instances_of(&name).flat_map(HealthInstance::own_checks).cloned().collect();
         QueryResult { index: self.service_index(&name), value }
     }
 
-    /// All checks in a state, by node and id. Topic: `Checks`.
+    /// Lists all checks in a state, sorted by node and ID. Topic: `Checks`.
     pub fn checks_in_state(&self, wanted: CheckState) -> QueryResult<Vec<Arc<Check>>> {
         let value = self.check_table(wanted).iter().cloned().collect();
         QueryResult { index: self.indexes.checks.max(1), value }
@@ -158,12 +161,12 @@ impl State {
         }
     }
 
-    /// The instances on a node, by id; none when it is not registered.
+    /// Lists the instances on a node, sorted by ID. Empty if the node is not registered.
     pub fn services_on(&self, node: &str) -> Vec<Arc<Service>> {
         self.services_of(&fold_name(node)).cloned().collect()
     }
 
-    /// The nodes with this address or this tagged address, by name. Reads every node.
+    /// Lists the nodes that have this address or tagged address, sorted by name. Scans every node.
     pub fn nodes_by_address(&self, address: IpAddr) -> Vec<Arc<Node>> {
         let has = |node: &&Arc<Node>| {
             is_address(&node.address, address) || node.tagged_addresses.values().any(|text| is_address(text, address))
@@ -171,7 +174,7 @@ impl State {
         self.nodes.values().filter(has).cloned().collect()
     }
 
-    /// The instances with this address of their own, by node and id. Reads every instance.
+    /// Lists the instances with this service address, sorted by node and ID. Scans every instance.
     pub fn services_by_address(&self, address: IpAddr) -> Vec<Instance> {
         let with_node = |service: &Arc<Service>| {
             let node = self.nodes.get(&fold_name(&service.node))?.clone();
@@ -180,8 +183,8 @@ impl State {
         self.services.values().filter(|service| is_address(&service.address, address)).filter_map(with_node).collect()
     }
 
-    /// The index of whatever is asked about one node. One that is found by its id also
-    /// answers for what other nodes were known by, so that it never goes back.
+    /// Returns the index for queries about one node. A lookup by ID also includes the index of the last removal of any
+    /// node name or ID, so that it never decreases.
     fn node_index(&self, name_or_id: &str) -> Index {
         let folded = fold_name(name_or_id);
         let index = match self.node_indexes.get(&folded) {
@@ -194,18 +197,18 @@ impl State {
         index.max(1)
     }
 
-    /// The index of [`State::service_instances`], given the service's folded name: found as that of
-    /// [`State::node_services`].
+    /// The index of [`State::service_instances`], computed like that of [`State::node_services`]. `name` must be
+    /// case-folded.
     pub fn service_instances_index(&self, name: &ServiceName) -> Index {
         self.service_index(name).min(self.instances_index())
     }
 
-    /// The last change of any instance or node.
+    /// The index of the last change to any instance or node.
     fn instances_index(&self) -> Index {
         self.indexes.nodes.max(self.indexes.services).max(1)
     }
 
-    /// The index of whatever is asked about one service, given its folded name.
+    /// Returns the index for queries about one service. `name` must be case-folded.
     pub fn service_index(&self, name: &ServiceName) -> Index {
         self.service_indexes.get(name).copied().unwrap_or(self.indexes.service_extinction).max(1)
     }

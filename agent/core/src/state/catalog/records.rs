@@ -13,10 +13,10 @@ pub type NodeName = String;
 /// A service name as registered. Lookups ignore ASCII case.
 pub type ServiceName = String;
 
-/// A service instance's id, unique on its node.
+/// A service instance's ID, unique on its node.
 pub type ServiceId = String;
 
-/// A check's id, unique on its node.
+/// A check's ID, unique on its node.
 pub type CheckId = String;
 
 /// A host in the catalog.
@@ -30,15 +30,15 @@ pub struct Node {
     pub address: String,
     /// Addresses by purpose: `lan`, `wan`, `lan_ipv4` and so on.
     pub tagged_addresses: BTreeMap<String, String>,
-    /// Free metadata.
+    /// User-defined metadata.
     pub meta: BTreeMap<String, String>,
-    /// When the node appeared.
+    /// The Raft index at which the node was created.
     pub create_index: Index,
-    /// When a field of it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
-/// An address a service is reached at for one purpose.
+/// A tagged address of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceAddress {
     /// IP address or host name.
@@ -52,12 +52,12 @@ pub struct ServiceAddress {
 pub struct Weights {
     /// Weight while all checks pass.
     pub passing: u32,
-    /// Weight while the worst check warns.
+    /// Weight while the worst check status is `warning`.
     pub warning: u32,
 }
 
 impl Default for Weights {
-    /// Consul's default: both one.
+    /// Consul's default: both weights are 1.
     fn default() -> Self {
         Weights { passing: 1, warning: 1 }
     }
@@ -66,9 +66,9 @@ impl Default for Weights {
 /// One instance of a service on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// The node it runs on, as registered.
+    /// The node name, as registered.
     pub node: NodeName,
-    /// Unique on the node.
+    /// The instance ID, unique on the node.
     pub id: ServiceId,
     /// The service's name.
     pub name: ServiceName,
@@ -76,43 +76,42 @@ pub struct Service {
     pub kind: String,
     /// Tags in registration order.
     pub tags: Shared<Vec<String>>,
-    /// Own address, or empty for the node's.
+    /// The service address, or empty to use the node's.
     pub address: String,
     /// Port, zero when it has none.
     pub port: u16,
     /// Addresses by purpose.
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
-    /// Free metadata.
+    /// User-defined metadata.
     pub meta: Shared<BTreeMap<String, String>>,
     /// DNS SRV weights.
     pub weights: Weights,
     /// Whether the catalog's tags win over the agent's during anti-entropy.
     pub enable_tag_override: bool,
-    /// `Connect.Native`: the application speaks the mesh protocol itself.
+    /// `Connect.Native`: whether the application supports the mesh natively.
     pub connect_native: bool,
-    /// `Proxy` as the client sent it (JSON text), kept for those who read it back; empty when none was sent.
-    /// It also holds [`Service::listeners`].
+    /// The `Proxy` field as the client sent it, in JSON; empty if none was sent. It also holds [`Service::listeners`].
     pub proxy_json: String,
-    /// When the instance appeared.
+    /// The Raft index at which the instance was created.
     pub create_index: Index,
-    /// When a field of it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
-/// Health of a check. Ordered from good to bad.
+/// The status of a check, ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Status {
-    /// All is well.
+    /// Healthy.
     Passing,
-    /// Works, with trouble ahead; still answered by DNS.
+    /// Degraded, but still included in DNS answers.
     Warning,
-    /// Broken; not answered. The state of a check that has not run yet.
+    /// Failing, and excluded from DNS answers. Also the status of a check that has not run yet.
     #[default]
     Critical,
 }
 
 impl Status {
-    /// Consul's word for it.
+    /// Returns Consul's name for the status.
     pub fn as_str(self) -> &'static str {
         match self {
             Status::Passing => "passing",
@@ -121,7 +120,7 @@ impl Status {
         }
     }
 
-    /// Reads Consul's word for it.
+    /// Parses Consul's name for a status.
     pub fn parse(text: &str) -> Option<Status> {
         match text {
             "passing" => Some(Status::Passing),
@@ -132,14 +131,14 @@ impl Status {
     }
 }
 
-/// How a check in the catalog is run, for the external monitors (consul-esm) that read it. Never run by the servers.
+/// The definition of a catalog check, for external monitors such as consul-esm. The servers never run it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckDefinition {
     /// URL, empty unless an HTTP check.
     pub http: String,
     /// `TLSServerName` of an HTTP check.
     pub tls_server_name: String,
-    /// Whether certificates go unverified.
+    /// Whether to skip certificate verification.
     pub tls_skip_verify: bool,
     /// Request headers.
     pub header: BTreeMap<String, Vec<String>>,
@@ -151,28 +150,28 @@ pub struct CheckDefinition {
     pub tcp: String,
     /// Time between runs, in milliseconds; zero when not given.
     pub interval_ms: u64,
-    /// Limit of one run, in milliseconds; zero when not given.
+    /// Timeout of one run, in milliseconds; zero when not given.
     pub timeout_ms: u64,
-    /// How long critical before the service is removed, in milliseconds; zero for never.
+    /// How long the check may be critical before the service is deregistered, in milliseconds; zero for never.
     pub deregister_critical_service_after_ms: u64,
 }
 
 /// A check and its latest result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// The node it belongs to, as registered.
+    /// The node name, as registered.
     pub node: NodeName,
-    /// Unique on the node.
+    /// The check ID, unique on the node.
     pub id: CheckId,
-    /// Human name.
+    /// Human-readable name.
     pub name: String,
     /// Latest result.
     pub status: Status,
-    /// Human notes.
+    /// Human-readable notes.
     pub notes: String,
-    /// What the latest run printed.
+    /// The output of the latest run.
     pub output: String,
-    /// The instance it belongs to; empty for a check of the node.
+    /// The ID of the checked instance; empty for a node check.
     pub service_id: ServiceId,
     /// Filled in by the state machine from the instance.
     pub service_name: ServiceName,
@@ -180,11 +179,11 @@ pub struct Check {
     pub service_tags: Shared<Vec<String>>,
     /// `http`, `tcp`, `ttl` and so on; empty when unknown.
     pub kind: String,
-    /// How external monitors run it.
+    /// The definition for external monitors.
     pub definition: Shared<CheckDefinition>,
-    /// When the check appeared.
+    /// The Raft index at which the check was created.
     pub create_index: Index,
-    /// When a field of it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
@@ -193,9 +192,9 @@ pub struct Check {
 pub struct Register {
     /// The node.
     pub node: Node,
-    /// Leave an existing node record as it is (only add the service and checks).
+    /// Whether to leave an existing node record unchanged and add only the service and checks.
     pub skip_node_update: bool,
-    /// A service instance on it.
+    /// A service instance on the node.
     pub service: Option<Service>,
     /// Checks of the node or of its services.
     pub checks: Vec<Check>,

@@ -11,7 +11,7 @@ use crate::state::write::Write;
 use crate::watch::Topic;
 
 impl Write<'_> {
-    /// [`crate::state::Command::Register`]: all of it or, when it refuses, nothing.
+    /// Applies [`crate::state::Command::Register`] atomically.
     pub fn register_whole(&mut self, register: &Register) -> Result<(), Refusal> {
         if self.is_sure(register) {
             let done = self.register(register);
@@ -21,8 +21,8 @@ impl Write<'_> {
         self.all_or_nothing(|draft| draft.register(register))
     }
 
-    /// Whether nothing can refuse a registration, so that it needs no draft. A draft shares every table with the
-    /// state, and each that then changes is copied where it changes, even the second time in one batch.
+    /// Whether a registration cannot fail, and so needs no draft. A draft shares its tables with the state, so each
+    /// write to it copies the affected parts, even if the same batch has already copied them.
     fn is_sure(&self, register: &Register) -> bool {
         let Register { node, skip_node_update: _, service, checks } = register;
         let name = fold_name(&node.name);
@@ -46,7 +46,7 @@ impl Write<'_> {
             })
     }
 
-    /// Leaves parts behind when it refuses: call it on a draft.
+    /// Leaves partial changes behind on failure, so call it on a draft.
     fn register(&mut self, register: &Register) -> Result<(), Refusal> {
         let name = &register.node.name;
         if !register.skip_node_update || !self.state.nodes.contains_key(&fold_name(name)) {
@@ -73,9 +73,8 @@ impl Write<'_> {
 
     /// Adds or updates a node record.
     ///
-    /// A node is known by its id: the same id under another name is a rename,
-    /// and what hung on the old name goes with it. A name whose node is alive
-    /// is never taken over by another id.
+    /// A node is identified by its ID. Registering the same ID under another name is a rename, which removes the old
+    /// name's services, checks and sessions. Another ID can never take over the name of a live node.
     pub fn node_put(&mut self, node: &Node) -> Result<(), Refusal> {
         let name = fold_name(&node.name);
         let mut create_index = None;
@@ -113,7 +112,7 @@ impl Write<'_> {
         self.mark_node_record(&name);
     }
 
-    /// The folded name under which the node's id is registered, if it is another.
+    /// Returns the case-folded name under which the node's ID is registered, if it differs from the new name.
     fn renamed_from(&self, node: &Node) -> Option<NodeName> {
         if node.id.is_empty() {
             return None;
@@ -121,7 +120,7 @@ impl Write<'_> {
         self.state.node_ids.get(&fold_name(&node.id)).filter(|known| **known != fold_name(&node.name)).cloned()
     }
 
-    /// Refuses when the name belongs to a living node: one whose agent's check is there and not critical.
+    /// Fails if the name belongs to a live node, which is one with a non-critical `serfHealth` check.
     fn refuse_living(&self, node: &Node, who: &str, even_without_id: bool) -> Result<(), Refusal> {
         let name = fold_name(&node.name);
         let Some(holder) = self.state.nodes.get(&name) else { return Ok(()) };
@@ -139,7 +138,7 @@ impl Write<'_> {
         )))
     }
 
-    /// Adds or updates an instance; its checks follow its name and tags.
+    /// Adds or updates an instance, and copies its name and tags to its checks.
     pub fn service_put(&mut self, service: &Service) -> Result<(), Refusal> {
         let node = fold_name(&service.node);
         if !self.state.nodes.contains_key(&node) {
@@ -182,7 +181,7 @@ impl Write<'_> {
         }
     }
 
-    /// Gives an instance's checks its name and tags.
+    /// Copies an instance's name and tags to its checks.
     fn relabel_checks(&mut self, node: &NodeName, service: &Service) {
         let checks: Vec<Arc<Check>> =
             self.state.checks_of(node).filter(|check| check.service_id == service.id).cloned().collect();
@@ -198,7 +197,7 @@ impl Write<'_> {
         }
     }
 
-    /// Adds or updates a check. One that is critical ends the sessions tied to it.
+    /// Adds or updates a check. A critical check invalidates the sessions bound to it.
     pub fn check_put(&mut self, check: &Check) -> Result<(), Refusal> {
         let node = fold_name(&check.node);
         if !self.state.nodes.contains_key(&node) {
@@ -248,7 +247,7 @@ impl Write<'_> {
     }
 }
 
-/// What a registration says when one of its parts does not fit.
+/// Wraps the error from one part of a registration.
 fn explain(part: &str, refusal: &Refusal) -> Refusal {
     Refusal::Other(format!("failed inserting {part}: {refusal}"))
 }

@@ -1,4 +1,4 @@
-//! Registration, deregistration and the indexes of catalog queries, one story each.
+//! Tests for registration, deregistration and the indexes of catalog queries.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,7 @@ fn registering_the_same_again_changes_nothing() {
 }
 
 #[test]
-fn an_update_keeps_when_the_node_appeared() {
+fn an_update_keeps_the_nodes_create_index() {
     let mut trial = world();
     trial.add(registration(Node { address: "10.0.0.9".into(), ..node("N1") }, None, vec![]));
     let found = trial.state.node("n1").value.unwrap();
@@ -49,7 +49,7 @@ fn an_update_keeps_when_the_node_appeared() {
 }
 
 #[test]
-fn skipping_the_node_update_leaves_its_record_and_still_adds_a_missing_node() {
+fn skip_node_update_keeps_an_existing_node_but_adds_a_missing_one() {
     let mut trial = world();
     for name in ["n1", "n3"] {
         trial.add(Register {
@@ -62,7 +62,7 @@ fn skipping_the_node_update_leaves_its_record_and_still_adds_a_missing_node() {
 }
 
 #[test]
-fn a_refused_registration_leaves_nothing() {
+fn a_rejected_registration_changes_nothing() {
     let mut trial = world();
     let before = trial.state.nodes.clone();
     let stray = Check { node: "other".into(), ..check("x", "", Passing) };
@@ -76,7 +76,7 @@ fn a_refused_registration_leaves_nothing() {
     }
 }
 
-/// A living node with id `a`, one with id `b` whose agent is gone, and one alive without id.
+/// Returns a state with a live node (ID `a`), a failed node (ID `b`), and a live node without an ID.
 fn identified() -> Trial {
     let mut trial = Trial::new();
     trial.add(registration(
@@ -90,7 +90,7 @@ fn identified() -> Trial {
 }
 
 #[test]
-fn a_living_nodes_name_is_not_taken_over() {
+fn another_id_cannot_take_a_live_nodes_name() {
     let reserved = "reserved by node aaaaaaaa-0000-0000-0000-000000000000 with name alive (10.0.0.1)";
     let cases = [
         ("alive", 'c', format!("ID: \"{}\": Node name alive is {reserved}", id('c'))),
@@ -117,7 +117,7 @@ fn names_of_dead_nodes_and_of_nodes_without_id_are_free() {
 }
 
 #[test]
-fn a_rename_takes_along_what_hung_on_the_old_name() {
+fn a_rename_removes_the_records_of_the_old_name() {
     let mut trial = identified();
     trial.add(registration(node_with_id("renamed", 'a'), None, vec![]));
     assert_eq!(trial.state.node("alive").value, None);
@@ -139,7 +139,7 @@ fn a_service_check_carries_its_services_name_and_tags() {
 }
 
 #[test]
-fn removal_takes_along_what_hangs_on_it() {
+fn deregistration_cascades_to_dependent_records() {
     type Gone<'a> = (&'a str, Option<&'a str>, Option<&'a str>, [usize; 3]);
     let cases: [Gone<'_>; 6] = [
         ("N1", None, None, [1, 1, 0]),
@@ -162,7 +162,7 @@ fn removal_takes_along_what_hangs_on_it() {
 }
 
 #[test]
-fn health_lists_the_nodes_checks_before_the_instances() {
+fn health_lists_node_checks_before_service_checks() {
     let mut trial = world();
     trial.add(registration(node("n1"), Some(service("other", "other")), vec![check("aa", "other", Passing)]));
     let found = trial.state.health_instances("WEB", &["a".into(), "B".into()]).value;
@@ -172,7 +172,7 @@ fn health_lists_the_nodes_checks_before_the_instances() {
 }
 
 #[test]
-fn an_index_moves_only_with_what_was_asked() {
+fn a_query_index_advances_only_when_its_result_may_change() {
     type Act = fn(&mut Trial);
     type Ask = fn(&Trial) -> u64;
     let web: Ask = |t| t.state.health_instances("web", &[]).index;
@@ -207,7 +207,7 @@ fn an_index_moves_only_with_what_was_asked() {
 }
 
 #[test]
-fn who_asks_for_a_nodes_services_sleeps_through_its_checks() {
+fn check_changes_do_not_wake_a_node_services_query() {
     let mut trial = world();
     let checked = |status| registration(node("n1"), None, vec![check("serfHealth", "", status)]);
     trial.add(checked(Critical));
@@ -242,7 +242,7 @@ fn lists_select_by_node_meta_and_by_state() {
 }
 
 #[test]
-fn addresses_find_nodes_and_instances() {
+fn nodes_and_instances_are_found_by_address() {
     let mut trial = world();
     let own = Service { address: "192.0.2.7".into(), ..service("d1", "db") };
     trial.add(registration(Node { address: "fd00::1".into(), ..node("n2") }, Some(own), vec![]));
@@ -253,7 +253,7 @@ fn addresses_find_nodes_and_instances() {
 }
 
 #[test]
-fn what_was_never_there_answers_one() {
+fn queries_on_an_empty_state_return_index_1() {
     let trial = Trial::new();
     let state = &trial.state;
     let indexes = [
@@ -271,7 +271,7 @@ fn what_was_never_there_answers_one() {
 }
 
 #[test]
-fn instances_and_checks_share_equal_tags_and_metadata_also_after_a_restart() {
+fn equal_tags_and_metadata_are_shared_even_after_a_restart() {
     let mut trial = Trial::new();
     for name in ["n2", "n1", "n3"] {
         let (tags, meta) = (vec!["v1".to_owned()].into(), [("a".to_owned(), "b".to_owned())].into_iter().collect());

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::{Node, Service};
 
-/// The tags, in the order in which they are looked for.
+/// The WAN address tags, in order of preference.
 pub const WAN_TAGS: [&str; 3] = ["wan", "wan_ipv4", "wan_ipv6"];
 
 impl Node {
-    /// The node at its address for other data centres, if it has one.
+    /// Returns the node with its address replaced by its WAN address, if it has one.
     pub fn at_wan_address(self: &Arc<Self>) -> Arc<Node> {
         let tagged = WAN_TAGS.iter().find_map(|tag| self.tagged_addresses.get(*tag));
         match tagged.filter(|address| **address != self.address) {
@@ -19,7 +19,7 @@ impl Node {
 }
 
 impl Service {
-    /// The instance at its address and port for other data centres, if it has them.
+    /// Returns the instance with its address and port replaced by its WAN ones, if it has them.
     pub fn at_wan_address(self: &Arc<Self>) -> Arc<Service> {
         let Some(tagged) = WAN_TAGS.iter().find_map(|tag| self.tagged_addresses.get(*tag)) else {
             return Arc::clone(self);

@@ -7,40 +7,40 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A document's text: the members of `T`, and those that this version does not know, which stay as they are when it
-/// writes the text again. Where an object inside may gain members too, it is a `Content` itself.
+/// A document's body: the fields of `T`, plus unknown fields, which are preserved when the body is written back. A
+/// nested object that may gain fields is itself a `Content`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Content<T> {
-    /// What this version knows.
+    /// The fields that this version knows.
     #[serde(flatten)]
     pub known: T,
-    /// The rest.
+    /// The unknown fields.
     #[serde(flatten)]
     pub others: BTreeMap<String, Value>,
 }
 
 impl<T> Content<T> {
-    /// The content of a new document.
+    /// Creates the content of a new document.
     pub fn new(known: T) -> Content<T> {
         Content { known, others: BTreeMap::new() }
     }
 }
 
 impl<T: DeserializeOwned> Content<T> {
-    /// Reads a text.
+    /// Parses a JSON body.
     ///
     /// # Errors
-    /// What does not fit `T`.
+    /// The body does not match `T`.
     pub fn parse(text: &str) -> serde_json::Result<Content<T>> {
         serde_json::from_str(text)
     }
 }
 
 impl<T: Serialize> Content<T> {
-    /// The text.
+    /// Serializes the body to JSON.
     ///
     /// # Errors
-    /// `T` is no JSON object.
+    /// `T` does not serialize to a JSON object.
     pub fn text(&self) -> serde_json::Result<Arc<str>> {
         Ok(serde_json::to_string(self)?.into())
     }
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_later_versions_survive_a_change() {
+    fn unknown_fields_survive_an_update() {
         let text = r#"{"name":"a","port":80,"since":"2031","more":{"deep":[1]}}"#;
         let mut content = Content::<Rule>::parse(text).unwrap();
         (content.known.name, content.known.port) = ("b".to_string(), None);
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn a_body_of_the_wrong_type_is_rejected() {
         for text in ["", "[]", r#"{"port":80}"#, r#"{"name":"a","port":"http"}"#] {
             assert!(Content::<Rule>::parse(text).is_err(), "{text}");
         }

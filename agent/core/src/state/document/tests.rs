@@ -1,4 +1,4 @@
-//! The rules one command after another, and random commands against what must hold whatever happens.
+//! Unit tests and property tests for document commands.
 
 use proptest::prelude::*;
 
@@ -31,7 +31,7 @@ impl Trial {
         self.apply(Command::Documents(ops.to_vec()))
     }
 
-    /// Text, creation and last change.
+    /// Returns a document's body, create index and modify index.
     fn text(&self, id: &str) -> Option<(String, Index, Index)> {
         let document = self.state.document(SETTING, id).value?;
         Some((document.text.to_string(), document.create_index, document.modify_index))
@@ -39,7 +39,7 @@ impl Trial {
 }
 
 #[test]
-fn a_document_keeps_when_it_was_made() {
+fn an_update_keeps_the_create_index() {
     let mut trial = Trial::new();
     assert_eq!(trial.documents(&[put(document("a", &[], "1"), None)]), Reply::Bool(true));
     assert_eq!(trial.documents(&[put(document("a", &[], "2"), None)]), Reply::Bool(true));
@@ -47,7 +47,7 @@ fn a_document_keeps_when_it_was_made() {
 }
 
 #[test]
-fn the_same_again_changes_nothing() {
+fn an_identical_write_changes_nothing() {
     let mut trial = Trial::new();
     trial.documents(&[put(document("a", &["x"], "1"), None)]);
     assert_eq!(trial.documents(&[put(document("a", &["x"], "1"), None)]), Reply::Bool(true));
@@ -55,7 +55,7 @@ fn the_same_again_changes_nothing() {
 }
 
 #[test]
-fn all_operations_are_done_or_none() {
+fn operations_are_applied_atomically() {
     let mut trial = Trial::new();
     let first = [expect("a", 0), put(document("a", &[], "1"), Some(0)), put(document("b", &[], "1"), None)];
     assert_eq!(trial.documents(&first), Reply::Bool(true));
@@ -82,7 +82,7 @@ fn a_name_belongs_to_one_document() {
     );
     assert!(matches!(trial.documents(&[put(document("b", &["z", "z"], "1"), None)]), Reply::Refused(_)));
 
-    // It can be handed over, and is free when its document is gone.
+    // A name can move to another document, and is freed when its document is deleted.
     trial.documents(&[put(document("a", &["y"], "1"), None), put(document("b", &["x"], "1"), None)]);
     assert_eq!((found(&trial, "x"), found(&trial, "y")), (Some("b".to_string()), Some("a".to_string())));
     trial.documents(&[delete("b", None), put(document("c", &["x"], "1"), None)]);
@@ -90,7 +90,7 @@ fn a_name_belongs_to_one_document() {
 }
 
 #[test]
-fn what_is_too_large_is_refused() {
+fn commands_that_exceed_a_limit_are_rejected() {
     let mut trial = Trial::new();
     let (long, many) = ("n".repeat(NAME_BYTES_MAX + 1), vec!["n"; NAMES_MAX + 1]);
     let half = "t".repeat(TEXT_BYTES_MAX / 2 + 1);
@@ -109,12 +109,12 @@ fn what_is_too_large_is_refused() {
 }
 
 #[test]
-fn texts_and_names_are_not_logged() {
+fn debug_output_omits_bodies_and_names() {
     let op = put(document("a", &["secret"], "secret"), None);
     assert!(!format!("{:?}", Command::Documents(vec![op])).contains("secret"));
 }
 
-/// Few ids, names and times, so that they meet.
+/// Uses few IDs, names and times, so that operations collide.
 fn op() -> impl Strategy<Value = DocumentOp> {
     let collection = || prop::sample::select(vec![Collection::Setting, Collection::Authority]);
     let names = prop::collection::vec(one_of(&["x", "y", "z"]), 0..2);
@@ -163,12 +163,12 @@ proptest! {
     }
 
     #[test]
-    fn damaged_commands_about_documents_never_panic(command in command(), damage in damage()) {
+    fn corrupt_document_commands_never_panic(command in command(), damage in damage()) {
         read_damaged(command, &damage);
     }
 
     #[test]
-    fn damaged_snapshots_of_documents_never_panic(commands in prop::collection::vec(command(), 1..8), damage in damage()) {
+    fn corrupt_document_snapshots_never_panic(commands in prop::collection::vec(command(), 1..8), damage in damage()) {
         let mut trial = Trial::new();
         commands.into_iter().for_each(|command| drop(trial.apply(command)));
         let mut bytes = snapshot::encode(&trial.state);

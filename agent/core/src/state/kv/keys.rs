@@ -13,11 +13,11 @@ use imbl::OrdMap;
 
 use super::KvEntry;
 
-/// Entries by key. `clone` is a snapshot and copies nothing.
+/// Entries by key. Cloning takes a cheap snapshot.
 #[derive(Clone, Default)]
 pub struct Keys(OrdMap<ByKey, ()>);
 
-/// An entry, ordered by its key alone.
+/// An entry, ordered only by its key.
 #[derive(Clone)]
 struct ByKey(Arc<KvEntry>);
 
@@ -48,45 +48,45 @@ impl Ord for ByKey {
 }
 
 impl Keys {
-    /// The entry of a key.
+    /// Returns the entry for a key.
     pub fn get(&self, key: &str) -> Option<&Arc<KvEntry>> {
         self.0.get_key_value(key).map(|(ByKey(entry), ())| entry)
     }
 
-    /// Whether there is such a key.
+    /// Whether the key exists.
     pub fn contains_key(&self, key: &str) -> bool {
         self.0.contains_key(key)
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is no key.
+    /// Whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Every entry with its key, in the order of the keys.
+    /// Iterates over the keys and entries in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &Arc<KvEntry>)> {
         self.values().map(|entry| (&entry.key, entry))
     }
 
-    /// Every entry, in the order of the keys.
+    /// Iterates over the entries in key order.
     pub fn values(&self) -> impl Iterator<Item = &Arc<KvEntry>> {
         self.0.keys().map(|ByKey(entry)| entry)
     }
 
-    /// The entries whose key starts with `prefix`, in the order of the keys.
+    /// Iterates over the entries whose key starts with `prefix`, in key order.
     pub fn under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<KvEntry>> {
         let range: (Bound<&str>, Bound<&str>) = (Bound::Included(prefix), Bound::Unbounded);
         let entries = self.0.range::<_, str>(range).map(|(ByKey(entry), ())| entry);
         entries.take_while(move |entry| entry.key.starts_with(prefix))
     }
 
-    /// The names under `prefix`, each cut after the first `separator` that follows the prefix, without repeats and in
-    /// order. An empty separator cuts nothing.
+    /// Iterates over the keys under `prefix`, sorted and deduplicated, each truncated after the first `separator` that
+    /// follows the prefix. An empty separator disables truncation.
     ///
     /// A key that is not `visible` yields `None`, so that every step does a bounded amount of work. The first visible
     /// key of a directory yields the directory, and the rest of the directory is skipped.
@@ -111,12 +111,12 @@ impl Keys {
         })
     }
 
-    /// Stores an entry in place of the one with the same key.
+    /// Inserts an entry, replacing any with the same key.
     pub(super) fn insert(&mut self, entry: Arc<KvEntry>) {
         self.0.insert(ByKey(entry), ());
     }
 
-    /// Removes a key; returns its entry.
+    /// Removes a key and returns its entry.
     pub(super) fn remove(&mut self, key: &str) -> Option<Arc<KvEntry>> {
         self.0.remove_with_key(key).map(|(ByKey(entry), ())| entry)
     }
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_takes_the_place_of_the_one_with_its_key() {
+    fn inserting_replaces_the_entry_with_the_same_key() {
         let mut keys = Keys::default();
         keys.insert(entry("a", 1));
         let before = keys.clone();

@@ -9,47 +9,47 @@ use crate::state::tables::{Index, SessionId};
 /// A key with its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvEntry {
-    /// The whole key, exactly as written.
+    /// The full key, exactly as written.
     pub key: String,
     /// The value, at most [`super::VALUE_BYTES_MAX`] unless configured otherwise.
     #[serde(with = "crate::state::stored::shared_bytes")]
     pub value: Arc<[u8]>,
-    /// Opaque to us, meaningful to clients (the lock helpers use it).
+    /// Opaque client flags. The lock helpers use them.
     pub flags: u64,
     /// The session that holds the lock; empty when free.
     pub session: SessionId,
-    /// Times the lock was acquired since the key was last written without it (Consul counts so).
+    /// The number of lock acquisitions since the last write without a lock, as in Consul.
     pub lock_index: u64,
-    /// When the key appeared.
+    /// The Raft index at which the key was created.
     pub create_index: Index,
-    /// When anything of it last changed.
+    /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
-/// A key/value operation that writes.
+/// A KV write operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvOp {
     /// Write value and flags. An unchanged value keeps its index.
     Set(KvWrite),
     /// Write if the key's modify index is `index`; zero means the key must not exist.
     Cas {
-        /// What to write.
+        /// The key, value and flags to write.
         write: KvWrite,
-        /// The index the client saw.
+        /// The expected modify index.
         index: Index,
     },
-    /// Write and take the lock for a session.
+    /// Write and acquire the lock for a session.
     Lock {
-        /// What to write.
+        /// The key, value and flags to write.
         write: KvWrite,
-        /// The session that wants it.
+        /// The session that acquires the lock.
         session: SessionId,
     },
-    /// Write and give the lock back.
+    /// Write and release the lock.
     Unlock {
-        /// What to write.
+        /// The key, value and flags to write.
         write: KvWrite,
-        /// The session that holds it.
+        /// The session that holds the lock.
         session: SessionId,
     },
     /// Remove a key.
@@ -61,7 +61,7 @@ pub enum KvOp {
     DeleteCas {
         /// The key.
         key: String,
-        /// The index the client saw.
+        /// The expected modify index.
         index: Index,
     },
     /// Remove every key that starts with a prefix; an empty prefix means all.

@@ -1,4 +1,4 @@
-//! Key/value rules, one story each.
+//! Tests for the KV store.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ fn with_sessions() -> Trial {
 }
 
 #[test]
-fn a_new_key_has_one_index_for_both() {
+fn a_new_key_has_equal_create_and_modify_indexes() {
     let mut trial = Trial::new();
     trial.set("a", "1");
     let found = entry(&trial, "a");
@@ -40,7 +40,7 @@ fn an_unchanged_write_keeps_the_index_and_touches_nothing() {
 }
 
 #[test]
-fn other_flags_are_a_change() {
+fn changing_only_the_flags_advances_the_modify_index() {
     let mut trial = Trial::new();
     trial.set("a", "1");
     trial.kv(KvOp::Set(KvWrite { flags: 3, ..write("a", "1") }));
@@ -48,7 +48,7 @@ fn other_flags_are_a_change() {
 }
 
 #[test]
-fn cas_writes_only_what_was_seen() {
+fn cas_writes_only_if_the_index_matches() {
     let cases = [
         ("absent", 0, true),
         ("absent", 9, false),
@@ -67,7 +67,7 @@ fn cas_writes_only_what_was_seen() {
 }
 
 #[test]
-fn delete_cas_removes_only_what_was_seen() {
+fn delete_cas_deletes_only_if_the_index_matches() {
     for (key, index, expected) in [("absent", 5, true), ("present", 5, false), ("present", 10, true)] {
         let mut trial = Trial::new();
         trial.set("present", "1");
@@ -77,7 +77,7 @@ fn delete_cas_removes_only_what_was_seen() {
 }
 
 #[test]
-fn an_absent_key_answers_when_it_was_deleted() {
+fn a_deleted_key_returns_the_index_of_its_deletion() {
     let mut trial = Trial::new();
     assert_eq!(trial.state.kv_get("a").index, 1);
     trial.set("a", "1");
@@ -87,14 +87,14 @@ fn an_absent_key_answers_when_it_was_deleted() {
 }
 
 #[test]
-fn deleting_what_is_absent_changes_nothing() {
+fn deleting_a_missing_key_changes_nothing() {
     let mut trial = Trial::new();
     assert_eq!(trial.kv(KvOp::Delete { key: "a".to_string() }), Reply::Done);
     assert_eq!((trial.changes.len(), trial.state.kv_get("a").index), (0, 1));
 }
 
 #[test]
-fn a_prefix_moves_only_with_what_is_below_it() {
+fn a_prefix_index_advances_only_with_keys_under_the_prefix() {
     let mut trial = Trial::new();
     trial.set("p/1", "1");
     trial.set("p/2", "1");
@@ -118,7 +118,7 @@ fn a_deleted_subtree_touches_one_topic() {
 }
 
 #[test]
-fn names_are_cut_after_the_separator() {
+fn listed_keys_are_truncated_after_the_separator() {
     let mut trial = Trial::new();
     for key in ["p", "p/1", "p/d/3", "p/d/4", "p/é/1", "pq"] {
         trial.set(key, "1");
@@ -168,7 +168,7 @@ fn the_same_write_by_the_holder_changes_nothing() {
 }
 
 #[test]
-fn a_held_lock_is_refused_to_others() {
+fn other_sessions_cannot_acquire_or_release_a_held_lock() {
     let mut trial = with_sessions();
     trial.lock("l", "s1");
     assert_eq!(trial.lock("l", "s2"), Reply::Bool(false));
@@ -177,7 +177,7 @@ fn a_held_lock_is_refused_to_others() {
 }
 
 #[test]
-fn a_lock_needs_a_session_that_lives() {
+fn a_lock_requires_a_valid_session() {
     let mut trial = with_sessions();
     let unknown = "11111111-1111-1111-1111-111111111111";
     let cases = [
@@ -195,7 +195,7 @@ fn a_lock_needs_a_session_that_lives() {
 }
 
 #[test]
-fn a_plain_write_leaves_the_holder_and_restarts_the_count() {
+fn a_plain_write_keeps_the_holder_and_resets_the_lock_index() {
     let mut trial = with_sessions();
     trial.lock("l", "s1");
     trial.set("l", "plain");
@@ -203,7 +203,7 @@ fn a_plain_write_leaves_the_holder_and_restarts_the_count() {
 }
 
 #[test]
-fn the_lock_delay_follows_invalidation_and_not_release() {
+fn the_lock_delay_applies_after_invalidation_but_not_after_release() {
     let mut trial = with_sessions();
     trial.lock("l", "s1");
     trial.unlock("l", "s1");
@@ -216,7 +216,7 @@ fn the_lock_delay_follows_invalidation_and_not_release() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_holds_no_lock() {
+fn setting_the_clock_back_does_not_extend_a_lock_delay() {
     let mut trial = with_sessions();
     trial.lock("l", "s1");
     trial.destroy("s1");
@@ -225,7 +225,7 @@ fn a_clock_that_is_set_back_holds_no_lock() {
 }
 
 #[test]
-fn reaping_forgets_lock_delays_that_are_over() {
+fn reaping_removes_expired_lock_delays() {
     let mut trial = with_sessions();
     trial.lock("l", "s1");
     trial.destroy("s1");
@@ -243,7 +243,7 @@ fn deleting_a_held_key_frees_it() {
 }
 
 #[test]
-fn what_becomes_of_keys_is_the_sessions_choice() {
+fn the_session_behavior_decides_whether_keys_are_released_or_deleted() {
     for (behavior, stays) in [(SessionBehavior::Release, true), (SessionBehavior::Delete, false)] {
         let mut trial = with_sessions();
         trial.session(crate::state::tables::Session { behavior, ..session("s3", "n1", &[]) });
@@ -256,9 +256,9 @@ fn what_becomes_of_keys_is_the_sessions_choice() {
 }
 
 proptest! {
-    /// Whoever follows a prefix, and looks only now and then.
+    /// Models a client that polls a prefix at irregular intervals.
     #[test]
-    fn who_applies_the_changes_has_what_is_there(
+    fn applying_incremental_changes_reproduces_the_full_listing(
         steps in prop::collection::vec((0..5_usize, prop::option::of(0..3_u8), any::<bool>(), 0..8_u8), 1..40),
     ) {
         let mut trial = Trial::new();

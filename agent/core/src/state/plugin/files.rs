@@ -9,36 +9,36 @@ use crate::state::command::Refusal;
 use crate::state::tables::{Chunk, Index, Record, Restore, State};
 use crate::state::write::Write;
 
-/// A plugin's file, or as much of it as has been sent. Chunks are shared by all states that have them.
+/// A complete or partially uploaded plugin file. Chunks are shared between clones of the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PluginFile {
-    /// How many bytes it will have.
+    /// The size of the complete file, in bytes.
     pub size: u64,
-    /// All of [`CHUNK_BYTES`] but the last.
+    /// The chunks received so far. All but the last are [`CHUNK_BYTES`] long.
     pub chunks: Vec<Arc<[u8]>>,
-    /// When its first chunk came.
+    /// The Raft index of the first chunk.
     pub create_index: Index,
 }
 
 impl PluginFile {
-    /// How many bytes there are.
+    /// Returns the number of bytes uploaded so far.
     pub fn have(&self) -> u64 {
         self.chunks.iter().map(|chunk| chunk.len() as u64).sum()
     }
 
-    /// Whether all of it is there.
+    /// Whether the upload is complete.
     pub fn is_complete(&self) -> bool {
         self.have() == self.size
     }
 }
 
 impl State {
-    /// The files that plugins name.
+    /// Returns the files that plugin records refer to.
     fn plugin_files_named(&self) -> BTreeSet<Digest> {
         self.plugins.values().flat_map(|plugin| &plugin.versions).map(|version| version.digest).collect()
     }
 
-    /// The files that are to stay whatever comes: what is wanted, and what is newest.
+    /// Returns the files that are never evicted: each plugin's selected and newest versions.
     fn plugin_files_kept(&self) -> BTreeSet<Digest> {
         let kept = |plugin: &Arc<Plugin>| {
             let newest = plugin.versions.first().map(|version| version.digest);
@@ -54,7 +54,8 @@ impl State {
 }
 
 impl State {
-    /// What a snapshot holds of plugins. One chunk at a time: together they may be tens of megabytes.
+    /// Returns the snapshot records for plugins. Each chunk is its own record, because files may total tens of
+    /// megabytes.
     pub(in crate::state) fn plugin_records(&self) -> impl Iterator<Item = Record> {
         let indexes = Some(self.plugin_indexes).filter(|indexes| *indexes != PluginIndexes::default());
         let files = self.plugin_files.iter().flat_map(|(digest, file)| {
@@ -67,14 +68,14 @@ impl State {
 }
 
 impl Restore {
-    /// Puts a file of a snapshot back. Its chunks come next.
+    /// Starts restoring a file from a snapshot. Its chunks follow.
     pub(in crate::state) fn begin_plugin_file(&mut self, digest: Digest, size: u64, create_index: Index) {
         self.plugin_file = Some(digest);
         let file = PluginFile { size, chunks: Vec::new(), create_index };
         self.state.plugin_files.insert(digest, Arc::new(file));
     }
 
-    /// Puts a chunk back into the file that was begun last.
+    /// Appends a chunk to the file being restored.
     pub(in crate::state) fn add_plugin_chunk(&mut self, bytes: Arc<[u8]>) -> Result<(), String> {
         let file = self.plugin_file.and_then(|digest| self.state.plugin_files.get_mut(&digest));
         Arc::make_mut(file.ok_or("the snapshot is corrupt: it contains an incomplete plugin file")?).chunks.push(bytes);
@@ -83,7 +84,7 @@ impl Restore {
 }
 
 impl Write<'_> {
-    /// Takes a chunk of a file. With the last one the whole file is compared with its digest.
+    /// Stores a chunk of a file. After the last chunk, verifies the file's digest.
     pub fn plugin_chunk(&mut self, digest: &Digest, size: u64, offset: u64, bytes: &Arc<[u8]>) -> Result<(), Refusal> {
         check_size(size)?;
         let there = self.state.plugin_files.get(digest).filter(|file| file.size == size || file.is_complete());
@@ -108,7 +109,8 @@ impl Write<'_> {
         if file.is_complete() {
             let found = Digest::of_chunks(file.chunks.iter().map(|chunk| &chunk[..]));
             if found != *digest {
-                // The one refusal that changes something: with a false beginning the file would never be complete.
+                // The only rejection that changes the state: with corrupt earlier chunks, the upload could never
+                // complete.
                 self.state.plugin_files.remove(digest);
                 let why = format!(
                     "the uploaded file has digest {found} instead of {digest} and was discarded: upload it again"
@@ -123,9 +125,9 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// Makes room for another upload. Drops nothing unless that is enough.
+    /// Evicts files to make space for a new upload. Evicts nothing if that would not free enough.
     fn plugin_make_room(&mut self, digest: &Digest, size: u64) -> Result<(), Refusal> {
-        // One of another size can't be the file: it is begun anew.
+        // Restart an upload that declared a different size.
         self.state.plugin_files.remove(digest);
         let kept = self.state.plugin_files_kept();
         let kept_bytes = self.state.plugin_bytes(|digest| kept.contains(digest));
@@ -166,7 +168,7 @@ impl Write<'_> {
         self.state.plugin_bytes(|_| true) + size > STORE_BYTES_MAX
     }
 
-    /// Drops a file and every mention of it. It is no plugin's newest.
+    /// Removes a file and all references to it. The file must not be any plugin's newest version.
     fn plugin_forget(&mut self, digest: &Digest) {
         self.state.plugin_files.remove(digest);
         let naming = |plugin: &&Arc<Plugin>| plugin.versions.iter().any(|version| version.digest == *digest);
@@ -180,7 +182,7 @@ impl Write<'_> {
         }
     }
 
-    /// Drops those of the files that no plugin names any more.
+    /// Removes the files in `dropped` that no plugin refers to anymore.
     pub(super) fn plugin_sweep(&mut self, dropped: &[PluginVersion]) {
         let named = self.state.plugin_files_named();
         for version in dropped.iter().filter(|version| !named.contains(&version.digest)) {

@@ -1,4 +1,4 @@
-//! Random commands about plugins, mixed with others, against what must hold whatever happens.
+//! Property tests for plugin commands, mixed with other commands.
 
 use proptest::prelude::*;
 
@@ -11,7 +11,7 @@ use crate::watch::Topic;
 
 const PLUGINS: [&str; 2] = ["p", "q"];
 
-/// Files of one letter. Now and then one is not what it should be, or is a piece of a longer one.
+/// Generates commands for 1-byte files. Some chunks have the wrong content or declare the wrong size.
 fn plugin_command() -> impl Strategy<Value = Command> {
     let letter = || prop::sample::select(vec![b'a', b'b', b'c', b'd', b'e']);
     let chunk = |(named, sent, size): (u8, Option<u8>, u64)| Command::PluginChunk {
@@ -60,7 +60,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_commands_about_plugins_never_panic(command in plugin_command(), damage in damage()) {
+    fn corrupt_plugin_commands_never_panic(command in plugin_command(), damage in damage()) {
         read_damaged(command, &damage);
     }
 }

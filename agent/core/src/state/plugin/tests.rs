@@ -1,10 +1,10 @@
-//! The rules of uploads, publishing and room, one command after another.
+//! Tests for uploading, publishing and evicting plugin files.
 
 use super::*;
 use crate::state::trial::Trial;
 use crate::state::{Command, Reply, snapshot};
 
-/// A file of `size` bytes that begins with a letter.
+/// Returns a file of `size` bytes that starts with `letter`.
 fn file(letter: u8, size: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(size).unwrap()];
     bytes[0] = letter;
@@ -21,7 +21,7 @@ fn version(digest: Digest) -> PluginVersion {
 }
 
 impl Trial {
-    /// Sends the chunks from `from` on, as far as they are accepted; the last answer.
+    /// Uploads chunks, starting at chunk `from`, until one is rejected. Returns the last reply.
     fn upload_from(&mut self, bytes: &[u8], from: usize) -> Reply {
         let (digest, size) = (Digest::of(bytes), bytes.len() as u64);
         let chunk_bytes = usize::try_from(CHUNK_BYTES).unwrap();
@@ -42,7 +42,7 @@ impl Trial {
         self.apply(Command::PluginSet { name: name.to_string(), version: Box::new(version(digest)), cas: None })
     }
 
-    /// Uploads and publishes what must be accepted.
+    /// Uploads and publishes a file, asserting success.
     fn push(&mut self, name: &str, bytes: &[u8]) -> Digest {
         assert_eq!(self.upload(bytes), Reply::Done);
         assert_eq!(self.publish_as(name, Digest::of(bytes)), Reply::Done);
@@ -57,7 +57,7 @@ impl Trial {
         self.state.plugins[name].versions.iter().map(|version| version.digest).collect()
     }
 
-    /// The digest that agents are to run.
+    /// Returns the selected version's digest.
     fn wanted(&self, name: &str) -> Option<Digest> {
         self.state.plugin(name).value.unwrap().version().map(|version| version.digest)
     }
@@ -71,7 +71,7 @@ fn refused(reply: Reply) -> String {
 }
 
 #[test]
-fn a_file_comes_in_order_and_twice_does_no_harm() {
+fn chunks_must_arrive_in_order_and_duplicates_are_ignored() {
     let mut trial = Trial::new();
     let bytes = file(b'a', 2 * CHUNK_BYTES + 5);
     let (digest, size) = (Digest::of(&bytes), bytes.len() as u64);
@@ -96,7 +96,7 @@ fn a_file_comes_in_order_and_twice_does_no_harm() {
 }
 
 #[test]
-fn what_is_not_what_it_is_called_is_thrown_away() {
+fn an_upload_with_the_wrong_digest_is_discarded() {
     let mut trial = Trial::new();
     let digest = Digest::of(b"good");
     let reply = trial.apply(chunk(digest, 3, 0, b"bad"));
@@ -136,7 +136,7 @@ fn a_fifth_upload_drops_the_oldest() {
 }
 
 #[test]
-fn uploads_then_old_files_make_room_and_files_in_use_do_not() {
+fn eviction_removes_uploads_then_old_versions_but_never_files_in_use() {
     let mut trial = Trial::new();
     let big = |letter: u8| file(letter, FILE_BYTES_MAX);
     let old = trial.push("p", &big(b'a'));
@@ -164,7 +164,7 @@ fn uploads_then_old_files_make_room_and_files_in_use_do_not() {
 }
 
 #[test]
-fn publishing_writes_the_key_and_the_key_rolls_back() {
+fn publishing_writes_the_kv_key_and_changing_the_key_rolls_back() {
     let mut trial = Trial::new();
     let one = trial.push("p", b"one");
     let two = trial.push("p", b"two");
@@ -180,7 +180,7 @@ fn publishing_writes_the_key_and_the_key_rolls_back() {
 }
 
 #[test]
-fn three_files_are_kept_and_the_one_in_use_counts_as_new() {
+fn three_versions_are_retained_including_the_selected_one() {
     let mut trial = Trial::new();
     let good = trial.push("p", b"good");
     let bad = trial.push("p", b"bad");
@@ -194,7 +194,7 @@ fn three_files_are_kept_and_the_one_in_use_counts_as_new() {
 }
 
 #[test]
-fn publishing_the_same_again_changes_nothing_but_the_key() {
+fn republishing_a_version_changes_only_the_kv_key() {
     let mut trial = Trial::new();
     let one = trial.push("p", b"one");
     let before = trial.state.plugin("p");
@@ -206,7 +206,7 @@ fn publishing_the_same_again_changes_nothing_but_the_key() {
 }
 
 #[test]
-fn a_condition_is_about_the_record_that_was_seen() {
+fn check_and_set_compares_the_modify_index() {
     let mut trial = Trial::new();
     let digest = trial.push("p", b"one");
     let index = trial.state.plugins["p"].modify_index;
@@ -220,7 +220,7 @@ fn a_condition_is_about_the_record_that_was_seen() {
 }
 
 #[test]
-fn removing_frees_what_no_other_plugin_names() {
+fn removing_a_plugin_deletes_only_unshared_files() {
     let mut trial = Trial::new();
     let (alone, shared) = (trial.push("p", b"alone"), trial.push("p", b"shared"));
     assert_eq!(trial.publish_as("q", shared), Reply::Done);
@@ -234,7 +234,7 @@ fn removing_frees_what_no_other_plugin_names() {
 }
 
 #[test]
-fn names_and_texts_are_refused_with_the_rule() {
+fn errors_for_invalid_names_and_summaries_state_the_rule() {
     let mut trial = Trial::new();
     let digest = trial.push("a-1", b"one");
     for name in ["", "A", "a/b", "a b", "..", &"a".repeat(65)] {
@@ -249,7 +249,7 @@ fn names_and_texts_are_refused_with_the_rule() {
 }
 
 #[test]
-fn there_is_a_last_plugin() {
+fn the_number_of_plugins_is_limited() {
     let mut trial = Trial::new();
     trial.upload(b"one");
     for number in 0..PLUGINS_MAX {
@@ -261,7 +261,7 @@ fn there_is_a_last_plugin() {
 }
 
 #[test]
-fn a_snapshot_holds_files_and_uploads() {
+fn files_and_partial_uploads_survive_a_snapshot_round_trip() {
     let mut trial = Trial::new();
     trial.push("p", &file(b'a', CHUNK_BYTES + 1));
     let upload = file(b'b', 3 * CHUNK_BYTES);

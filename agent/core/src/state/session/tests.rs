@@ -1,4 +1,4 @@
-//! Session rules, one story each.
+//! Tests for sessions.
 
 use crate::state::command::{Refusal, Reply};
 use crate::state::tables::Status::{Critical, Passing, Warning};
@@ -14,7 +14,7 @@ fn world() -> Trial {
 }
 
 #[test]
-fn a_session_needs_a_node_and_checks_that_live() {
+fn a_session_requires_a_registered_node_and_non_critical_checks() {
     let cases = [
         ("n1", vec!["alive", "web"], Reply::Done, ""),
         ("nope", vec![], Reply::Refused(Refusal::MissingNode), "Missing node registration"),
@@ -49,7 +49,7 @@ fn creating_a_session_twice_changes_nothing() {
 }
 
 #[test]
-fn a_session_ends_with_what_it_is_tied_to() {
+fn a_session_is_invalidated_with_its_node_or_checks() {
     type Act = fn(&mut Trial);
     let cases: [(&str, &str, Act, bool); 8] = [
         (
@@ -88,7 +88,7 @@ fn a_session_ends_with_what_it_is_tied_to() {
 }
 
 #[test]
-fn a_session_that_ended_answers_when() {
+fn a_destroyed_session_returns_the_index_of_its_destruction() {
     let mut trial = world();
     trial.session(session("s", "n1", &[]));
     trial.destroy("s");
@@ -97,7 +97,7 @@ fn a_session_that_ended_answers_when() {
 }
 
 #[test]
-fn destroying_what_is_gone_changes_nothing() {
+fn destroying_a_missing_session_changes_nothing() {
     let mut trial = world();
     trial.destroy("s");
     assert!(trial.changes.is_empty());

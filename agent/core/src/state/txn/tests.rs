@@ -1,4 +1,4 @@
-//! Transactions: what they answer, what they refuse and in which words.
+//! Tests for transaction results and error messages.
 
 use crate::state::command::CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
 use crate::state::command::{KvOp, Reply, TxnFailure, TxnOp, TxnResult};
@@ -35,7 +35,7 @@ fn check_on(node: &str, record: Check) -> Check {
     Check { node: node.to_string(), ..record }
 }
 
-/// The keys with their values that a transaction answered; other records by name.
+/// Formats a transaction's results: KV entries as `key=value`, other records by name.
 fn told(reply: Reply) -> Vec<String> {
     let Reply::Txn(results) = reply else { panic!("{reply:?}") };
     let tell = |result: &TxnResult| match result {
@@ -48,7 +48,7 @@ fn told(reply: Reply) -> Vec<String> {
 }
 
 #[test]
-fn writes_answer_without_value_and_deletions_nothing() {
+fn writes_return_entries_without_values_and_deletions_return_nothing() {
     let mut trial = world();
     let reply = trial.txn(vec![
         set("a", "1"),
@@ -67,7 +67,7 @@ fn writes_answer_without_value_and_deletions_nothing() {
 }
 
 #[test]
-fn one_failure_undoes_everything() {
+fn one_failure_rolls_back_the_transaction() {
     let mut trial = world();
     let before = trial.state.clone();
     let reply = trial.txn(vec![set("a", "1"), TxnOp::KvGet { key: key("none") }]);
@@ -77,7 +77,7 @@ fn one_failure_undoes_everything() {
 }
 
 #[test]
-fn every_failure_is_reported_in_consuls_words() {
+fn every_kv_failure_is_reported_with_consuls_message() {
     let kv = |op| TxnOp::Kv(op);
     let (b, none) = (|| write("b", "x"), || write("none", "x"));
     let cases = [
@@ -122,7 +122,7 @@ fn every_failure_is_reported_in_consuls_words() {
 }
 
 #[test]
-fn locks_of_others_and_lock_delays_refuse() {
+fn locking_fails_on_a_held_lock_or_during_a_lock_delay() {
     let mut trial = world();
     trial.session(session("t", "tn", &[]));
     let lock = || vec![TxnOp::Kv(KvOp::Lock { write: write("held", "x"), session: key("t") })];
@@ -133,7 +133,7 @@ fn locks_of_others_and_lock_delays_refuse() {
 }
 
 #[test]
-fn catalog_failures_are_reported_in_consuls_words() {
+fn catalog_failures_are_reported_with_consuls_messages() {
     let at = 3;
     let named = |name: &str| Node { modify_index: at, ..node(name) };
     let web = |node: &str, id: &str| service_on(node, Service { modify_index: at, ..service(id, "web") });
@@ -173,7 +173,7 @@ fn catalog_failures_are_reported_in_consuls_words() {
 }
 
 #[test]
-fn malformed_operations_are_reported_alone_and_before_anything_is_tried() {
+fn malformed_operations_are_rejected_before_any_operation_runs() {
     let cases = [
         (TxnOp::KvGet { key: key("none") }, None),
         (set("", "1"), Some("Must provide key")),

@@ -5,7 +5,7 @@ use agent_compat::goflag::{FlagArgument, FlagSpec};
 
 use crate::cli::help;
 
-/// The page of one command.
+/// Returns the manual page of one command.
 pub fn page(command: &Command, date: &str) -> String {
     let name = format!("lictor-{}", command.name.replace(' ', "-"));
     let mut page = head(&name, date);
@@ -26,7 +26,7 @@ pub fn page(command: &Command, date: &str) -> String {
     page
 }
 
-/// The page that lists all of them.
+/// Returns the manual page that lists all commands.
 pub fn overview(commands: &[&Command], date: &str) -> String {
     let mut page = head("lictor", date);
     page.push_str(".SH NAME\nlictor \\- a small agent for service discovery, health checks and key/value data\n");
@@ -51,12 +51,12 @@ fn option(flag: &FlagSpec) -> String {
     format!(".TP\n\\fB\\-{}\\fR{value}\n{}\n", escaped(flag.name), text(flag.help))
 }
 
-/// Paragraphs, whose lines are filled anew.
+/// Formats paragraphs, which roff reflows.
 fn paragraphs(about: &str) -> String {
     about.split("\n\n").map(|paragraph| format!(".PP\n{}\n", text(paragraph))).collect()
 }
 
-/// Text at the start of a line, where a dot or a quote would begin a request.
+/// Escapes text at the start of a line, where roff would treat a dot or a quote as a request.
 fn text(words: &str) -> String {
     words
         .lines()
@@ -75,7 +75,7 @@ mod tests {
     use crate::cli::commands;
 
     #[test]
-    fn a_page_says_what_the_help_says() {
+    fn a_page_has_the_commands_flags_and_all_sections() {
         let get = commands::all().into_iter().find(|command| command.name == "kv get").expect("there is `kv get`");
         let page = page(get, "2026-11-21");
         assert!(page.starts_with(".TH LICTOR\\-KV\\-GET 1 \"2026-11-21\""), "{page}");
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_is_taken_for_a_request() {
+    fn text_is_escaped_so_it_is_not_a_roff_request() {
         assert_eq!(text(".hidden -x\nC:\\dir\n'quoted'"), "\\&.hidden \\-x\nC:\\edir\n\\&'quoted'");
     }
 }

@@ -1,10 +1,10 @@
-//! Completions for bash, zsh and fish: the words of commands, and the flags of each.
+//! Command and flag completions for bash, zsh and fish.
 
 use agent_cli::command::Command;
 
 use crate::cli::help;
 
-/// The words that may follow a group, or the program itself for an empty one.
+/// Returns the subcommands of `group`, or the top-level commands if it is empty.
 fn below<'a>(commands: &'a [&Command], group: &str) -> Vec<(&'a str, &'a str)> {
     let prefix = if group.is_empty() { String::new() } else { format!("{group} ") };
     commands
@@ -14,12 +14,12 @@ fn below<'a>(commands: &'a [&Command], group: &str) -> Vec<(&'a str, &'a str)> {
         .collect()
 }
 
-/// The program itself, then every command.
+/// Returns the empty name of the top level, then every command name.
 fn names<'a>(commands: &[&'a Command]) -> impl Iterator<Item = &'a str> {
     std::iter::once("").chain(commands.iter().map(|command| command.name))
 }
 
-/// What may follow a command, in one line: words below it, then its flags.
+/// Returns a command's completions on one line: its subcommands, then its flags.
 fn candidates(commands: &[&Command], name: &str) -> String {
     let words = below(commands, name).into_iter().map(|(word, _)| word.to_owned());
     let command = commands.iter().find(|command| command.name == name);
@@ -27,7 +27,7 @@ fn candidates(commands: &[&Command], name: &str) -> String {
     words.chain(flags.iter().map(|flag| format!("-{}", flag.name))).collect::<Vec<_>>().join(" ")
 }
 
-/// For bash, to be sourced or put where bash-completion looks.
+/// Returns the bash script, to be sourced or installed in a bash-completion directory.
 pub fn bash(commands: &[&Command]) -> String {
     let cases: String = names(commands)
         .map(|name| format!("        \"{name}\") words=\"{}\" ;;\n", candidates(commands, name)))
@@ -61,7 +61,7 @@ complete -F _lictor lictor consul
     )
 }
 
-/// For zsh, to be put into a directory in `fpath`.
+/// Returns the zsh script, to be installed in a directory in `fpath`.
 pub fn zsh(commands: &[&Command]) -> String {
     let cases: String = names(commands)
         .map(|name| format!("    \"{name}\") candidates=({}) ;;\n", candidates(commands, name)))
@@ -88,7 +88,7 @@ _files
     )
 }
 
-/// For fish, to be put into `completions` of its configuration.
+/// Returns the fish script, to be installed in fish's `completions` directory.
 pub fn fish(commands: &[&Command]) -> String {
     let mut script = String::from(
         "# Completions of lictor for fish.\n\
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_known_to_every_shell() {
+    fn zsh_and_fish_complete_every_command() {
         let (zsh, fish) = (zsh(&commands::all()), fish(&commands::all()));
         for command in commands::all() {
             assert!(zsh.contains(&format!("\"{}\") candidates", command.name)), "{}", command.name);
