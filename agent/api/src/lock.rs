@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_another_use_is_refused() {
+    fn a_key_with_other_flags_is_rejected() {
         let cases = [
             (1, LOCK_FLAGS, Ok(true)),
             (1, SEMAPHORE_FLAGS, Err("Existing key does not match lock use".to_owned())),
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_without_a_session_does_not_count() {
+    fn a_holder_without_a_session_is_ignored() {
         let value = br#"{"Limit":2,"Holders":{"dead":true,"ours":true}}"#.to_vec();
         let found = [
             KvEntry { value, ..entry("jobs/.lock", SEMAPHORE_FLAGS) },

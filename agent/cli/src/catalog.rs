@@ -13,7 +13,7 @@ use super::{table, terminal};
 const NODE_META: FlagSpec =
     FlagSpec::pair("node-meta", "Include only nodes with this metadata. May be given several times.").repeated();
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "catalog",
@@ -76,7 +76,6 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// `catalog datacenters`.
 fn datacenters(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let client = run.client()?;
@@ -88,7 +87,6 @@ fn datacenters(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `catalog nodes`.
 fn nodes(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let client = run.client()?;
@@ -133,7 +131,6 @@ fn with_node_meta<T>(run: &Invocation, request: Request<T>) -> Request<T> {
     run.flags.pairs("node-meta").fold(request, |request, (key, value)| request.node_meta(key, value))
 }
 
-/// `catalog services`.
 fn services(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let services = tags_by_service(run)?;

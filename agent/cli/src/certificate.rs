@@ -16,10 +16,10 @@ use super::options::Http;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Certificates hold from this long before they were made: clocks of small hosts are slow sometimes.
+/// How far certificates are backdated, because the clocks of small hosts are sometimes slow.
 const EARLIER_MS: u64 = 60 * 60 * 1000;
 
-/// The commands below `tls`.
+/// The `tls` subcommands.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "tls",
@@ -104,7 +104,6 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// `tls ca create`.
 fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let domain = run.flags.last("domain").unwrap_or("consul").to_owned();
@@ -129,7 +128,6 @@ fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
     save(run, &made, &certificate, &key)
 }
 
-/// `tls cert create`.
 fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let kinds: Vec<&str> = ["server", "client", "cli"].into_iter().filter(|kind| run.flags.bool(kind)).collect();
@@ -175,7 +173,7 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     save(run, &made, &certificate, &key)
 }
 
-/// The first pair of names that no file has.
+/// Returns the first unused pair of certificate and key file names.
 fn free_names(stem: &str) -> (String, String) {
     let pairs = (0..).map(|number| (format!("{stem}-{number}.pem"), format!("{stem}-{number}-key.pem")));
     let mut free = pairs.filter(|(certificate, key)| !Path::new(certificate).exists() && !Path::new(key).exists());
@@ -194,7 +192,7 @@ fn validity(run: &Invocation, default_days: u64) -> Result<Validity, Failure> {
     Ok(Validity { from_ms: now_ms.saturating_sub(EARLIER_MS), until_ms: now_ms + days * DAY_MS })
 }
 
-/// Writes both files, neither of them over another. The key is for its owner alone.
+/// Writes both files without overwriting existing ones. Only the owner can read the key.
 fn save(run: &mut Invocation, made: &CertificateWithKey, certificate: &str, key: &str) -> Result<(), Failure> {
     for (file, text, mode) in [(certificate, &made.certificate, 0o644), (key, &made.key, 0o600)] {
         let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);

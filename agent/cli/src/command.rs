@@ -10,23 +10,23 @@ use serde_json::Value;
 
 /// A row of the command table. A row without `run` only groups others.
 pub struct Command {
-    /// The words that name it, such as `kv get`.
+    /// The full name, such as `kv get`.
     pub name: &'static str,
-    /// One line for listings.
+    /// A one-line summary for command lists.
     pub synopsis: &'static str,
-    /// What follows the name in the usage line.
+    /// The arguments in the usage line.
     pub arguments: &'static str,
-    /// The paragraphs of the help, indented by two.
+    /// The help text, which is printed with an indent of 2 spaces.
     pub about: &'static str,
-    /// Command lines to show, without the program's name.
+    /// Example command lines, without the executable name.
     pub examples: &'static [&'static str],
-    /// Which shared flags it has.
+    /// The shared HTTP flags that the command accepts.
     pub http: Http,
     /// Whether it accepts the namespace flags.
     pub namespaced: bool,
-    /// Its own flags.
+    /// The command's own flags.
     pub flags: &'static [FlagSpec],
-    /// The exit code when its flags can't be read.
+    /// The exit code for invalid flags.
     pub flag_error_code: u8,
     /// Runs the command; `None` for a group.
     pub run: Option<fn(&mut Invocation) -> Result<(), Failure>>,
@@ -56,10 +56,10 @@ impl Command {
     }
 }
 
-/// Why a command failed: what goes to standard error, and the exit code.
+/// A command failure: the message for standard error, and the exit code.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The text, without the last line break; may be empty.
+    /// The message, without a trailing newline; may be empty.
     pub message: String,
     /// The exit code.
     pub code: u8,
@@ -74,13 +74,13 @@ impl Failure {
 
 /// A running command.
 pub struct Invocation<'a> {
-    /// The name the program was called by.
+    /// The name that the executable was invoked with.
     pub program: &'a str,
-    /// The flags and words given.
+    /// The parsed flags and positional arguments.
     pub flags: ParsedFlags,
     /// Standard output.
     pub out: &'a mut dyn Write,
-    /// Standard error, for remarks of commands that succeed.
+    /// Standard error, for warnings and notices from successful commands.
     pub err: &'a mut dyn Write,
     /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
@@ -91,7 +91,7 @@ pub struct Invocation<'a> {
 }
 
 impl Invocation<'_> {
-    /// The words after the flags.
+    /// The positional arguments.
     pub fn args(&self) -> &[String] {
         &self.flags.positional
     }
@@ -99,7 +99,7 @@ impl Invocation<'_> {
     /// A client configured by the flags and the environment.
     ///
     /// # Errors
-    /// Settings that can't be used.
+    /// The settings are invalid.
     pub fn client(&self) -> Result<Client, Failure> {
         let failed = |error| Failure::new(format!("Error connecting to Consul agent: {error}"));
         Client::new(options::settings(&self.flags, self.variable).map_err(failed)?, self.reachability).map_err(failed)
@@ -117,7 +117,7 @@ impl Invocation<'_> {
 
     /// Writes bytes to standard output unchanged, such as a value that the user has requested.
     pub fn data(&mut self, bytes: &[u8]) {
-        // A reader that went away, as in `| head`, is no failure of the command.
+        // A closed pipe, as in `| head`, does not fail the command.
         let _ = self.out.write_all(bytes);
     }
 
@@ -141,7 +141,7 @@ impl Invocation<'_> {
     /// Rejects positional arguments.
     ///
     /// # Errors
-    /// There are some.
+    /// Positional arguments were given.
     pub fn no_args(&self) -> Result<(), Failure> {
         if self.args().is_empty() { Ok(()) } else { Err(too_many(0, self.args().len())) }
     }

@@ -17,13 +17,13 @@ use super::signals::Signals;
 use super::template::client_settings;
 use super::version::version_text;
 
-/// What the program is called when it stands in for confd.
+/// The executable name when lictor runs as confd.
 pub const NAME: &str = "confd";
 
-/// The file of configuration unless one is named.
+/// The default configuration file.
 const USUAL_FILE: &str = "/etc/confd/confd.toml";
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "confd",
     synopsis: "Render files from confd's templates",
@@ -82,7 +82,7 @@ const FLAGS: &[FlagSpec] = &[
     FlagSpec::bool("watch", "Watch for changes instead of polling."),
 ];
 
-/// The settings that flags stand for: they have the same names.
+/// Converts the flags to the settings of the same names.
 fn keys(flags: &ParsedFlags) -> Map<String, Value> {
     let named = FLAGS.iter().filter(|spec| !matches!(spec.name, "config-file" | "version") && flags.is_set(spec.name));
     let value = |spec: &FlagSpec| match (spec.takes, spec.repeatable) {
@@ -93,7 +93,6 @@ fn keys(flags: &ParsedFlags) -> Map<String, Value> {
     named.map(|spec| (spec.name.to_owned(), value(spec))).collect()
 }
 
-/// `confd`.
 fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     if invocation.flags.bool("version") {
         invocation.line(version_text().trim_end());
@@ -124,7 +123,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     })
 }
 
-/// How to reach the agent.
+/// Returns the agent connection settings.
 fn consul(settings: &Settings) -> Consul {
     Consul {
         address: settings.node.clone(),

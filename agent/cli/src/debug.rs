@@ -20,7 +20,7 @@ use super::client::{Call, Client};
 use super::command::{BASE, Command, Failure, Invocation};
 use super::signals::Signals;
 
-/// The row of the table of commands.
+/// This module's entry in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "debug",
     synopsis: "Record a debugging archive",
@@ -45,7 +45,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// What can be recorded, and where it is asked for; the last two for as long as it lasts.
+/// The capture targets and their API paths. The last two are recorded for the whole duration.
 const PARTS: [(&str, &str); 5] = [
     ("agent", "/v1/agent/self"),
     ("host", "/v1/agent/host"),
@@ -54,7 +54,7 @@ const PARTS: [(&str, &str); 5] = [
     ("logs", "/v1/agent/monitor"),
 ];
 
-/// The largest log that is kept, in bytes.
+/// The maximum size of the captured log, in bytes.
 const LOG_BYTES_MAX: usize = 64 << 20;
 
 type Files = Vec<(String, Vec<u8>)>;
@@ -106,7 +106,7 @@ fn ask(client: &Client, path: &str) -> Result<Vec<u8>, Failure> {
     answer.map(|answer| answer.body.to_vec()).map_err(|error| Failure::new(format!("{path}: {error}")))
 }
 
-/// What the agent logs and measures until the time is over or somebody interrupts.
+/// Records the agent's logs and metrics until the duration elapses or a signal arrives.
 async fn record(
     client: &Client,
     (total, interval): (Duration, Duration),
@@ -121,7 +121,7 @@ async fn record(
             sleep_until(next).await;
             let path = "/v1/agent/metrics";
             let answer = client.api().request(Call::get(path), RawResponse::ok).await.map_err(String::from);
-            // An agent that is busy or gone is what somebody looks for.
+            // Record errors too: a busy or unreachable agent is useful for troubleshooting.
             let found = answer.map_or_else(String::into_bytes, |answer| answer.body.to_vec());
             files.push((format!("{}/metrics.json", SystemClock.wall_ms() / 1_000), found));
             next += interval;
@@ -143,7 +143,7 @@ async fn record(
         }
         std::future::pending::<()>().await;
     };
-    // Whoever interrupts has seen enough.
+    // An interrupt only ends the recording early.
     let _ = signals
         .until_shutdown(async {
             tokio::select! { () = measure => {}, () = follow => {} }
@@ -155,7 +155,7 @@ async fn record(
     Ok(files)
 }
 
-/// Writes the files, for their owner alone, and returns where.
+/// Writes the files, readable only by their owner, and returns the output path.
 fn write(name: &str, files: &Files, in_one: bool) -> std::io::Result<String> {
     if in_one {
         let folder = Path::new(name).file_name().and_then(|name| name.to_str()).unwrap_or("debug");

@@ -7,7 +7,7 @@ use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, text};
 use super::options::Http;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "event",
     synopsis: "Fire a user event",
@@ -39,7 +39,6 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `event`.
 fn event(run: &mut Invocation) -> Result<(), Failure> {
     let flag = |name: &str| run.flags.last(name).unwrap_or_default().to_owned();
     let name = flag("name");

@@ -6,7 +6,7 @@ use agent_compat::goflag::FlagSpec;
 use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "force-leave",
     synopsis: "Mark a failed member as left",
@@ -22,7 +22,6 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `force-leave`.
 fn force_leave(run: &mut Invocation) -> Result<(), Failure> {
     let [name] = run.args() else {
         return Err(Failure::new(format!("A single node name must be specified to force leave.\n\n{}", run.help)));

@@ -1,4 +1,4 @@
-//! `import-consul`: reads a Consul snapshot, has [`writer`] import it, and reports what was skipped.
+//! `import-consul`: reads a Consul snapshot, imports it with [`writer`], and reports skipped records.
 
 mod writer;
 
@@ -14,10 +14,10 @@ use super::progress::Progress;
 use super::{snapshot, table};
 use writer::Report;
 
-/// The largest state that is read, in bytes.
+/// The maximum size of the snapshot's state, in bytes.
 const STATE_BYTES_MAX: u64 = 8 << 30;
 
-/// The row of the table of commands.
+/// This module's entry in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "import-consul",
     synopsis: "Import a Consul snapshot",

@@ -10,7 +10,7 @@ use super::command::{BASE, Command, Failure, Invocation, text};
 use super::site::{FORMAT, argument, labels_of, print, request, show_labels};
 use super::table::columns;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "invite",
@@ -89,7 +89,6 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// `invite`.
 fn invite(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let body = InvitationRequest {
@@ -144,7 +143,6 @@ fn cancel(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `revoke`.
 fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     let [node] = run.args() else {
         return Err(Failure::new(format!("Exactly one node name must be specified.\n\n{}", run.help)));
@@ -155,7 +153,7 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
     let revoked = client.execute(call);
     revoked.map_err(|error| Failure::new(format!("Error revoking: {error}")))?;
     run.line(&format!("Certificate renewal is blocked for {node}"));
-    // One that was lost long ago is in no list, and is revoked all the same.
+    // An unknown node is still revoked: a node that was lost long ago is no longer in the catalog.
     let known = client.json(Call::new("GET", format!("/v1/catalog/node/{}", escape_path(&node))));
     if known.is_ok_and(|known| known.is_null()) {
         run.eprint_line(&format!(

@@ -7,7 +7,7 @@ use rand::Rng;
 use super::command::{BASE, Command, Failure, Invocation};
 use super::options::Http;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "keygen",
     synopsis: "Generate a gossip encryption key",
@@ -18,7 +18,6 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `keygen`.
 fn keygen(run: &mut Invocation) -> Result<(), Failure> {
     let mut key = [0; 32];
     rand::rng().fill_bytes(&mut key);

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, list, text};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "keyring",
     synopsis: "Manage the gossip encryption keys",
@@ -34,20 +34,19 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// The flag, method and remark of each action that changes keys.
+/// The flag, HTTP method and progress message of each action that changes keys.
 const CHANGES: [(&str, &str, &str); 3] = [
     ("install", "POST", "==> Installing new gossip encryption key..."),
     ("use", "PUT", "==> Changing primary gossip encryption key..."),
     ("remove", "DELETE", "==> Removing gossip encryption key..."),
 ];
 
-/// The flag, field and remark of each action that lists keys.
+/// The flag, response field and progress message of each action that lists keys.
 const LISTS: [(&str, &str, &str); 2] = [
     ("list", "Keys", "==> Gathering installed encryption keys..."),
     ("list-primary", "PrimaryKeys", "==> Gathering installed primary encryption keys..."),
 ];
 
-/// `keyring`.
 fn keyring(run: &mut Invocation) -> Result<(), Failure> {
     let given = |name: &str| run.flags.last(name).is_some_and(|text| !text.is_empty());
     let changes: Vec<_> = CHANGES.into_iter().filter(|(flag, ..)| given(flag)).collect();
@@ -87,7 +86,7 @@ fn keyring(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// One pool: its name, what members had to say, and for every key how many have it.
+/// Prints a gossip pool's name, its members' messages, and the number of members that have each key.
 fn show(run: &mut Invocation, ring: &Value, field: &str) {
     let is_wan = ring.get("WAN").and_then(Value::as_bool) == Some(true);
     let datacenter = text(ring, "Datacenter");

@@ -18,7 +18,7 @@ use super::options::Http;
 use super::process_tree::{self, ProcessTree};
 use super::signals::Signals;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "lock",
     synopsis: "Run a command while holding a lock",
@@ -46,13 +46,13 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// How long a program and what it has started get to end by themselves when the lock is lost, or we are asked to stop.
+/// The time that the child and its descendants have to exit after the lock is lost or a shutdown signal arrives.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How often to see whether what a program has started is gone, once the program is.
+/// The interval for polling whether the child's descendants have exited, after the child itself has.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// What the flags ask for.
+/// The parsed options of `lock`.
 struct Wish {
     prefix: String,
     script: Script,
@@ -64,14 +64,13 @@ struct Wish {
     verbose: bool,
 }
 
-/// Why a program is no longer left alone.
+/// The event that ends the wait for the child.
 enum Event {
     Ended(io::Result<ExitStatus>),
     Asked(Signal),
     Lost,
 }
 
-/// `lock`.
 fn lock(run: &mut Invocation) -> Result<(), Failure> {
     let wish = wish(run)?;
     let client = run.client()?;
@@ -117,7 +116,7 @@ fn missing() -> Failure {
     Failure::new("Key prefix and child command must be specified")
 }
 
-/// Takes the lock, runs the program, gives the lock back. Returns whether the program failed by itself.
+/// Acquires the lock, runs the child, and releases the lock. Returns whether the child failed on its own.
 async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &Wish) -> Result<bool, Failure> {
     let mut signals = Signals::listen()?;
     let opened = signals.until_shutdown(Lock::open(client.api(), &wish.prefix, wish.limit, &wish.name)).await;
@@ -128,7 +127,7 @@ async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &Wish) ->
     }
     say(run, wish, "Attempting lock acquisition");
     if let Err(failure) = acquire(&keys, &mut signals, wish.timeout).await {
-        // The session ends by itself if this fails.
+        // If this fails, the session expires by its TTL.
         let _ = keys.abandon().await;
         return Err(failure);
     }
@@ -172,15 +171,15 @@ async fn acquire(keys: &Lock, signals: &mut Signals, timeout: Option<Duration>) 
     }
 }
 
-/// Runs the program until it ends, the lock is lost, or we are asked to stop. Returns whether it failed; one that we
-/// have ended has not.
+/// Runs the child until it exits, the lock is lost, or a shutdown signal arrives. Returns whether it failed. A child
+/// that this command terminated has not failed.
 async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals, wish: &Wish) -> bool {
     say(run, wish, "Starting handler");
     let mut command = wish.script.command();
     command.env("CONSUL_LOCK_HELD", "true").kill_on_drop(true);
     command.stdin(if wish.pass_stdin { Stdio::inherit() } else { Stdio::null() });
     process_tree::prepare(&mut command);
-    // Where there is no shell, a program outlives a `lock` that is killed.
+    // Without a shell there is no guard, so the child keeps running if `lock` is killed.
     let mut guard = Guard::start(&mut command).ok();
     let mut child = match command.spawn() {
         Ok(child) => child,
@@ -227,12 +226,12 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     has_ended && error.is_some()
 }
 
-/// Asks a program and all that it has started to end by the signal that we were sent, and ends them when they take too
-/// long: whoever gets the lock next must be alone. What we are sent meanwhile is for them too.
+/// Sends `signal` to the child and its descendants, and kills them after the grace period so that they do not overlap
+/// with the next lock holder. Signals received in the meantime are forwarded.
 async fn end(child: &mut Child, signals: &mut Signals, signal: Signal) -> io::Result<ExitStatus> {
     let Some(mut tree) = ProcessTree::of(child) else { return child.wait().await };
     tree.signal(signal);
-    // As Consul does: a program may be deaf to an interrupt.
+    // Also send SIGTERM, as Consul does: the child may ignore an interrupt.
     if signal != Signal::TERM {
         tree.signal(Signal::TERM);
     }
@@ -249,7 +248,7 @@ async fn end(child: &mut Child, signals: &mut Signals, signal: Signal) -> io::Re
     child.wait().await
 }
 
-/// Waits until a program and all that it has started are gone.
+/// Waits until the child and all its descendants have exited.
 async fn last_of(child: &mut Child, tree: &ProcessTree) -> io::Result<ExitStatus> {
     let status = child.wait().await?;
     while !tree.has_ended() {
@@ -258,7 +257,7 @@ async fn last_of(child: &mut Child, tree: &ProcessTree) -> io::Result<ExitStatus
     Ok(status)
 }
 
-/// What Go says of a program that failed.
+/// Returns Go's message for a failed exit status.
 fn explain(status: ExitStatus) -> Option<String> {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {

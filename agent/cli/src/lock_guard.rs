@@ -11,8 +11,8 @@ use tokio::process::Command;
 
 use super::process_tree::{self, ProcessTree};
 
-/// Reads whom to end, which is its own group unless it is told otherwise, or that it is no longer needed. If the pipe ends
-/// before that, it does what `lock` would have done.
+/// Reads either the process to kill (by default, the shell's own process group) or `done`. If the pipe closes before
+/// `done`, it terminates the target as `lock` would.
 const SCRIPT: &str = "trap '' HUP INT QUIT TERM ALRM USR1 USR2
 program=0
 while read -r line; do
@@ -23,18 +23,18 @@ kill -TERM $program
 sleep 5
 kill -KILL $program";
 
-/// The shell on guard.
+/// The guard shell process.
 pub struct Guard(Child);
 
 impl Guard {
-    /// Starts it, and has a program that has not started yet join its process group.
+    /// Spawns the guard, and configures `program`, which is not yet spawned, to join the guard's process group.
     ///
     /// # Errors
-    /// There is no shell.
+    /// The shell cannot be started.
     pub fn start(program: &mut Command) -> io::Result<Guard> {
         let mut shell = std::process::Command::new("/bin/sh");
         shell.args(["-c", SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        // In a group of its own it is not ended with us.
+        // A separate process group keeps the guard from being killed with this process.
         let shell = shell.process_group(0).spawn()?;
         if let (false, Ok(group)) = (process_tree::in_foreground(), i32::try_from(shell.id())) {
             program.process_group(group);
@@ -42,14 +42,15 @@ impl Guard {
         Ok(Guard(shell))
     }
 
-    /// Tells it which program has started. Only one in the foreground of a terminal, which stays in our group, is news.
+    /// Sends the child's PID to the guard. Only needed in the foreground of a terminal, where the child stays in this
+    /// process's group.
     pub fn set_child(&mut self, tree: &ProcessTree) {
         if let Some(program) = tree.in_our_group() {
             self.tell(&format!("{program}\n"));
         }
     }
 
-    /// Sends it away.
+    /// Makes the guard exit without killing the child.
     pub fn dismiss(mut self) {
         self.tell("done\n");
         let _ = self.0.wait();
@@ -57,7 +58,7 @@ impl Guard {
 
     fn tell(&mut self, line: &str) {
         if let Some(pipe) = &mut self.0.stdin {
-            // One that was killed guards nobody; the program runs on without.
+            // If the guard was killed, the child keeps running unguarded.
             let _ = pipe.write_all(line.as_bytes());
         }
     }
@@ -68,13 +69,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_program_whose_guard_was_told_nothing_ends_too() {
+    async fn dropping_the_guard_without_dismissing_it_kills_the_child() {
         let mut program = Command::new("sleep");
         let mut guard = Guard::start(program.arg("1000")).expect("there is a shell");
         let mut child = program.spawn().expect("it can be started");
-        // Says something only in the foreground of a terminal.
+        // This writes to the guard only in the foreground of a terminal.
         guard.set_child(&ProcessTree::of(&child).expect("it runs"));
-        // As if we were killed.
+        // Simulates this process being killed.
         drop(guard);
         assert!(!child.wait().await.expect("our own child can be waited for").success());
     }

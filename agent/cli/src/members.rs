@@ -8,7 +8,7 @@ use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, list, text};
 use super::table;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "members",
     synopsis: "List the members of the cluster",
@@ -28,7 +28,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// Consul's numbers for a member's status.
+/// The member status names, indexed by Consul's status code.
 const STATUSES: [&str; 5] = ["none", "alive", "leaving", "left", "failed"];
 
 /// Prints the members, sorted by name; exits 2 when none match.
@@ -109,7 +109,7 @@ fn detailed_row(member: &Value) -> Vec<String> {
     let mut tags = member.get("Tags").and_then(Value::as_object).cloned().unwrap_or_default();
     tags.insert("segment".to_owned(), Value::String(segment(member)));
     let tags = Value::Object(tags);
-    // Sorted here, because the order of a JSON object is not promised.
+    // JSON objects have no guaranteed order.
     let mut pairs: Vec<String> =
         tags.as_object().into_iter().flatten().map(|(name, _)| format!("{name}={}", text(&tags, name))).collect();
     pairs.sort();

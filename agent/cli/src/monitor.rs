@@ -14,7 +14,7 @@ pub(crate) const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("log-level", "string", "The lowest log level to show."),
 ];
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "monitor",
     synopsis: "Stream an agent's log",
@@ -25,7 +25,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// What Consul says when the log ends without us.
+/// Consul's message when the agent closes the log stream.
 const ENDED: &str = "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.";
 
 /// Streams the log at `path`.
@@ -42,7 +42,7 @@ pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
     client.wait_for(print_log(run, &client, call))
 }
 
-/// Prints until the agent ends it, which is a failure, or a signal asks for the end.
+/// Prints the log until a shutdown signal arrives or the agent closes the stream, which is a failure.
 async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     let (out, mut pending) = (&mut run.out, Vec::new());
@@ -51,7 +51,7 @@ async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Res
         pending.extend_from_slice(bytes);
         let incomplete = pending.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
         let lines: Vec<u8> = pending.drain(..pending.len() - incomplete).collect();
-        // The reader of a pipe may go away first; the next signal ends the command.
+        // The pipe's reader may exit first; the next signal then ends the command.
         let _ = out
             .write_all(crate::terminal::text(&String::from_utf8_lossy(&lines)).as_bytes())
             .and_then(|()| out.flush());

@@ -5,14 +5,14 @@
 use agent_api::Config;
 use agent_compat::goflag::{FlagSpec, ParsedFlags};
 
-/// Which requests a command makes, and so which shared flags it has.
+/// The kind of requests that a command sends, which determines its shared flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Http {
-    /// None: a local command.
+    /// No requests: a local command.
     No,
-    /// To this agent only.
+    /// Requests to the agent only.
     Agent,
-    /// To the servers, which may be another data centre's.
+    /// Requests to the servers, possibly in another datacenter.
     Servers,
 }
 
@@ -52,7 +52,7 @@ const SERVER_FLAGS: &[FlagSpec] = &[
     ),
 ];
 
-/// The namespace flags, which accept `default` alone.
+/// The namespace flags, which accept only `default`.
 pub const NAMESPACE_FLAGS: &[FlagSpec] = &[
     FlagSpec::value("namespace", "default", "Namespace to use. Only \"default\" is supported."),
     FlagSpec::value("partition", "default", "Partition to use. Only \"default\" is supported."),
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_read_however_its_file_was_saved() {
+    fn a_token_file_may_be_utf8_or_utf16_with_a_bom() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let file = folder.path().join("token").display().to_string();
         let utf16: Vec<u8> = "\u{feff}secret\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();

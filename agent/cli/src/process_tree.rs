@@ -9,28 +9,28 @@ use std::fs;
 use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
-/// Sets the process group in which a program is to start, as [`ProcessTree::of`] expects it.
+/// Sets the process group of a child before it is spawned, as [`ProcessTree::of`] expects.
 pub fn prepare(program: &mut Command) {
     if !in_foreground() {
         program.process_group(0);
     }
 }
 
-/// Whether we are in the foreground of a terminal.
+/// Whether this process is in the foreground of a terminal.
 pub fn in_foreground() -> bool {
     Process::read("self").is_some_and(|this| this.group == this.group_in_foreground)
 }
 
-/// A program and all that it has started.
+/// A child process and all its descendants.
 pub enum ProcessTree {
-    /// All of its group, by the process that leads it: the program or its guard.
+    /// A process group, identified by its leader: the child or its guard.
     Group(Pid),
-    /// The program and its descendants found so far. One whose parent ended before it was found is missing.
+    /// The child and the descendants found so far. Misses a descendant whose parent exited before it was found.
     Descendants(Vec<Pid>),
 }
 
 impl ProcessTree {
-    /// The processes of a running program; `None` when it has ended.
+    /// Returns the tree of a running child, or `None` if it has exited.
     pub fn of(program: &Child) -> Option<ProcessTree> {
         let pid = Pid::from_raw(i32::try_from(program.id()?).ok()?)?;
         match getpgid(Some(pid)) {
@@ -39,7 +39,7 @@ impl ProcessTree {
         }
     }
 
-    /// Sends a signal to each process that still runs.
+    /// Sends a signal to each process that is still running.
     pub fn signal(&mut self, signal: Signal) {
         match self {
             ProcessTree::Group(leader) => _ = kill_process_group(*leader, signal),
@@ -52,8 +52,7 @@ impl ProcessTree {
         }
     }
 
-    /// Whether no process runs any more, once the program itself has ended. Zombies, which nobody waits for, do not count,
-    /// nor does a guard.
+    /// Whether all processes have exited. Call it after the child itself has exited. Ignores zombies and the guard.
     pub fn has_ended(&self) -> bool {
         match self {
             ProcessTree::Group(leader) => {
@@ -67,7 +66,7 @@ impl ProcessTree {
         }
     }
 
-    /// The program, where it is in our own group.
+    /// Returns the child's PID if it is in this process's group.
     pub fn in_our_group(&self) -> Option<i32> {
         match self {
             ProcessTree::Group(_) => None,
@@ -76,7 +75,7 @@ impl ProcessTree {
     }
 }
 
-/// Adds the children of those who are known, their children, and so on.
+/// Adds all descendants of the known processes.
 fn find_more(known: &mut Vec<Pid>) {
     let running = running();
     let mut place = 0;
@@ -90,7 +89,7 @@ fn find_more(known: &mut Vec<Pid>) {
     }
 }
 
-/// Every process that is no zombie.
+/// Lists all processes except zombies.
 fn running() -> Vec<(Pid, Process)> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
@@ -98,19 +97,19 @@ fn running() -> Vec<(Pid, Process)> {
     processes.filter(|(_, process)| !process.is_zombie).collect()
 }
 
-/// What `/proc/<pid>/stat` says of a process (proc_pid_stat(5)).
+/// Fields from `/proc/<pid>/stat` (proc_pid_stat(5)).
 struct Process {
     is_zombie: bool,
     parent: i32,
     group: i32,
-    /// Of its terminal; -1 without one.
+    /// The foreground process group of its terminal; -1 without a terminal.
     group_in_foreground: i32,
 }
 
 impl Process {
     fn read(pid: &str) -> Option<Process> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The program's name may hold anything, also brackets.
+        // The command name may contain any character, including parentheses.
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').take(6).collect();
         let [state, parent, group, _session, _terminal, group_in_foreground] = fields[..] else { return None };
         Some(Process {

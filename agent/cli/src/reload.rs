@@ -3,7 +3,7 @@
 use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "reload",
     synopsis: "Reload an agent's configuration",
@@ -14,7 +14,6 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `reload`.
 fn reload(run: &mut Invocation) -> Result<(), Failure> {
     let reloaded = run.client()?.execute(Call::new("PUT", "/v1/agent/reload"));
     reloaded.map_err(|error| Failure::new(format!("Error reloading: {error}")))?;

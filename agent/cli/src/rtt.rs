@@ -1,4 +1,4 @@
-//! `rtt`: estimates the round trip between two members.
+//! `rtt`: estimates the round-trip time between two members.
 
 use agent_compat::goflag::FlagSpec;
 use agent_core::coordinate::{Coordinate, DIMENSIONS};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, list, text};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "rtt",
     synopsis: "Estimate the round-trip time between members",
@@ -20,7 +20,6 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `rtt`.
 fn rtt(run: &mut Invocation) -> Result<(), Failure> {
     let (one, other) = match run.args() {
         [one] => (one.clone(), None),

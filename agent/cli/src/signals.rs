@@ -9,33 +9,33 @@ use tokio::signal::unix::{self, SignalKind};
 use super::command::Failure;
 use super::process_tree::ProcessTree;
 
-/// What would end us and must not: Go's runtime, and so Consul, ignores these.
+/// Signals that terminate a process by default, but that Go's runtime, and therefore Consul, ignores.
 const IGNORED: [SignalKind; 4] =
     [SignalKind::alarm(), SignalKind::io(), SignalKind::user_defined1(), SignalKind::user_defined2()];
 
-/// What asks a command to end.
+/// A listener for the shutdown signals.
 pub struct Signals {
     interrupt: unix::Signal,
     terminate: unix::Signal,
 }
 
 impl Signals {
-    /// Listens from now on, inside [`Client::wait_for`](super::client::Client::wait_for).
+    /// Installs the signal handlers. Call it inside [`Client::wait_for`](super::client::Client::wait_for).
     ///
     /// # Errors
-    /// The system refuses.
+    /// A handler cannot be installed.
     pub fn listen() -> Result<Signals, Failure> {
         let caught = |kind| {
             unix::signal(kind).map_err(|error| Failure::new(format!("could not install signal handlers: {error}")))
         };
         for kind in IGNORED {
-            // What has been caught once is so for good, heard or not.
+            // The handler stays installed after its stream is dropped.
             drop(caught(kind)?);
         }
         Ok(Signals { interrupt: caught(SignalKind::interrupt())?, terminate: caught(SignalKind::terminate())? })
     }
 
-    /// Waits for the next.
+    /// Waits for the next shutdown signal.
     pub async fn next(&mut self) -> Signal {
         tokio::select! {
             biased;
@@ -44,10 +44,10 @@ impl Signals {
         }
     }
 
-    /// What a future gives.
+    /// Runs a future until it completes or a shutdown signal arrives.
     ///
     /// # Errors
-    /// The signal that came first. The future is dropped.
+    /// The signal, if it arrived first. The future is dropped.
     pub async fn until_shutdown<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Signal> {
         tokio::select! {
             biased;
@@ -57,7 +57,7 @@ impl Signals {
     }
 }
 
-/// Sends a signal to a program and to all that it has started; who has ended does not hear it.
+/// Sends a signal to a child and its descendants. Does nothing if the child has exited.
 pub fn forward(program: &Child, signal: Signal) {
     if let Some(mut tree) = ProcessTree::of(program) {
         tree.signal(signal);

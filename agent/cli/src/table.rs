@@ -2,7 +2,7 @@
 
 use crate::terminal;
 
-/// Columns as wide as their widest cell, two spaces between, nothing after the last.
+/// Pads each column to its widest cell, with 2 spaces between columns. The last column is not padded.
 pub fn columns(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| terminal::item(cell)).collect()).collect();
     let widths = widths(&rows);
@@ -15,7 +15,7 @@ pub fn columns(rows: &[Vec<String>]) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Two columns with six spaces between, as key and value lists are printed; blanks at the very end are cut.
+/// Formats key-value pairs as two columns, 6 spaces apart. Trims whitespace at the end of the output.
 pub fn pairs(rows: &[(String, String)]) -> String {
     let width = rows.iter().map(|(key, _)| key.chars().count()).max().unwrap_or(0) + 6;
     let lines: Vec<String> = rows.iter().map(|(key, value)| format!("{}{value}", pad(key, width))).collect();
@@ -42,13 +42,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aligns_columns_and_leaves_the_last_one_bare() {
+    fn aligns_columns_without_padding_the_last() {
         let rows = [vec!["Node".into(), "ID".into(), "DC".into()], vec!["alpha".into(), "4".into(), "dc1".into()]];
         assert_eq!(columns(&rows), "Node   ID  DC\nalpha  4   dc1");
     }
 
     #[test]
-    fn aligns_pairs_and_cuts_the_end() {
+    fn aligns_pairs_and_trims_trailing_whitespace() {
         let rows = [("CreateIndex".into(), "50".into()), ("Value".into(), String::new())];
         assert_eq!(pairs(&rows), "CreateIndex      50\nValue");
     }

@@ -26,7 +26,7 @@ use super::options::{self, Http};
 use super::version::version_text;
 use flags::{FLAGS, keys};
 
-/// What the program is called when it stands in for consul-template.
+/// The executable name when lictor runs as consul-template.
 pub const NAME: &str = "consul-template";
 
 /// Exit codes of consul-template.
@@ -35,7 +35,7 @@ const WRONG_FLAGS: u8 = 13;
 const FAILED: u8 = 14;
 const WRONG_CONFIGURATION: u8 = 15;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "template",
     synopsis: "Render files from templates whenever data changes",
@@ -54,7 +54,6 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `template`.
 fn template(run: &mut Invocation) -> Result<(), Failure> {
     if run.flags.bool("v") || run.flags.bool("version") {
         run.line(version_text().trim_end());
@@ -102,13 +101,13 @@ async fn check_reload(run: &Invocation<'_>, sources: &Arc<Sources>) -> Result<()
     client_settings(&settings.consul, run.variable).map(drop)
 }
 
-/// What follows a session.
+/// The action to take after a session.
 enum Next {
     Reload,
     End,
 }
 
-/// What the signals of one session have requested.
+/// The actions requested by signals during one session.
 #[derive(Default)]
 struct Intent {
     reload: AtomicBool,
@@ -234,9 +233,9 @@ fn signals(settings: &Settings) -> Vec<Signal> {
     signals
 }
 
-/// How to reach the agent: the environment, with what is configured in its place.
+/// Builds the client configuration from the environment, overridden by the `consul` settings.
 pub fn client_settings(consul: &Consul, variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, String> {
-    // consul-template has variables of its own for the token.
+    // consul-template has its own token variables.
     let variable = |name: &str| match name {
         "CONSUL_HTTP_TOKEN" => variable("CONSUL_TOKEN").or_else(|| variable(name)),
         "CONSUL_HTTP_TOKEN_FILE" => variable("CONSUL_TOKEN_FILE").or_else(|| variable(name)),
@@ -270,7 +269,7 @@ pub fn client_settings(consul: &Consul, variable: &dyn Fn(&str) -> Option<String
     Ok(settings)
 }
 
-/// What programs are told about the agent, so that they can ask it too.
+/// The environment variables that let child processes connect to the same agent.
 fn variables(client: &Config) -> Vec<(String, String)> {
     let mut variables = vec![
         ("CONSUL_HTTP_ADDR".to_owned(), client.address.url_root().replacen("http://", "", 1)),
@@ -286,7 +285,7 @@ fn variables(client: &Config) -> Vec<(String, String)> {
     variables
 }
 
-/// The file with the process id, as long as this is there.
+/// The PID file, which is removed on drop.
 struct PidFile(Option<String>);
 
 impl PidFile {
@@ -304,7 +303,7 @@ impl PidFile {
 impl Drop for PidFile {
     fn drop(&mut self) {
         if let Some(path) = &self.0 {
-            // Somebody else may have taken it away.
+            // The file may already have been removed.
             let _ = std::fs::remove_file(path);
         }
     }

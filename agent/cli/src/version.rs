@@ -6,7 +6,7 @@ use agent_core::API_VERSION;
 use super::command::{BASE, Command, Failure, Invocation};
 use super::options::Http;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "version",
     synopsis: "Print the version",
@@ -17,7 +17,6 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `version`.
 fn version(run: &mut Invocation) -> Result<(), Failure> {
     match run.flags.last("format").unwrap_or("pretty") {
         "pretty" => run.line(&version_text()),
@@ -29,7 +28,7 @@ fn version(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What `version` and `--version` print: the interface first, because clients read that line, then our own version.
+/// The output of `version` and `--version`. The Consul version comes first, because clients parse that line.
 pub fn version_text() -> String {
     format!("Consul v{API_VERSION}\nlictor v{}\n", env!("CARGO_PKG_VERSION"))
 }

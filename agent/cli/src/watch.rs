@@ -20,7 +20,7 @@ use super::options::Http;
 use super::process_tree;
 use super::signals::{Signals, forward};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "watch",
     synopsis: "Run a command when data changes",
@@ -70,10 +70,9 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// The flags that become fields of a plan as they are.
+/// The flags that are copied unchanged to the plan's fields.
 const TEXTS: [&str; 8] = ["type", "key", "prefix", "service", "state", "name", "filter", "token"];
 
-/// `watch`.
 fn watch(run: &mut Invocation) -> Result<(), Failure> {
     let plan = plan(run)?;
     let script = Script { args: run.args().to_vec(), shell: run.flags.last("shell") != Some("false") };
@@ -116,7 +115,7 @@ fn plan(run: &Invocation) -> Result<Plan, Failure> {
     Ok(plan)
 }
 
-/// Prints what is there, or runs the program for every change until it fails. Ends when a signal asks for it.
+/// Prints the current data, or runs the handler on every change until it fails. Stops on a shutdown signal.
 async fn follow(
     run: &mut Invocation<'_>,
     client: &Client,
@@ -128,7 +127,7 @@ async fn follow(
     greeted?;
     let kind = run.flags.last("type").unwrap_or_default().to_owned();
     let mut progress = WatchState::default();
-    // Who prints once and ends has no use for a stream.
+    // Printing once does not need a stream.
     let mut source = Source::new(client, plan, !script.args.is_empty() && plan.supports_streaming());
     loop {
         let Ok(answer) = signals.until_shutdown(source.next(progress.index())).await else { return Ok(()) };
@@ -157,22 +156,22 @@ async fn follow(
     }
 }
 
-/// Sees whether there is an agent at all.
+/// Checks that the agent is reachable.
 async fn greet(client: &Client) -> Result<(), Failure> {
     let answer = client.api().agent().info().await;
     answer.map(drop).map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))
 }
 
-/// Where answers come from: pushed by the server, or asked for one after the other where it can't do that.
+/// The source of results: a stream, or blocking queries if the server does not support streaming.
 struct Source<'a> {
     client: &'a Client,
     plan: &'a Plan,
     can_push: bool,
-    /// It has turned out that the server can't push.
+    /// Set when the server turns out not to support streaming.
     is_unable: bool,
     events: Option<Events>,
     query: BlockingQuery<Value>,
-    /// Of a prefix only changes are pushed: the entries so far, by key.
+    /// The current entries by key, for a prefix watch, whose stream sends only changes.
     entries: BTreeMap<String, Value>,
 }
 
@@ -182,7 +181,7 @@ impl<'a> Source<'a> {
         Source { client, plan, query, can_push, is_unable: false, events: None, entries: BTreeMap::new() }
     }
 
-    /// The next answer with its index; `seen` is the one before, zero for none.
+    /// Returns the next result and its index. `seen` is the previous index, or zero.
     async fn next(&mut self, seen: u64) -> Result<(u64, Value), String> {
         if self.can_push && (seen == 0 || self.events.is_none()) {
             self.events = self.client.events(self.plan.call()).await?;
@@ -203,7 +202,7 @@ impl<'a> Source<'a> {
         Ok((index, self.plan.handler_input(seen, answer)))
     }
 
-    /// All entries of a prefix once these changes are made; null where there is none, as for a missing key.
+    /// Applies changes and returns all entries of the prefix. Returns null if there are none, as for a missing key.
     fn with_changes(&mut self, mut changes: Value) -> Value {
         if changes["Reset"] == true {
             self.entries.clear();
@@ -218,7 +217,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// What went wrong, as Consul logs it.
+/// Formats a watch error as Consul logs it.
 fn errored(kind: &str, error: String, retry: Duration) -> String {
     let retry_ms = u64::try_from(retry.as_millis()).unwrap_or(u64::MAX);
     let pairs = vec![("type", kind.to_owned()), ("error", error), ("retry", duration::format_ms(retry_ms))];
@@ -233,8 +232,8 @@ fn pretty(value: &Value) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// Runs the program with the news on its standard input. Returns false when a signal comes first: it is for the program
-/// and what that has started too, who are left to themselves then.
+/// Runs the handler with the result on standard input. If a shutdown signal arrives first, forwards it to the handler
+/// and its descendants, and returns false without waiting for them.
 async fn hand_over(script: &Script, index: u64, news: &Value, signals: &mut Signals) -> Result<bool, Failure> {
     let input = format!("{news}\n");
     let mut command = script.command();

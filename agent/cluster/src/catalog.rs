@@ -7,7 +7,7 @@ use agent_core::state::{Command, Reply};
 use agent_raft::consensus::{ReadError, WriteError};
 use agent_runtime::env::BoxFuture;
 
-/// Where the catalog is read and written: Raft on a server, whichever server answers on a client.
+/// Reads and writes the catalog: through Raft on a server, or through any reachable server on a client agent.
 pub trait Catalog: Send + Sync {
     /// Writes `command` and waits until it is applied.
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult>;
@@ -17,18 +17,18 @@ pub trait Catalog: Send + Sync {
         vec![given.to_owned()]
     }
 
-    /// The records of the node `name`, as fresh as the leader's, and their index; waits until that is past `past`. An
-    /// index that these servers never had waits for nothing.
+    /// Reads the records of node `name` and their index, with the leader's freshness. Blocks until the index exceeds
+    /// `past`, unless these servers never had that index.
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>>;
 
-    /// How many members the cluster has, as far as known.
+    /// The number of known cluster members.
     fn members(&self) -> usize;
 
-    /// Tells the servers that this agent is there: they may be new and know nobody. A server is known to the others.
+    /// Announces this agent to the servers, which may be new and know no members. Servers do not need this.
     fn introduce(&self) {}
 
-    /// Resolves when there is somebody to write to to whom nothing may have been written yet; at once when there is
-    /// already. `seen` is this call's own memory, zero at first.
+    /// Resolves when a server is available that may not have received this agent's writes; immediately if one already
+    /// is. `seen` holds state between calls, and starts at zero.
     fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()>;
 }
 

@@ -14,19 +14,19 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
-/// Paths about the agent itself, which are answered as long as there is a process: who watches it needs them most.
+/// Paths about the agent itself. They stay available under memory pressure, when monitoring needs them most.
 const OWN_PATHS: [&str; 2] = ["/v1/agent/", "/v1/status/"];
 
-/// Paths that take something out of the catalog, beside whatever is done with `DELETE`: the way back to less memory.
+/// Paths that free memory by removing records. `DELETE` requests are treated the same way.
 const FREEING_PATHS: [&str; 2] = ["/v1/catalog/deregister", "/v1/session/destroy/"];
 
-/// The share of the limit that bodies of requests may take until they are complete: a quarter.
+/// The divisor of the limit that gives the budget for incomplete request bodies (25%).
 const BODIES_SHARE: u64 = 4;
 
-/// The share of the limit that may come in until memory is measured again, however soon that is: a sixteenth.
+/// The divisor of the limit that gives the amount of input that triggers an immediate memory measurement (6.25%).
 const UNSEEN_SHARE: u64 = 16;
 
-/// How long a body may take, since it takes room from others meanwhile.
+/// The timeout for receiving a body, which holds part of the shared budget in the meantime.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The memory for all request bodies whose token is not known to have a write permission, in bytes.
@@ -52,10 +52,10 @@ impl Default for LoadShedding {
 #[derive(Debug)]
 struct Limited {
     level: watch::Sender<Level>,
-    /// A permit for each byte that bodies may still take.
+    /// One permit per byte of the remaining body budget.
     bodies: Semaphore,
     bodies_bytes_max: u32,
-    /// What came in since memory was measured, in bytes.
+    /// The bytes received since memory was last measured.
     unseen_bytes: AtomicU64,
     unseen_bytes_max: u64,
     too_much_unseen: Notify,
@@ -132,7 +132,7 @@ impl LoadShedding {
     /// alone.
     ///
     /// # Errors
-    /// 503: other bodies have it.
+    /// 503: other bodies have exhausted the budget.
     pub fn reserve_body(&self, bytes: u64) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
         let Some(limited) = &self.limited else { return Ok(None) };
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limited.bodies_bytes_max);
@@ -167,7 +167,7 @@ impl LoadShedding {
         tokio::select! {
             biased;
             response = answer => response,
-            // The sender is ours: there is always a next level.
+            // The channel cannot close, because `self` owns the sender.
             _ = level.wait_for(|level| *level >= Level::BlockingQueries) => {
                 short("blocking queries are ended early").last_response()
             }
@@ -180,7 +180,7 @@ fn short(given_up: &str) -> ApiError {
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
 }
 
-/// Whether the request asks to be answered when something has changed.
+/// Whether the request is a blocking query.
 fn waits(request: &Request) -> bool {
     let given = |name, nothing: &[&str]| request.parameter(name).is_some_and(|value| !nothing.contains(&value));
     given("index", &["", "0"]) || given("hash", &[""])
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn watchers_are_refused_first_then_all_that_is_not_about_the_agent_or_gives_memory_back() {
+    fn blocking_queries_are_rejected_first_and_then_nonessential_requests() {
         let shedding = LoadShedding::below(1000);
         let requests = [
             (Method::GET, "/v1/kv/a?index=7"),
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn much_that_comes_in_asks_for_a_look() {
+    async fn a_burst_of_input_triggers_a_memory_measurement() {
         let shedding = LoadShedding::below(1600);
         let asks = async || {
             tokio::select! {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_query_that_waits_is_let_go_of_when_memory_runs_out() {
+    async fn a_blocking_query_is_shed_under_memory_pressure() {
         let shedding = LoadShedding::below(1000);
         let query = request(Method::GET, "/v1/kv/a?index=7");
         assert!(shedding.is_sheddable(&query) && !shedding.is_sheddable(&request(Method::GET, "/v1/kv/a")));

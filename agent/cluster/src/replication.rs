@@ -38,42 +38,42 @@ use crate::leader::levels::FeatureLevels;
 use crate::leader::propose::propose;
 use crate::wan::Wan;
 
-/// How long a question waits for a change.
+/// The wait time of blocking queries.
 const WAIT: Duration = Duration::from_secs(600);
 
-/// The largest answer that is taken, in bytes.
+/// The maximum size of a response, in bytes.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The pauses after failures: each is twice the one before.
+/// The minimum and maximum backoff. It doubles after each failure.
 const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
-/// The failure in a row that the log tells of.
+/// The number of consecutive failures at which a warning is logged.
 const FAILURES_TOLD: u32 = 3;
 
-/// Why an answer is not copied.
+/// The error for a response that cannot be decoded.
 const UNREAD: &str = "could not decode the source datacenter's response";
 
-/// What replication works with.
+/// The dependencies of replication.
 pub struct Deps {
-    /// The outside world.
+    /// The clock, network and random source.
     pub env: Env,
     /// The replicated state.
     pub store: Arc<Store>,
-    /// How it is changed.
+    /// The Raft handle for changing the state.
     pub consensus: Consensus,
-    /// What the agents of the data centre understand.
+    /// The datacenter's feature level.
     pub levels: Arc<FeatureLevels>,
-    /// Where it is counted.
+    /// The metrics registry.
     pub metrics: Arc<Metrics>,
-    /// The agent's tokens: other data centres are asked by that for replication.
+    /// The source of the replication token, which is sent to other datacenters.
     pub access: Arc<AccessControl>,
-    /// Reaches other data centres.
+    /// The connections to other datacenters.
     pub wan: Arc<Wan>,
     /// The keys in `plugin_trust`.
     pub plugin_trust: Vec<PublicKey>,
 }
 
-/// What is copied, and how far that is.
+/// The replication tasks and their progress.
 #[derive(Default)]
 pub struct Replication {
     copies: Vec<Copy>,
@@ -84,62 +84,62 @@ struct Copy {
     progress: Mutex<Progress>,
 }
 
-/// What is copied.
+/// The data that a task replicates.
 enum What {
     /// Keys.
     Keys(Rule),
     /// The plugin files that those keys select.
     Plugins(Rule),
-    /// Tokens, policies and roles of a data centre.
+    /// The tokens, policies and roles of a datacenter.
     Acl(String),
-    /// Configuration entries of a data centre, and intentions with them.
+    /// The config entries and intentions of a datacenter.
     Entries(String),
 }
 
 #[derive(Clone, Default)]
 struct Progress {
-    /// The index of the other data centre up to which everything is here.
+    /// The source datacenter's index up to which everything is replicated.
     index: u64,
     /// The node IDs of the source's servers when it returned `index`.
     servers: BTreeSet<Arc<str>>,
-    /// Since when something may be missing here; `None` while everything is known to be here.
+    /// Since when the replica may be behind; `None` while it is known to be up to date.
     behind_since: Option<Instant>,
     /// Whether ACLs have hidden keys since the last full comparison.
     filtered: bool,
-    /// Why it does not go on.
+    /// The last error.
     error: String,
-    /// How often in a row it did not.
+    /// The number of consecutive failures.
     failures: u32,
-    /// When it last went on, and when it last did not.
+    /// The times of the last success and the last failure.
     succeeded_ms: Option<UnixMs>,
     failed_ms: Option<UnixMs>,
 }
 
-/// How far a copy is, for operators.
+/// The progress of a replication task, for operators.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ProgressView {
     /// `keys`, `plugins`, `acl` or `entries`.
     pub kind: &'static str,
-    /// Where it comes from.
+    /// The source datacenter.
     pub datacenter: String,
-    /// What keys begin with there.
+    /// The key prefix in the source datacenter.
     pub source: String,
-    /// What they begin with here.
+    /// The key prefix in this datacenter.
     pub destination: String,
-    /// Everything up to this index of the other data centre is here.
+    /// The source datacenter's index up to which everything is replicated.
     pub index: u64,
-    /// For how long something may have been missing here; zero while everything is here.
+    /// How long the replica may have been behind; zero while it is up to date.
     pub behind_ms: u64,
     /// Whether the source has keys that the replication token may not read, and that are therefore not replicated.
     #[serde(rename = "FilteredByACLs")]
     pub filtered: bool,
-    /// Why it does not go on; empty while it does.
+    /// The last error; empty while replication works.
     pub error: String,
-    /// When it last went on.
+    /// The time of the last success.
     #[serde(skip)]
     pub succeeded_ms: Option<UnixMs>,
-    /// When it last did not.
+    /// The time of the last failure.
     #[serde(skip)]
     pub failed_ms: Option<UnixMs>,
 }
@@ -162,7 +162,7 @@ impl What {
         }
     }
 
-    /// The writes that are missing here.
+    /// Returns the commands that bring the local state up to date.
     fn plan(&self, (news, is_partial): (&[u8], bool), state: &State) -> Result<Vec<Command>, String> {
         match self {
             What::Keys(rule) => {
@@ -197,7 +197,7 @@ impl What {
 }
 
 impl Replication {
-    /// Copies keys by these rules, and access control and configuration entries from the data centres that are named, once it runs.
+    /// Configures replication of keys by `rules`, and of ACLs and config entries from the named datacenters.
     pub fn new(rules: Vec<Rule>, acl_from: Option<&str>, entries_from: Option<&str>) -> Replication {
         let acl = acl_from.map(|datacenter| What::Acl(datacenter.to_owned()));
         let entries = entries_from.map(|datacenter| What::Entries(datacenter.to_owned()));
@@ -206,17 +206,17 @@ impl Replication {
         Replication { copies: all.map(|what| Copy { what, progress: Mutex::default() }).collect() }
     }
 
-    /// How far each copy is, in the order of the configuration.
+    /// The progress of each task, in configuration order.
     pub fn progress(&self) -> Vec<ProgressView> {
         self.copies.iter().map(Copy::view).collect()
     }
 
-    /// How far that of access control is, if there is one.
+    /// The progress of ACL replication, if it is enabled.
     pub fn acl(&self) -> Option<ProgressView> {
         self.copies.iter().find(|copy| matches!(copy.what, What::Acl(_))).map(Copy::view)
     }
 
-    /// The data centre that has the configuration entries of this one, if another one has.
+    /// The datacenter that config entries are replicated from, if any.
     pub fn entries_from(&self) -> Option<&str> {
         self.copies.iter().find_map(|copy| match &copy.what {
             What::Entries(datacenter) => Some(datacenter.as_str()),
@@ -224,7 +224,7 @@ impl Replication {
         })
     }
 
-    /// Copies whenever this server leads, for as long as it is polled.
+    /// Replicates whenever this server is the leader, for as long as the future is polled.
     pub async fn run(self: Arc<Self>, deps: Deps) {
         if self.copies.is_empty() {
             return;
@@ -274,7 +274,7 @@ impl Copy {
 
     async fn follow(&self, deps: &Deps) {
         loop {
-            // Also after a restore: what was copied since that snapshot is gone.
+            // Restart after a restore, which discards everything replicated since that snapshot.
             let restored = deps.store.watch(&[Topic::Everything]);
             *self.progress() = Progress { behind_since: Some(Instant::now()), ..Progress::default() };
             tokio::select! {
@@ -304,7 +304,7 @@ impl Copy {
     fn failed(&self, error: String, now_ms: UnixMs) {
         let mut progress = self.progress();
         progress.failures += 1;
-        // A link that is being opened or has just ended is there again in a moment.
+        // Do not warn at the first failure: a WAN connection that is opening or has just closed is back soon.
         if progress.failures == FAILURES_TOLD {
             let (datacenter, path) = (self.what.datacenter(), self.what.call().path);
             tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");
@@ -314,20 +314,20 @@ impl Copy {
         progress.error = error;
     }
 
-    /// Waits for the next change, and copies it.
+    /// Waits for the next change and replicates it.
     async fn step(&self, deps: &Deps) -> Result<(), String> {
         let Progress { index: from, servers: known, failures, .. } = self.progress().clone();
         // A blocking query would report the last failure until the source changes again.
         let (index, news, is_partial) = self.ask(deps, from, failures == 0).await?;
         let servers = deps.wan.server_ids(self.what.datacenter());
         if from > 0 && !servers.is_subset(&known) {
-            // New servers may be a new cluster, in which the index means something else.
+            // New servers may belong to a new cluster, whose indexes are unrelated.
             self.progress().index = 0;
             return Ok(());
         }
         if index != from {
             self.progress().behind_since.get_or_insert_with(Instant::now);
-            // What earlier leaders wrote is to be seen first.
+            // Apply the writes of earlier leaders first.
             deps.consensus.barrier(ReadMode::Quorum).await.map_err(|error| error.to_string())?;
             for command in self.what.plan((&news, is_partial), &deps.store.snapshot())? {
                 write(deps, command).await?;
@@ -352,8 +352,8 @@ impl Copy {
         Ok(())
     }
 
-    /// What has changed there after an index: the new index, the answer, and whether that leaves out what the token may not see.
-    /// Waits for a change if it `blocks`, unless the index is zero.
+    /// Fetches the source's changes after index `from`. Returns the new index, the body, and whether ACLs filtered it.
+    /// Waits for a change if `blocks` is set and the index is not zero.
     async fn ask(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
         let call = self.what.call().with("since", from.to_string());
         let call = if blocks { call.blocking(from, WAIT) } else { call };

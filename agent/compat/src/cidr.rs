@@ -8,25 +8,25 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// A range such as `10.0.0.0/8`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cidr {
-    /// The first address; IPv4 where it is one written as IPv6.
+    /// The first address. An IPv4-mapped address is stored as IPv4.
     first: IpAddr,
-    /// Leading bits that all addresses of the range share.
+    /// The prefix length, in bits.
     prefix: u8,
 }
 
 impl Cidr {
-    /// The range of the addresses that share `prefix` leading bits with `address`; `None` when it has fewer.
+    /// Creates the range that shares the first `prefix` bits of `address`. Returns `None` if the prefix is too long.
     #[must_use]
     pub fn new(address: IpAddr, prefix: u8) -> Option<Cidr> {
         let bits = if address.is_ipv4() { 32 } else { 128 };
         let first = (prefix <= bits).then(|| first_of(address, prefix))?;
         let canonical = first.to_canonical();
-        // The address that is IPv4 after all keeps the last 32 bits of 128, and so does its prefix.
+        // An IPv4-mapped address keeps only its last 32 bits, so the prefix shrinks by 96.
         let prefix = if canonical == first { prefix } else { prefix - 96 };
         Some(Cidr { first: canonical, prefix })
     }
 
-    /// Reads `10.0.0.0/8` or `fd00::/8`; `None` where Go says `invalid CIDR address`.
+    /// Parses `10.0.0.0/8` or `fd00::/8`. Returns `None` where Go reports `invalid CIDR address`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Cidr> {
         let (address, prefix) = text.split_once('/')?;
@@ -40,14 +40,14 @@ impl Cidr {
         self.first
     }
 
-    /// Whether `address` lies inside.
+    /// Whether the range contains `address`.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         address.is_ipv4() == self.first.is_ipv4() && first_of(address, self.prefix) == self.first
     }
 
-    /// Whether all of `other` lies inside.
+    /// Whether the range contains all of `other`.
     #[must_use]
     pub fn covers(&self, other: Cidr) -> bool {
         self.contains(other.first) && other.prefix >= self.prefix
@@ -60,7 +60,7 @@ impl fmt::Display for Cidr {
     }
 }
 
-/// `address` with nothing but its first `prefix` bits, of which it has as many.
+/// Masks `address` to its first `prefix` bits. `prefix` must not exceed the address length.
 fn first_of(address: IpAddr, prefix: u8) -> IpAddr {
     let prefix = u32::from(prefix);
     match address {
@@ -73,9 +73,9 @@ fn first_of(address: IpAddr, prefix: u8) -> IpAddr {
 mod tests {
     use super::*;
 
-    /// Consul 1.8.7 with `allow_write_http_from` decides the same for addresses of this host.
+    /// Consul 1.8.7 gives the same results for this host's addresses in `allow_write_http_from`.
     #[test]
-    fn ranges_contain_what_go_says() {
+    fn contains_matches_go() {
         for (range, address, expected) in [
             ("10.0.0.0/8", "10.255.0.1", true),
             ("10.0.0.0/8", "11.0.0.1", false),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_no_ranges() {
+    fn invalid_ranges_are_rejected() {
         for text in ["", "10.0.0.0", "10.0.0.0/", "10.0.0.0/33", "fd00::/129", "x/8", "10.0.0.0/-1", "10.0.0.0/+8"] {
             assert_eq!(Cidr::parse(text), None, "{text}");
         }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_printed_by_its_first_address() {
+    fn a_range_is_displayed_with_its_first_address() {
         for (text, shown) in
             [("10.1.2.3/8", "10.0.0.0/8"), ("FD00::1/16", "fd00::/16"), ("::ffff:10.0.0.0/104", "10.0.0.0/8")]
         {

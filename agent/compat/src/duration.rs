@@ -1,10 +1,8 @@
 //! Durations as Go writes them: `1h2m3.5s`, `300ms`, `-1.5h`.
 //!
-//! Consul's configuration, check definitions and query strings all use this
-//! notation, and its error texts come straight from Go's `time.ParseDuration`,
-//! so both directions are exact: range (a signed 64-bit count of nanoseconds),
-//! rounding (the fraction is cut off, not rounded) and texts.
-//! Source: the documentation of Go's package `time`.
+//! Consul's configuration, check definitions and query strings all use this notation, and its error messages come from
+//! Go's `time.ParseDuration`. Parsing and formatting therefore match Go exactly in range (signed 64-bit nanoseconds),
+//! rounding (fractions are truncated) and messages. Source: the documentation of Go's `time` package.
 
 /// One microsecond in nanoseconds.
 pub const MICROSECOND: i64 = 1_000;
@@ -17,19 +15,19 @@ pub const MINUTE: i64 = 60 * SECOND;
 /// One hour in nanoseconds.
 pub const HOUR: i64 = 60 * MINUTE;
 
-/// Why a text is not a duration. Displays as Go's error does.
+/// Why a string is not a valid duration. Messages match Go's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// Not of the form, or outside the range of 64-bit nanoseconds.
+    /// Malformed, or outside the range of 64-bit nanoseconds.
     #[error("time: invalid duration {0:?}")]
     Invalid(String),
-    /// A number without a unit behind it.
+    /// A number without a unit.
     #[error("time: missing unit in duration {0:?}")]
     MissingUnit(String),
-    /// A unit that is none of `ns us µs ms s m h`: the unit, then the whole text.
+    /// A unit other than `ns us µs ms s m h`. Holds the unit and the whole input.
     #[error("time: unknown unit {0:?} in duration {1:?}")]
     UnknownUnit(String, String),
-    /// Less than zero where only a length makes sense.
+    /// A negative duration where none is allowed.
     #[error("duration {0:?} must not be negative")]
     Negative(String),
 }
@@ -37,7 +35,7 @@ pub enum DurationError {
 /// Parses a duration into nanoseconds.
 ///
 /// # Errors
-/// When the text is not one of Go's durations or does not fit 64 bits.
+/// The string is not a valid Go duration, or does not fit in 64 bits.
 pub fn parse(text: &str) -> Result<i64, DurationError> {
     let invalid = || DurationError::Invalid(text.to_owned());
     let (negative, mut rest) = match text.as_bytes().first() {
@@ -65,12 +63,12 @@ pub fn parse(text: &str) -> Result<i64, DurationError> {
     }
 }
 
-/// The unit of a number that has none where a duration is expected, in nanoseconds.
+/// Infers the unit of a bare number that is used as a duration, in nanoseconds.
 ///
-/// Go's programs send nanoseconds. People who write `5` or `500` mean something else, for nothing in an agent takes less
-/// than a millisecond: seconds below a thousand, as Consul reads lock delays, and milliseconds from there on. To refuse
-/// such a number would break clients that work with Consul, which raises short intervals; so it is read, and whoever reads
-/// it says how.
+/// Go clients send nanoseconds. An operator who writes `5` or `500` means another unit, because no agent setting is
+/// below 1 ms. Numbers below 1,000 are seconds, as in Consul's lock delays, and numbers below 1,000,000 are
+/// milliseconds. Rejecting such numbers would break clients that work with Consul, which raises short intervals. They
+/// are accepted, and the caller reports the inferred unit.
 #[must_use]
 pub fn unit_of_number(number: f64) -> i64 {
     match number.abs() {
@@ -80,7 +78,7 @@ pub fn unit_of_number(number: f64) -> i64 {
     }
 }
 
-/// Parses a duration that must not be negative into whole milliseconds; what is below a millisecond is cut off.
+/// Parses a non-negative duration into milliseconds, truncating any fraction.
 ///
 /// # Errors
 /// As [`parse`], and when the duration is negative.
@@ -92,7 +90,7 @@ pub fn parse_ms(text: &str) -> Result<u64, DurationError> {
         .ok_or_else(|| DurationError::Negative(text.to_owned()))
 }
 
-/// Prints nanoseconds as Go does: the largest fitting unit first, no needless zeros, `0s` for nothing.
+/// Formats nanoseconds as Go does: largest unit first, no trailing zeros, and `0s` for zero.
 #[must_use]
 pub fn format(nanoseconds: i64) -> String {
     let sign = if nanoseconds < 0 { "-" } else { "" };
@@ -118,16 +116,16 @@ pub fn format(nanoseconds: i64) -> String {
     }
 }
 
-/// Prints milliseconds as Go does, see [`format()`]. What 64-bit nanoseconds cannot hold prints as the largest that they can.
+/// Formats milliseconds like [`format()`]. Saturates at the maximum of 64-bit nanoseconds.
 #[must_use]
 pub fn format_ms(milliseconds: u64) -> String {
     format(i64::try_from(milliseconds).unwrap_or(i64::MAX).saturating_mul(MILLISECOND))
 }
 
-/// The size of the most negative duration: one more than the largest positive.
+/// The magnitude of the most negative duration: one more than the largest positive one.
 const LARGEST: u64 = 1 << 63;
 
-/// One number with its unit from the start of `rest`: nanoseconds and what follows.
+/// Parses one number and its unit from the start of `rest`. Returns the nanoseconds and the remaining input.
 fn parse_term<'a>(rest: &'a str, whole: &str) -> Result<(u64, &'a str), DurationError> {
     let invalid = || DurationError::Invalid(whole.to_owned());
     let digits_end = |text: &str| text.bytes().take_while(u8::is_ascii_digit).count();
@@ -170,7 +168,7 @@ fn unit_ns(unit: &str) -> Option<u64> {
     Some(nanoseconds.unsigned_abs())
 }
 
-/// The digits behind the point, times the unit, cut off at the nanosecond.
+/// Converts the fractional digits of a unit to nanoseconds, truncating the rest.
 fn fraction_ns(digits: &str, scale: u64) -> u64 {
     // An hour has fewer than 10^13 nanoseconds: later digits cannot matter.
     let mut value: u128 = 0;
@@ -182,7 +180,7 @@ fn fraction_ns(digits: &str, scale: u64) -> u64 {
     u64::try_from(value * u128::from(scale) / divisor).expect("a fraction is less than its unit")
 }
 
-/// `value` / 10^`places` without trailing zeros behind the point.
+/// Formats `value` / 10^`places` without trailing zeros after the decimal point.
 fn decimal(value: u64, places: u32) -> String {
     let divisor = 10u64.pow(places);
     let fraction = value % divisor;
@@ -219,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_with_the_texts_of_go() {
+    fn errors_match_gos_messages() {
         for (text, expected) in [
             ("", r#"time: invalid duration """#),
             ("-", r#"time: invalid duration "-""#),
@@ -256,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_without_a_unit_is_what_people_or_programs_mean() {
+    fn the_unit_of_a_bare_number_is_inferred_from_its_magnitude() {
         let units = [0.5, 5.0, 999.0, 1_000.0, 999_999.0, 1_000_000.0, 1e10, -5.0].map(unit_of_number);
         assert_eq!(units, [SECOND, SECOND, SECOND, MILLISECOND, MILLISECOND, 1, 1, SECOND]);
     }
@@ -270,12 +268,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_parses_back(nanoseconds in any::<i64>()) {
+        fn format_and_parse_round_trip(nanoseconds in any::<i64>()) {
             prop_assert_eq!(parse(&format(nanoseconds)), Ok(nanoseconds));
         }
 
         #[test]
-        fn no_text_panics(text in "[-+]?[0-9.]{0,22}(ns|us|µs|m|h|s|x)?[0-9.a-z]{0,4}") {
+        fn parse_never_panics(text in "[-+]?[0-9.]{0,22}(ns|us|µs|m|h|s|x)?[0-9.a-z]{0,4}") {
             let _ = parse(&text);
         }
     }

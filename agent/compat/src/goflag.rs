@@ -10,16 +10,16 @@ use crate::go::{Fault, int_literal, parse_bool, quote, uint_literal};
 /// Width of a help line without its indentation, in characters.
 const HELP_WIDTH: usize = 67;
 
-/// What a flag expects behind its name.
+/// The type of a flag's argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlagArgument {
     /// Nothing, or `=true`, `=false` and their short forms.
     Bool,
-    /// Any text.
+    /// Any string.
     Value,
     /// An unsigned 64-bit number in Go's notation (`10`, `0x0a`, `1_000`).
     Uint,
-    /// The same with a sign, in 64 bits.
+    /// A signed 64-bit number in the same notation.
     Int,
     /// `key=value`.
     Pair,
@@ -30,11 +30,11 @@ pub enum FlagArgument {
 pub struct FlagSpec {
     /// The name, without dashes.
     pub name: &'static str,
-    /// What follows the name.
+    /// The type of the flag's argument.
     pub takes: FlagArgument,
-    /// Whether every occurrence counts; otherwise the last one wins.
+    /// Whether all occurrences are kept; otherwise the last one wins.
     pub repeatable: bool,
-    /// What the help calls the value, such as `value` or `string`; unused for booleans.
+    /// The name of the value in the help, such as `value` or `string`; unused for booleans.
     pub value_name: &'static str,
     /// One or more sentences for the help.
     pub help: &'static str,
@@ -46,27 +46,27 @@ impl FlagSpec {
         FlagSpec { name, takes: FlagArgument::Bool, repeatable: false, value_name: "", help }
     }
 
-    /// A flag with a text behind it.
+    /// A flag with a string value.
     pub const fn value(name: &'static str, value_name: &'static str, help: &'static str) -> Self {
         FlagSpec { name, takes: FlagArgument::Value, repeatable: false, value_name, help }
     }
 
-    /// A flag with an unsigned number behind it.
+    /// A flag with an unsigned integer value.
     pub const fn uint(name: &'static str, help: &'static str) -> Self {
         FlagSpec { name, takes: FlagArgument::Uint, repeatable: false, value_name: "uint", help }
     }
 
-    /// A flag with a number behind it.
+    /// A flag with a signed integer value.
     pub const fn int(name: &'static str, help: &'static str) -> Self {
         FlagSpec { name, takes: FlagArgument::Int, repeatable: false, value_name: "int", help }
     }
 
-    /// A flag with `key=value` behind it.
+    /// A flag with a `key=value` argument.
     pub const fn pair(name: &'static str, help: &'static str) -> Self {
         FlagSpec { name, takes: FlagArgument::Pair, repeatable: false, value_name: "key=value", help }
     }
 
-    /// The same flag, given any number of times.
+    /// Makes the flag repeatable.
     pub const fn repeated(self) -> Self {
         FlagSpec { repeatable: true, ..self }
     }
@@ -78,19 +78,19 @@ pub enum FlagError {
     /// `-h` or `-help`, where the table has no such flag.
     #[error("flag: help requested")]
     Help,
-    /// A dash with nothing usable behind it, such as `---x` or `-=x`.
+    /// A dash without a valid flag name, such as `---x` or `-=x`.
     #[error("bad flag syntax: {0}")]
     BadSyntax(String),
     /// A name that is not in the table.
     #[error("flag provided but not defined: -{0}")]
     Undefined(String),
-    /// The last word is a flag that expects a value.
+    /// The last argument is a flag that expects a value.
     #[error("flag needs an argument: -{0}")]
     NeedsArgument(String),
-    /// A boolean with a value that is not one.
+    /// A boolean flag with an invalid value.
     #[error("invalid boolean value {} for -{name}: parse error", quote(.value))]
     InvalidBool {
-        /// What was written.
+        /// The given value.
         value: String,
         /// The flag's name.
         name: String,
@@ -98,20 +98,20 @@ pub enum FlagError {
     /// A value that its flag does not accept.
     #[error("invalid value {} for flag -{name}: {reason}", quote(.value))]
     InvalidValue {
-        /// What was written.
+        /// The given value.
         value: String,
         /// The flag's name.
         name: String,
-        /// What is wrong with it, as Go says it: `parse error`, `value out of range`.
+        /// Go's reason, such as `parse error` or `value out of range`.
         reason: String,
     },
 }
 
-/// What a command line said.
+/// A parsed command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ParsedFlags {
     flags: BTreeMap<&'static str, Vec<String>>,
-    /// The words after the flags.
+    /// The positional arguments.
     pub positional: Vec<String>,
 }
 
@@ -126,22 +126,22 @@ impl ParsedFlags {
         self.flags.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether a boolean is on; absent means off.
+    /// Whether a boolean flag is true; false if absent.
     pub fn bool(&self, name: &str) -> bool {
         self.last(name) == Some("true")
     }
 
-    /// The number behind a [`FlagArgument::Uint`] flag; absent means zero.
+    /// The value of a [`FlagArgument::Uint`] flag; zero if absent.
     pub fn uint(&self, name: &str) -> u64 {
         self.last(name).and_then(|value| uint_literal(value).ok()).unwrap_or(0)
     }
 
-    /// The number behind a [`FlagArgument::Int`] flag; absent means zero.
+    /// The value of a [`FlagArgument::Int`] flag; zero if absent.
     pub fn int(&self, name: &str) -> i64 {
         self.last(name).and_then(|value| int_literal(value).ok()).unwrap_or(0)
     }
 
-    /// The halves of every value of a [`FlagArgument::Pair`] flag, in the order given.
+    /// The keys and values of a [`FlagArgument::Pair`] flag, in the order given.
     pub fn pairs(&self, name: &str) -> impl Iterator<Item = (&str, &str)> {
         self.all(name).iter().filter_map(|pair| pair.split_once('='))
     }
@@ -152,15 +152,15 @@ impl ParsedFlags {
     }
 }
 
-/// Splits `args` (without program and command names) by the flag table.
+/// Parses `args`, which excludes the executable and command names, with the flag table.
 ///
 /// # Errors
-/// The first mistake from the left.
+/// The first error from the left.
 pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagError> {
     split(specs, args, false)
 }
 
-/// The same where flags may also stand after other words, up to `--`.
+/// Like `parse`, but flags may also follow positional arguments, up to `--`.
 ///
 /// # Errors
 /// As [`parse`].
@@ -252,7 +252,7 @@ fn check(spec: &FlagSpec, value: &str) -> Result<String, FlagError> {
     }
 }
 
-/// What is wrong with a number, in the words of Go's package `flag`.
+/// Returns the message of Go's `flag` package for an invalid number.
 fn reason(fault: Fault) -> String {
     match fault {
         Fault::Syntax => "parse error".to_owned(),
@@ -260,9 +260,9 @@ fn reason(fault: Fault) -> String {
     }
 }
 
-/// A flag table as the help shows it: a title, then each flag with its wrapped text, sorted by name.
+/// Formats a flag table for the help: a title, then each flag with its wrapped text, sorted by name.
 ///
-/// Empty when the table is. Ends with a blank line.
+/// The result is empty for an empty table, and otherwise ends with a blank line.
 pub fn help_section(title: &str, specs: &[FlagSpec]) -> String {
     if specs.is_empty() {
         return String::new();
@@ -283,7 +283,7 @@ pub fn help_section(title: &str, specs: &[FlagSpec]) -> String {
     text
 }
 
-/// A flag table as Go prints it under a mistake: `Usage:`, then each flag with its text on one line.
+/// Formats a flag table as Go prints it after an error: `Usage:`, then each flag with its text on one line.
 pub fn usage_after_error(specs: &[FlagSpec]) -> String {
     let mut text = String::from("Usage:\n");
     for spec in sorted(specs) {

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use super::duration::milliseconds;
 use super::{DEREGISTER_MS_MIN, DecodeError, Defaults, Fields, INTERVAL_MS_MIN, Source, invalid};
 
-/// Fields of every check.
+/// The fields common to all checks.
 pub(super) const FIELDS: &[&str] = &[
     "Name",
     "Notes",
@@ -52,10 +52,10 @@ pub(super) const FIELDS: &[&str] = &[
     "ProxyGRPC",
 ];
 
-/// Decodes a check that stands alone: of the node, or of a service that is registered already.
+/// Decodes a standalone check: a node check, or a check for a service that is already registered.
 ///
 /// # Errors
-/// [`DecodeError`], in Consul's words.
+/// [`DecodeError`], with Consul's message.
 pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, DecodeError> {
     let mut known = FIELDS.to_vec();
     known.extend(["ID", "ServiceID", "Token"]);
@@ -79,7 +79,7 @@ pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, Dec
     Ok(spec)
 }
 
-/// Reads the shape of a check inside a service.
+/// Parses a check nested in a service definition, without validating its values.
 pub(super) fn read_nested(value: &Value, source: Source) -> Result<RawCheck, DecodeError> {
     let mut known = FIELDS.to_vec();
     known.extend(["CheckID", "ServiceID"]);
@@ -89,7 +89,7 @@ pub(super) fn read_nested(value: &Value, source: Source) -> Result<RawCheck, Dec
     RawCheck::read(&Fields::open(value, &known, source, "structs.CheckType")?)
 }
 
-/// A check as written: right in shape, not judged yet. Durations are nanoseconds.
+/// A parsed check whose values are not yet validated. Durations are in nanoseconds.
 #[derive(Debug)]
 pub(super) struct RawCheck {
     source: Source,
@@ -180,24 +180,24 @@ impl RawCheck {
         })
     }
 
-    /// The status it starts with; nothing when the word is not one of Consul's.
+    /// Returns the initial status, or `None` if it is not a valid Consul status.
     pub(super) fn status(&self) -> Option<Option<Status>> {
         if self.status.is_empty() { Some(None) } else { Status::parse(&self.status).map(Some) }
     }
 
-    /// Why nobody here can run the check, although Consul can.
+    /// Returns the reason if lictor cannot run this check although Consul can.
     fn not_supported(&self) -> Option<&'static str> {
         let reason = "OSService checks are not supported; use a script check (Args) instead";
         (!self.os_service.is_empty()).then_some(reason)
     }
 
-    /// Refuses what makes no sense together.
+    /// Rejects invalid combinations of fields.
     pub(super) fn validate(&self) -> Result<(), DecodeError> {
         let targets = [&self.http, &self.tcp, &self.udp, &self.grpc, &self.h2ping, &self.plugin];
         let runs = targets.iter().any(|target| !target.is_empty()) || !self.args.is_empty();
         let alias = !self.alias_node.is_empty() || !self.alias_service.is_empty();
         let reason = if let Some(reason) = self.not_supported() {
-            // One such check must not keep an agent with all its other services from starting: see `into_spec`.
+            // An unsupported check must not prevent the agent and its other services from starting. See `into_spec`.
             if self.source == Source::File {
                 return Ok(());
             }
@@ -225,7 +225,7 @@ impl RawCheck {
         Err(invalid(format!("Invalid check: {reason}")))
     }
 
-    /// Judges the check and fills in defaults. The id stays empty unless one was given.
+    /// Validates the check and applies defaults. The ID stays empty unless one was given.
     pub(super) fn into_spec(self, initial_status: Option<Status>) -> Result<CheckSpec, DecodeError> {
         self.validate()?;
         if let Some(reason) = self.not_supported() {
@@ -251,7 +251,8 @@ impl RawCheck {
         })
     }
 
-    /// A check that never runs, for one that can't: nobody knows that its service is well. It says why in its notes.
+    /// Converts an unsupported check into one that never runs. It is critical because the service's health is unknown,
+    /// and its notes give the reason.
     fn into_critical(self, reason: &str) -> CheckSpec {
         CheckSpec {
             id: self.id,

@@ -5,10 +5,10 @@ use serde_json::{Number, Value};
 
 use super::DecodeError;
 
-/// The durations of a check.
+/// The duration fields of a check.
 pub(super) const OF_CHECKS: [&str; 4] = ["TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"];
 
-/// The nanoseconds a JSON value stands for. What is neither string nor number counts as zero, as in Consul.
+/// Converts a JSON value to nanoseconds. Values other than strings and numbers are zero, as in Consul.
 pub(super) fn nanoseconds(value: &Value) -> Result<i64, DecodeError> {
     match value {
         Value::String(text) => duration::parse(text).map_err(|error| DecodeError::Shape(error.to_string())),
@@ -30,7 +30,7 @@ fn unit_of(number: &Number) -> i64 {
     duration::unit_of_number(number.as_f64().unwrap_or_default())
 }
 
-/// Milliseconds of a positive duration, rounded up; zero for the rest.
+/// Converts a positive duration to milliseconds, rounding up. Returns zero for other durations.
 pub fn milliseconds(nanoseconds: i64) -> u64 {
     u64::try_from(nanoseconds).unwrap_or(0).div_ceil(1_000_000)
 }

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use super::duration::nanoseconds;
 use super::{DecodeError, Source};
 
-/// The fields of an object, by folded name.
+/// The fields of an object, by normalized name.
 #[derive(Debug)]
 pub struct Fields<'a> {
     source: Source,
@@ -19,12 +19,13 @@ pub struct Fields<'a> {
     found: BTreeMap<String, (&'a str, &'a Value)>,
 }
 
-/// `enable_tag_override`, `EnableTagOverride` and `enabletagoverride` are one name.
+/// Normalizes a field name, so that `enable_tag_override`, `EnableTagOverride` and `enabletagoverride` are equal.
 fn fold(name: &str) -> String {
     name.chars().filter(|c| *c != '_').map(|c| c.to_ascii_lowercase()).collect()
 }
 
-/// Whether a field means the same as none. Clients written for newer versions send every field they know, most of them empty.
+/// Whether a field is equivalent to an absent one. Clients built for newer versions send every field they know, most of
+/// them empty.
 fn says_nothing(name: &str, value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -33,43 +34,43 @@ fn says_nothing(name: &str, value: &Value) -> bool {
             text.is_empty() || text == "default" && matches!(&*fold(name), "namespace" | "partition")
         }
         Value::Array(items) => items.is_empty(),
-        // Of an operation that is called by the wrong name, `{}` is all there is.
+        // `{}` is not empty: it may be the only content of a misspelled operation.
         Value::Object(members) => !members.is_empty() && members.iter().all(|(name, value)| says_nothing(name, value)),
         Value::Bool(true) => false,
     }
 }
 
 impl<'a> Fields<'a> {
-    /// Opens an object that may hold the fields `known` (canonical names) and no others.
+    /// Opens an object that may contain only the `known` fields (canonical names).
     ///
     /// # Errors
-    /// The value is no object, or has a field of another name.
+    /// The value is not an object, or has an unknown field.
     pub fn open(value: &'a Value, known: &[&str], source: Source, what: &str) -> Result<Self, DecodeError> {
         let known: Vec<String> = known.iter().map(|name| fold(name)).collect();
         Self::open_any(value, source, what)?.refuse_unknown(value, &known)
     }
 
-    /// Opens an object and ignores what nobody asks for. `null` is an empty object.
+    /// Opens an object and ignores unknown fields. Treats `null` as an empty object.
     ///
     /// # Errors
-    /// The value is no object.
+    /// The value is not an object.
     pub fn open_any(value: &'a Value, source: Source, what: &str) -> Result<Self, DecodeError> {
         if value.is_null() {
             return Ok(Fields { source, owner: "", found: BTreeMap::new() });
         }
         let object = as_object(value, source).ok_or_else(|| DecodeError::Shape(json_type_error(value, what)))?;
         let those = |null: bool| object.iter().filter(move |(_, value)| value.is_null() == null);
-        // What is null never hides what another spelling of its name says.
+        // A null value never overrides another spelling of the same field.
         let found = those(true).chain(those(false)).map(|(name, value)| (fold(name), (name.as_str(), value)));
         Ok(Fields { source, owner: "", found: found.collect() })
     }
 
-    /// Names the Go type that errors speak of, where clients see one.
+    /// Sets the name of the Go type that appears in error messages.
     pub fn of(self, owner: &'static str) -> Self {
         Fields { owner, ..self }
     }
 
-    /// The refusal of a field whose value is of another type than `go_type`.
+    /// Returns the error for a field whose value is not of type `go_type`.
     pub fn mismatch(&self, value: &Value, field: &str, go_type: &str) -> DecodeError {
         DecodeError::Shape(match self.source {
             Source::Http => self.mismatch_in_body(value, field, go_type),
@@ -81,7 +82,7 @@ impl<'a> Fields<'a> {
         json_field_error(value, &format!("{}.{field}", self.owner), go_type)
     }
 
-    /// Names the field as the file does.
+    /// Formats the error with the field name as spelled in the file.
     fn mismatch_in_file(&self, value: &Value, field: &str, go_type: &str) -> String {
         let key = self.written(field);
         match go_type.starts_with("[]") {
@@ -105,7 +106,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Where the object comes from.
+    /// The source of the object.
     pub fn source(&self) -> Source {
         self.source
     }
@@ -123,7 +124,7 @@ impl<'a> Fields<'a> {
         self.found.get(&fold(name)).map(|(_, value)| *value).filter(|value| !value.is_null())
     }
 
-    /// Whether a field is there, with nothing in it.
+    /// Whether a field is present and `null`.
     pub fn is_null(&self, name: &str) -> bool {
         self.found.get(&fold(name)).is_some_and(|(_, value)| value.is_null())
     }
@@ -131,7 +132,7 @@ impl<'a> Fields<'a> {
     /// A string, empty when absent.
     ///
     /// # Errors
-    /// It is something else.
+    /// The field has another type.
     pub fn string(&self, name: &str) -> Result<String, DecodeError> {
         match self.get(name) {
             None => Ok(String::new()),
@@ -143,7 +144,7 @@ impl<'a> Fields<'a> {
     /// A boolean, if present.
     ///
     /// # Errors
-    /// It is something else.
+    /// The field has another type.
     pub fn flag(&self, name: &str) -> Result<Option<bool>, DecodeError> {
         match self.get(name) {
             None => Ok(None),
@@ -152,10 +153,10 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// An integer, zero when absent. A file may write it with a point or an exponent; fractions are cut off there.
+    /// An integer, zero when absent. Files may use a decimal point or an exponent; the fraction is truncated.
     ///
     /// # Errors
-    /// It is something else, or does not fit 64 bits.
+    /// The field has another type, or does not fit in 64 bits.
     pub fn integer(&self, name: &str) -> Result<i64, DecodeError> {
         match (self.get(name), self.source) {
             (None, _) => Ok(0),
@@ -167,10 +168,10 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// An unsigned integer of 64 bits, zero when absent.
+    /// An unsigned 64-bit integer, zero when absent.
     ///
     /// # Errors
-    /// It is something else.
+    /// The field has another type.
     pub fn index(&self, name: &str) -> Result<u64, DecodeError> {
         match self.get(name) {
             None => Ok(0),
@@ -178,10 +179,10 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// A consecutive-results counter: an integer that counts as zero when negative.
+    /// A count of consecutive results. Negative values become zero.
     ///
     /// # Errors
-    /// It is something else.
+    /// The field has another type.
     pub fn count(&self, name: &str) -> Result<u32, DecodeError> {
         Ok(u32::try_from(self.integer(name)?.max(0)).unwrap_or(u32::MAX))
     }
@@ -189,7 +190,7 @@ impl<'a> Fields<'a> {
     /// A list of strings, empty when absent.
     ///
     /// # Errors
-    /// It is something else.
+    /// The field has another type.
     pub fn strings(&self, name: &str) -> Result<Vec<String>, DecodeError> {
         match self.get(name) {
             None => Ok(Vec::new()),
@@ -201,7 +202,7 @@ impl<'a> Fields<'a> {
     /// A map of strings, empty when absent.
     ///
     /// # Errors
-    /// It is something else.
+    /// The field has another type.
     pub fn string_map(&self, name: &str) -> Result<BTreeMap<String, String>, DecodeError> {
         let text = |value: &Value| match value {
             Value::Null => Ok(String::new()),
@@ -213,10 +214,10 @@ impl<'a> Fields<'a> {
             .collect::<Result<_, _>>()
     }
 
-    /// Header lines by name, empty when absent.
+    /// HTTP header values by name, empty when absent.
     ///
     /// # Errors
-    /// It is something else.
+    /// The field has another type.
     pub fn header(&self, name: &str) -> Result<BTreeMap<String, Vec<String>>, DecodeError> {
         let lines = |value: &Value| match value {
             Value::Array(items) => self.strings_of(items, name),
@@ -230,7 +231,7 @@ impl<'a> Fields<'a> {
     /// The entries of an object, none when absent.
     ///
     /// # Errors
-    /// It is something else.
+    /// The field has another type.
     pub fn map(
         &self,
         name: &str,
@@ -246,7 +247,7 @@ impl<'a> Fields<'a> {
     /// The items of a list of objects. A file may hold a single object instead.
     ///
     /// # Errors
-    /// It is something else.
+    /// The field has another type.
     pub fn list(&self, name: &str, go_type: &str) -> Result<&'a [Value], DecodeError> {
         match (self.get(name), self.source) {
             (None, _) => Ok(&[]),
@@ -268,7 +269,7 @@ impl<'a> Fields<'a> {
     /// A duration in nanoseconds, zero when absent.
     ///
     /// # Errors
-    /// It is a string that is no duration.
+    /// The field is a string that is not a valid duration.
     pub fn duration(&self, name: &str) -> Result<i64, DecodeError> {
         let Some(value) = self.get(name) else { return Ok(0) };
         nanoseconds(value).map_err(|error| match self.source {
@@ -278,7 +279,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// An object; in files also the only item of a list, which is how HCL reads a block.
+/// Returns the value as an object. In files, also unwraps a single-item list, which is how HCL represents a block.
 fn as_object(value: &Value, source: Source) -> Option<&Map<String, Value>> {
     match (value, source) {
         (Value::Object(object), _) => Some(object),

@@ -28,32 +28,32 @@ pub use warnings::{invalid_sidecars, warnings_of};
 /// The shortest time between two runs of a check, in milliseconds.
 pub const INTERVAL_MS_MIN: u64 = 1_000;
 
-/// The shortest time a check may be critical before its service is removed, in milliseconds.
+/// The minimum time a check must be critical before its service is deregistered, in milliseconds.
 pub const DEREGISTER_MS_MIN: u64 = 60_000;
 
-/// Where a definition comes from, which decides what it may leave out and how mistakes are worded.
+/// The source of a definition, which determines its required fields and the wording of errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     /// The body of a request. Types are strict.
     Http,
-    /// A configuration file. Single blocks may stand where an object is wanted, as HCL writes them.
+    /// A configuration file. A single-item list is accepted as an object, because HCL represents blocks that way.
     File,
 }
 
-/// What a definition gets when it does not say.
+/// Selects the defaults for fields that a definition omits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Defaults {
-    /// Where the definition comes from.
+    /// The source of the definition.
     pub source: Source,
 }
 
 impl Defaults {
-    /// For the body of a request.
+    /// The defaults for a request body.
     pub const fn http() -> Self {
         Defaults { source: Source::Http }
     }
 
-    /// For a configuration file.
+    /// The defaults for a configuration file.
     pub const fn file() -> Self {
         Defaults { source: Source::File }
     }
@@ -77,7 +77,7 @@ pub enum DecodeError {
 }
 
 impl DecodeError {
-    /// The body of the `400` answer that Consul gives.
+    /// The body of Consul's `400` response.
     pub fn http_text(&self) -> String {
         match self {
             DecodeError::Shape(_) | DecodeError::UnknownField(_) | DecodeError::UnknownKey(_) => {
@@ -94,7 +94,7 @@ impl From<DecodeError> for ApiError {
     }
 }
 
-/// Shorthand for the refusal of a well-formed definition.
+/// Creates a validation error.
 fn invalid(reason: impl Into<String>) -> DecodeError {
     DecodeError::Invalid(reason.into())
 }

@@ -9,24 +9,24 @@ use serde_json::{Map, Value};
 
 use super::{DecodeError, Fields, Source, invalid};
 
-/// What a mesh proxy stands for and connects to.
+/// The configuration of a mesh proxy: its destination service and upstreams.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Proxy {
-    /// The service it stands for.
+    /// The name of the proxied service.
     pub destination_service_name: String,
-    /// The instance it stands for.
+    /// The ID of the proxied instance.
     #[serde(rename = "DestinationServiceID")]
     pub destination_service_id: String,
-    /// Where that instance listens.
+    /// The address of the proxied instance.
     pub local_service_address: String,
-    /// Where that instance listens, zero when not given.
+    /// The port of the proxied instance; zero if not set.
     pub local_service_port: i64,
-    /// Opaque to us.
+    /// Opaque proxy configuration.
     pub config: Option<Map<String, Value>>,
-    /// What it connects to.
+    /// The upstream services.
     pub upstreams: Vec<Upstream>,
-    /// How it reaches other data centres.
+    /// The mesh gateway settings for reaching other datacenters.
     pub mesh_gateway: MeshGateway,
     /// `Expose` as sent, empty object when not given.
     pub expose: Map<String, Value>,
@@ -40,24 +40,24 @@ pub struct Upstream {
     pub destination_type: String,
     /// Empty for the default.
     pub destination_namespace: String,
-    /// What it connects to.
+    /// The name of the upstream service or prepared query.
     pub destination_name: String,
-    /// In which data centre.
+    /// The upstream's datacenter.
     pub datacenter: String,
     /// The peer that exports it; empty for none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub destination_peer: String,
-    /// The address it listens on for the application.
+    /// The local address on which the proxy listens for the application.
     pub local_bind_address: String,
-    /// The port it listens on for the application.
+    /// The local port on which the proxy listens for the application.
     pub local_bind_port: i64,
-    /// Opaque to us.
+    /// Opaque upstream configuration.
     pub config: Option<Map<String, Value>>,
-    /// How it reaches other data centres.
+    /// The mesh gateway settings for reaching other datacenters.
     pub mesh_gateway: MeshGateway,
 }
 
-/// How a proxy reaches other data centres.
+/// How a proxy reaches other datacenters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MeshGateway {
@@ -75,7 +75,7 @@ pub(super) const FIELDS: &[&str] = &[
     "Upstreams",
     "MeshGateway",
     "Expose",
-    // What only Envoy can do: taken, and left out.
+    // Envoy-only fields: accepted, but not stored.
     "Mode",
     "TransparentProxy",
     "MutualTLSMode",
@@ -94,7 +94,7 @@ pub(super) const UPSTREAM_FIELDS: &[&str] = &[
     "LocalBindPort",
     "Config",
     "MeshGateway",
-    // Of later versions.
+    // Fields of newer Consul versions.
     "DestinationPartition",
     "LocalBindSocketPath",
     "LocalBindSocketMode",
@@ -104,7 +104,7 @@ impl Proxy {
     /// Decodes the object a client sent.
     ///
     /// # Errors
-    /// [`DecodeError`]: the shape is wrong, or a restriction is not supported.
+    /// [`DecodeError`]: the value is malformed, or a restriction is not supported.
     pub fn decode(value: &Value, source: Source) -> Result<Proxy, DecodeError> {
         let fields = Fields::open(value, FIELDS, source, "structs.ConnectProxyConfig")?;
         fields.get("EnvoyExtensions").map_or(Ok(()), check_extensions).map_err(invalid)?;
@@ -121,7 +121,7 @@ impl Proxy {
         })
     }
 
-    /// Fills in what an agent fills in for its own services; the catalog keeps proxies as they come.
+    /// Applies the defaults that an agent uses for local services. The catalog stores proxies unchanged.
     #[must_use]
     pub fn with_defaults(mut self) -> Proxy {
         for upstream in &mut self.upstreams {
@@ -132,12 +132,12 @@ impl Proxy {
         self
     }
 
-    /// Reads [`Proxy::to_json`]'s text back; anything else is an empty proxy.
+    /// Parses the output of [`Proxy::to_json`]. Returns an empty proxy for any other input.
     pub fn from_json(text: &str) -> Proxy {
         serde_json::from_str(text).unwrap_or_default()
     }
 
-    /// The text to store; empty when nothing is set.
+    /// Serializes the proxy for storage. Returns an empty string if nothing is set.
     pub fn to_json(&self) -> String {
         if *self == Proxy::default() {
             return String::new();

@@ -1,4 +1,4 @@
-//! Service definitions with the checks inside them.
+//! Service definitions and their nested checks.
 
 use std::collections::BTreeMap;
 
@@ -34,14 +34,14 @@ pub(super) const FIELDS: &[&str] = &[
     "Locality",
 ];
 
-/// What Consul's messages call a service in a request's body.
+/// The Go type that Consul's error messages use for a service in a request body.
 const GO_TYPE: &str = "struct { EnableTagOverrideSnake bool \"json:\\\"enable_tag_override\\\"\"; \
     TaggedAddressesSnake map[string]structs.ServiceAddress \"json:\\\"tagged_addresses\\\"\"; *structs.Alias }";
 
 /// Decodes a service with its checks.
 ///
 /// # Errors
-/// [`DecodeError`], in Consul's words.
+/// [`DecodeError`], with Consul's message.
 pub fn decode_service(value: &Value, defaults: &Defaults) -> Result<ServiceSpec, DecodeError> {
     let source = defaults.source;
     let fields = Fields::open(value, FIELDS, source, GO_TYPE)?;
@@ -52,7 +52,7 @@ pub fn decode_service(value: &Value, defaults: &Defaults) -> Result<ServiceSpec,
     Ok(ServiceSpec { checks: name_checks(checks, &service), service, token, origin: Origin::Token })
 }
 
-/// A service as written: right in shape, not judged yet.
+/// A parsed service whose values are not yet validated.
 pub(super) struct RawService {
     pub(super) service: Service,
     pub(super) port: i64,
@@ -98,7 +98,7 @@ impl RawService {
         })
     }
 
-    /// Everything but metadata and ports, which are judged where they are converted.
+    /// Validates everything except metadata and ports, which are validated during conversion.
     pub(super) fn validate(&self) -> Result<(), DecodeError> {
         if self.service.name.is_empty() {
             return Err(invalid("Missing service name"));
@@ -138,7 +138,7 @@ impl RawService {
 /// Reads `TaggedAddresses`.
 ///
 /// # Errors
-/// [`DecodeError`]: the shape is wrong or a port out of range.
+/// [`DecodeError`]: the value is malformed, or a port is out of range.
 pub fn tagged_addresses(fields: &Fields<'_>, source: Source) -> Result<BTreeMap<String, ServiceAddress>, DecodeError> {
     let mut found = BTreeMap::new();
     for (name, value) in fields.map("TaggedAddresses", "map[string]structs.ServiceAddress")? {
@@ -166,7 +166,7 @@ fn weights(fields: &Fields<'_>, source: Source) -> Result<Option<(i64, i64)>, De
     Ok(Some((weights.integer("Passing")?, weights.integer("Warning")?)))
 }
 
-/// Refuses weights that DNS cannot carry.
+/// Rejects weights that DNS cannot represent.
 fn validate_weights(passing: i64, warning: i64) -> Result<(), DecodeError> {
     let reason = if passing < 1 {
         "Passing must be greater than 0"
@@ -180,10 +180,10 @@ fn validate_weights(passing: i64, warning: i64) -> Result<(), DecodeError> {
     Err(invalid(format!("Invalid Weights: {reason}")))
 }
 
-/// Refuses a proxy that leads nowhere, in the words clients know. Catalog registrations are judged by it too.
+/// Validates a proxy's destination and port, with Consul's messages. Also used for catalog registrations.
 ///
 /// # Errors
-/// All that is wrong, as one list.
+/// A list of all validation errors.
 pub fn validate_proxy(service: &Service, proxy: &Proxy) -> Result<(), DecodeError> {
     let mut wrong = Vec::new();
     match service.kind.as_str() {
@@ -207,8 +207,8 @@ pub fn validate_proxy(service: &Service, proxy: &Proxy) -> Result<(), DecodeErro
     Err(invalid(error_list(&wrong)))
 }
 
-/// The `check` and the `checks` of a definition: a file's single one comes last, a request's first. Their places are in
-/// the ids of those without one. An empty `check` is none.
+/// Collects the `check` and `checks` of a definition. `check` comes last in a file and first in a request; the position
+/// determines a check's default ID. An empty `check` is ignored.
 fn nested_checks<'a>(fields: &Fields<'a>, source: Source) -> Result<Vec<&'a Value>, DecodeError> {
     let single: &[Value] = match fields.get("Check") {
         None => &[],
@@ -223,7 +223,7 @@ fn nested_checks<'a>(fields: &Fields<'a>, source: Source) -> Result<Vec<&'a Valu
     })
 }
 
-/// Gives checks of a service the ids and names they have when the definition is silent.
+/// Assigns default IDs and names to the checks of a service.
 pub(super) fn name_checks(mut checks: Vec<CheckSpec>, service: &Service) -> Vec<CheckSpec> {
     let several = checks.len() > 1;
     for (place, check) in checks.iter_mut().enumerate() {

@@ -7,17 +7,17 @@ use serde_json::Value;
 use super::service::{RawService, name_checks};
 use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_service, invalid};
 
-/// Where a proxy reaches the service that it stands for.
+/// The default address at which a sidecar reaches its service.
 const LOCAL: &str = "127.0.0.1";
 
-/// How often it is looked whether the proxy listens, in milliseconds.
+/// The interval of the sidecar's default TCP check, in milliseconds.
 const INTERVAL_MS: u64 = 10_000;
 
-/// Decodes a service, and its proxy if it asks for one. A file whose proxy makes no sense is served without it: see
-/// [`super::warnings_of`].
+/// Decodes a service and its sidecar proxy, if any. In a file, an invalid sidecar is dropped and the service is kept:
+/// see [`super::warnings_of`].
 ///
 /// # Errors
-/// [`DecodeError`], in Consul's words.
+/// [`DecodeError`], with Consul's message.
 pub fn decode_services(value: &Value, defaults: &Defaults) -> Result<Vec<ServiceSpec>, DecodeError> {
     let service = decode_service(value, defaults)?;
     let sidecar = match sidecar(value, &service, defaults) {
@@ -27,7 +27,7 @@ pub fn decode_services(value: &Value, defaults: &Defaults) -> Result<Vec<Service
     Ok([service].into_iter().chain(sidecar).collect())
 }
 
-/// What is wrong with the proxy that a service asks for.
+/// Returns the error in a service's sidecar definition, if any.
 pub(super) fn mistake(value: &Value, defaults: &Defaults) -> Option<DecodeError> {
     sidecar(value, &decode_service(value, defaults).ok()?, defaults).err()
 }
@@ -81,7 +81,7 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
         proxy.local_service_port = parent.port.into();
     }
     raw.service.proxy_json = Proxy::to_json(&raw.proxy);
-    // Without a port it gets one where the others are known.
+    // A sidecar without a port is assigned one later, when the ports in use are known.
     let is_free = raw.port == 0;
     raw.port += i64::from(is_free);
     raw.validate()?;

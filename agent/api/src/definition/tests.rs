@@ -1,4 +1,4 @@
-//! Bodies and what the real Consul 1.8.7 answered to them.
+//! Request bodies and the responses of Consul 1.8.7 to them.
 
 use agent_core::health::spec::{CheckKind, TlsOptions};
 use agent_core::state::tables::{ServiceAddress, Status, Weights};
@@ -16,7 +16,7 @@ fn check_refusal(body: Value) -> String {
 }
 
 #[test]
-fn services_are_refused_in_consuls_words() {
+fn invalid_services_are_rejected_with_consuls_messages() {
     let cases = [
         (json!({}), "Missing service name"),
         (json!({"ID": "x"}), "Missing service name"),
@@ -59,7 +59,7 @@ fn services_are_refused_in_consuls_words() {
 }
 
 #[test]
-fn meta_of_services_is_refused_in_consuls_words() {
+fn invalid_service_meta_is_rejected_with_consuls_messages() {
     let long = "k".repeat(129);
     let too_many: serde_json::Map<String, Value> = (0..65).map(|i| (format!("k{i}"), json!("x"))).collect();
     let key_error =
@@ -84,7 +84,7 @@ fn meta_of_services_is_refused_in_consuls_words() {
 }
 
 #[test]
-fn checks_of_services_are_refused_in_consuls_words() {
+fn invalid_service_checks_are_rejected_with_consuls_messages() {
     let cases = [
         (json!({"Name": "a", "Checks": [{}]}), "Invalid check: TTL must be > 0 for TTL checks"),
         (
@@ -125,7 +125,7 @@ fn checks_of_services_are_refused_in_consuls_words() {
 
 /// Newer clients send every field they know.
 #[test]
-fn unknown_fields_that_say_nothing_are_passed_over() {
+fn empty_unknown_fields_are_ignored() {
     let body = json!({"Name": "a", "A": null, "B": "", "C": 0, "D": false, "E": [], "F": {"G": {"H": 0.0}},
         "Namespace": "default", "Locality": {"Region": "eu", "Zone": "eu-1"}});
     assert_eq!(service_refusal(body), "accepted");
@@ -138,7 +138,7 @@ fn unknown_fields_that_say_nothing_are_passed_over() {
 }
 
 #[test]
-fn checks_are_refused_in_consuls_words() {
+fn invalid_checks_are_rejected_with_consuls_messages() {
     let cases = [
         (json!({"ID": "x", "TTL": "10s"}), "Missing check name"),
         (json!({"Name": "x"}), "Invalid check: TTL must be > 0 for TTL checks"),
@@ -162,13 +162,13 @@ fn checks_are_refused_in_consuls_words() {
 }
 
 #[test]
-fn what_needs_a_missing_part_is_refused_with_the_way_out() {
+fn an_unsupported_check_is_rejected_with_an_alternative() {
     let service = check_refusal(json!({"Name": "x", "OSService": "c", "Interval": "10s"}));
     assert_eq!(service, "Invalid check: OSService checks are not supported; use a script check (Args) instead");
 }
 
 #[test]
-fn a_check_of_a_file_that_nobody_can_run_is_critical_and_says_why() {
+fn an_unsupported_check_in_a_file_is_critical_with_the_reason() {
     let service = json!({"name": "web", "check": {"os_service": "c", "interval": "10s",
         "status": "passing", "deregister_critical_service_after": "1m"}});
     let spec = decode_service(&service, &Defaults::file()).expect("valid");
@@ -181,7 +181,7 @@ fn a_check_of_a_file_that_nobody_can_run_is_critical_and_says_why() {
 }
 
 #[test]
-fn a_proxy_has_what_its_definition_leaves_out_from_the_service() {
+fn a_sidecar_inherits_omitted_fields_from_its_service() {
     let body = json!({"Name": "web", "ID": "w1", "Port": 80, "Address": "10.0.0.1", "Tags": ["t"], "Token": "secret",
         "Connect": {"SidecarService": {"Proxy": {"Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191}]}}}});
     let found = decode_services(&body, &Defaults::http()).expect("valid");
@@ -198,7 +198,7 @@ fn a_proxy_has_what_its_definition_leaves_out_from_the_service() {
 }
 
 #[test]
-fn a_proxy_of_a_file_that_makes_no_sense_is_left_out_and_named() {
+fn an_invalid_sidecar_in_a_file_is_dropped_with_a_warning() {
     let wrong = json!({"name": "web", "port": 80, "connect": [{"sidecar_service": [{"id": "x"}]}]});
     let odd = json!({"name": "api", "connect": [{"sidecar_service": [{"proxy": [{"x": 1}]}]}]});
     let plain = json!({"name": "db", "connect": [{"sidecar_service": [{}]}]});
@@ -214,7 +214,7 @@ fn a_proxy_of_a_file_that_makes_no_sense_is_left_out_and_named() {
 }
 
 #[test]
-fn a_number_without_a_unit_is_read_as_people_mean_it_and_said() {
+fn a_duration_without_a_unit_is_inferred_with_a_warning() {
     let check = json!({"name": "a", "http": "http://a", "interval": 10, "timeout": 2500,
         "deregister_critical_service_after": 90_000_000_000_i64});
     let spec = decode_check(&check, &Defaults::file()).expect("valid");
@@ -272,7 +272,7 @@ fn several_checks_are_numbered_with_the_single_one_first() {
 }
 
 #[test]
-fn a_file_has_its_single_check_numbered_last() {
+fn the_single_check_is_numbered_last_in_a_file() {
     let body = json!({"name": "m1", "check": [{"ttl": "20s", "name": "single"}], "checks": [{"ttl": "10s"}]});
     let spec = decode_service(&body, &Defaults::file()).expect("valid");
     let seen: Vec<_> = spec.checks.iter().map(|c| (c.id.as_str(), c.name.as_str())).collect();
@@ -280,7 +280,7 @@ fn a_file_has_its_single_check_numbered_last() {
 }
 
 #[test]
-fn an_only_check_is_not_numbered() {
+fn a_sole_check_has_no_number_in_its_id() {
     let body = json!({"Name": "m", "ID": "i", "Checks": [{"ttl": 10_000_000_000_i64, "Status": "passing"}]});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");
     assert_eq!(spec.checks[0].id, "service:i");
@@ -289,7 +289,7 @@ fn an_only_check_is_not_numbered() {
 }
 
 #[test]
-fn short_intervals_are_raised_to_the_floor() {
+fn short_intervals_are_raised_to_the_minimum() {
     let body = json!({"Name": "x", "HTTP": "http://a", "Interval": "1ms", "TLSSkipVerify": true,
         "FailuresBeforeCritical": 3, "DeregisterCriticalServiceAfter": "10s", "Timeout": "1m30.5s"});
     let spec = decode_check(&body, &Defaults::http()).expect("valid");
@@ -300,7 +300,7 @@ fn short_intervals_are_raised_to_the_floor() {
 }
 
 #[test]
-fn of_several_kinds_the_first_wins() {
+fn the_first_matching_check_kind_wins() {
     let body = json!({"Name": "x", "TCP": "a:1", "HTTP": "http://a", "Args": ["true"], "Interval": "10s"});
     let spec = decode_check(&body, &Defaults::http()).expect("valid");
     assert_eq!(spec.kind.as_str(), "http");
@@ -317,7 +317,7 @@ fn a_file_may_write_blocks_as_lists() {
 }
 
 #[test]
-fn a_file_may_write_whole_numbers_as_fractions() {
+fn integers_in_a_file_may_be_written_as_floats() {
     for (text, port) in [("80.0", 80), ("8e1", 80), ("80.5", 80), ("443", 443)] {
         let body: Value = serde_json::from_str(&format!(r#"{{"name": "web", "port": {text}}}"#)).expect("JSON");
         assert_eq!(decode_service(&body, &Defaults::file()).expect("valid").service.port, port, "{text}");
@@ -325,7 +325,7 @@ fn a_file_may_write_whole_numbers_as_fractions() {
 }
 
 #[test]
-fn a_check_of_a_file_needs_an_id_or_a_name() {
+fn a_check_in_a_file_needs_an_id_or_a_name() {
     let spec = decode_check(&json!({"id": "c", "ttl": "10s"}), &Defaults::file()).expect("valid");
     assert_eq!((spec.id.as_str(), spec.name.as_str()), ("c", ""));
     let refusal = decode_check(&json!({"ttl": "10s"}), &Defaults::file()).expect_err("refused").to_string();
@@ -333,7 +333,7 @@ fn a_check_of_a_file_needs_an_id_or_a_name() {
 }
 
 #[test]
-fn mistakes_in_files_name_the_key_as_written() {
+fn errors_in_files_name_the_key_as_written() {
     let cases = [
         (json!({"name": "a", "port": "80"}), "'port' expected type 'int', got unconvertible type 'string'"),
         (json!({"name": "a", "tags": "x"}), "'tags': source data must be an array or slice, got string"),
@@ -350,7 +350,7 @@ fn mistakes_in_files_name_the_key_as_written() {
 }
 
 #[test]
-fn a_proxy_is_kept_with_canonical_names() {
+fn a_proxy_is_stored_with_canonical_field_names() {
     let body = json!({"Name": "p", "Kind": "connect-proxy", "Port": 9,
         "Proxy": {"destination_service_name": "web", "Upstreams": [{"destination_name": "db", "local_bind_port": 1}]}});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");

@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::duration::{OF_CHECKS, lacks_unit, nanoseconds};
 use super::{Fields, Source};
 
-/// One text for all services that ask for a proxy of the mesh, and one for whatever else is worth knowing.
+/// Returns the warnings for these definitions. All invalid sidecars share one warning.
 pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<String> {
     let durations = services.iter().chain(checks).flat_map(|written| of_checks(written, source));
     let kinds = services.iter().filter_map(|service| unknown_kind(service, source));
@@ -83,7 +83,7 @@ fn of_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
     lacking.chain(critical).collect()
 }
 
-/// What a definition is called; quoted, since anything may stand there.
+/// Returns a definition's ID or name, quoted because it may contain any character.
 fn name(definition: &Value, source: Source) -> String {
     let fields = Fields::open_any(definition, source, "").ok();
     let text = |name| fields.as_ref().and_then(|fields| fields.get(name)).and_then(Value::as_str);

@@ -20,7 +20,7 @@ const BLOCK_BYTES: usize = 512;
 /// The size limit of every file except the state, in bytes.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The most files in an archive.
+/// The maximum number of files in an archive.
 const FILES_MAX: usize = 64;
 
 /// The size of the read buffers, in bytes.
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_reads_back_and_damage_is_reported() {
+    fn an_archive_round_trips_and_corruption_is_detected() {
         let (state, mut packed) = (State { index: 7, ..State::default() }, Vec::new());
         pack(&state, 3, 1_000, &mut packed).unwrap();
         let meta = verify_checksums(&packed[..]).unwrap();

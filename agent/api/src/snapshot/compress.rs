@@ -10,16 +10,16 @@ use std::thread::{Builder, available_parallelism, scope};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-/// What is compressed at a time, in bytes.
+/// The size of an input chunk, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// The most threads. Each needs about 2 MiB.
+/// The maximum number of threads. Each needs about 2 MiB.
 const THREADS_MAX: usize = 8;
 
 /// Compresses everything that `write` writes into `out`.
 ///
 /// # Errors
-/// Those of `write` and `out`.
+/// `write` or `out` failed.
 pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>) -> io::Result<()>) -> io::Result<()> {
     let cores = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     scope(|scope| {
@@ -52,7 +52,7 @@ pub fn compress(piece: &[u8], buffer: Vec<u8>) -> io::Result<Vec<u8>> {
     member.finish()
 }
 
-/// The buffers for one piece. They are reused, because memory that another thread frees stays resident for a while.
+/// The buffers for one chunk. They are reused, because memory that another thread frees stays resident for a while.
 #[derive(Default)]
 struct Job {
     piece: Vec<u8>,
@@ -68,29 +68,29 @@ impl Job {
     }
 }
 
-/// A thread that compresses one piece after the other.
+/// A worker thread that compresses chunks in order.
 struct Core {
     pieces: SyncSender<Job>,
     members: Receiver<io::Result<Job>>,
 }
 
-/// Takes what is to be compressed.
+/// A writer that compresses its input in parallel.
 pub struct Compressor<'a> {
-    /// Take the pieces in turns.
+    /// The workers, which receive chunks round-robin.
     cores: Vec<Core>,
-    /// Is filled.
+    /// The chunk being filled.
     job: Job,
-    /// Pieces that a core has or had.
+    /// The number of chunks sent to workers.
     begun: usize,
-    /// Those whose member has been written.
+    /// The number of chunks written to the output.
     ended: usize,
     out: &'a mut dyn Write,
 }
 
 impl Compressor<'_> {
-    /// Hands on the piece that was filled.
+    /// Sends the current chunk to a worker.
     fn begin(&mut self) -> io::Result<()> {
-        // Each core has one piece in work and the next one ready.
+        // Each worker has one chunk in progress and one queued.
         let next = if self.begun == self.ended + 2 * self.cores.len() { self.end()? } else { Job::default() };
         let job = std::mem::replace(&mut self.job, next);
         let core = &self.cores[self.begun % self.cores.len()];
@@ -99,7 +99,7 @@ impl Compressor<'_> {
         Ok(())
     }
 
-    /// Waits for the first piece that is under way.
+    /// Waits for the oldest chunk in flight and writes it to the output.
     fn end(&mut self) -> io::Result<Job> {
         let job = self.cores[self.ended % self.cores.len()].members.recv().map_err(|_| failed())??;
         self.out.write_all(&job.member)?;
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_are_read_as_one_whole() {
+    fn chunks_decompress_as_one_stream() {
         for length in [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 5 * PIECE_BYTES + 7] {
             let content: Vec<u8> = (0..length).map(|place| (place / 251 + place) as u8).collect();
             let mut compressed = Vec::new();

@@ -16,10 +16,10 @@ use tokio::process::{Child, Command};
 
 use super::Fields;
 
-/// The most of a script's output that is kept, in bytes.
+/// The maximum size of a script's captured output, in bytes.
 const OUTPUT_BYTES_MAX: usize = 4 * 1024;
 
-/// How long an HTTP handler may take, unless configured.
+/// The default timeout of an HTTP handler.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The action that runs on each change.
@@ -36,30 +36,30 @@ pub enum Handler {
 pub struct Script {
     /// The program and its arguments.
     pub args: Vec<String>,
-    /// Lets a shell read them.
+    /// Whether to run the arguments through a shell.
     pub shell: bool,
 }
 
-/// Where an HTTP request goes.
+/// The target of an HTTP handler.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HttpTarget {
     /// The URL.
     pub url: String,
     /// The method; `POST` unless configured.
     pub method: String,
-    /// More headers.
+    /// Additional headers.
     pub header: BTreeMap<String, Vec<String>>,
-    /// How long it may take.
+    /// The request timeout.
     pub timeout: Duration,
-    /// Accepts any certificate.
+    /// Whether to skip certificate verification.
     pub skip_verify: bool,
 }
 
 impl Handler {
-    /// Takes the fields of a handler.
+    /// Removes the handler's fields from `fields` and parses them.
     ///
     /// # Errors
-    /// In Consul's words: none or two of them, one of an unknown type, or one that lacks something.
+    /// The handler is missing, duplicated, incomplete or of an unknown type. Messages match Consul's.
     pub fn take(fields: &mut Fields) -> Result<Handler, String> {
         let (kind, line, args) = (fields.text("handler_type")?, fields.text("handler")?, fields.texts("args")?);
         match (kind.as_str(), line, args) {
@@ -80,11 +80,11 @@ impl Handler {
         }
     }
 
-    /// What it is called in the log.
+    /// The handler's name in logs.
     pub fn name(&self) -> String {
         match self {
             Handler::Script(script) => script.args.join(" "),
-            // The path of a webhook is its secret.
+            // The path of a webhook URL is a secret.
             Handler::Http(target) => agent_core::secret::url_origin(&target.url),
         }
     }
@@ -116,7 +116,7 @@ impl HttpTarget {
         Ok(HttpTarget { url, method: method.unwrap_or_else(|| "POST".to_owned()), header, timeout, skip_verify })
     }
 
-    /// The request that carries `body`, as a health check: what answers with success has taken it.
+    /// Builds the request that sends `body`, as an HTTP health check. A passing result means that it was delivered.
     pub fn request(&self, index: u64, body: String) -> CheckSpec {
         let mut header = self.header.clone();
         header.insert("Content-Type".to_owned(), vec!["application/json".to_owned()]);
@@ -137,17 +137,17 @@ impl HttpTarget {
 /// The exit status and output of a script.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ScriptResult {
-    /// Its exit code; `None` when a signal ended it.
+    /// The exit code; `None` if the script was killed by a signal.
     pub code: Option<i32>,
-    /// The beginning of what it printed, when that was caught.
+    /// The start of the output, if it was captured.
     pub output: String,
 }
 
 impl ScriptResult {
-    /// Whether it went well.
+    /// Converts the exit code to a result.
     ///
     /// # Errors
-    /// `exit status 3`, as Go says it.
+    /// The script failed. The message matches Go's, such as `exit status 3`.
     pub fn result(&self) -> Result<(), String> {
         match self.code {
             Some(0) => Ok(()),
@@ -158,10 +158,10 @@ impl ScriptResult {
 }
 
 impl Script {
-    /// Runs it to its end with `input` on its standard input and `CONSUL_INDEX` in its environment. Catches its output.
+    /// Runs the script to completion with `input` on standard input and `CONSUL_INDEX` set, and captures its output.
     ///
     /// # Errors
-    /// It can't be started, in Go's words.
+    /// The script cannot be started. The message matches Go's.
     pub async fn run(&self, index: Option<u64>, input: &[u8]) -> Result<ScriptResult, String> {
         let mut command = self.command();
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0).kill_on_drop(true);
@@ -181,10 +181,10 @@ impl Script {
         Ok(ScriptResult { code, output: String::from_utf8_lossy(&output).into_owned() })
     }
 
-    /// Starts its process with `CONSUL_INDEX` in its environment, to be fed.
+    /// Spawns the script with `CONSUL_INDEX` set and standard input piped.
     ///
     /// # Errors
-    /// It can't be started, in Go's words.
+    /// The script cannot be started. The message matches Go's.
     pub fn start(&self, mut command: Command, index: Option<u64>) -> Result<Child, String> {
         if let Some(index) = index {
             command.env("CONSUL_INDEX", index.to_string());
@@ -194,7 +194,7 @@ impl Script {
         Ok(child)
     }
 
-    /// The process, not started.
+    /// Builds the command without spawning it.
     pub fn command(&self) -> Command {
         if self.shell {
             let shell = std::env::var("SHELL").ok().filter(|shell| !shell.is_empty());
@@ -208,7 +208,7 @@ impl Script {
         command
     }
 
-    /// Why it did not start, in Go's words.
+    /// Formats a spawn error as Go does.
     pub fn explain(&self, error: &io::Error) -> String {
         let program = self.args.first().map(String::as_str).unwrap_or_default();
         match error.kind() {
@@ -223,12 +223,12 @@ impl Script {
 /// Writes the input of a script and waits until it exits.
 ///
 /// # Errors
-/// The system can't tell how it ended.
+/// Waiting for the process failed.
 pub async fn feed(child: &mut Child, input: &[u8]) -> io::Result<ExitStatus> {
     let stdin = child.stdin.take();
     let fed = async {
         if let Some(mut stdin) = stdin {
-            // A script may end without having read everything.
+            // A script may exit without reading all of its input.
             let _ = stdin.write_all(input).await;
         }
     };
@@ -236,7 +236,7 @@ pub async fn feed(child: &mut Child, input: &[u8]) -> io::Result<ExitStatus> {
     status
 }
 
-/// Reads everything, so that the script never waits, and keeps the beginning.
+/// Drains the stream so that the script never blocks, and stores only the start of it.
 async fn keep_beginning(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut chunk = [0; 1024];
@@ -258,26 +258,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_script_reads_the_news_and_their_index() {
+    async fn a_script_receives_the_result_and_its_index() {
         let ran = script("echo $CONSUL_INDEX; cat; echo oops >&2; exit 3").run(Some(7), b"news").await;
         let ran = ran.expect("sh is there");
         assert_eq!((ran.output.as_str(), ran.result()), ("7\nnewsoops\n", Err("exit status 3".to_owned())));
     }
 
     #[tokio::test]
-    async fn much_output_and_unread_input_are_no_obstacle() {
+    async fn large_output_and_unread_input_do_not_block_a_script() {
         let ran = script("yes | head -c 1000000").run(None, &[b'x'; 1_000_000]).await.expect("sh is there");
         assert_eq!((ran.output.len(), ran.code), (OUTPUT_BYTES_MAX, Some(0)));
     }
 
-    /// A killed orphan stays a zombie until its new parent, which may be nobody, collects it.
+    /// Treats a zombie as gone: a killed orphan remains one until its new parent reaps it, which may never happen.
     fn is_gone(pid: &str) -> bool {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
         stat.map_or(true, |stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))
     }
 
     #[tokio::test]
-    async fn a_run_that_is_called_off_leaves_no_process() {
+    async fn a_canceled_run_leaves_no_process() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("pid");
         let line = format!("sleep 1000 & echo $! >{0}.tmp; mv {0}.tmp {0}; wait", file.display());
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_is_not_there_is_said_in_gos_words() {
+    async fn a_missing_executable_is_reported_with_gos_message() {
         let missing = |program: &str| Script { args: vec![program.to_owned()], shell: false };
         let error = missing("/nope").run(None, b"").await.expect_err("it is not there");
         assert_eq!(error, "fork/exec /nope: no such file or directory");

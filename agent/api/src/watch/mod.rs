@@ -16,17 +16,17 @@ pub use progress::WatchState;
 /// A watch of the agent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Watch {
-    /// What is watched.
+    /// The query to watch.
     pub plan: Plan,
-    /// What is done with it.
+    /// The handler to run on each change.
     pub handler: Handler,
 }
 
 impl Watch {
-    /// A watch as it stands in a configuration file.
+    /// Parses a watch from a configuration file.
     ///
     /// # Errors
-    /// In Consul's words: what is missing, unknown, or of a wrong kind.
+    /// A field is missing, unknown or of the wrong type. Messages match Consul's.
     pub fn parse(written: &Value) -> Result<Watch, String> {
         let mut fields = Fields::of(written)?;
         let handler = Handler::take(&mut fields)?;
@@ -36,7 +36,7 @@ impl Watch {
     }
 }
 
-/// The fields of a block, taken out one by one; what is left at the end is unknown.
+/// The fields of a block. Each is removed when it is read; any that remain are unknown.
 #[derive(Clone, Debug, Default)]
 pub struct Fields(Map<String, Value>);
 
@@ -44,7 +44,7 @@ impl Fields {
     /// The fields of an object.
     ///
     /// # Errors
-    /// It is none.
+    /// The value is not an object.
     pub fn of(written: &Value) -> Result<Fields, String> {
         match only_item(written) {
             Value::Object(fields) => Ok(Fields(fields.clone())),
@@ -52,7 +52,7 @@ impl Fields {
         }
     }
 
-    /// Sets a field, as a flag does.
+    /// Sets a field, for example from a command-line flag.
     pub fn set(&mut self, name: &str, value: impl Into<Value>) {
         self.0.insert(name.to_owned(), value.into());
     }
@@ -76,7 +76,7 @@ impl Fields {
         }
     }
 
-    /// A list of texts; one text counts as a list.
+    /// Reads a list of strings. A single string is accepted as a list.
     fn texts(&mut self, name: &str) -> Result<Option<Vec<String>>, String> {
         let refused = || format!("Expecting {name} to be a list of strings");
         match self.0.remove(name) {
@@ -100,14 +100,14 @@ impl Fields {
     /// Rejects the fields that were not read.
     ///
     /// # Errors
-    /// The names, in Consul's words.
+    /// Some fields were not read. The message lists them in Consul's format.
     pub fn reject_unknown(&self) -> Result<(), String> {
         let names: Vec<&str> = self.0.keys().map(String::as_str).collect();
         if names.is_empty() { Ok(()) } else { Err(format!("Invalid parameters: [{}]", names.join(" "))) }
     }
 }
 
-/// HCL 1 has no single objects, so a list of one stands for its item.
+/// Unwraps a single-item list, which is how HCL 1 represents an object.
 fn only_item(value: &Value) -> &Value {
     match value {
         Value::Array(items) if items.len() == 1 => &items[0],

@@ -10,7 +10,7 @@ use super::Fields;
 use super::progress::backoff;
 use crate::{BlockingQuery, Call, Client, Error, RawResponse, Response};
 
-/// What is watched.
+/// The type of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A key.
@@ -25,16 +25,16 @@ pub enum Kind {
     Service {
         /// Its name.
         name: String,
-        /// Tags they must carry.
+        /// The required tags.
         tags: Vec<String>,
-        /// Only those whose checks pass.
+        /// Whether to include only instances whose checks pass.
         passing: bool,
     },
     /// The checks of a service.
     ServiceChecks(String),
     /// The checks in a state; `any` for all.
     Checks(String),
-    /// User events of a name; all for an empty one.
+    /// User events with this name; all events if it is empty.
     Event(String),
     /// A service of the local agent, by ID.
     AgentService(String),
@@ -54,23 +54,23 @@ pub enum Kind {
 /// The query of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// What is watched.
+    /// The type of the watch.
     pub kind: Kind,
     /// The datacenter; empty for the agent's own.
     pub datacenter: String,
     /// The token; empty for the anonymous one.
     pub token: String,
-    /// Whether any server may answer.
+    /// Whether stale reads are allowed.
     pub stale: bool,
     /// A filter expression; empty for none.
     pub filter: String,
 }
 
 impl Plan {
-    /// Takes the fields of a plan.
+    /// Removes the plan's fields from `fields` and parses them.
     ///
     /// # Errors
-    /// In Consul's words: what is missing, unknown, or of a wrong kind.
+    /// A field is missing, unknown or of the wrong type. Messages match Consul's.
     pub fn take(fields: &mut Fields) -> Result<Plan, String> {
         let (datacenter, token, kind) = (fields.text("datacenter")?, fields.text("token")?, fields.text("type")?);
         let kind = match kind.as_str() {
@@ -223,7 +223,7 @@ fn without_ages(mut sites: Value) -> Value {
     sites
 }
 
-/// A key that nobody holds has an empty session for handlers, and none in the API.
+/// Adds an empty `Session` to an unlocked key. Handlers receive the field, but the API omits it.
 fn with_session(mut entry: Value) -> Value {
     if let Some(entry) = entry.as_object_mut() {
         entry.entry("Session").or_insert_with(|| Value::from(""));
@@ -231,7 +231,7 @@ fn with_session(mut entry: Value) -> Value {
     entry
 }
 
-/// The events after the one with this index, so that each is handed over once.
+/// Returns the events after the one with this index, so that each is delivered once.
 fn newer_than(seen: u64, events: Vec<Value>) -> Value {
     let index = |event: &Value| {
         let id = event.get("ID").and_then(Value::as_str).and_then(|id| uuid::Uuid::parse_str(id).ok());
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_its_read() {
+    fn every_watch_type_builds_its_request() {
         let cases = [
             (json!({"type": "key", "key": "a/b"}), "/v1/kv/a/b?index=7"),
             (json!({"type": "keyprefix", "prefix": "a/"}), "/v1/kv/a/?index=7&recurse="),
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_have_consuls_words() {
+    fn errors_match_consuls_messages() {
         let cases = [
             (json!({}), "Watch type must be specified"),
             (json!({"type": "foo"}), "Unsupported watch type: foo"),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handler_is_needed_and_only_one() {
+    fn exactly_one_handler_is_required() {
         let cases = [
             (json!({"type": "nodes"}), "Must define a watch handler"),
             (json!({"type": "nodes", "handler": "a", "args": ["b"]}), "Only one watch handler allowed"),
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_missing_are_null_and_events_come_once() {
+    fn missing_keys_are_null_and_events_are_delivered_once() {
         let key = plan(json!({"type": "key", "key": "a"})).expect("a plan");
         assert_eq!(read(&key, 0, 404, b""), Ok(Value::Null));
         assert_eq!(read(&key, 0, 200, br#"[{"Key":"a"}]"#), Ok(json!({"Key": "a", "Session": ""})));

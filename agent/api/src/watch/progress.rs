@@ -4,28 +4,29 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// The wait after the first failure; it grows with the square of their number.
+/// The backoff after the first failure. It grows with the square of the failure count.
 const RETRY_BASE: Duration = Duration::from_secs(5);
 
-/// The longest wait after failures.
+/// The maximum backoff.
 const RETRY_MAX: Duration = Duration::from_secs(180);
 
 /// Decides which results of a watch reach its handler.
 #[derive(Clone, Debug, Default)]
 pub struct WatchState {
-    /// The index of the last answer; none at first and after a failure.
+    /// The index of the last response; `None` initially and after a failure.
     index: Option<u64>,
     last: Option<Value>,
     failures: u32,
 }
 
 impl WatchState {
-    /// The index to wait from; zero asks for the answer at once.
+    /// The index for the next blocking query. Zero requests an immediate response.
     pub fn index(&self) -> u64 {
         self.index.unwrap_or(0)
     }
 
-    /// Returns the result if it has changed. The first one after an error always counts: the agent may have been replaced.
+    /// Returns the result if it has changed. The first result after an error is always returned, because the agent may
+    /// have been replaced.
     pub fn record(&mut self, index: u64, value: Value) -> Option<&Value> {
         self.failures = 0;
         if self.index == Some(index) {
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_not_changed_is_no_news() {
+    fn an_unchanged_result_is_not_reported() {
         let mut progress = WatchState::default();
         assert!(progress.record(5, Value::from(1)).is_some());
         assert!(progress.record(5, Value::from(2)).is_none(), "the wait ran out");
@@ -66,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failure_everything_is_news() {
+    fn the_first_result_after_a_failure_is_always_reported() {
         let mut progress = WatchState::default();
         progress.record(5, Value::from(1));
         progress.failed();
@@ -76,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_waited_out_longer_and_longer() {
+    fn the_backoff_grows_with_consecutive_failures() {
         let mut progress = WatchState::default();
         let waits: Vec<u64> = (0..7).map(|_| progress.failed().as_secs()).collect();
         assert_eq!(waits, [5, 20, 45, 80, 125, 180, 180]);

@@ -23,7 +23,7 @@ use super::command::{Command, Failure, GROUP, Invocation, list, text};
 use super::kv::data_of;
 use show::Kind;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[&[Command]] = &[
     GROUPS,
     tools::COMMANDS,
@@ -111,7 +111,7 @@ const TEMPLATED_POLICY: FlagSpec =
 const VAR: FlagSpec =
     FlagSpec::value("var", "value", "A variable for -templated-policy as NAME:VALUE, such as name:web.").repeated();
 
-/// The variables that `-var` gives.
+/// Parses the `-var` flags.
 fn variables(run: &Invocation) -> Result<Value, Failure> {
     let mut variables = Map::new();
     for given in run.flags.all("var") {
@@ -127,12 +127,12 @@ fn flag<'a>(run: &'a Invocation, name: &str) -> &'a str {
     run.flags.last(name).unwrap_or_default()
 }
 
-/// What a flag says, points to with `@`, or has on standard input with `-`.
+/// Returns a flag's value, reading it from a file for `@FILE` or from standard input for `-`.
 fn loaded(run: &Invocation, name: &str) -> Result<String, Failure> {
     text_of(flag(run, name), &format!("-{name}"))
 }
 
-/// The same of an argument; `what` names it.
+/// Returns an argument's value, resolving `@FILE` and `-`. `what` names the argument in errors.
 pub(crate) fn text_of(argument: &str, what: &str) -> Result<String, Failure> {
     let data = data_of(argument)?;
     let text = agent_compat::text::decode(&data).map_err(|error| Failure::new(format!("{what}: {error}")))?;
@@ -143,7 +143,7 @@ fn missing(run: &Invocation, name: &str) -> Failure {
     Failure::new(format!("Missing required '-{name}' flag\n{}", run.help))
 }
 
-/// Puts what flags say into the members of a body.
+/// Copies the values of the flags that are set into the fields of a request body.
 fn take(run: &Invocation, body: &mut Value, flags: &[(&str, &str)]) {
     for (name, member) in flags {
         if run.flags.is_set(name) {
@@ -153,7 +153,7 @@ fn take(run: &Invocation, body: &mut Value, flags: &[(&str, &str)]) {
 }
 
 impl Kind {
-    /// The id that begins like this.
+    /// Resolves an ID prefix to the full ID.
     fn id(&self, client: &Client, prefix: &str) -> Result<String, String> {
         if prefix.len() == 36 {
             return Ok(prefix.to_owned());
@@ -162,7 +162,7 @@ impl Kind {
             return Ok(id.to_owned());
         }
         let all = client.json(Call::new("GET", self.all))?;
-        // A prefix of zeros selects global-management, as it did before there was a second built-in policy.
+        // A prefix of zeros selects global-management, although it also matches the built-in read-only policy.
         let is_candidate = |id: &String| id.starts_with(prefix) && (self.name != "policy" || id != READ_ONLY_ID);
         let mut found = list(&all).iter().map(|one| text(one, self.id)).filter(is_candidate);
         match (found.next(), found.next()) {
@@ -172,7 +172,7 @@ impl Kind {
         }
     }
 
-    /// The id of what `-id` or `-name` says.
+    /// Returns the ID of the record selected by `-id` or `-name`.
     fn chosen(&self, run: &Invocation, client: &Client) -> Result<String, Failure> {
         let found = match (flag(run, "id"), flag(run, "name")) {
             ("", name) => {
@@ -187,13 +187,13 @@ impl Kind {
         found.map_err(|error| Failure::new(format!("Error determining {} ID: {error}", self.name)))
     }
 
-    /// The record with an id.
+    /// Reads a record by ID.
     fn read(&self, client: &Client, id: &str) -> Result<Value, Failure> {
         let read = client.json(Call::new("GET", format!("{}/{id}", self.one)));
         read.map_err(|error| Failure::new(format!("Error reading {} {id:?}: {error}", self.name)))
     }
 
-    /// Writes a record, and shows what came of it.
+    /// Creates or updates a record, and prints the result.
     fn write(&self, run: &mut Invocation, client: &Client, id: &str, body: &Value) -> Result<(), Failure> {
         let (path, failed) = match id {
             "" => (self.one.to_owned(), format!("Failed to create new {}", self.name)),
@@ -213,7 +213,7 @@ impl Kind {
         Ok(())
     }
 
-    /// Lists all, or those that the parameters choose.
+    /// Prints the records that `call` returns.
     fn list(&self, run: &mut Invocation, call: Call) -> Result<(), Failure> {
         let all = run.client()?.json(call);
         let all = all.map_err(|error| Failure::new(format!("Failed to retrieve the {} list: {error}", self.name)))?;
@@ -221,12 +221,12 @@ impl Kind {
     }
 }
 
-/// The policies, roles and identities that flags name, as members of a body; none where none is named.
+/// Returns the policies, roles and identities named by flags, as request body fields. Omits empty fields.
 fn links(run: &Invocation, client: &Client) -> Result<Map<String, Value>, Failure> {
     links_of_flags(run, client, "")
 }
 
-/// As [`links`], for the flags whose names begin with `family`, such as `append-`.
+/// Like [`links`], for the flags with the prefix `family`, such as `append-`.
 fn links_of_flags(run: &Invocation, client: &Client, family: &str) -> Result<Map<String, Value>, Failure> {
     let mut found = Map::new();
     let mut add = |member: &str, link: Value| match found.entry(member).or_insert_with(|| json!([])) {
@@ -266,7 +266,7 @@ fn links_of_flags(run: &Invocation, client: &Client, family: &str) -> Result<Map
     Ok(found)
 }
 
-/// Adds links to those that a body has already.
+/// Appends links to a body's existing links, skipping duplicates.
 fn add_links(body: &mut Value, member: &str, links: Option<&Value>) {
     let mut all = list(&body[member]).to_vec();
     for link in links.into_iter().flat_map(list) {
@@ -279,5 +279,5 @@ fn add_links(body: &mut Value, member: &str, links: Option<&Value>) {
     body[member] = all.into();
 }
 
-/// The members that link to something.
+/// The fields that hold links.
 const LINKS: [&str; 5] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];

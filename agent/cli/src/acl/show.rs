@@ -9,34 +9,34 @@ use super::flag;
 use crate::command::{Failure, Invocation, list, text};
 use crate::ordered::Ordered;
 
-/// A kind of record.
+/// A type of ACL record.
 pub(super) struct Kind {
-    /// In sentences.
+    /// The name used in messages.
     pub name: &'static str,
-    /// In the sentence about an id that nobody has.
+    /// The name used in the error for an unknown ID.
     pub short: &'static str,
-    /// Where one is, before a slash and its id.
+    /// The API path of one record, without the trailing `/ID`.
     pub one: &'static str,
-    /// Where all are.
+    /// The API path that lists all records.
     pub all: &'static str,
-    /// The member that is the id.
+    /// The name of the ID field.
     pub id: &'static str,
-    /// The members in their order.
+    /// The fields in output order.
     pub order: &'static [&'static str],
-    /// The lines of one record, or of one in a list.
+    /// Formats a record as text, alone or as a list item.
     pub lines: fn(&Value, Verbosity) -> String,
-    /// Members that are shown although the API leaves them out.
+    /// Adds the fields that are printed although the API omits them.
     pub complete: fn(&mut Value, listed: bool),
-    /// Whether an empty line follows one record.
+    /// Whether an empty line follows a single record.
     pub has_space: bool,
 }
 
 /// How much of a record is shown.
 #[derive(Clone, Copy)]
 pub(super) struct Verbosity {
-    /// It is one of a list.
+    /// Whether the record is printed as part of a list.
     pub listed: bool,
-    /// Hash and indexes too.
+    /// Whether to include the hash and indexes.
     pub meta: bool,
 }
 
@@ -83,13 +83,13 @@ impl Kind {
     }
 }
 
-/// Lines under construction.
+/// A builder for labeled output lines.
 pub(super) struct Lines {
-    /// So far.
+    /// The output so far.
     pub text: String,
-    /// Before each.
+    /// The prefix of each line.
     pub indent: &'static str,
-    /// How wide a label is, with its colon.
+    /// The width of a label, including its colon.
     pub width: usize,
 }
 
@@ -98,20 +98,20 @@ impl Lines {
         Lines { text: String::new(), indent, width }
     }
 
-    /// A line with a label.
+    /// Appends a labeled line.
     pub fn row(&mut self, label: &str, value: &str) {
         let (indent, width, label) = (self.indent, self.width, format!("{label}:"));
         self.text.push_str(&format!("{indent}{label:width$}{value}\n"));
     }
 
-    /// The same, if there is a value.
+    /// Appends a labeled line unless the value is empty.
     pub fn optional(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
             self.row(label, value);
         }
     }
 
-    /// Hash and indexes.
+    /// Appends the hash and indexes.
     pub fn meta(&mut self, record: &Value) {
         let hash = STANDARD.decode(text(record, "Hash")).unwrap_or_default();
         self.optional("Hash", &hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
@@ -119,7 +119,7 @@ impl Lines {
         self.row("Modify Index", &text(record, "ModifyIndex"));
     }
 
-    /// Policies, roles and identities.
+    /// Appends the policies, roles and identities.
     pub fn links(&mut self, record: &Value) {
         let link = |link: &Value| format!("{} - {}", text(link, "ID"), text(link, "Name"));
         let service = |identity: &Value| {
@@ -154,7 +154,7 @@ impl Lines {
     }
 }
 
-/// The texts of a list, with commas between.
+/// Joins the strings of a list with commas.
 pub(super) fn joined(texts: &[Value]) -> String {
     texts.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
 }

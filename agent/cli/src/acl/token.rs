@@ -147,7 +147,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
 ];
 
-/// A time of the API as Go prints one.
+/// Formats an API timestamp as Go prints it.
 fn time(record: &Value, member: &str) -> String {
     let written = text(record, member);
     match written.strip_suffix('Z') {
@@ -184,7 +184,7 @@ fn lines(token: &Value, shown: Verbosity) -> String {
     lines.text
 }
 
-/// The accessor of the token with a secret.
+/// Looks up a token's accessor ID by its secret ID.
 pub(super) fn accessor_of(client: &Client, secret: &str) -> Result<String, Failure> {
     let found = client.json(Call::new("GET", "/v1/acl/token/self").with("token", secret));
     let found = found.map_err(|error| Failure::new(format!("Error looking up the token by its secret ID: {error}")))?;

@@ -3,7 +3,7 @@
 use super::write;
 use crate::command::{Failure, Invocation, too_many};
 
-/// `kv delete`.
+/// Runs `kv delete`.
 pub fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let key = match run.args() {
         [] => String::new(),

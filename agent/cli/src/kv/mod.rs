@@ -25,7 +25,7 @@ const CAS: FlagSpec = FlagSpec::bool(
 );
 const MODIFY_INDEX: FlagSpec = FlagSpec::uint("modify-index", "The ModifyIndex that -cas expects the key to have.");
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "kv",
@@ -140,13 +140,13 @@ fn read<T: Send + 'static>(run: &Invocation, request: impl FnOnce(Kv) -> Request
     })
 }
 
-/// Sends a write; whether the agent carried it out.
+/// Sends a write. Returns whether it was applied.
 fn write(run: &Invocation, request: impl FnOnce(Kv) -> Request<bool>) -> Result<bool, String> {
     let client = run.client().map_err(|failure| failure.message)?;
     Ok(client.wait_for(request(client.api().kv()))?)
 }
 
-/// The data of an argument: `@file`, `-` for standard input, or the text itself.
+/// Returns an argument's data: a file's contents for `@file`, standard input for `-`, or else the argument itself.
 pub(super) fn data_of(argument: &str) -> Result<Vec<u8>, Failure> {
     let mut data = Vec::new();
     match argument.strip_prefix('@') {

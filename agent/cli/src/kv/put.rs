@@ -6,7 +6,7 @@ use agent_compat::go::base64;
 use super::{data_of, write};
 use crate::command::{Failure, Invocation};
 
-/// `kv put`.
+/// Runs `kv put`.
 pub fn put(run: &mut Invocation) -> Result<(), Failure> {
     let (key, data) = match run.args() {
         [] => return Err(Failure::new("Error! Missing KEY argument")),
@@ -25,7 +25,7 @@ pub fn put(run: &mut Invocation) -> Result<(), Failure> {
     }
     let data = if flags.bool("base64") {
         let undecodable = |error: String| Failure::new(format!("Error! Cannot base 64 decode data: {error}"));
-        // The value is bytes, but what stands for it is a text, and may be saved as one.
+        // The value is binary, but its base64 form is text and may have been saved as UTF-16 or with a BOM.
         let text = agent_compat::text::decode(&data).map_err(|error| undecodable(error.to_string()))?;
         base64::decode(text.as_bytes()).map_err(undecodable)?
     } else {

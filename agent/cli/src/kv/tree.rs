@@ -1,6 +1,6 @@
 //! `kv export` and `kv import`: subtrees as JSON.
 //!
-//! The format is Consul's: a list of objects with key, flags and the value in base 64.
+//! The format is Consul's: a list of objects with the key, flags and base64-encoded value.
 
 use ::base64::prelude::{BASE64_STANDARD, Engine};
 use agent_api::kv::Condition;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{data_of, read, write};
 use crate::command::{Failure, Invocation, too_many};
 
-/// `kv export`.
+/// Runs `kv export`.
 pub fn export(run: &mut Invocation) -> Result<(), Failure> {
     let prefix = match run.args() {
         [] => String::new(),
@@ -35,12 +35,12 @@ pub fn export(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// JSON with the characters escaped that Go's encoder escapes for HTML.
+/// Escapes the HTML characters that Go's JSON encoder escapes.
 fn go_html(json: &str) -> String {
     json.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
 }
 
-/// `kv import`.
+/// Runs `kv import`.
 pub fn import(run: &mut Invocation) -> Result<(), Failure> {
     let data = match run.args() {
         [] => return Err(Failure::new("Error! Missing DATA argument")),
@@ -68,7 +68,7 @@ struct Entry {
     value: String,
 }
 
-/// Every entry of an exported tree. All are read before the first is written, so a mistake changes nothing.
+/// Parses all entries of an exported tree before any is written, so a parse error changes nothing.
 fn entries(data: &[u8]) -> Result<Vec<Entry>, Failure> {
     let unreadable = |reason: String| Failure::new(format!("Cannot unmarshal data: {reason}"));
     let text = agent_compat::text::decode(data).map_err(|error| unreadable(error.to_string()))?;
@@ -85,7 +85,7 @@ fn entry(value: &Value) -> Result<Entry, String> {
     let mut entry = Entry::default();
     for (name, value) in members {
         let wrong = |field: &str, wanted: &str| json_field_error(value, &format!("Entry.{field}"), wanted);
-        // Names match whatever their case, and null leaves a field as it is, as with Go's decoder.
+        // As in Go's decoder, names are case-insensitive and null leaves a field unchanged.
         match (name.to_lowercase().as_str(), value) {
             (_, Value::Null) => {}
             ("key", value) => entry.key = value.as_str().ok_or_else(|| wrong("key", "string"))?.to_owned(),
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_is_read_however_its_file_was_saved() {
+    fn import_accepts_utf8_with_bom_and_utf16() {
         let text = "\u{feff}[{\"key\": \"küche\", \"flags\": 7, \"value\": \"aGk=\"}]\r\n";
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes(), &utf16] {

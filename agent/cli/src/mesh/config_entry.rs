@@ -28,7 +28,7 @@ const INDEX: FlagSpec = FlagSpec::uint(
 
 const ENTRY: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "config",
@@ -92,7 +92,7 @@ fn path(kind: &str, name: &str) -> String {
     format!("/v1/config/{}/{}", escape_path(kind), escape_path(name))
 }
 
-/// The call, on the condition that the flags ask for.
+/// Adds the check-and-set index to the request if `-cas` is set.
 fn conditional(run: &Invocation, call: Call) -> Call {
     match run.flags.bool("cas") {
         true => call.with("cas", run.flags.uint("modify-index").to_string()),

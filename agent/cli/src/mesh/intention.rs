@@ -14,7 +14,7 @@ const ALL: &str = "/v1/connect/intentions";
 
 const INTENTION: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "intention",
@@ -88,7 +88,7 @@ fn names(one: &Value) -> String {
     format!("{} => {} ({})", text(one, "SourceName"), text(one, "DestinationName"), text(one, "Action"))
 }
 
-/// The intentions that the arguments are about.
+/// Builds the intentions to create from the arguments.
 fn wanted(run: &Invocation) -> Result<Vec<Value>, Failure> {
     if run.flags.bool("file") {
         let read = |path: &String| {
@@ -170,7 +170,7 @@ fn find(client: &Client, source: &str, destination: &str) -> Result<Option<Value
     Ok(list(&everything(client)?).iter().find(is_it).cloned())
 }
 
-/// The intention that the arguments name, by its services or its id.
+/// Looks up the intention that the arguments select, by source and destination or by ID.
 fn chosen(run: &Invocation, client: &Client) -> Result<Value, Failure> {
     match run.args() {
         [id] => {

@@ -16,7 +16,7 @@ const NAME: FlagSpec = FlagSpec::value("name", "value", "Local name for the peer
 const META: FlagSpec = FlagSpec::pair("meta", "Metadata as key=value. May be given several times.").repeated();
 const FORMAT: FlagSpec = FlagSpec::value("format", "value", "Output format: pretty or json. The default is pretty.");
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "peering",
@@ -151,7 +151,7 @@ fn establish(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A peer, which has to be there.
+/// Reads the peering named by `-name`. Fails if it does not exist.
 fn found(run: &Invocation) -> Result<Value, Failure> {
     let name = name(run)?;
     let call = Call::new("GET", format!("/v1/peering/{}", escape_path(&name)));

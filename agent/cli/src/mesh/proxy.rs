@@ -16,7 +16,7 @@ use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
 use crate::signals::Signals;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "connect proxy",
     synopsis: "Run a service mesh proxy",
@@ -70,12 +70,12 @@ fn wrong(why: impl std::fmt::Display) -> Failure {
     Failure::new(format!("==> Error preparing configuration: {why}"))
 }
 
-/// `:8443` listens everywhere.
+/// Prepends `host` to an address that has only a port, such as `:8443`.
 fn whole(address: &str, host: &str) -> String {
     if address.starts_with(':') { format!("{host}{address}") } else { address.to_owned() }
 }
 
-/// `NAME:PORT` or `NAME:IP:PORT`.
+/// Parses `NAME:PORT` or `NAME:IP:PORT`.
 fn upstream(written: &str) -> Result<Upstream, Failure> {
     let refused =
         || Failure::new(format!("invalid value {written:?} for flag -upstream: expected NAME:PORT or NAME:IP:PORT"));
@@ -86,7 +86,7 @@ fn upstream(written: &str) -> Result<Upstream, Failure> {
     if is_address && !service.is_empty() { Ok(found) } else { Err(refused()) }
 }
 
-/// What the flags say, or the registration that they name.
+/// Builds the proxy configuration from the flags, or from the registered service that they name.
 fn wanted(run: &Invocation, client: &Client) -> Result<ProxySpec, Failure> {
     let flag = |name: &str| run.flags.last(name).unwrap_or_default();
     let id = match (flag("proxy-id"), flag("sidecar-for")) {
@@ -117,7 +117,7 @@ fn wanted(run: &Invocation, client: &Client) -> Result<ProxySpec, Failure> {
     Ok(ProxySpec { service: flag("service").to_owned(), inbound, upstreams })
 }
 
-/// The id of the one proxy that is registered for a service.
+/// Returns the ID of a service's sidecar proxy. Fails unless exactly one is registered.
 fn proxy_of(client: &Client, service: &str) -> Result<String, Failure> {
     let known = client.json(Call::new("GET", "/v1/agent/services")).map_err(wrong)?;
     let known = known.as_object().into_iter().flatten();
@@ -131,7 +131,7 @@ fn proxy_of(client: &Client, service: &str) -> Result<String, Failure> {
     }
 }
 
-/// The registration of a proxy by its flags.
+/// Builds the proxy's service registration if `-register` is set.
 fn registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value>, Failure> {
     if !run.flags.bool("register") {
         return Ok(None);
@@ -166,7 +166,7 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
     let level = Level::parse(level).ok_or_else(|| wrong(format!("{level:?} is not a valid log level")))?;
     let options = LogOptions { json: run.flags.bool("log-json"), ..LogOptions::console(level, "proxy") };
     let log = LogStream::install(&options, Arc::new(SystemClock)).map_err(wrong)?;
-    // The client's own runtime has one thread, and connections are for all of them.
+    // The client's runtime is single-threaded, but connections should use all cores.
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(wrong)?;
     let api = client.api();
     let done = runtime.block_on(async {
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_upstream_is_a_name_and_a_place() {
+    fn an_upstream_flag_is_a_name_and_a_listen_address() {
         let listen = |written: &str| upstream(written).map(|found| (found.service, found.listen));
         assert_eq!(listen("db:8181"), Ok(("db".to_owned(), "127.0.0.1:8181".to_owned())));
         assert_eq!(listen("db:0.0.0.0:8181"), Ok(("db".to_owned(), "0.0.0.0:8181".to_owned())));

@@ -12,7 +12,7 @@ use crate::client::{Call, Client};
 use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator autopilot",
@@ -82,7 +82,7 @@ pub const COMMANDS: &[Command] = &[
 
 const PATH: &str = "/v1/operator/autopilot/configuration";
 
-/// The fields in the order in which they are shown.
+/// The fields in output order.
 const FIELDS: [&str; 8] = [
     "CleanupDeadServers",
     "LastContactThreshold",
@@ -94,7 +94,7 @@ const FIELDS: [&str; 8] = [
     "UpgradeVersionTag",
 ];
 
-/// What sets each field.
+/// Each flag with the field that it sets and its argument type.
 const FLAGS: [(&str, &str, FlagArgument); 8] = [
     ("cleanup-dead-servers", "CleanupDeadServers", FlagArgument::Bool),
     ("disable-upgrade-migration", "DisableUpgradeMigration", FlagArgument::Bool),
@@ -106,7 +106,6 @@ const FLAGS: [(&str, &str, FlagArgument); 8] = [
     ("upgrade-version-tag", "UpgradeVersionTag", FlagArgument::Value),
 ];
 
-/// `operator autopilot get-config`.
 fn get_config(run: &mut Invocation) -> Result<(), Failure> {
     let config = read(&run.client()?)?;
     for field in FIELDS {
@@ -119,7 +118,6 @@ fn get_config(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `operator autopilot set-config`.
 fn set_config(run: &mut Invocation) -> Result<(), Failure> {
     check_durations(run)?;
     let client = run.client()?;
@@ -143,7 +141,6 @@ fn set_config(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `operator autopilot state`.
 fn state(run: &mut Invocation) -> Result<(), Failure> {
     const SERVER_FIELDS: [(&str, &str); 10] = [
         ("Name:", "Name"),
@@ -177,7 +174,7 @@ fn state(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses what is no duration before anything is asked.
+/// Rejects invalid durations before any request is sent.
 fn check_durations(run: &Invocation) -> Result<(), Failure> {
     for name in ["last-contact-threshold", "server-stabilization-time"] {
         if let Some(value) = run.flags.last(name) {

@@ -9,7 +9,7 @@ use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 use crate::table;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator raft",
@@ -55,7 +55,6 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// `operator raft list-peers`.
 fn list_peers(run: &mut Invocation) -> Result<(), Failure> {
     let answer = run.client()?.json(Call::new("GET", "/v1/operator/raft/configuration"));
     let answer = answer.map_err(|error| {
@@ -78,7 +77,6 @@ fn list_peers(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `operator raft remove-peer`.
 fn remove_peer(run: &mut Invocation) -> Result<(), Failure> {
     let failed = |reason: &str| Failure::new(format!("Error removing peer: {reason}"));
     let given = |name| run.flags.last(name).filter(|text| !text.is_empty()).map(str::to_owned);
@@ -94,7 +92,6 @@ fn remove_peer(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `operator raft transfer-leader`.
 fn transfer_leader(run: &mut Invocation) -> Result<(), Failure> {
     let mut call = Call::new("POST", "/v1/operator/raft/transfer-leader");
     if let Some(id) = run.flags.last("id").filter(|id| !id.is_empty()) {

@@ -8,7 +8,7 @@ use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 use crate::table;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator usage",
@@ -34,7 +34,7 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// `operator usage instances`.
+/// Runs `operator usage instances`.
 fn instances(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let (titles, rows): (&[&str], fn(&Value) -> Vec<Vec<String>>) =

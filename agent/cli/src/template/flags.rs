@@ -163,7 +163,7 @@ pub const FLAGS: &[FlagSpec] = &[
     ),
 ];
 
-/// Where the value of a flag stands in the configuration. Flags that are not here have no effect, or are read elsewhere.
+/// The configuration key that each flag sets. Other flags have no effect or are handled elsewhere.
 const KEYS: &[(&str, &[&str])] = &[
     ("consul-addr", &["consul", "address"]),
     ("consul-retry", &["consul", "retry", "enabled"]),
@@ -228,7 +228,7 @@ const KEYS: &[(&str, &[&str])] = &[
     ("wait", &["wait"]),
 ];
 
-/// The configuration that flags stand for.
+/// Converts the flags to configuration keys.
 pub fn keys(flags: &ParsedFlags) -> Result<Map<String, Value>, String> {
     // The empty block makes the VAULT_* variables apply.
     let mut keys = Map::from_iter([("vault".to_owned(), json!({}))]);

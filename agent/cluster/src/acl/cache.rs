@@ -6,16 +6,16 @@ use std::sync::Arc;
 use agent_core::acl::ResolvedToken;
 use agent_core::state::tables::Index;
 
-/// An entry besides its secret and its rights, roughly, in bytes.
+/// The approximate size of an entry without its secret and permissions, in bytes.
 const ENTRY_BYTES: usize = 160;
 
-/// By secret. When it is full, keeping starts anew.
+/// A cache of resolved tokens by secret. It is cleared when full.
 pub(super) struct ResolvedTokens {
     bytes_max: usize,
     bytes: usize,
-    /// The state that they hold in: what changes it ends them all.
+    /// The ACL state version for which the entries are valid. Any change invalidates all of them.
     version: Index,
-    /// By the first bytes of the secret, which say which one it is: numbers are compared at once.
+    /// The entries, keyed by the first 8 bytes of the secret, because integers compare quickly.
     found: BTreeMap<u64, Vec<Entry>>,
 }
 
@@ -25,7 +25,7 @@ fn first_bytes(secret: &str) -> u64 {
     secret.as_bytes().first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
 }
 
-/// Compares eight bytes at a time: the C library of the static binaries compares one.
+/// Compares 8 bytes at a time, because the libc of the static binaries compares byte by byte.
 fn is_same(one: &str, other: &str) -> bool {
     let ((one_words, one_rest), (other_words, other_rest)) =
         (one.as_bytes().as_chunks::<8>(), other.as_bytes().as_chunks::<8>());

@@ -1,7 +1,7 @@
 //! Resolves the token of a request to its permissions.
 //!
-//! A server resolves tokens from its own state. A client agent has a server resolve them, and a secondary datacenter
-//! without token replication the primary: see `remote`. Both caches are bounded in bytes.
+//! A server resolves tokens from its own state. A client agent queries a server, and a secondary datacenter without
+//! token replication queries the primary: see `remote`. Both caches are bounded in bytes.
 
 mod cache;
 mod delegation;
@@ -41,27 +41,27 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The ACL settings of an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessSettings {
-    /// Whether there is any (`acl.enabled`).
+    /// Whether ACLs are enabled (`acl.enabled`).
     pub enabled: bool,
-    /// What holds where no rule says anything (`acl.default_policy`).
+    /// The policy that applies when no rule matches (`acl.default_policy`).
     pub default: ByDefault,
-    /// See there.
+    /// The policy that applies when a token cannot be resolved remotely.
     pub down_policy: DownPolicy,
-    /// How long a client keeps what a token may do (`acl.token_ttl`).
+    /// How long a client agent caches a token's permissions (`acl.token_ttl`).
     pub token_ttl: Duration,
-    /// Whether listing keys needs a right of its own (`acl.enable_key_list_policy`).
+    /// Whether listing keys requires its own permission (`acl.enable_key_list_policy`).
     pub key_list_policy: bool,
-    /// Whether the agent's own tokens outlive it when they are set by the API (`acl.enable_token_persistence`).
+    /// Whether agent tokens set through the API persist across restarts (`acl.enable_token_persistence`).
     pub keeps_tokens: bool,
-    /// The data centre whose tokens, policies and roles count here, too (`primary_datacenter`); empty for this one.
+    /// The datacenter whose tokens, policies and roles also apply here (`primary_datacenter`); empty for this one.
     pub primary: String,
-    /// Whether they are copied from there (`acl.enable_token_replication`).
+    /// Whether tokens, policies and roles are replicated from the primary (`acl.enable_token_replication`).
     pub copies: bool,
-    /// Where they are kept, and where an operator who has lost all tokens writes so.
+    /// The data directory, which holds the persisted agent tokens and the ACL bootstrap reset file.
     pub data_dir: Option<PathBuf>,
-    /// The secret of the first token, which is made at the start (`acl.tokens.initial_management`); empty for none.
+    /// The secret of the bootstrap token created at startup (`acl.tokens.initial_management`); empty for none.
     pub first_secret: Secret,
-    /// The agent's own.
+    /// The agent's own tokens.
     pub tokens: AgentTokens,
 }
 
@@ -118,14 +118,14 @@ impl AccessSettings {
 
 /// Resolves tokens for one agent.
 pub struct AccessControl {
-    /// What configuration says.
+    /// The configured settings.
     pub settings: AccessSettings,
     env: Env,
     place: TokenScope,
     node: String,
-    /// The agent's own tokens: those of configuration.
+    /// The agent tokens from the configuration.
     configured: ArcSwap<AgentTokens>,
-    /// Those that were set by the API, which win: somebody did so later.
+    /// The agent tokens set through the API. They are more recent, so they take precedence.
     set: ArcSwap<AgentTokens>,
     /// Signals a change of the agent's own tokens.
     tokens_changed: watch::Sender<()>,
@@ -136,7 +136,7 @@ pub struct AccessControl {
     primary: OnceLock<Box<dyn Primary>>,
     /// Whether this server was just upgraded and has yet to learn whether its datacenter was left open.
     upgrading: watch::Sender<bool>,
-    /// It holds, and will for good.
+    /// Whether ACLs are known to be bootstrapped, after which they are always enforced.
     holds: AtomicBool,
 }
 
@@ -239,7 +239,7 @@ impl AccessControl {
     }
 
     fn kept(&self) -> MutexGuard<'_, ResolvedTokens> {
-        // Every change of it is complete in itself, so a panic elsewhere leaves it usable.
+        // Each update is atomic, so the cache is still valid after a panic.
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_a_policy_counts_at_once() {
+    fn a_policy_change_applies_immediately() {
         let store = Store::new(State::default());
         let settings = AccessSettings { default: ByDefault::Deny, ..AccessSettings::default() };
         let control = control(settings, AgentTokens::default());
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_that_were_set_are_there_after_a_restart() {
+    fn tokens_set_through_the_api_survive_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let start = || {
             let mut settings = AccessSettings::default();

@@ -1,5 +1,5 @@
-//! Tokens that are resolved elsewhere, through [`TokenCache`]: by a server for a client agent, and by the primary
-//! datacenter for a secondary that does not replicate tokens.
+//! Remote token resolution through [`TokenCache`]: a server resolves tokens for a client agent, and the primary
+//! datacenter resolves them for a secondary that does not replicate tokens.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 
@@ -101,7 +101,7 @@ impl AccessControl {
     }
 
     fn remote(&self) -> MutexGuard<'_, TokenCache> {
-        // Each update is complete in itself, so a panic elsewhere leaves the cache usable.
+        // Each update is atomic, so the cache is still valid after a panic.
         self.remote.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -11,21 +11,21 @@ use serde_json::{Map, Value};
 /// The purpose of an agent token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TokenUse {
-    /// Requests that come without one, and whatever has none below.
+    /// For requests without a token, and the fallback for the other purposes.
     Default,
-    /// The agent's own records and reads.
+    /// For the agent's own registrations and reads.
     Agent,
-    /// Asking this agent about itself while no server answers.
+    /// For requests about this agent while no server is reachable.
     Recovery,
-    /// Copying tokens from another data centre.
+    /// For replicating tokens from another datacenter.
     Replication,
-    /// DNS questions.
+    /// For DNS queries.
     Dns,
-    /// Services and checks of configuration files that have none.
+    /// For services and checks in configuration files that have no token.
     Registration,
 }
 
-/// The words for them: the first is the one that is kept, the others are those of older versions of Consul.
+/// The names of each token. The first is the stored name; the others are legacy Consul names.
 const WORDS: [(TokenUse, &[&str]); 6] = [
     (TokenUse::Default, &["default", "acl_token"]),
     (TokenUse::Agent, &["agent", "acl_agent_token"]),
@@ -90,7 +90,7 @@ impl AgentTokens {
     }
 }
 
-/// As in Consul, so that a data folder of either is understood by the other.
+/// The same path as in Consul, so that either can read the other's data directory.
 fn file(folder: &Path) -> PathBuf {
     folder.join("acl-tokens.json")
 }

@@ -37,7 +37,7 @@ pub enum OnEarlyClock {
 /// The agent that requests a certificate.
 #[derive(Clone, Debug)]
 pub struct Enrollee {
-    /// The name of its node.
+    /// The node name.
     pub node: String,
     /// Whether it is a server.
     pub server: bool,

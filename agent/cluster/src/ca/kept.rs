@@ -8,17 +8,17 @@ use std::path::{Path, PathBuf};
 use agent_runtime::mirrored;
 use agent_tls::{CaCoverage, IssuedCertificate};
 
-/// How a certificate begins.
+/// The PEM header of a certificate.
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
-/// Where the file is.
+/// The path of a stored certificate.
 #[derive(Clone, Debug)]
 pub struct CertificateFile {
     path: PathBuf,
 }
 
 impl CertificateFile {
-    /// That of an agent with this data folder.
+    /// The agent certificate in this data directory.
     pub fn below(data_dir: &Path) -> CertificateFile {
         CertificateFile { path: data_dir.join("tls").join("agent.pem") }
     }
@@ -56,10 +56,10 @@ impl CertificateFile {
         }
     }
 
-    /// The certificate; `None` for an agent that was given none.
+    /// Loads the certificate. Returns `None` if none is stored.
     ///
     /// # Errors
-    /// The file can't be read. The text names it.
+    /// The file cannot be read. The message includes its path.
     pub fn load(&self) -> Result<Option<IssuedCertificate>, String> {
         let text = match mirrored::read_to_string(&self.path) {
             Ok(text) => text,
@@ -81,10 +81,10 @@ impl CertificateFile {
         }))
     }
 
-    /// Keeps a certificate in place of the one before.
+    /// Stores a certificate, replacing the previous one.
     ///
     /// # Errors
-    /// The file can't be written. The text names it.
+    /// The file cannot be written. The message includes its path.
     pub fn store(&self, issued: &IssuedCertificate) -> Result<(), String> {
         let written = mirrored::write(&self.path, format!("{}{}", issued.key, issued.chain).as_bytes());
         written.map_err(|error| format!("could not write {}: {error}", self.path.display()))
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_comes_back_as_it_was() {
+    fn a_stored_certificate_round_trips() {
         let folder = tempfile::tempdir().expect("a folder");
         let kept = CertificateFile::below(folder.path());
         assert_eq!(kept.load(), Ok(None));

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! joining.rs  a new agent with an invitation ──┐
-//! renewal.rs  a client that renews ────────────┴─ rpc::enrol ──▶ answer.rs on any server
+//! renewal.rs  a client that renews ────────────┴─ rpc::enroll ─▶ answer.rs on any server
 //! server.rs   a server issues its own certificate, because the CA is in its state
 //! kept.rs     certificate files
 //! creation.rs creates the CA on first use
@@ -31,16 +31,16 @@ pub use timer::RenewalTimer;
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EnrollRequest {
-    /// The name of its node.
+    /// The agent's node name.
     pub node: String,
-    /// Whether it is a server.
+    /// Whether the agent is a server.
     pub server: bool,
-    /// The public half of its key, DER in base 64.
+    /// The agent's public key, as base64-encoded DER.
     pub public_key: String,
-    /// The invitation that it came with.
+    /// The agent's invitation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<InvitationCredential>,
-    /// The certificate that it has.
+    /// The agent's current certificate, for a renewal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<RenewalCredential>,
     /// The agent token, for `auto_encrypt`.
@@ -51,42 +51,42 @@ pub struct EnrollRequest {
     pub https: Option<AlternativeNames>,
 }
 
-/// Proof by an invitation.
+/// A credential based on an invitation.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct InvitationCredential {
-    /// Which one.
+    /// The invitation ID.
     pub id: u64,
-    /// What only those know who have the line.
+    /// The secret from the invitation text.
     pub secret: [u8; 16],
 }
 
 impl std::fmt::Debug for InvitationCredential {
-    /// Without the secret.
+    /// Omits the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:x}", self.id)
     }
 }
 
-/// Proof by an earlier certificate.
+/// A credential based on a previously issued certificate.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RenewalCredential {
     /// The certificate as PEM. It may have expired.
     pub certificate: String,
-    /// Of the new public key by that certificate's, in base 64.
+    /// The base64-encoded signature of the new public key, made with that certificate's key.
     pub signature: String,
 }
 
-/// What it gets.
+/// The response to a certificate request.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EnrollResponse {
-    /// Its certificate.
+    /// The issued certificate.
     pub certificate: String,
-    /// The authority that signed it, which all agents trust.
+    /// The signing CA, which all agents trust.
     pub authority: String,
-    /// The keys of gossip, the one in use first; none where gossip is open.
+    /// The gossip keys, primary key first; empty if gossip is not encrypted.
     #[serde(default)]
     pub gossip_keys: Vec<String>,
     /// The HTTPS certificate and its chain.
@@ -94,7 +94,7 @@ pub struct EnrollResponse {
     pub https_chain: Option<String>,
 }
 
-/// What a certificate says of an agent.
+/// Returns the names in an agent's certificate.
 pub fn names(node: &str, is_server: bool, datacenter: &str, domain: &str) -> Names {
     let (role, who) = match is_server {
         true => ("server", Principal::Server { datacenter: datacenter.to_owned(), node: Some(node.to_owned()) }),
@@ -109,7 +109,7 @@ pub fn names(node: &str, is_server: bool, datacenter: &str, domain: &str) -> Nam
     }
 }
 
-/// A certificate that is made now holds for so long.
+/// Returns the validity period of a certificate issued now.
 pub fn validity(now_ms: UnixMs, lifetime: Duration) -> Validity {
     let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
     Validity { from_ms: now_ms.saturating_sub(BACKDATING_MS), until_ms: now_ms.saturating_add(lifetime_ms) }

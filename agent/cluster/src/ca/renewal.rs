@@ -17,26 +17,26 @@ use super::kept::CertificateFile;
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
 
-/// The first pause after no server gave a certificate; doubles up to [`PAUSE_MAX`].
+/// The initial backoff after a failed certificate request. It doubles up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The longest pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The pause after a server issued a certificate for RPC but none for HTTPS.
+/// The retry delay after a server issued a certificate for RPC but none for HTTPS.
 const HTTPS_RETRY: Duration = Duration::from_secs(600);
 
-/// What the loop works with.
+/// The dependencies of the renewal loop.
 pub struct Deps {
-    /// The outside world.
+    /// The clock, network and random source.
     pub env: Env,
-    /// Who this agent is.
+    /// This agent's identity.
     pub applicant: Enrollee,
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
-    /// Where the servers are.
+    /// The gossip handle, for finding servers.
     pub gossip: GossipHandle,
-    /// Where the certificate is used.
+    /// The TLS configuration that uses the certificate.
     pub tls: Arc<AgentTls>,
     /// The HTTPS port, if `auto_encrypt` supplies its certificate.
     pub https: Option<Arc<PortTls>>,
@@ -44,18 +44,19 @@ pub struct Deps {
     pub access: Arc<AccessControl>,
     /// Where certificates are stored.
     pub data_dir: Option<PathBuf>,
-    /// The invitation that the agent was started with: a new one lets a revoked agent in again.
+    /// The invitation that the agent was started with. A new one lets a revoked agent rejoin.
     pub invitation: Option<Invitation>,
 }
 
-/// Renews `held` again and again, after asking for it if there is none.
+/// Renews `held` periodically. If it is `None`, first requests a certificate.
 pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
     let env = &deps.env;
     let mut timer = RenewalTimer::start(env);
     let mut wait =
         held.as_ref().map(period).unwrap_or_default().delay_at_startup(env.clock.wall_ms(), env.random.u64());
     if let Some(https) = &deps.https {
-        // The stored certificate serves until a server answers. The configured names may have changed since.
+        // Use the stored certificate until a server responds. The configured names may have changed since it was
+        // issued.
         wait = Duration::ZERO;
         if let Some(data_dir) = &deps.data_dir
             && let Some(stored) = CertificateFile::for_https(data_dir).recall().await

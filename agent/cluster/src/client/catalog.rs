@@ -20,10 +20,10 @@ use crate::acl::{DENIED, TokenUse, UnknownToken};
 use crate::catalog::{Catalog, sync_result};
 use crate::rpc::{CatalogHead, Head, Lane, Pool};
 
-/// How long a server may take for a write or a read that does not wait: it holds both while there is no leader.
+/// The per-server timeout for a write or a non-blocking read. A server holds both while there is no leader.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// The catalog of a client.
+/// The catalog as a client agent accesses it, through the servers.
 pub struct ServersCatalog(pub Arc<Servers>);
 
 impl ServersCatalog {
@@ -35,7 +35,7 @@ impl ServersCatalog {
         limit: Option<Duration>,
     ) -> Result<T, ForwardError> {
         let servers = &self.0;
-        // Registrations say how things are, not how they change: twice is as good as once.
+        // Registrations are idempotent: they describe a state, not a change.
         let patience = RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, limit };
         let head = by(token, head);
         let answer =
@@ -50,7 +50,7 @@ fn by(token: &str, head: CatalogHead) -> Head<'_> {
 }
 
 impl ServersCatalog {
-    /// Waits for one server's answer for as long as it lives.
+    /// Sends a blocking query to one server, and waits for as long as that server is alive.
     async fn wait<T: DeserializeOwned>(&self, head: &Head<'_>) -> Option<T> {
         let servers = &self.0;
         let address = servers.list().order().next()?;
@@ -86,7 +86,7 @@ impl Catalog for ServersCatalog {
             {
                 return Ok(answer);
             }
-            // Whoever answers next may be new and count from the beginning: it is not asked to wait.
+            // Do not block: the next server to respond may be new, with indexes that restart from zero.
             self.ask(&token, head(0), Bytes::new(), Some(LIMIT)).await.unwrap_or(Err(ReadError::NoLeader))
         })
     }

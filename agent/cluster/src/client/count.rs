@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-/// A number that grows.
+/// A monotonically increasing counter.
 #[derive(Debug, Default)]
 pub(super) struct Count {
     value: AtomicU64,
@@ -19,17 +19,17 @@ impl Count {
         self.value.load(Ordering::SeqCst)
     }
 
-    /// It happened once more.
+    /// Increments the counter and wakes all waiters.
     pub fn add_one(&self) {
         self.value.fetch_add(1, Ordering::SeqCst);
         self.grown.notify_waiters();
     }
 
-    /// The first number other than `seen`.
+    /// Waits until the value differs from `seen`, and returns it.
     pub async fn after(&self, seen: u64) -> u64 {
         loop {
             let mut grown = std::pin::pin!(self.grown.notified());
-            // From here on nothing is missed.
+            // Register before reading the value, so that no notification is missed.
             grown.as_mut().enable();
             let value = self.get();
             if value != seen {

@@ -8,7 +8,7 @@ use super::{RetryPolicy, Servers};
 use crate::acl::TokenUse;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 
-/// How long one server may take: it answers from memory, so another one is worth asking soon.
+/// The per-server timeout. It is short because servers answer from memory.
 const LIMIT: Duration = Duration::from_secs(1);
 
 /// When a server stops waiting for a remote datacenter, so that its cached answer reaches the client agent in time.
@@ -28,7 +28,7 @@ impl Servers {
         cache_key: &[u8],
         newer: impl FnOnce(Duration) -> Option<DnsAnswer>,
     ) -> Option<DnsAnswer> {
-        // Resolvers ask again by themselves.
+        // Resolvers retry on their own.
         let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: Some(LIMIT) };
         let token = self.token(|access| access.token(TokenUse::Dns));
         let answered = self.call_rate_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;

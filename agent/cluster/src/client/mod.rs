@@ -43,13 +43,13 @@ pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, mark_outdated};
 pub use catalog::{RemoteCatalog, ServersCatalog};
 pub use dns::DNS_STALE_AFTER;
 
-/// The first pause after no server answered; doubles up to [`PAUSE_MAX`].
+/// The initial backoff after no server responded. It doubles up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The longest pause: a server that comes back is found again within this, even before gossip says so.
+/// The maximum backoff. A recovered server is found within this time, even before gossip reports it.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The most servers that are told at a time that this agent is there; they tell the others.
+/// The maximum number of servers that this agent announces itself to at once. Gossip informs the others.
 const INTRODUCED_MAX: usize = 8;
 
 /// A client agent's list of servers, shared by all its requests.
@@ -58,12 +58,12 @@ pub struct Servers {
     /// Connections to the servers.
     pub pool: Pool,
     metrics: Arc<Metrics>,
-    /// How long a question is held while no server answers.
+    /// How long a request is held while no server responds.
     pub hold_time: Duration,
     list: Mutex<ServerList>,
-    /// How many members the pool has.
+    /// The number of gossip members.
     members: AtomicUsize,
-    /// What others wait for.
+    /// Event counters that other tasks wait on.
     happened: Happened,
     /// Responses that are served while no server is reachable.
     pub seen: StaleResponses,
@@ -75,27 +75,27 @@ pub struct Servers {
     rates: OnceLock<Arc<RateLimiter>>,
 }
 
-/// How often something happened.
+/// Counters of server list events.
 #[derive(Default)]
 struct Happened {
-    /// Servers appeared or went.
+    /// A server was added or removed.
     changed: Count,
-    /// Servers appeared.
+    /// A server was added.
     appeared: Count,
-    /// A server failed: the list has another deadline then.
+    /// A server failed, which changes the list's deadline.
     failed: Count,
-    /// The servers did not know this agent any more.
+    /// The servers no longer knew this agent.
     forgotten: Count,
 }
 
 /// The retry and timeout rules of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPolicy {
-    /// Until when servers are tried again.
+    /// The deadline for retries.
     pub until: Instant,
-    /// Whether it may be asked again although a server may have acted upon it.
+    /// Whether the request may be retried even if a server may have processed it.
     pub repeatable: bool,
-    /// How long one server may take; `None` for as long as it lives.
+    /// The per-server timeout; `None` waits for as long as the server is alive.
     pub limit: Option<Duration>,
 }
 
@@ -107,10 +107,10 @@ pub enum ForwardError {
     /// No server is known.
     #[error("No known Consul servers")]
     NoServers,
-    /// None could be reached; nothing was acted upon.
+    /// No server was reachable, so the request was not processed.
     #[error("rpc error getting client: failed to get conn: {0}")]
     Unreachable(String),
-    /// A server may have acted upon it.
+    /// A server may have processed the request.
     #[error("rpc error making call: {0}")]
     Unknown(String),
 }
@@ -198,7 +198,7 @@ impl Servers {
         self.dns_cache.clear();
     }
 
-    /// A token for a message between agents; empty as long as some server would not understand it.
+    /// Returns the token for an RPC message, or an empty string until all servers support tokens.
     fn token(&self, token: impl FnOnce(&AccessControl) -> String) -> String {
         if self.take_tokens.load(Ordering::Relaxed) { token(&self.access) } else { String::new() }
     }
@@ -258,7 +258,7 @@ impl Servers {
         }
     }
 
-    /// Asks every server once at most.
+    /// Tries each server at most once.
     async fn ask_each<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, ForwardError>
     where
         F: Future<Output = Result<T, CallError>>,
@@ -281,7 +281,7 @@ impl Servers {
         Err(failure)
     }
 
-    /// Waits for one server's answer for as long as it lives.
+    /// Waits for one server's response, until `limit` elapses or the server is no longer alive.
     async fn ask_one<T>(
         &self,
         address: SocketAddr,
@@ -302,7 +302,7 @@ impl Servers {
         }
     }
 
-    /// Resolves when the pool, which hears this server now, does not hear it any more.
+    /// Resolves when this server stops being alive in gossip. Never resolves if it is not alive now.
     async fn gone(&self, address: SocketAddr) {
         let mut seen = self.happened.changed.get();
         if !self.list().is_alive(address) {
@@ -314,7 +314,7 @@ impl Servers {
     }
 }
 
-/// What can wake the loop.
+/// An event that wakes the loop.
 enum Event {
     Stop,
     Pool,
@@ -338,7 +338,8 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
         servers.take_tokens.store(all_have(level::ACLS), Ordering::Relaxed);
         servers.step(Input::Servers(candidates));
         if !known.is_empty() && !clusters.is_subset(&known) {
-            // Servers that began anew at their old addresses: what they are asked to wait for means nothing to them.
+            // The servers started a new cluster at their old addresses, so the indexes of blocking queries are no
+            // longer valid.
             servers.happened.appeared.add_one();
         }
         loop {
@@ -372,10 +373,10 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
     }
 }
 
-/// Joins the servers that the pool hears. Those that lost everything are still heard at their old addresses, but know no
-/// client before the next of the pool's exchanges.
+/// Joins the servers that are alive in gossip. Servers that lost their state still appear alive at their old addresses,
+/// but know no clients until the next gossip state exchange.
 async fn introduce(pool: GossipHandle, datacenter: String) {
-    // Who leaves is forgotten on purpose, and would be back by joining.
+    // An agent that is leaving is removed on purpose, and joining would add it back.
     let stays = pool.look(|machine| machine.me().status == Status::Alive).await;
     if stays != Ok(true) {
         return;

@@ -1,4 +1,4 @@
-//! Whom a client asks, for how long, and what it answers when nobody does. On virtual time, with servers that are closures.
+//! Tests of a client agent's server selection, retries and errors. They use virtual time, and closures as servers.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -50,7 +50,7 @@ fn lost() -> CallError {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_cannot_be_reached_is_passed_over_and_asked_last_from_then_on() {
+async fn an_unreachable_server_is_skipped_and_moved_to_the_end() {
     let servers = three();
     let first = servers.list().order().next().expect("there are three");
     let ask = async |to| if to == first { Err(unsent()) } else { Ok(to) };
@@ -60,7 +60,7 @@ async fn a_server_that_cannot_be_reached_is_passed_over_and_asked_last_from_then
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_may_have_been_acted_upon_is_asked_again_only_where_that_does_no_harm() {
+async fn a_request_with_an_unknown_outcome_is_retried_only_if_idempotent() {
     let asked = AtomicUsize::new(0);
     let ask = async |_| match asked.fetch_add(1, Ordering::Relaxed) {
         0 => Err(lost()),
@@ -72,7 +72,7 @@ async fn what_may_have_been_acted_upon_is_asked_again_only_where_that_does_no_ha
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_question_is_held_until_a_server_appears() {
+async fn a_request_is_held_until_a_server_appears() {
     let (servers, started) = (nobody(), Instant::now());
     let appears = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
@@ -83,7 +83,7 @@ async fn a_question_is_held_until_a_server_appears() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_question_is_not_held_for_ever() {
+async fn a_request_fails_after_the_hold_time() {
     let started = Instant::now();
     assert_eq!(nobody().ask(patience(true), async |_| Ok(())).await, Err(ForwardError::NoServers));
     assert_eq!(started.elapsed(), HOLD);
@@ -93,7 +93,7 @@ async fn a_question_is_not_held_for_ever() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_more_is_expected_of_a_server_that_the_pool_does_not_hear() {
+async fn a_request_fails_over_when_gossip_marks_its_server_failed() {
     let servers = three();
     let first = servers.list().order().next().expect("there are three");
     let falls_silent = async {
@@ -110,7 +110,7 @@ async fn nothing_more_is_expected_of_a_server_that_the_pool_does_not_hear() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_never_answers_is_left_after_a_while() {
+async fn a_request_fails_over_when_its_server_times_out() {
     let servers = three();
     let first = servers.list().order().next().expect("there are three");
     let ask = async |to| match to == first {
@@ -124,7 +124,7 @@ async fn a_server_that_never_answers_is_left_after_a_while() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failures_of_servers_are_not_remembered() {
+async fn server_errors_are_not_cached() {
     let servers = nobody();
     servers.seen.remember("a", &Response::text(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
     assert!(servers.seen.recall("a").is_none());

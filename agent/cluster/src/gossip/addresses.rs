@@ -6,10 +6,10 @@ use std::time::Duration;
 use agent_core::auto_join::provider_name;
 use agent_runtime::env::Network;
 
-/// How long looking up a name may take.
+/// The timeout of a name lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The addresses of `hosts`, and a reason in Consul's words for each that has none.
+/// Resolves `hosts`. Returns the addresses, and Consul's error message for each host that failed.
 pub async fn resolve(network: &dyn Network, hosts: &[String], default_port: u16) -> (Vec<SocketAddr>, Vec<String>) {
     let (mut found, mut reasons) = (Vec::new(), Vec::new());
     for host in hosts {
@@ -34,7 +34,7 @@ pub async fn resolve(network: &dyn Network, hosts: &[String], default_port: u16)
     (found, reasons)
 }
 
-/// An address that needs no lookup: `10.0.0.1`, `10.0.0.1:8301`, `fd00::1`, `[fd00::1]:8301`.
+/// Parses an IP address literal: `10.0.0.1`, `10.0.0.1:8301`, `fd00::1` or `[fd00::1]:8301`.
 fn literal(text: &str, default_port: u16) -> Option<SocketAddr> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     let ip = || bare.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, default_port));
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_no_address_is_said_in_consuls_words() {
+    async fn unresolvable_hosts_are_reported_with_consuls_messages() {
         let hosts = ["", "10.0.0.1", "h:x", "provider=aws tag=x", "provder=aws key=secret"].map(str::to_owned);
         let (found, reasons) = resolve(&*Env::real().network, &hosts, 8301).await;
         assert_eq!(found.len(), 1);

@@ -16,19 +16,19 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::sync::watch;
 
-/// How long changes of peers are gathered before they are written.
+/// How long peer changes are batched before they are written.
 const PEERS_PAUSE: Duration = Duration::from_millis(500);
 
-/// Whom to look for at the next start.
+/// The peers to rejoin at the next start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Peers {
-    /// We left on purpose.
+    /// Whether this agent left gracefully.
     pub left: bool,
-    /// Others that live.
+    /// The other live members.
     pub living: Vec<(Arc<str>, SocketAddr)>,
 }
 
-/// Where the files are.
+/// The paths of the gossip files.
 #[derive(Clone, Debug)]
 pub(super) struct Files {
     keys: PathBuf,
@@ -36,16 +36,16 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Those of an agent with this data folder.
+    /// Returns the paths in this data directory.
     pub(super) fn below(data_dir: &Path) -> Files {
         let folder = data_dir.join("serf");
         Files { keys: folder.join("local.keyring"), peers: folder.join("local.snapshot") }
     }
 
-    /// The keys kept, or the configured one, which is kept from now on.
+    /// Loads the stored keyring. If there is none, stores and returns the configured key.
     ///
     /// # Errors
-    /// The file can't be read or written or holds something else. The text names it.
+    /// The file cannot be read or written, or is invalid. The message includes its path.
     pub(super) fn load_keys(&self, configured: Option<Key>) -> Result<KeyRing, String> {
         let explain =
             |error: &dyn std::fmt::Display| format!("could not use the keyring {}: {error}", self.keys.display());
@@ -71,10 +71,10 @@ impl Files {
         Ok(ring)
     }
 
-    /// Keeps the keys.
+    /// Stores the keyring.
     ///
     /// # Errors
-    /// The file can't be written. The text names it; the old one is still there.
+    /// The file cannot be written. The message includes its path, and the old file is unchanged.
     pub(super) fn store_keys(&self, ring: &KeyRing) -> Result<(), String> {
         let texts: Vec<String> = ring.keys().map(encode_key).collect();
         let text = serde_json::to_string_pretty(&texts).expect("strings are serializable");
@@ -82,7 +82,7 @@ impl Files {
         stored.map_err(|error| format!("could not save the keyring {}: {error}", self.keys.display()))
     }
 
-    /// Peers of the last run, unless it left. A file that can't be read costs nothing but itself.
+    /// Loads the peers of the previous run; none if it left gracefully. An unreadable file only logs a warning.
     pub(super) fn load_peers(&self) -> Vec<SocketAddr> {
         let text = match read(&self.peers, |_| true) {
             Ok(text) => text,
@@ -92,7 +92,7 @@ impl Files {
                 return Vec::new();
             }
         };
-        // Consul's own file is a log with other lines in it.
+        // Consul's version of this file is a log that has other lines too.
         let living = text.lines().filter_map(|line| line.strip_prefix("alive: "));
         living.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect()
     }
@@ -105,8 +105,8 @@ impl Files {
     }
 }
 
-/// Writes peers down when they have changed, until nobody can change them any more. Having lost everybody is no reason
-/// to forget them; having left is, unless the next start is to rejoin.
+/// Saves the peers on every change, until the channel closes. Losing all peers does not clear the file. Leaving does,
+/// unless `rejoin_after_leave` is set.
 pub(super) async fn keep_peers(files: Files, mut changed: watch::Receiver<Arc<Peers>>, rejoin_after_leave: bool) {
     let mut written = None;
     loop {
@@ -137,10 +137,11 @@ pub(super) async fn keep_peers(files: Files, mut changed: watch::Receiver<Arc<Pe
     }
 }
 
-/// Keeps the keys that a new agent was given, the one in use first. None are no change: gossip is open.
+/// Stores the gossip keys that a new agent received, primary key first. An empty list means unencrypted gossip and
+/// changes nothing.
 ///
 /// # Errors
-/// One is no key, or the file can't be written.
+/// A key is invalid, or the file cannot be written.
 pub fn save_keyring(data_dir: &Path, keys: &[String]) -> Result<(), String> {
     if keys.is_empty() {
         return Ok(());
@@ -149,15 +150,15 @@ pub fn save_keyring(data_dir: &Path, keys: &[String]) -> Result<(), String> {
     Files::below(data_dir).store_keys(&KeyRing::new(keys))
 }
 
-/// A key as Consul writes it.
+/// Encodes a key in Consul's format.
 pub fn encode_key(key: &Key) -> String {
     STANDARD.encode(key.bytes())
 }
 
-/// A key as Consul reads it.
+/// Decodes a key in Consul's format.
 ///
 /// # Errors
-/// The text is no base64, or no key.
+/// The string is not valid base64, or not a valid key.
 pub fn decode_key(text: &str) -> Result<Key, String> {
     Key::new(&go::base64::decode(text.as_bytes())?)
 }
@@ -177,7 +178,7 @@ fn parse_keys(text: &str) -> Result<KeyRing, String> {
 fn read(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<String> {
     let bytes =
         mirrored::read_validated(path, |bytes| agent_compat::text::decode(bytes).is_ok_and(|text| is_valid(&text)))?;
-    // Operators write keys by hand, too.
+    // Operators may edit the keyring by hand, so the encoding varies.
     Ok(agent_compat::text::decode(&bytes).map_err(io::Error::other)?.into_owned())
 }
 
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configured_key_is_kept_and_later_the_file_wins() {
+    fn the_configured_key_is_stored_and_the_file_then_takes_precedence() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = Files::below(folder.path());
         assert!(files.load_keys(None).expect("no file is no error").is_empty());
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_written_by_hand_are_read_however_they_were_saved() {
+    fn a_keyring_may_be_utf8_or_utf16_with_a_bom() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = Files::below(folder.path());
         let written = "\u{feff}[\"MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1u\"]\r\n";
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_keyring_is_named() {
+    fn an_invalid_keyring_error_includes_the_path() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = Files::below(folder.path());
         for text in ["", "[]", "[\"x\"]", "[\"Zm9v\"]", "{}"] {
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn peers_are_kept_until_we_leave() {
+    async fn peers_are_stored_until_the_agent_leaves() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = Files::below(folder.path());
         let (peers, changed) = watch::channel(Arc::default());

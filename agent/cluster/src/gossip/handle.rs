@@ -21,9 +21,9 @@ use super::streams::Limits;
 /// A snapshot of the gossip members.
 #[derive(Clone, Debug, Default)]
 pub struct Roster {
-    /// Grows with every change; never zero.
+    /// Increases with every change; never zero.
     pub version: u64,
-    /// Every member, ourselves included, in the order of names.
+    /// All members, including this agent, sorted by name.
     pub members: Vec<Member>,
 }
 
@@ -33,13 +33,13 @@ impl Roster {
     }
 }
 
-/// What came of a join: how many answered, and those that did not, with the reason.
+/// The result of a join: the number of members that responded, and each failed address with its error.
 pub(super) type JoinOutcome = (usize, Vec<(SocketAddr, String)>);
 
-/// Something to look at the machine with.
+/// A closure that inspects the gossip state machine.
 pub(super) type Inspector = Box<dyn FnOnce(&Gossip) + Send>;
 
-/// Something the loop is asked for.
+/// A request to the gossip task.
 pub(super) enum Request {
     Inspect(Inspector),
     Join { addresses: Vec<SocketAddr>, reply: oneshot::Sender<JoinOutcome> },
@@ -79,7 +79,7 @@ pub struct GossipHandle {
     roster: Latest<Roster>,
     heard: Latest<ReceivedEvents>,
     limits: Arc<Limits>,
-    /// Where names of hosts are looked up.
+    /// The network, for resolving host names.
     network: Arc<dyn Network>,
     port: u16,
 }
@@ -101,7 +101,7 @@ impl GossipHandle {
         self.port
     }
 
-    /// How many streams were closed at once because too many were open.
+    /// The number of streams that were rejected because too many were open.
     pub fn refused_streams(&self) -> u64 {
         self.limits.refused.load(Ordering::Relaxed)
     }
@@ -111,12 +111,12 @@ impl GossipHandle {
         self.roster.get()
     }
 
-    /// The first roster with another version than `seen`; never resolves when the loop is gone.
+    /// Waits for a roster with a version other than `seen`. Never resolves after the gossip task has stopped.
     pub async fn roster_changed(&self, seen: u64) -> Arc<Roster> {
         self.roster.wait_for(|roster| roster.version != seen).await
     }
 
-    /// The user events that concern this agent.
+    /// The user events that apply to this agent.
     pub fn received_events(&self) -> Arc<ReceivedEvents> {
         self.heard.get()
     }
@@ -136,7 +136,7 @@ impl GossipHandle {
     ) -> Result<T, GossipError> {
         self.ask(|reply| {
             Request::Inspect(Box::new(move |machine| {
-                // Whoever asked may be gone.
+                // The caller may have dropped the receiver.
                 let _ = reply.send(look(machine));
             }))
         })
@@ -146,7 +146,7 @@ impl GossipHandle {
     /// Joins through these hosts (names or addresses, with or without a port). Returns how many responded, at least 1.
     ///
     /// # Errors
-    /// Nobody did; the reasons, in Consul's words.
+    /// No host responded. The messages match Consul's.
     pub async fn join(&self, hosts: &[String]) -> Result<usize, JoinError> {
         let (found, mut reasons) = addresses::resolve(&*self.network, hosts, self.port).await;
         let (contacted, failures) = match found.is_empty() {

@@ -11,17 +11,17 @@ use agent_core::gossip::user_event::RECENT_MAX;
 use agent_core::gossip::{BoundedEvent, UserEvent};
 use agent_core::local::LocalView;
 
-/// The latest events that concern this agent.
+/// The latest user events that apply to this agent.
 #[derive(Clone, Debug, Default)]
 pub struct ReceivedEvents {
-    /// How many there have been.
+    /// The total number of events received.
     pub version: u64,
-    /// The latest of them, oldest first; at most as many as Consul keeps.
+    /// The latest events, oldest first, with the same limit as in Consul.
     pub events: VecDeque<Arc<UserEvent>>,
 }
 
 impl ReceivedEvents {
-    /// The same with one more.
+    /// Returns a copy with `event` appended.
     pub(super) fn with(&self, event: Arc<UserEvent>) -> ReceivedEvents {
         let mut events = self.events.clone();
         if events.len() == RECENT_MAX {
@@ -38,14 +38,14 @@ impl ReceivedEvents {
     }
 }
 
-/// Decides which events concern this agent.
+/// Decides which user events apply to this agent.
 pub struct Interest {
     node: String,
     local: Box<dyn Fn() -> Arc<LocalView> + Send + Sync>,
 }
 
 impl Interest {
-    /// The interest of the agent called `node`, with the services of `local`.
+    /// Creates the filter for the agent `node`, whose services `local` returns.
     pub fn new(node: &str, local: Box<dyn Fn() -> Arc<LocalView> + Send + Sync>) -> Interest {
         Interest { node: node.to_owned(), local }
     }
@@ -88,13 +88,13 @@ mod tests {
     }
 
     #[test]
-    fn the_index_is_the_one_consul_gives() {
+    fn the_event_index_matches_consuls() {
         let id = uuid::Uuid::parse_str("20df50c3-4fcd-471d-5fe5-55ea84af4abb").expect("a UUID");
         assert_eq!(agent_core::gossip::user_event::index_of(id.as_u128()), 9_167_645_668_530_064_806);
     }
 
     #[test]
-    fn filters_choose_nodes_and_services() {
+    fn filters_select_nodes_and_services() {
         let interest = Interest::new("web-1", Box::new(|| Arc::new(LocalView::default())));
         let cases = [("", "", true), ("^web", "", true), ("^db", "", false), ("(", "", false), ("", "web", false)];
         for (node, service, expected) in cases {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_are_kept() {
+    fn only_the_latest_events_are_retained() {
         let event = |id| {
             Arc::new(UserEvent {
                 time: agent_core::gossip::LamportTime(1),

@@ -4,7 +4,7 @@
 
 use agent_core::gossip::{Event, Member, Note};
 
-/// Writes an event down.
+/// Logs an event.
 pub(super) fn event(event: &Event) {
     match event {
         Event::MemberUp(member) => tracing::info!("serf: EventMemberJoin: {}", shown(member)),
@@ -25,7 +25,7 @@ fn shown(member: &Member) -> String {
     format!("{} {}", member.profile.name, member.profile.address.ip())
 }
 
-/// Writes a note down.
+/// Logs a diagnostic note.
 pub(super) fn note(note: &Note) {
     match note {
         Note::OtherPool { from, label } => {

@@ -1,8 +1,8 @@
 //! Runs the gossip state machine: sockets, files, and a handle for the rest of the agent.
 //!
 //! ```text
-//!  UDP 8301 ──────────────┐            ┌─> roster: who is in the pool, published when it changes
-//!  TCP 8301 ─ streams.rs ─┤  task.rs   ├─> heard: user events that concern this agent
+//!  UDP 8301 ──────────────┐            ┌─> roster: the pool's members, published on each change
+//!  TCP 8301 ─ streams.rs ─┤  task.rs   ├─> heard: user events that apply to this agent
 //!  GossipHandle ──────────┤ (Gossip)   ├─> files.rs: keys, and peers for the next start
 //!  time ──────────────────┘            └─> the log (log.rs)
 //! ```
@@ -45,32 +45,32 @@ pub use handle::{GossipError, GossipHandle, JoinError, Roster};
 pub use heard::{Interest, ReceivedEvents};
 pub use settings::{MemberIdentity, PoolSettings, RetryJoin};
 
-/// Requests of the rest of the agent that wait for the loop; more wait at the sender.
+/// The capacity of the gossip task's request queue. Senders wait when it is full.
 const REQUESTS: usize = 64;
 
-/// How often a port that is free for streams may turn out to be taken for datagrams, when the system chooses it.
+/// The number of attempts to find an ephemeral port that is free for both TCP and UDP.
 const PORT_TRIES: usize = 16;
 
 /// The bound sockets of a pool. Binding first reports port conflicts before anything starts.
 pub struct GossipSockets {
     listener: Box<dyn Listener>,
     socket: Box<dyn Datagrams>,
-    /// Where both really are.
+    /// The address that both sockets are bound to.
     pub address: SocketAddr,
 }
 
 /// Why gossip could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address can't be listened on.
+    /// An address cannot be bound.
     #[error("could not listen for gossip on {address}: {}", bind_failure(error))]
     Bind {
-        /// Which.
+        /// The address.
         address: SocketAddr,
-        /// Why not.
+        /// The cause.
         error: io::Error,
     },
-    /// A file can't be used. The text names it and the cure.
+    /// A file cannot be used. The message includes its path and the remedy.
     #[error("{0}")]
     File(String),
 }
@@ -82,7 +82,7 @@ fn bind_failure(error: &io::Error) -> String {
     }
 }
 
-/// Listens for streams and datagrams on one address. Port zero lets the system choose one that is free for both.
+/// Binds TCP and UDP on one address. Port zero selects an ephemeral port that is free for both.
 ///
 /// # Errors
 /// [`StartError::Bind`].
@@ -105,20 +105,20 @@ pub async fn bind(env: &Env, address: SocketAddr) -> Result<GossipSockets, Start
 
 /// The dependencies of the gossip task.
 pub struct Deps {
-    /// The outside world.
+    /// The clock, network and random source.
     pub env: Env,
-    /// Who we are and how the pool runs.
+    /// This member's identity and the pool's settings.
     pub settings: PoolSettings,
-    /// Its sockets.
+    /// The bound sockets.
     pub bound: GossipSockets,
-    /// What this agent registered: it decides which user events concern it.
+    /// Returns this agent's local services, which determine the user events that apply to it.
     pub local: Box<dyn Fn() -> Arc<LocalView> + Send + Sync>,
 }
 
-/// Reads the files and starts the loop, in `tasks`. It ends with them, or when `stop` turns true.
+/// Loads the gossip files and spawns the gossip tasks in `tasks`. They end when it is dropped or `stop` becomes true.
 ///
 /// # Errors
-/// [`StartError::File`] when there are keys that can't be used.
+/// [`StartError::File`] if the keyring cannot be used.
 pub async fn start(
     deps: Deps,
     tasks: &mut JoinSet<()>,
@@ -160,7 +160,7 @@ pub async fn start(
     Ok(handle)
 }
 
-/// Peers of the last run, to be looked for.
+/// Loads the peers of the previous run, for rejoining.
 async fn load_peers(files: Option<files::Files>) -> Vec<SocketAddr> {
     match files {
         Some(files) => tokio::task::spawn_blocking(move || files.load_peers()).await.unwrap_or_default(),
@@ -168,7 +168,7 @@ async fn load_peers(files: Option<files::Files>) -> Vec<SocketAddr> {
     }
 }
 
-/// The keys of the last run, or the configured one, which is kept for the next.
+/// Loads the stored keyring. If there is none, uses the configured key and stores it for the next start.
 async fn load_keys(settings: &PoolSettings, files: Option<files::Files>) -> Result<KeyRing, StartError> {
     let configured = settings.key.clone();
     let Some(files) = files.filter(|_| settings.keyring_file) else {
@@ -178,7 +178,7 @@ async fn load_keys(settings: &PoolSettings, files: Option<files::Files>) -> Resu
     read.map_err(|error| StartError::File(error.to_string()))?.map_err(StartError::File)
 }
 
-/// Random numbers of the machine, seeded with as many bits as its generator has.
+/// Creates the state machine's random number generator, with a full-size seed.
 fn rng(env: &Env) -> StdRng {
     let mut seed = [0; 32];
     for chunk in seed.chunks_exact_mut(8) {

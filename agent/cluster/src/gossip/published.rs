@@ -32,17 +32,17 @@ impl<T> Latest<T> {
         self.shared.value.load_full()
     }
 
-    /// Publishes first and wakes afterwards: who wakes sees it.
+    /// Stores the value before waking subscribers, so that they see it.
     pub fn set(&self, value: T) {
         self.shared.value.store(Arc::new(value));
         self.shared.changed.notify_waiters();
     }
 
-    /// The first value that `is_wanted`.
+    /// Waits for a value that satisfies `is_wanted`.
     pub async fn wait_for(&self, is_wanted: impl Fn(&T) -> bool) -> Arc<T> {
         loop {
             let mut changed = std::pin::pin!(self.shared.changed.notified());
-            // From here on no change is missed.
+            // Register before reading the value, so that no change is missed.
             changed.as_mut().enable();
             let value = self.get();
             if is_wanted(&value) {
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn those_who_wait_wake_in_the_order_in_which_they_came() {
+    async fn subscribers_wake_in_fifo_order() {
         for _ in 0..20 {
             let published = Latest::new(0);
             let (woken, mut order) = mpsc::channel(10);

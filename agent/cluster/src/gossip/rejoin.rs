@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use super::handle::GossipHandle;
 
-/// Peers that are asked at a time.
+/// The number of peers contacted per attempt.
 const AT_A_TIME: usize = 8;
 
-/// Joins the first of these peers that answer.
+/// Tries these peers in batches until one responds.
 pub(super) async fn rejoin(pool: GossipHandle, peers: Vec<SocketAddr>) {
     for some in peers.chunks(AT_A_TIME) {
         let hosts: Vec<String> = some.iter().map(SocketAddr::to_string).collect();

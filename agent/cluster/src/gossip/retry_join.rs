@@ -14,8 +14,8 @@ use agent_runtime::env::BoxFuture;
 
 use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
 
-/// The first pause after nobody answered; doubles up to `retry_interval`. Whoever starts a second before the others does not
-/// stay alone for half a minute.
+/// The initial backoff after a failed join, which doubles up to `retry_interval`. It is short so that an agent that
+/// starts a second before the others does not stay alone for 30 seconds.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 
 /// Queries an auto-join provider for addresses.
@@ -29,7 +29,7 @@ pub const NO_PROVIDERS: Discover = |_| Box::pin(async { Err("auto-join providers
 /// count.
 ///
 /// # Errors
-/// Consul's words for having tried as often as allowed.
+/// The attempt limit was reached. The message matches Consul's.
 pub async fn maintain_membership(
     pool: GossipHandle,
     wanted: RetryJoin,
@@ -40,7 +40,7 @@ pub async fn maintain_membership(
     }
     tracing::info!(cluster = "LAN", "Joining cluster...");
     join_first(&pool, &wanted, discover).await?;
-    // Looking at the pool fails only when the agent is gone.
+    // This fails only after the agent has stopped.
     while let Ok(me) = pool.look(|machine| machine.me()).await {
         let roster = pool.roster();
         if !is_lost(&me, &roster) || find_again(&pool, &wanted, discover).await == Search::Pointless {
@@ -50,7 +50,7 @@ pub async fn maintain_membership(
     Ok(())
 }
 
-/// Tries until somebody answers.
+/// Retries the initial join until a member responds.
 async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Result<(), &'static str> {
     let RetryJoin { addresses, interval, attempts_max } = wanted;
     let mut attempts = 0;
@@ -67,16 +67,16 @@ async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover)
     Ok(())
 }
 
-/// How looking for the others ended.
+/// The outcome of rejoining.
 #[derive(Debug, PartialEq, Eq)]
 enum Search {
-    /// They are there again, or this agent leaves.
+    /// The needed members are back, or this agent is leaving.
     Over,
-    /// All addresses are our own.
+    /// All join addresses are this agent's own.
     Pointless,
 }
 
-/// Tries until the pool has those whom this agent needs, whoever found whom.
+/// Retries joining until the pool has the members that this agent needs, whichever side reconnected.
 async fn find_again(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Search {
     let mut pause = FIRST_PAUSE.min(wanted.interval);
     loop {
@@ -134,8 +134,8 @@ async fn join(pool: &GossipHandle, entries: &[String], discover: Discover) -> bo
     }
 }
 
-/// Whether nobody is there whom this agent needs: a client needs a server, and a server needs one of those it knew, or anybody
-/// where it knew none.
+/// Whether this agent has lost the members that it needs. A client needs a server. A server needs one of the servers
+/// that it knew, or any member if it knew none.
 fn is_lost(me: &Member, roster: &Roster) -> bool {
     let datacenter = me.profile.tags.get("dc").unwrap_or_default();
     let mut servers = roster::servers(roster, datacenter);
@@ -148,7 +148,8 @@ fn is_lost(me: &Member, roster: &Roster) -> bool {
     !is_there(Presence::Alive) && (!is_server || is_alone || is_there(Presence::Failed))
 }
 
-/// Whether these addresses are this agent's own and will always be: names may lead elsewhere some day.
+/// Whether all addresses are this agent's own IP address. Host names do not qualify, because they may later resolve to
+/// other hosts.
 fn is_only_here(me: &Member, addresses: &[String]) -> bool {
     let here = me.profile.address;
     let is_here = |text: &String| match text.parse::<SocketAddr>() {
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_looks_for_a_server_and_a_server_for_those_it_knew() {
+    fn a_client_needs_a_server_and_a_server_needs_its_known_peers() {
         let (client, server) = (|status| member(1, false, status), |status| member(2, true, status));
         let (alive, failed, left) = (Status::Alive, Status::Failed, Status::Left);
         for (who, is_server, others, expected) in [
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_are_certain_to_stay_our_own() {
+    fn only_ip_literals_are_treated_as_the_agents_own_address() {
         for (addresses, expected) in [
             (vec!["10.0.0.7"], true),
             (vec!["10.0.0.7", "10.0.0.7:8301"], true),
@@ -221,7 +222,7 @@ mod tests {
         }
     }
 
-    /// The loopback network, where every name leads to one address.
+    /// A loopback network in which every name resolves to the same address.
     struct OneName {
         network: Arc<dyn Network>,
         leads_to: Arc<Mutex<SocketAddr>>,
@@ -246,7 +247,7 @@ mod tests {
         }
     }
 
-    /// A member on a port of its own, for as long as the tasks live.
+    /// Starts a member on its own port. It runs until `tasks` is dropped.
     async fn run(
         name: &str,
         server_port: Option<u16>,
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_whose_server_is_gone_follows_the_name_to_another_one() {
+    async fn a_client_re_resolves_the_join_name_after_its_server_leaves() {
         let (real, mut tasks) = (Env::real(), JoinSet::new());
         let (first, address) = run("s1", Some(8300), real.clone(), &mut tasks).await;
         let leads_to = Arc::new(Mutex::new(address));

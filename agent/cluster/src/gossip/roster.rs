@@ -13,10 +13,10 @@ use agent_core::level::{self, LEVEL_TAG, Level, WANTS_TAG};
 
 use crate::gossip::Roster;
 
-/// The role of servers among the tags.
+/// The value of a server's `role` tag.
 const SERVER_ROLE: &str = "consul";
 
-/// What the `consul` service of a server says about it.
+/// The metadata of a server's `consul` service.
 const SERVER_META: [(&str, &str); 6] = [
     ("non_voter", "false"),
     ("raft_version", "3"),
@@ -26,7 +26,7 @@ const SERVER_META: [(&str, &str); 6] = [
     ("version", API_VERSION),
 ];
 
-/// The agents of `datacenter`, as the catalog has to show them.
+/// The agents of `datacenter`, for catalog reconciliation.
 pub fn agents(roster: &Roster, datacenter: &str) -> Vec<reconcile::Member> {
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     of_ours
@@ -43,7 +43,7 @@ pub fn agents(roster: &Roster, datacenter: &str) -> Vec<reconcile::Member> {
         .collect()
 }
 
-/// The servers of `datacenter`, each once: gossip remembers one that was renamed by its old name, too.
+/// The servers of `datacenter`, without duplicates: gossip also lists a renamed server under its old name.
 pub fn servers(roster: &Roster, datacenter: &str) -> Vec<Candidate> {
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let candidate = |member: &Member| {
@@ -69,7 +69,7 @@ pub fn servers(roster: &Roster, datacenter: &str) -> Vec<Candidate> {
     all.iter().filter(|candidate| !is_elsewhere(candidate)).cloned().collect()
 }
 
-/// The levels of the agents of `datacenter`.
+/// The feature levels of the agents of `datacenter`.
 pub fn levels(roster: &Roster, datacenter: &str) -> Vec<level::Agent> {
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let agent = |member: &Member| level::Agent {
@@ -82,12 +82,12 @@ pub fn levels(roster: &Roster, datacenter: &str) -> Vec<level::Agent> {
     of_ours.map(agent).collect()
 }
 
-/// Whether any member waits for a level.
+/// Whether any member is waiting for a feature level.
 pub fn wants_level(roster: &Roster) -> bool {
     roster.members.iter().any(|member| level_tag(member, WANTS_TAG) > 0)
 }
 
-/// The level in a tag; zero without it, as agents of the first release have none.
+/// The feature level in a tag; zero if the tag is missing, as on agents of the first release.
 fn level_tag(member: &Member, tag: &str) -> Level {
     member.profile.tags.get(tag).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
@@ -114,7 +114,7 @@ pub fn federated_servers(roster: &Roster, datacenter: &str) -> Vec<(String, Sock
     of_ours.filter_map(server).collect()
 }
 
-/// Where a server's RPC listens; `None` for clients.
+/// A server's RPC port; `None` for client agents.
 fn rpc_port(member: &Member) -> Option<u16> {
     let tags = &member.profile.tags;
     let port = tags.get("port").filter(|_| tags.get("role") == Some(SERVER_ROLE))?;
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_and_clients_of_this_data_centre_are_told_apart() {
+    fn servers_and_clients_of_the_local_datacenter_are_distinguished() {
         let server = [("dc", "dc1"), ("role", "consul"), ("port", "8300"), ("expect", "3")];
         let members = vec![
             member("s", &server, Status::Alive),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_was_renamed_is_there_once() {
+    fn a_renamed_server_is_listed_once() {
         let server = [("dc", "dc1"), ("role", "consul"), ("port", "8300")];
         let members = vec![member("new", &server, Status::Alive), member("old", &server, Status::Left)];
         for members in [members.clone(), members.into_iter().rev().collect()] {

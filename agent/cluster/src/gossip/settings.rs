@@ -14,14 +14,14 @@ use agent_core::level::{LEVEL_TAG, Level, WANTS_TAG};
 
 use super::files::Files;
 
-/// Addresses that are tried until one answers.
+/// Join addresses that are retried until one responds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetryJoin {
     /// Hosts, with or without a port.
     pub addresses: Vec<String>,
     /// Time between two attempts.
     pub interval: Duration,
-    /// How many attempts may fail; zero never gives up.
+    /// The maximum number of failed attempts; zero for no limit.
     pub attempts_max: u32,
 }
 
@@ -30,23 +30,23 @@ pub struct RetryJoin {
 pub struct MemberIdentity {
     /// The node name.
     pub name: String,
-    /// The node id, a UUID in text form.
+    /// The node ID, as a UUID string.
     pub id: String,
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
-    /// The port of its RPC when it is a server.
+    /// The RPC port, if the member is a server.
     pub server_port: Option<u16>,
-    /// Whether it may elect itself.
+    /// Whether the server may elect itself leader.
     pub bootstrap: bool,
-    /// How many servers it waits for; zero when it does not.
+    /// The number of servers to wait for before bootstrapping; zero to not wait.
     pub expect: u32,
-    /// The cluster it is a member of.
+    /// The cluster ID.
     pub cluster: Option<u128>,
-    /// Which commands and messages it understands.
+    /// The member's feature level: the commands and messages that it supports.
     pub level: Level,
-    /// The level that it has the data centre go to; zero when it waits for none.
+    /// The feature level that the member requests for the datacenter; zero for none.
     pub wants: Level,
-    /// The port on which it answers other data centres, once it does.
+    /// The port for WAN connections from other datacenters, once it accepts them.
     pub wan_port: Option<u16>,
 }
 
@@ -95,33 +95,33 @@ impl MemberIdentity {
 /// The settings of one pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolSettings {
-    /// Who we are.
+    /// This member's identity.
     pub identity: MemberIdentity,
-    /// Where to listen; port zero lets the system choose.
+    /// The listen address; port zero selects an ephemeral port.
     pub bind: SocketAddr,
-    /// Where others reach us; port zero is the one that is listened on.
+    /// The advertised address; port zero means the bound port.
     pub advertise: SocketAddr,
-    /// How fast the pool runs.
+    /// The gossip intervals and timeouts.
     pub timing: Timing,
-    /// Networks members may come from; empty lets everyone in.
+    /// The networks that members may connect from; empty allows all.
     pub allowed: Vec<Cidr>,
-    /// The key of `encrypt`, used until there is a file of keys.
+    /// The key from `encrypt`, used until a keyring file exists.
     pub key: Option<Key>,
-    /// Refuses plain packets while there are keys.
+    /// Whether to reject unencrypted packets while the keyring has keys.
     pub verify_incoming: bool,
-    /// Seals what is sent while there are keys.
+    /// Whether to encrypt outgoing packets while the keyring has keys.
     pub verify_outgoing: bool,
-    /// How long failed members are remembered.
+    /// How long failed members are retained.
     pub reconnect_timeout: Duration,
-    /// Where keys and peers are kept; `None` keeps nothing.
+    /// The directory for the keyring and peers; `None` disables persistence.
     pub data_dir: Option<PathBuf>,
-    /// Whether keys are kept in a file.
+    /// Whether the keyring is stored in a file.
     pub keyring_file: bool,
-    /// Joins its peers again although it left.
+    /// Whether to rejoin the previous peers even after a graceful leave.
     pub rejoin_after_leave: bool,
-    /// Addresses to join at the start; the agent does not start if none answers.
+    /// Addresses to join at startup. The agent does not start if none responds.
     pub start_join: Vec<String>,
-    /// Addresses to join as soon as one answers.
+    /// Addresses to retry until one responds.
     pub retry_join: RetryJoin,
 }
 
@@ -146,19 +146,20 @@ impl PoolSettings {
         }
     }
 
-    /// Where its files are.
+    /// The paths of the gossip files.
     pub(super) fn files(&self) -> Option<Files> {
         self.data_dir.as_deref().map(Files::below)
     }
 
-    /// What the machine is told.
+    /// Builds the configuration of the gossip state machine.
     pub(super) fn machine(&self, bound: SocketAddr, keys: KeyRing, wall_ms: u64) -> gossip::Config {
         let MemberIdentity { name, id, datacenter, .. } = &self.identity;
         let id = uuid::Uuid::parse_str(id).unwrap_or_default().as_u128();
         let port = if self.advertise.port() == 0 { bound.port() } else { self.advertise.port() };
         let address = SocketAddr::new(self.advertise.ip(), port);
         let tags = Tags::new(self.identity.tags()).unwrap_or_else(|error| {
-            // Only a very long name of a data centre makes them too large; without tags nobody knows what we are.
+            // Only a very long datacenter name makes the tags too large. Without tags, other members do not know this
+            // agent's role.
             tracing::error!(%error, "this agent's metadata is too large for a gossip message: choose a shorter datacenter name");
             Tags::default()
         });

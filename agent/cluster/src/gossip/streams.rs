@@ -17,47 +17,47 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-/// Streams others may have open to us.
+/// The maximum number of open inbound streams.
 const INCOMING_MAX: usize = 64;
 
-/// Streams of them that may come from one address.
+/// The maximum number of open inbound streams from one IP address.
 const INCOMING_OF_ONE_MAX: usize = 16;
 
-/// How long a stream that others opened may take.
+/// The timeout of an inbound stream.
 const INCOMING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Frames longer than this, in bytes, are read a few at a time.
+/// The size in bytes above which a frame counts against the limit on concurrent large frames.
 const LARGE_BYTES: usize = 64 * 1024;
 
-/// Large frames that are read at a time.
+/// The maximum number of large frames read concurrently.
 const LARGE_MAX: usize = 4;
 
-/// How long to wait when the system can't accept a stream, which lasts when it has run out of something.
+/// The backoff after an accept error, which persists while a system resource is exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What came of a stream that somebody opened.
+/// The result of reading an inbound stream.
 pub(super) enum StreamOutcome {
-    /// A frame.
+    /// A complete frame.
     Frame {
-        /// Who opened it.
+        /// The peer's address.
         from: SocketAddr,
         /// The body of the frame.
         bytes: Vec<u8>,
-        /// Takes the answer; dropped, it closes the stream.
+        /// Sends the response. Dropping it closes the stream.
         answer: oneshot::Sender<Vec<u8>>,
     },
-    /// No whole frame.
+    /// An incomplete or invalid frame.
     Broken {
-        /// Who opened it.
+        /// The peer's address.
         from: SocketAddr,
     },
 }
 
-/// What streams share.
+/// The limits and counters that all streams share.
 pub(super) struct Limits {
-    /// The longest frame that is read from a stream somebody opened, in bytes.
+    /// The maximum size of an inbound request frame, in bytes.
     pub request_bytes_max: AtomicUsize,
-    /// Streams closed at once because too many were open.
+    /// The number of streams that were rejected because too many were open.
     pub refused: AtomicU64,
     large: Semaphore,
 }
@@ -72,7 +72,7 @@ impl Default for Limits {
     }
 }
 
-/// Where frames that arrive go through. More wait at their streams.
+/// Creates the channel for inbound frames. Streams wait when it is full.
 pub(super) fn channel() -> (mpsc::Sender<StreamOutcome>, mpsc::Receiver<StreamOutcome>) {
     mpsc::channel(INCOMING_MAX)
 }
@@ -94,7 +94,7 @@ pub(super) async fn accept(
     loop {
         let event = tokio::select! {
             biased;
-            // An error means that the agent is gone.
+            // An error means that the agent has stopped.
             _ = stop.wait_for(|stop| *stop) => Event::Stop,
             Some(Ok(address)) = streams.join_next() => Event::Ended(address),
             accepted = listener.accept() => Event::Accepted(accepted),
@@ -121,7 +121,7 @@ pub(super) async fn accept(
                     address
                 });
             }
-            // A stream without an address is none of a pool.
+            // A stream without a peer address cannot be from a gossip member.
             Event::Accepted(Ok((_, None))) => {}
             Event::Accepted(Err(error)) => {
                 tracing::debug!(%error, "could not accept a gossip connection");
@@ -136,12 +136,12 @@ async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Se
     let bytes_max = limits.request_bytes_max.load(Ordering::Relaxed);
     match tokio::time::timeout_at(end, next_frame(&mut stream, bytes_max, &limits.large)).await {
         Ok(Ok(Some(bytes))) => {
-            // A stream that breaks from here on is the peer's to open again.
+            // If the stream breaks from here on, the peer must reconnect.
             let _ = tokio::time::timeout_at(end, answer(stream, from, bytes, arrivals)).await;
         }
-        // Somebody looked whether we listen.
+        // The peer only checked that the port is open.
         Ok(Ok(None)) => {}
-        // When nobody takes that, the agent is gone.
+        // The send fails only if the agent has stopped.
         Ok(Err(_)) | Err(_) => drop(arrivals.send(StreamOutcome::Broken { from }).await),
     }
 }
@@ -156,16 +156,16 @@ async fn answer(
     if arrivals.send(StreamOutcome::Frame { from, bytes, answer }).await.is_err() {
         return Ok(());
     }
-    // Without an answer the stream is closed.
+    // If there is no response, close the stream.
     let Ok(bytes) = answered.await else { return Ok(()) };
     stream.write_all(&bytes).await?;
     stream.shutdown().await
 }
 
-/// Opens a stream, sends a frame and reads the answer.
+/// Opens a stream, sends a frame and reads the response.
 ///
 /// # Errors
-/// In Go's words, as Consul shows them.
+/// The exchange failed. The message matches Go's, as Consul shows it.
 pub(super) async fn exchange(
     env: Env,
     to: SocketAddr,
@@ -203,7 +203,7 @@ async fn next_frame(stream: &mut Box<dyn Stream>, bytes_max: usize, large: &Sema
     let length =
         frame_length(header, bytes_max).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
     let _turn = if length > LARGE_BYTES { large.acquire().await.ok() } else { None };
-    // The buffer grows with what arrives, not with what was announced.
+    // The buffer grows with the bytes received, not with the announced length.
     let mut body = Vec::with_capacity(length.min(LARGE_BYTES));
     stream.take(length as u64).read_to_end(&mut body).await?;
     if body.len() == length { Ok(Some(body)) } else { Err(io::ErrorKind::UnexpectedEof.into()) }

@@ -21,10 +21,10 @@ use super::log;
 use super::published::Latest as Verbosity;
 use super::streams::{self, Limits, StreamOutcome};
 
-/// Room for one datagram. Ours are shorter; one that fills it was none of ours and is refused for what is missing.
+/// The size of the receive buffer. Valid datagrams are shorter, so one that fills it is rejected as truncated.
 const BUFFER_BYTES: usize = DATAGRAM_BYTES_MAX + 1;
 
-/// What the loop is made of.
+/// The inputs of the gossip task.
 pub(super) struct Parts {
     pub env: Env,
     pub machine: Gossip,
@@ -32,11 +32,11 @@ pub(super) struct Parts {
     pub arrivals: mpsc::Receiver<StreamOutcome>,
     pub requests: mpsc::Receiver<Request>,
     pub limits: Arc<Limits>,
-    /// Where keys are kept; `None` keeps none.
+    /// The files for storing the keyring; `None` disables persistence.
     pub keys: Option<Files>,
 }
 
-/// Where it publishes, and what decides which user events are.
+/// The task's published outputs, and the filter for user events.
 pub(super) struct Publishers {
     pub roster: Verbosity<Roster>,
     pub heard: Verbosity<ReceivedEvents>,
@@ -44,7 +44,7 @@ pub(super) struct Publishers {
     pub interest: Interest,
 }
 
-/// What can wake the loop.
+/// An event that wakes the loop.
 enum Wake {
     Stop,
     Due,
@@ -55,7 +55,7 @@ enum Wake {
     Nothing,
 }
 
-/// Who waits for an answer.
+/// The pending requests that await a reply.
 #[derive(Default)]
 struct Waiting {
     next_ticket: u64,
@@ -100,7 +100,7 @@ pub(super) async fn run(parts: Parts, published: Publishers, mut stop: watch::Re
         };
         let wake = tokio::select! {
             biased;
-            // An error means that the agent is gone.
+            // An error means that the agent has stopped.
             _ = stop.wait_for(|stop| *stop) => Wake::Stop,
             () = due => Wake::Due,
             Some(request) = requests.recv() => Wake::Asked(request),
@@ -115,7 +115,7 @@ pub(super) async fn run(parts: Parts, published: Publishers, mut stop: watch::Re
             received = task.socket.receive(&mut buffer) => match received {
                 Ok((size, from)) => Wake::Datagram(from, buffer[..size].to_vec()),
                 Err(error) => {
-                    // Such as the news that an earlier datagram found nobody.
+                    // For example, an ICMP error for an earlier datagram.
                     tracing::trace!(%error, "could not receive a gossip packet");
                     Wake::Nothing
                 }
@@ -154,14 +154,14 @@ impl Task {
                 self.step(Input::Leave).await;
             }
             Request::ForceLeave { name, prune, reply } => {
-                // Whoever asked may be gone; the member is to leave all the same.
+                // Force the leave even if the caller has dropped the receiver.
                 let _ = reply.send(self.machine.member(&name).is_some());
                 self.step(Input::ForceLeave { name, prune }).await;
             }
             Request::SetTags { tags } => self.step(Input::SetTags(tags)).await,
             Request::Fire { fired, reply } => {
                 self.step(Input::Fire(fired)).await;
-                // Whoever asked may be gone; the event is fired all the same.
+                // The event is fired even if the caller has dropped the receiver.
                 let _ = reply.send(());
             }
             Request::Keys { operation, reply } => {
@@ -184,7 +184,7 @@ impl Task {
                 }
                 Output::Reply { request, bytes } => {
                     if let Some(answer) = self.waiting.streams.remove(&request) {
-                        // The peer may have gone; it will ask again.
+                        // The peer may have disconnected; it will retry.
                         let _ = answer.send(bytes);
                     }
                 }
@@ -206,12 +206,12 @@ impl Task {
 
     async fn send(&self, to: SocketAddr, bytes: &[u8]) {
         if let Err(error) = self.socket.send(bytes, to).await {
-            // Losing a datagram is harmless; the machine notices what matters.
+            // Datagram loss is harmless: the state machine detects persistent failures.
             tracing::trace!(%to, %error, "could not send a gossip packet");
         }
     }
 
-    /// Tells whoever waits. Those who asked may be gone.
+    /// Publishes an event or replies to the request that awaits it. The caller may have dropped the receiver.
     async fn happened(&mut self, event: Event) {
         match event {
             Event::UserEvent(event) => {
@@ -245,7 +245,7 @@ impl Task {
         }
     }
 
-    /// Keys are on disk before anybody is told that we have them.
+    /// Saves the keyring, so that keys are on disk before the change is acknowledged.
     async fn save_keyring(&self, ring: KeyRing) {
         let Some(files) = self.keys.clone() else { return };
         let kept = tokio::task::spawn_blocking(move || files.store_keys(&ring)).await;

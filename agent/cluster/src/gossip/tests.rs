@@ -1,4 +1,4 @@
-//! Pools over real loopback sockets, and what strangers do to them.
+//! Tests of gossip pools over real loopback sockets, including invalid input from non-members.
 
 use std::net::Ipv4Addr;
 
@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::*;
 
-/// A member of a pool, and what ends it when dropped.
+/// A running member, which stops when dropped.
 struct Running {
     handle: GossipHandle,
     address: SocketAddr,
@@ -36,7 +36,7 @@ async fn pool(name: &str) -> Running {
     start_with(name, |_| {}).await
 }
 
-/// The statuses of all members once there is one of this name with this status.
+/// Waits until the named member has this status, and returns the roster.
 async fn until(pool: &GossipHandle, name: &str, status: Status) -> Arc<Roster> {
     let mut roster = pool.roster();
     while !roster.members.iter().any(|member| *member.profile.name == *name && member.status == status) {
@@ -46,14 +46,14 @@ async fn until(pool: &GossipHandle, name: &str, status: Status) -> Arc<Roster> {
 }
 
 #[tokio::test]
-async fn one_who_is_alone_waits_for_nothing() {
+async fn a_lone_member_has_no_deadline() {
     let alone = pool("alone").await;
     assert_eq!(alone.handle.look(|pool| pool.deadline()).await, Ok(None));
     assert_eq!(alone.handle.roster().members.len(), 1);
 }
 
 #[tokio::test]
-async fn members_see_each_other_come_and_leave() {
+async fn members_see_each_other_join_and_leave() {
     let (one, two) = (pool("one").await, pool("two").await);
     assert_eq!(two.handle.join(&[one.address.to_string()]).await, Ok(1));
     until(&one.handle, "two", Status::Alive).await;
@@ -63,7 +63,7 @@ async fn members_see_each_other_come_and_leave() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_said_in_consuls_words() {
+async fn a_refused_join_is_reported_with_consuls_message() {
     let (one, gone) = (pool("one").await, pool("gone").await);
     let address = gone.address;
     drop((gone.stop, gone.tasks));
@@ -73,18 +73,18 @@ async fn nobody_there_is_said_in_consuls_words() {
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_counted_and_not_answered() {
+async fn a_malformed_frame_is_counted_and_its_stream_closed() {
     let one = pool("one").await;
     let mut stream = TcpStream::connect(one.address).await.expect("it listens");
     stream.write_all(&[0, 0, 0, 4, 1, 2, 3, 4]).await.expect("it reads");
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.expect("it closes the stream");
-    // A stranger is told that it makes no sense, and nothing else.
+    // The frame is counted as malformed.
     assert_eq!(one.handle.look(|pool| pool.counters().malformed).await, Ok(1));
 }
 
 #[tokio::test]
-async fn a_frame_longer_than_the_pool_may_need_is_not_read() {
+async fn an_oversized_frame_is_not_read() {
     let one = pool("one").await;
     let mut stream = TcpStream::connect(one.address).await.expect("it listens");
     stream.write_all(&u32::MAX.to_be_bytes()).await.expect("it reads");
@@ -94,7 +94,7 @@ async fn a_frame_longer_than_the_pool_may_need_is_not_read() {
     until_malformed(&one.handle, 1).await;
 }
 
-/// Waits until so much made no sense.
+/// Waits until the count of malformed messages reaches `count`.
 async fn until_malformed(pool: &GossipHandle, count: u64) {
     while pool.look(|pool| pool.counters().malformed).await.expect("it is running") < count {
         tokio::task::yield_now().await;
@@ -102,7 +102,7 @@ async fn until_malformed(pool: &GossipHandle, count: u64) {
 }
 
 #[tokio::test]
-async fn a_frame_that_ends_early_is_counted_and_a_look_at_the_port_is_not() {
+async fn a_truncated_frame_is_counted_as_malformed_but_a_port_probe_is_not() {
     let one = pool("one").await;
     for sent in [b"".as_slice(), b"\0\0", b"\0\0\x01\0half"] {
         let mut stream = TcpStream::connect(one.address).await.expect("it listens");
@@ -117,7 +117,7 @@ async fn a_frame_that_ends_early_is_counted_and_a_look_at_the_port_is_not() {
 }
 
 #[tokio::test]
-async fn a_stream_on_which_nothing_comes_is_given_up() {
+async fn a_stalled_stream_times_out() {
     let one = pool("one").await;
     let mut silent = TcpStream::connect(one.address).await.expect("it listens");
     silent.write_all(&[0]).await.expect("it reads");
@@ -128,17 +128,17 @@ async fn a_stream_on_which_nothing_comes_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_datagram_longer_than_ours_may_be_is_refused() {
+async fn an_oversized_datagram_is_rejected() {
     let one = pool("one").await;
     let stranger = tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
-    // Without its end, its only message is none.
+    // The datagram is truncated, so its only message is incomplete.
     let message = [b"L\x01\x00\x07lan.dc1\xff\x00".as_slice(), &[7; 0xff00]].concat();
     stranger.send_to(&message[..9000], one.address).await.expect("it is sent");
     until_malformed(&one.handle, 1).await;
 }
 
 #[tokio::test]
-async fn one_address_cannot_hold_every_stream() {
+async fn inbound_streams_are_limited_per_address() {
     let one = pool("one").await;
     let mut silent = Vec::new();
     for _ in 0..16 {
@@ -146,7 +146,7 @@ async fn one_address_cannot_hold_every_stream() {
     }
     let mut late = TcpStream::connect(one.address).await.expect("it listens");
     let mut answer = Vec::new();
-    // Closed by the other side, in whichever way the system says so.
+    // The peer closes the stream, which may appear as EOF or as a reset.
     let _ = late.read_to_end(&mut answer).await;
     assert_eq!((answer.len(), one.handle.refused_streams()), (0, 1));
     drop(silent);
@@ -164,7 +164,7 @@ async fn keys_are_listed_by_every_member() {
 }
 
 #[tokio::test]
-async fn a_port_that_is_taken_is_named() {
+async fn a_bind_error_names_the_address_and_the_setting() {
     let one = pool("one").await;
     let error = bind(&Env::real(), one.address).await.map(|_| ()).expect_err("the port is in use").to_string();
     assert!(error.contains(&one.address.to_string()) && error.contains("ports.serf_lan"), "{error}");

@@ -15,17 +15,17 @@ use agent_core::watch::Topic;
 use arc_swap::ArcSwapOption;
 use tokio::sync::Notify;
 
-/// Which commands and messages may be used, as one server sees it.
+/// One server's view of the feature level, which determines the commands and messages that may be used.
 pub struct FeatureLevels {
     store: Arc<Store>,
     wanted: AtomicU32,
     wished: Notify,
-    /// The agents as of the last look, once somebody wants a level.
+    /// The agents' levels as last observed. Set only after a level has been requested.
     view: ArcSwapOption<View>,
     looked: Notify,
 }
 
-/// Some agents are older than the level that is asked for, as far as known. Nothing was written.
+/// Some agents are not known to support the requested level. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this operation requires lictor {} or later on every agent; the following agents run an older version or have \
@@ -34,14 +34,14 @@ pub struct FeatureLevels {
     agents.join(", ")
 )]
 pub struct OutdatedAgents {
-    /// The level that is asked for.
+    /// The requested level.
     pub level: Level,
     /// The names of the agents.
     pub agents: Vec<String>,
 }
 
 impl FeatureLevels {
-    /// The level in the state that `store` publishes.
+    /// Creates a view of the level in `store`.
     pub fn new(store: Arc<Store>) -> FeatureLevels {
         let (wanted, view) = (AtomicU32::new(0), ArcSwapOption::empty());
         FeatureLevels { store, wanted, wished: Notify::new(), view, looked: Notify::new() }
@@ -60,7 +60,7 @@ impl FeatureLevels {
     /// Requests `level`. The leader raises it once all agents support it.
     pub fn want(&self, level: Level) {
         if self.wanted.fetch_max(level, Ordering::Relaxed) < level {
-            // What was seen for the sake of an earlier wish may be long ago.
+            // The view from an earlier request may be outdated.
             self.view.store(None);
             self.wished.notify_one();
         }
@@ -93,7 +93,7 @@ impl FeatureLevels {
     async fn older(&self, level: Level) -> OutdatedAgents {
         loop {
             let mut looked = std::pin::pin!(self.looked.notified());
-            // From here on no look is missed.
+            // Register before reading the view, so that no update is missed.
             looked.as_mut().enable();
             if let Some(view) = &*self.view.load() {
                 let agents: Vec<String> = view.older_than(level).into_iter().map(str::to_owned).collect();
@@ -110,18 +110,18 @@ impl FeatureLevels {
         self.store.read(|state| state.index)
     }
 
-    /// The level that this server waits for; zero when it waits for none.
+    /// The level that this server has requested and is waiting for; zero for none.
     pub(crate) fn wish(&self) -> Level {
         let wanted = self.wanted.load(Ordering::Relaxed);
         if wanted == 0 || self.reached(wanted) { 0 } else { wanted }
     }
 
-    /// Resolves when this server wants a level that it did not want before.
+    /// Resolves when this server requests a higher level than before.
     pub(crate) async fn wished(&self) {
         self.wished.notified().await;
     }
 
-    /// Takes in who the agents are.
+    /// Records the agents' current levels and wakes waiters.
     pub(crate) fn saw(&self, view: View) {
         self.view.store(Some(Arc::new(view)));
         self.looked.notify_waiters();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_wants_a_level_waits_until_it_is_written() {
+    async fn reach_waits_until_the_level_is_committed() {
         let store = Arc::new(Store::new(State::default()));
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let waits = tokio::spawn({
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn older_agents_are_named() {
+    async fn the_error_names_the_outdated_agents() {
         let levels = FeatureLevels::new(Arc::new(Store::new(State::default())));
         levels.want(1);
         levels.saw(view(&[("n1", 1), ("n2", 0), ("n3", 0)]));

@@ -30,38 +30,38 @@ use tokio::sync::mpsc;
 use crate::gossip::{GossipHandle, roster};
 use crate::leader::levels::FeatureLevels;
 
-/// How often the leader looks whether the catalog still shows the members, and whether keys were deleted.
+/// How often the leader reconciles the catalog with the members and checks for deleted keys.
 const LOOK_EVERY: Duration = tombstone_timer::GRANULARITY;
 
-/// How soon it looks when somebody changed a node: an agent whose node was removed is to be there again, with its health.
+/// The delay before reconciling after a node change, which restores an agent's removed node and its health.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// How long a new leader keeps nodes of agents it has not heard of: the others need time to find it.
+/// How long a new leader keeps the nodes of agents that are not in its gossip pool. They need time to find it.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// The dependencies of the leader loop.
 pub struct Deps {
-    /// The outside world.
+    /// The clock, network and random source.
     pub env: Env,
     /// The replicated state.
     pub store: Arc<Store>,
-    /// How it is changed.
+    /// The Raft handle for changing the state.
     pub consensus: Consensus,
-    /// What the agents of the data centre understand.
+    /// The datacenter's feature level.
     pub levels: Arc<FeatureLevels>,
     /// The name of this agent's node.
     pub own_name: String,
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
-    /// Who is in the pool.
+    /// The gossip pool.
     pub gossip: GossipHandle,
     /// Sessions that clients renewed.
     pub renewed: mpsc::Receiver<SessionId>,
-    /// Where it is counted.
+    /// The metrics registry.
     pub metrics: Arc<Metrics>,
 }
 
-/// What can wake the loop.
+/// An event that wakes the loop.
 enum Event {
     Stop,
     Leadership(Leadership),
@@ -144,17 +144,17 @@ fn announce(leadership: &Leadership) {
     }
 }
 
-/// The machines of a leader.
+/// The state machines that a leader runs.
 #[derive(Default)]
 struct Duties {
     sessions: SessionTimer,
     tombstones: TombstoneTimer,
     documents: DocumentTimer,
-    /// The sessions that the timer knows. A whole state would keep deleted keys in memory.
+    /// The sessions known to the timer. Holding the whole state would keep deleted keys in memory.
     known: OrdMap<SessionId, Arc<Session>>,
-    /// The version of the roster that the catalog was compared with last.
+    /// The roster version of the last reconciliation.
     members: u64,
-    /// Since when this server leads.
+    /// When this server became the leader.
     leads_since: Instant,
 }
 
@@ -172,13 +172,14 @@ impl Duties {
     fn give_up(&mut self, deps: &Deps) {
         tracing::info!("cluster leadership lost");
         let now = deps.env.now();
-        // No machine asks for anything when leadership is lost.
+        // The state machines produce no output when leadership is lost.
         drop(self.sessions.step(now, session_timer::Input::LostLeadership));
         drop(self.tombstones.step(now, tombstone_timer::Input::LostLeadership));
         drop(self.documents.step(now, document_timer::Input::LostLeadership));
     }
 
-    /// Tells the timer which sessions came and went. The difference of two snapshots costs what changed.
+    /// Notifies the timer of created and destroyed sessions. Diffing two snapshots takes time proportional to the
+    /// changes.
     async fn follow_sessions(&mut self, deps: &Deps) {
         let now = deps.store.read(|state| state.sessions.clone());
         let inputs: Vec<session_timer::Input> = self
@@ -252,14 +253,14 @@ impl Duties {
     }
 }
 
-/// Waits for `duty` and records how long it took.
+/// Awaits `duty` and records its duration.
 async fn timed(deps: &Deps, timer: Timer, duty: impl Future<Output = ()>) {
     let started = tokio::time::Instant::now();
     duty.await;
     deps.metrics.time(timer, started.elapsed().as_secs_f64() * 1000.0);
 }
 
-/// Proposes a command. What fails is asked for again: by the session timer soon, by the next look otherwise.
+/// Proposes a command. A failed command is retried: soon by the session timer, or else at the next reconciliation.
 pub async fn propose(deps: &Deps, command: Command, what: &str) {
     if let Err(error) = propose::propose(&deps.consensus, &deps.levels, &deps.metrics, command).await {
         tracing::warn!(error = %error, "could not {what}");

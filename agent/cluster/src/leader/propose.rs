@@ -17,7 +17,7 @@ use agent_runtime::telemetry::{Counter, Metrics, RequestId, Timer};
 
 use crate::leader::levels::FeatureLevels;
 
-/// How long the first command of a level waits for the leader to raise that of the data centre: the wish travels by gossip.
+/// How long a command waits for the leader to raise the datacenter's feature level. The request travels by gossip.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// [`Consensus::write`] with metrics. A command that some agent is too old to read is rejected.
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lock_delay_is_not_over_because_the_clock_was_set() {
+    async fn a_clock_step_does_not_end_a_lock_delay() {
         const TODAY_MS: UnixMs = 1_790_000_000_000;
         let clock = Arc::new(SetClock(AtomicU64::new(5_000)));
         let real = Env::real();

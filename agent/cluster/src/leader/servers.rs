@@ -26,36 +26,36 @@ use crate::leader::propose::propose;
 
 pub use health::ServerHealth;
 
-/// How often the leader looks at the other servers, and how often a change that failed is tried again.
+/// The interval at which the leader checks the other servers and retries failed changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The dependencies of the autopilot loop.
 pub struct Deps {
-    /// The outside world.
+    /// The clock, network and random source.
     pub env: Env,
-    /// How the servers are changed.
+    /// The Raft handle for membership changes.
     pub consensus: Consensus,
-    /// Who is in the pool.
+    /// The gossip pool.
     pub gossip: GossipHandle,
-    /// Who this server is in the pool.
+    /// This server's gossip identity.
     pub identity: gossip::MemberIdentity,
-    /// How many servers form a new cluster together; zero or one when this one does alone.
+    /// The number of servers that bootstrap a new cluster together; 0 or 1 if this server bootstraps alone.
     pub expect: usize,
-    /// What the operator set, and where the servers' health is written down.
+    /// The autopilot settings and the servers' health.
     pub server_health: Arc<ServerHealth>,
     /// The replicated state.
     pub store: Arc<Store>,
-    /// Where proposals are counted.
+    /// The metrics registry.
     pub metrics: Arc<Metrics>,
-    /// What the agents of the data centre understand.
+    /// The datacenter's feature level.
     pub levels: Arc<FeatureLevels>,
-    /// Told which cluster this server is a member of, once it is.
+    /// Set to the cluster ID once this server is a member of a cluster.
     pub cluster: Arc<OnceLock<u128>>,
-    /// The port on which this server answers other data centres, once it does.
+    /// The port for WAN connections from other datacenters, once this server accepts them.
     pub wan_port: watch::Receiver<Option<u16>>,
 }
 
-/// What can wake the loop.
+/// An event that wakes the loop.
 enum Event {
     Stop,
     Changed,
@@ -88,7 +88,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
             form(&deps, &candidates, &mut warned).await;
         }
         deps.server_health.note(autopilot.health());
-        // Alone, nothing changes by the mere passing of time.
+        // A single server needs no periodic check.
         let has_company = candidates.len() > 1 || deps.consensus.servers().len() > 1;
         let event = tokio::select! {
             biased;
@@ -106,7 +106,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     }
 }
 
-/// Counts an election that this server started after `counted_term`, and samples the silence of its followers.
+/// Counts an election that this server started after `counted_term`, and samples its followers' last contact times.
 fn record_metrics(deps: &Deps, counted_term: &mut u64) {
     if let Some(term) = deps.consensus.own_term().filter(|term| term > counted_term) {
         *counted_term = term;
@@ -117,12 +117,11 @@ fn record_metrics(deps: &Deps, counted_term: &mut u64) {
     }
 }
 
-/// Lets the other servers know which cluster this one is a member of, which level it waits for, and where it answers other data
-/// centres. `told` is what they
-/// know.
+/// Publishes this server's cluster ID, requested feature level and WAN port in its gossip tags. `told` holds the values
+/// last published.
 async fn tell_pool(deps: &Deps, told: &mut gossip::MemberIdentity) {
     if let Some(cluster) = deps.consensus.cluster() {
-        // It never changes.
+        // The cluster ID never changes.
         let _ = deps.cluster.set(cluster);
     }
     let now = (deps.cluster.get().copied(), deps.levels.wish(), *deps.wan_port.borrow());
@@ -140,7 +139,7 @@ async fn tell_pool(deps: &Deps, told: &mut gossip::MemberIdentity) {
     }
 }
 
-/// Forms a cluster once as many servers are there as all of them expect.
+/// Bootstraps a cluster once the expected number of servers, on which all must agree, is present.
 async fn form(deps: &Deps, candidates: &[autopilot::Candidate], warned: &mut String) {
     if deps.expect < 2 || !deps.consensus.servers().is_empty() {
         return;
@@ -165,8 +164,8 @@ async fn form(deps: &Deps, candidates: &[autopilot::Candidate], warned: &mut Str
     }
 }
 
-/// Writes the configured settings where nobody has yet. After that only the API changes them: what the servers'
-/// files say may differ from one to the next.
+/// Stores the configured autopilot settings if none are stored yet. After that only the API changes them, because the
+/// servers' configuration files may differ.
 async fn settle(deps: &Deps) {
     if deps.store.snapshot().autopilot.is_some() {
         return;
@@ -177,7 +176,7 @@ async fn settle(deps: &Deps) {
     }
 }
 
-/// Does what is due, step by step. A step that fails, or changes nothing, is left for the next look.
+/// Applies autopilot's membership changes one at a time. A step that fails or has no effect is left for the next check.
 async fn care(deps: &Deps, autopilot: &mut Autopilot, known: &[GossipServer]) {
     let mut last = None;
     loop {

@@ -24,7 +24,7 @@ struct Source {
     datacenter: String,
 }
 
-/// What one roster says.
+/// The server addresses from one roster version.
 #[derive(Default)]
 struct Page {
     /// The roster's version.
@@ -35,7 +35,7 @@ struct Page {
 impl Page {
     fn of(roster: &Roster, datacenter: &str) -> Page {
         let servers = roster::servers(roster, datacenter).into_iter().map(|candidate| candidate.server);
-        // Who is not heard may have moved.
+        // A server that is not alive in gossip may have changed its address.
         let heard = servers.filter(|server| server.presence == Presence::Alive);
         Page { version: roster.version, addresses: heard.map(|server| (server.id, server.address)).collect() }
     }
@@ -44,7 +44,7 @@ impl Page {
 impl AddressBook {
     /// Starts to use the gossip roster.
     pub fn open(&self, gossip: GossipHandle, datacenter: String) {
-        // It is opened once, when the agent starts.
+        // This is called only once, at startup.
         let _ = self.source.set(Source { gossip, datacenter });
     }
 

@@ -18,14 +18,14 @@ use super::pool::CallError;
 use super::serving::{PIECES_MAX, REQUESTS_MAX};
 use super::wire::{BODY_BYTES_MAX, Frame, Kind, Partial};
 
-/// The bytes that wait for a peer that takes nothing, before it is asked no more.
+/// The size of the send queue above which new requests are rejected, in bytes.
 const QUEUE_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
 
 /// An undecoded RPC response.
 #[derive(Debug)]
 pub struct RpcResponse {
     message: Bytes,
-    /// What follows, if the payload comes in pieces.
+    /// The remaining chunks, if the payload is streamed.
     pub pieces: Option<ChunkStream>,
 }
 
@@ -38,7 +38,7 @@ impl RpcResponse {
     /// The head and the payload.
     ///
     /// # Errors
-    /// It makes no sense; the peer may have acted upon the request.
+    /// The message cannot be decoded. The peer may have processed the request.
     pub fn open(&self) -> Result<(ReplyHead<'_>, Bytes), CallError> {
         let (head, payload) = frame::open(&self.message).map_err(|error| CallError::Lost(error.to_string()))?;
         Ok((head, self.message.slice_ref(payload)))
@@ -47,7 +47,7 @@ impl RpcResponse {
     /// The payload of a plain success response.
     ///
     /// # Errors
-    /// [`CallError::Refused`], and [`CallError::Lost`] for another answer.
+    /// [`CallError::Refused`], or [`CallError::Lost`] for any other response type.
     pub fn done(&self) -> Result<Bytes, CallError> {
         match self.open()? {
             (ReplyHead::Done, payload) => Ok(payload),
@@ -59,21 +59,21 @@ impl RpcResponse {
     }
 }
 
-/// Who waits for an answer.
+/// The state of a pending call.
 enum Waiting {
-    /// For all of it, since so many batches had left.
+    /// Awaiting the response. Holds the send queue's batch count from when the request was queued.
     Answer(oneshot::Sender<Result<RpcResponse, CallError>>, u64),
-    /// For the rest.
+    /// Awaiting the remaining frames of the response.
     Rest(oneshot::Sender<Result<RpcResponse, CallError>>, Partial),
-    /// For the next piece.
+    /// Awaiting the next chunk of a stream.
     Pieces(mpsc::Sender<Bytes>),
 }
 
-/// What callers share with the connection's task.
+/// The state shared by callers and the connection's task.
 struct Calls {
     last_id: u64,
     waiting: BTreeMap<u64, Waiting>,
-    /// Nothing new may be asked: it ends, or nobody holds it any more.
+    /// Whether new requests are rejected, because the connection is closing or was dropped.
     is_closing: bool,
 }
 
@@ -83,15 +83,15 @@ struct Shared {
     is_closed: AtomicBool,
 }
 
-/// An open connection. It ends when nobody holds it any more.
+/// An open connection. It closes when the last reference is dropped.
 pub(super) struct ClientConnection {
     shared: Arc<Shared>,
-    /// As many requests as the peer takes at the same time.
+    /// One permit for each concurrent request that the peer accepts.
     places: Semaphore,
 }
 
 impl ClientConnection {
-    /// A connection over `stream`, which a task of its own keeps.
+    /// Starts a connection over `stream`, driven by its own task.
     pub fn start(stream: Box<dyn Stream>) -> Arc<ClientConnection> {
         let calls = Calls { last_id: 0, waiting: BTreeMap::new(), is_closing: false };
         let shared = Arc::new(Shared { link: Link::new(calls), is_closed: AtomicBool::new(false) });
@@ -99,12 +99,12 @@ impl ClientConnection {
         Arc::new(ClientConnection { shared, places: Semaphore::new(REQUESTS_MAX) })
     }
 
-    /// Whether nothing new may be asked.
+    /// Whether the connection rejects new requests.
     pub fn is_closed(&self) -> bool {
         self.shared.is_closed.load(Ordering::Acquire)
     }
 
-    /// Sends a request and waits for its answer. Dropping the future tells the peer that nobody waits any more.
+    /// Sends a request and waits for its response. Dropping the future cancels the request at the peer.
     ///
     /// # Errors
     /// [`CallError::NotSent`] and [`CallError::Lost`].
@@ -131,7 +131,7 @@ impl Drop for ClientConnection {
 }
 
 impl State<Calls> {
-    /// Puts a request where it leaves, and whoever waits where the answer comes.
+    /// Queues a request and registers `sender` for its response.
     fn ask(
         &mut self,
         head: &Head<'_>,
@@ -161,14 +161,14 @@ impl State<Calls> {
         waiting
     }
 
-    /// Nobody waits for this one any more.
+    /// Cancels a call.
     fn give_up(&mut self, id: u64) {
         if self.forget(id).is_some() && self.out.withdraw(id) != CancelOutcome::Unsent {
             self.out.frame(Kind::Cancel, id, &[]);
         }
     }
 
-    /// Nothing new may be asked.
+    /// Stops accepting new requests.
     fn close(&mut self) {
         self.side.is_closing = true;
         if self.side.waiting.is_empty() {
@@ -176,7 +176,7 @@ impl State<Calls> {
         }
     }
 
-    /// The answer to all who wait for one, now that the connection has ended.
+    /// Returns the error for each pending call, after the connection has ended.
     fn end(&mut self, why: &str) -> Vec<(oneshot::Sender<Result<RpcResponse, CallError>>, CallError)> {
         self.side.is_closing = true;
         let waiting = std::mem::take(&mut self.side.waiting);
@@ -197,7 +197,7 @@ impl State<Calls> {
     }
 }
 
-/// A request on its way: unless it is over when this is dropped, the peer learns that nobody waits.
+/// An in-flight request. Dropping it before it completes cancels it at the peer.
 struct Asked {
     calling: Arc<ClientConnection>,
     id: u64,
@@ -227,7 +227,7 @@ pub struct ChunkStream {
 }
 
 impl ChunkStream {
-    /// The next piece; `None` at the end.
+    /// Returns the next chunk, or `None` at the end.
     pub async fn next(&mut self) -> Option<Bytes> {
         let piece = self.receiver.recv().await?;
         if let Some(asked) = &self.asked {
@@ -237,14 +237,14 @@ impl ChunkStream {
     }
 }
 
-/// Keeps a connection until it ends, and tells everybody who waits.
+/// Drives a connection until it ends, and then fails all pending calls.
 async fn keep(shared: Arc<Shared>, stream: Box<dyn Stream>) {
     let mut side = Asking { shared: shared.clone() };
     let ended = shared.link.run(stream, &mut side).await;
     shared.is_closed.store(true, Ordering::Release);
     let why = ended.err().map_or_else(|| "the RPC connection was closed".to_owned(), |error| error.to_string());
     for (sender, error) in shared.link.with(|state| state.end(&why)) {
-        // Whoever has given up needs no answer.
+        // The caller may have dropped the receiver.
         let _ = sender.send(Err(error));
     }
 }
@@ -291,7 +291,7 @@ impl Side for Asking {
 impl Asking {
     fn answered(&self, id: u64, answer: Result<RpcResponse, CallError>) {
         if let Some(Waiting::Answer(sender, _)) = self.shared.link.with(|state| state.forget(id)) {
-            // Whoever has given up needs no answer.
+            // The caller may have dropped the receiver.
             let _ = sender.send(answer);
         }
     }
@@ -313,7 +313,7 @@ impl Asking {
             Ok(if partial.is_whole() { state.forget(id) } else { None })
         })?;
         if let Some(Waiting::Rest(sender, partial)) = whole {
-            // Whoever has given up needs no answer.
+            // The caller may have dropped the receiver.
             let _ = sender.send(Ok(RpcResponse { message: partial.into_bytes().into(), pieces: None }));
         }
         Ok(())
@@ -330,7 +330,7 @@ impl Asking {
         });
         if let Some(sender) = waiting {
             let pieces = Some(ChunkStream { receiver, asked: None });
-            // Whoever has given up has said so to the peer.
+            // A caller that dropped the receiver has already canceled the request.
             let _ = sender.send(Ok(RpcResponse { message: Bytes::copy_from_slice(body), pieces }));
         }
     }
@@ -359,9 +359,9 @@ mod tests {
 
     use super::*;
 
-    /// What was never handed to the system is certain not to have been received; what was, is not.
+    /// A request that was never written to the socket was certainly not received. One that was written may have been.
     #[tokio::test]
-    async fn a_connection_that_breaks_tells_whose_request_had_left() {
+    async fn a_broken_connection_distinguishes_sent_from_unsent_requests() {
         let (here, mut there) = tokio::io::duplex(64);
         let calling = ClientConnection::start(Box::new(here));
         let ask = |bytes: usize| {
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_nobody_holds_ends() {
+    async fn a_dropped_connection_closes() {
         let (here, mut there) = tokio::io::duplex(64);
         drop(ClientConnection::start(Box::new(here)));
         let mut said = Vec::new();

@@ -1,4 +1,4 @@
-//! Three servers over real sockets: they elect, write through each other, and go on without their leader.
+//! Tests of three servers over real sockets: election, write forwarding and leader failure.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,15 +19,15 @@ use tokio::sync::oneshot;
 use super::frame::DnsAnswer;
 use super::*;
 
-/// Nobody stands for election because the machine stood still for a moment: the outcome of a write under way would be
-/// unknown.
+/// Long election timeouts, so that a brief stall of the host starts no election, which would leave the outcome of an
+/// in-flight write unknown.
 const TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(100),
     election_min: Duration::from_secs(1),
     election_max: Duration::from_secs(2),
 };
 
-/// Raft alone.
+/// A handler that serves only Raft RPCs.
 struct RequestHandler(Arc<OnceLock<Consensus>>);
 
 impl RpcHandlers for RequestHandler {
@@ -106,7 +106,7 @@ fn put(key: &str) -> Command {
     Command::Kv(KvOp::Set(KvWrite { key: key.into(), value: vec![7; 300].into(), flags: 0 }))
 }
 
-/// The node that leads, once this server knows of one.
+/// Waits until this server knows a leader, and returns its node name.
 async fn leader_seen_by(consensus: &Consensus) -> String {
     let mut seen = consensus.leadership();
     while seen.leader.is_none() {
@@ -115,7 +115,7 @@ async fn leader_seen_by(consensus: &Consensus) -> String {
     seen.leader.unwrap().node
 }
 
-/// Three servers by node name.
+/// Starts and bootstraps three servers, keyed by node name.
 async fn three() -> (Vec<Server>, BTreeMap<String, Running>) {
     let (mut servers, mut running) = (Vec::new(), BTreeMap::new());
     for id in 0..3 {
@@ -131,7 +131,7 @@ async fn three() -> (Vec<Server>, BTreeMap<String, Running>) {
 }
 
 #[tokio::test]
-async fn three_servers_elect_write_through_each_other_and_go_on_without_their_leader() {
+async fn three_servers_elect_a_leader_forward_writes_and_survive_its_failure() {
     let (_, mut running) = three().await;
 
     for (node, started) in &running {
@@ -152,7 +152,7 @@ async fn three_servers_elect_write_through_each_other_and_go_on_without_their_le
 }
 
 #[tokio::test]
-async fn a_fourth_server_follows_gets_a_vote_and_takes_the_lead() {
+async fn a_fourth_server_is_added_promoted_and_made_leader() {
     let (_, running) = three().await;
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let (fourth, started) = start(3, Env::real().network.listen(&any).await.unwrap()).await;

@@ -19,7 +19,7 @@ use super::calls::ChunkStream;
 use super::frame::{DnsAnswer, DnsQuestion, Head, HttpHead, ReplyHead};
 use super::pool::{CallError, Lane, Pool};
 
-/// Pieces of a response that wait for the client to take them.
+/// The maximum number of response chunks buffered for the client.
 const TAKEN_MAX: usize = 8;
 
 impl<'a> HttpHead<'a> {
@@ -56,7 +56,7 @@ impl<'a> HttpHead<'a> {
     /// Reconstructs the forwarded request.
     ///
     /// # Errors
-    /// 400 when it makes no sense.
+    /// 400 if the method or URI is invalid.
     pub fn request(self, body: Bytes) -> Result<Request, ApiError> {
         let HttpHead { method, uri, token, agent, peer } = self;
         let method = Method::from_bytes(method.as_bytes()).map_err(|_| ApiError::bad_request("400 Bad Request"))?;
@@ -66,7 +66,7 @@ impl<'a> HttpHead<'a> {
     }
 }
 
-/// Headers that HTTP does not allow are left out. Their values stay where they arrived, in `message`.
+/// Builds a header map, skipping invalid headers. The values share the buffer of `message`.
 pub fn header_map(headers: &[(&str, &[u8])], message: &Bytes) -> HeaderMap {
     let mut map = HeaderMap::with_capacity(headers.len());
     for (name, value) in headers {
@@ -78,7 +78,7 @@ pub fn header_map(headers: &[(&str, &[u8])], message: &Bytes) -> HeaderMap {
     map
 }
 
-/// Most are known, and cost no memory.
+/// Parses a header name. The common ones need no allocation.
 fn header_name(name: &str) -> Option<HeaderName> {
     let known = [&names::INDEX, &names::KNOWN_LEADER, &names::LAST_CONTACT, &names::CONSISTENCY];
     let found = known.into_iter().find(|known| known.as_str() == name).cloned();
@@ -89,7 +89,7 @@ impl Pool {
     /// Forwards an HTTP request to a server. The response body may be streamed.
     ///
     /// # Errors
-    /// [`CallError`]; after `NotSent` and `Refused` another server may be asked, whatever the method.
+    /// [`CallError`]. After `NotSent` or `Refused`, the request may be retried on another server, whatever its method.
     pub async fn forward_http(&self, to: SocketAddr, head: &Head<'_>, body: Bytes) -> Result<Response, CallError> {
         tracing::debug!(server = %to, "forwarding to a server");
         let mut answer = self.call(to, Lane::Requests, head, body).await?;
@@ -116,7 +116,7 @@ impl Pool {
     /// Forwards a DNS question to a server, with a token unless it is empty.
     ///
     /// # Errors
-    /// [`CallError`]; after any of them another server may be asked.
+    /// [`CallError`]. After any error, the query may be retried on another server.
     pub async fn forward_dns(
         &self,
         to: SocketAddr,
@@ -140,7 +140,7 @@ impl Pool {
     }
 }
 
-/// Passes a body on until it ends or nobody takes it any more.
+/// Forwards a body's chunks until it ends or the receiver is dropped.
 async fn pass_on(mut pieces: ChunkStream, sender: mpsc::Sender<Bytes>) {
     loop {
         let piece = tokio::select! {

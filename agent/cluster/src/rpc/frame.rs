@@ -34,23 +34,23 @@ pub enum Head<'a> {
     Dns(DnsHead),
     /// An agent's own records in the catalog.
     Catalog(CatalogHead),
-    /// Who asks wants a certificate; the payload says why it may have one. The first request of its connection.
+    /// A certificate request; the payload contains its credential. It is the first request of its connection.
     #[serde(rename = "Enrol")]
     Enroll,
-    /// A DNS question, by a token.
+    /// A DNS question with a token.
     DnsAs(&'a str, DnsHead),
-    /// An agent's own records in the catalog, by a token.
+    /// A request for an agent's own catalog records, with a token.
     CatalogAs(&'a str, CatalogHead),
 }
 
 /// The identity of the agent that opens a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The data centre, which must be ours.
+    /// The datacenter, which must match the server's.
     pub datacenter: String,
     /// The node name, for logs.
     pub node: String,
-    /// The cluster, which must be ours if both know one.
+    /// The cluster ID, which must match the server's if both have one.
     pub cluster: Option<u128>,
 }
 
@@ -64,24 +64,24 @@ pub struct HttpHead<'a> {
     pub uri: Cow<'a, str>,
     /// The token; empty for none.
     pub token: &'a str,
-    /// The node of the agent that was asked.
+    /// The node name of the agent that received the request.
     pub agent: &'a str,
-    /// Who asked it; `None` on a Unix socket.
+    /// The HTTP client's address; `None` on a Unix socket.
     pub peer: Option<SocketAddr>,
 }
 
 /// The mesh proxy that a tunnel connects to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyAddress<'a> {
-    /// The service that it stands for.
+    /// The proxy's destination service.
     #[serde(borrow)]
     pub service: Cow<'a, str>,
-    /// Its host as the catalog has it.
+    /// The proxy's host, as registered in the catalog.
     #[serde(borrow)]
     pub host: Cow<'a, str>,
-    /// Its port.
+    /// The proxy's port.
     pub port: u16,
-    /// The token of whoever asks; empty for none.
+    /// The caller's token; empty for none.
     #[serde(borrow)]
     pub token: Cow<'a, str>,
 }
@@ -97,16 +97,17 @@ impl ProxyAddress<'_> {
 /// An anti-entropy request for an agent's own records. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogHead {
-    /// Write the command in the payload, a registration or its end. The answer is a `Result<Reply, WriteError>`.
+    /// Writes the registration or deregistration in the payload. The response is a `Result<Reply, WriteError>`.
     Write,
-    /// The records of a node, once their index is past `past`. The answer is a `Result<(Index, Remote), ReadError>`.
+    /// Reads a node's records once their index exceeds `past`. The response is a `Result<(Index, Remote), ReadError>`.
     Read {
         /// The node.
         node: String,
-        /// The index that is known; zero answers at once.
+        /// The last known index; zero requests an immediate response.
         past: u64,
     },
-    /// Gives the leader a node's status, for the report of a site. The response comes when the node should send it again.
+    /// Sends a node's status to the leader, for the site's report. The response arrives when the node should send it
+    /// again.
     Status {
         /// The node.
         node: String,
@@ -115,35 +116,35 @@ pub enum CatalogHead {
     },
 }
 
-/// How a DNS question came to a client agent, and how that agent wants it answered. The payload is the packet.
+/// The transport and policy of a DNS question that a client agent forwards. The payload is the packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsHead {
-    /// Whether it came over TCP: then the answer may be long.
+    /// Whether the question arrived over TCP, which allows a longer answer.
     pub tcp: bool,
-    /// The client's policy, as `agent_dns::policy` writes it.
+    /// The client agent's policy, as encoded by `agent_dns::policy`.
     pub policy: Arc<[u8]>,
-    /// What the client found out after a [`DnsReply::Resolve`]. It is used for this answer and nothing else.
+    /// The names that the client agent resolved after a [`DnsReply::Resolve`]. Used only for this answer.
     pub resolved: Option<RecursorResponses>,
 }
 
 /// The responses of a client agent's recursors for external names in an answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecursorResponses {
-    /// Repeats the order of instances.
+    /// The seed that reproduces the order of instances.
     pub seed: u64,
-    /// Names and the recursors' packets about them, which are empty if there was none.
+    /// Each name with its recursor's response packet, which is empty if there was none.
     pub replies: Vec<(String, Vec<u8>)>,
 }
 
 /// The type of a server's response to a DNS question.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DnsReply {
-    /// The payload is the answer; without one the question deserves none.
+    /// The payload is the answer. If it is empty, no answer is sent.
     Whole,
-    /// Not in the catalog, and perhaps elsewhere: ask your recursors. There is no payload.
+    /// The name is not in the catalog, so the client agent should query its recursors. There is no payload.
     Recurse,
-    /// The answer points to names outside of the domain, and is the payload as far as it goes without them: ask your
-    /// recursors, and then again with what they said.
+    /// The answer refers to names outside the domain, and the payload is the partial answer without them. The client
+    /// agent should query its recursors, and repeat the question with their responses.
     Resolve {
         /// The names.
         names: Vec<String>,
@@ -155,9 +156,9 @@ pub enum DnsReply {
 /// The type and parameters of a response. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplyHead<'a> {
-    /// Done; the payload is the answer.
+    /// Success; the payload is the response.
     Done,
-    /// Not acted upon, and why.
+    /// The request was not processed, for this reason.
     #[serde(borrow)]
     Refused(Cow<'a, str>),
     /// An HTTP response; the payload is its body.
@@ -167,60 +168,60 @@ pub enum ReplyHead<'a> {
         /// The headers.
         headers: Vec<(&'a str, &'a [u8])>,
     },
-    /// A DNS answer; the payload is as it says.
+    /// A DNS answer; the reply type describes the payload.
     Dns(DnsReply),
 }
 
 /// A DNS question for a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsQuestion {
-    /// How it came, and how it is to be answered.
+    /// The question's transport and answer policy.
     pub head: DnsHead,
-    /// The packet. Its first two bytes, the id, say nothing: two packets may be the same but for them.
+    /// The packet. Its first 2 bytes, the ID, are not significant: equivalent packets may differ in them.
     pub packet: Bytes,
 }
 
 /// A server's response to a [`DnsQuestion`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsAnswer {
-    /// What the packet is.
+    /// The type of the response.
     pub head: DnsReply,
-    /// The packet, as [`DnsReply`] says. The client puts the id of its question into it.
+    /// The packet, as described by [`DnsReply`]. The client agent sets its ID to that of the question.
     pub packet: Bytes,
 }
 
 /// Why a frame or message could not be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// It is of a version that this build does not speak.
+    /// The peer uses an unsupported protocol version.
     #[error(
         "the peer uses RPC protocol version {0}, but this agent uses version {PROTOCOL_VERSION}: upgrade the older agent"
     )]
     Version(u8),
-    /// It is something else altogether.
+    /// The peer uses a different protocol.
     #[error("the peer does not speak lictor's RPC protocol")]
     Foreign,
     /// A TLS handshake reached a server without a certificate.
     #[error("the remote agent requested TLS for an RPC connection, but this server has no certificate yet")]
     UnexpectedTls,
-    /// It is larger than allowed.
+    /// The message exceeds the size limit.
     #[error("RPC message is larger than {0} bytes")]
     TooLarge(usize),
-    /// It makes no sense.
+    /// The message is malformed.
     #[error("RPC message cannot be decoded: {0}")]
     Damaged(String),
     /// The connection broke.
     #[error("RPC connection failed: {0}")]
     Broken(String),
-    /// Nothing came for so long that nobody can be there.
+    /// The peer missed the keep-alive deadline.
     #[error("the remote agent stopped responding on the RPC connection")]
     Silent,
 }
 
-/// The head of a message, and the payload behind it.
+/// Splits a message into its head and payload.
 ///
 /// # Errors
-/// It makes no sense, or is too long.
+/// The head is malformed or too large.
 pub fn open<'a, T: Deserialize<'a>>(message: &'a [u8]) -> Result<(T, &'a [u8]), FrameError> {
     let (head, payload) = postcard::take_from_bytes(message).map_err(|why| FrameError::Damaged(why.to_string()))?;
     if message.len() - payload.len() > HEAD_BYTES_MAX {
@@ -234,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_head_is_read_with_what_follows_unless_it_is_too_long() {
+    fn open_splits_head_and_payload_and_rejects_an_oversized_head() {
         let refused = |size: usize| postcard::to_allocvec(&ReplyHead::Refused("a".repeat(size).into())).unwrap();
         let message = [refused(2), b"payload".to_vec()].concat();
         assert_eq!(open(&message), Ok((ReplyHead::Refused("aa".into()), b"payload".as_slice())));

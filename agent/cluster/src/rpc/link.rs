@@ -20,54 +20,54 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::frame::FrameError;
 use super::wire::{self, BODY_BYTES_MAX, Frame, HEADER_BYTES, Kind, PREAMBLE, SIZE_BYTES};
 
-/// How often a silent connection is asked whether it still lives.
+/// The idle time after which a keep-alive ping is sent.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// How long it may take to say so.
+/// The timeout for the response to a ping.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a peer may take nothing of what waits for it.
+/// How long a peer may go without reading any queued data.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The bytes that wait for a peer before no more of its requests are read.
+/// The size of the send queue above which reading the peer's requests pauses, in bytes.
 const PAUSE_BYTES: usize = 1 << 20;
 
-/// Payloads up to this size are copied beside the frames before them; longer ones leave from where they are.
+/// Payloads up to this size are copied into the send buffer. Larger ones are written from their own buffers.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
-/// Frames of long messages that leave before the short ones get their turn.
+/// The number of frames of large messages per batch, so that they do not delay small messages.
 const TURNS: usize = 4;
 
-/// What a buffer keeps when it is empty, in bytes.
+/// The capacity that an empty buffer retains, in bytes.
 const KEPT_BYTES: usize = 64 << 10;
 
-/// The room for what is read, at first.
+/// The initial size of the read buffer.
 const READ_BYTES: usize = 8 << 10;
 
-/// The room for what is read, at most: a frame and what follows it.
+/// The maximum size by which the read buffer grows: enough for a frame and the data after it.
 const READ_BYTES_MAX: usize = 128 << 10;
 
-/// What waits to be written.
+/// The send queue.
 pub(super) struct SendQueue {
     small: Vec<u8>,
     large: VecDeque<Large>,
     large_bytes: usize,
-    /// Bytes that were taken and are being written.
+    /// The size of the batch that is being written.
     leaving_bytes: usize,
-    /// How often something was taken.
+    /// The number of batches taken from the queue.
     taken: u64,
     is_pong_due: bool,
-    /// Nothing follows what is here.
+    /// Whether the connection closes once the queue is empty.
     is_last: bool,
     writer: Option<Waker>,
-    /// Another task woke the writer, and more of them may have something to say.
+    /// Whether another task woke the writer, in which case more tasks may be about to send.
     is_woken: bool,
     reader: Option<Waker>,
     is_paused: bool,
     heard_at: Instant,
 }
 
-/// A message that leaves from where it is, in more than one frame if it has to.
+/// A message that is written from its own buffers, in several frames if necessary.
 struct Large {
     kind: Kind,
     id: u64,
@@ -76,18 +76,18 @@ struct Large {
     payload: Bytes,
 }
 
-/// What became of a message that is not wanted any more.
+/// The result of withdrawing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CancelOutcome {
-    /// Nothing of it has left.
+    /// No part of the message was sent.
     Unsent,
-    /// Some of it has left, and the rest will not.
+    /// Part of the message was sent, and the rest is discarded.
     PartlySent,
-    /// It is none that can be withdrawn, or has left.
+    /// The message was already sent, or is too small to be withdrawn.
     Gone,
 }
 
-/// What is written at once.
+/// The data for one round of writes.
 #[derive(Default)]
 struct Batch {
     small: Vec<u8>,
@@ -112,7 +112,7 @@ impl SendQueue {
         }
     }
 
-    /// A message: as one frame if it fits, and in turns with others otherwise.
+    /// Queues a message: as one frame if it fits, or else as frames interleaved with other messages.
     pub fn message<T: Serialize>(&mut self, kind: Kind, id: u64, head: &T, payload: Bytes) {
         let begin = self.small.len();
         self.small.extend_from_slice(&[0; HEADER_BYTES]);
@@ -130,33 +130,33 @@ impl SendQueue {
         self.large.push_back(Large { kind, id, is_begun: false, head, payload });
     }
 
-    /// A frame that is no message.
+    /// Queues a raw frame.
     pub fn frame(&mut self, kind: Kind, id: u64, body: &[u8]) {
         self.small.extend_from_slice(&wire::header(kind, id, body.len()));
         self.small.extend_from_slice(body);
     }
 
-    /// The answer to a ping; to several of them, one is enough.
+    /// Queues a pong. One pong answers all outstanding pings.
     pub fn pong(&mut self) {
         self.is_pong_due = true;
     }
 
-    /// The connection ends when what waits has left.
+    /// Closes the connection once the queue is drained.
     pub fn end(&mut self) {
         self.is_last = true;
     }
 
-    /// How often something was taken to be written: what was put in since the last time has not left.
+    /// The number of batches taken for writing. Data queued since the last one has not been sent.
     pub fn taken(&self) -> u64 {
         self.taken
     }
 
-    /// The bytes that wait or are being written.
+    /// The number of bytes queued or being written.
     pub fn bytes(&self) -> usize {
         self.small.len() + self.large_bytes + self.leaving_bytes
     }
 
-    /// Takes back what has not left of a long message.
+    /// Removes the unsent part of a large message.
     pub fn withdraw(&mut self, id: u64) -> CancelOutcome {
         let Some(place) = self.large.iter().position(|large| large.id == id) else { return CancelOutcome::Gone };
         let large = self.large.remove(place).expect("the position was just found in the queue");
@@ -168,7 +168,7 @@ impl SendQueue {
         self.small.is_empty() && self.large.is_empty() && !self.is_pong_due
     }
 
-    /// What leaves next, into a batch that was written.
+    /// Moves the next data to send into `batch`, reusing its buffers.
     fn take(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.is_pong_due) {
             self.frame(Kind::Pong, 0, &[]);
@@ -186,7 +186,7 @@ impl SendQueue {
         self.taken += 1;
     }
 
-    /// The next frame of a long message.
+    /// Adds the next frame of a large message to `batch`.
     fn turn(&mut self, mut large: Large, batch: &mut Batch) {
         let size = large.head.len() + large.payload.len();
         let (kind, extra) = match large.is_begun {
@@ -210,29 +210,29 @@ impl SendQueue {
     }
 }
 
-/// A connection's state: what leaves, and what its side knows of the requests on it.
+/// A connection's state: the send queue and this side's request state.
 pub(super) struct Link<T> {
     state: Mutex<State<T>>,
 }
 
-/// What is behind the lock of a [`Link`].
+/// The locked state of a [`Link`].
 pub(super) struct State<T> {
     pub out: SendQueue,
     pub side: T,
 }
 
-/// What one side does with frames.
+/// The frame handling of one side of a connection.
 pub(super) trait Side: Send {
-    /// What it shares with the tasks that use the connection.
+    /// The state shared with the tasks that use the connection.
     type Shared: Send;
 
-    /// The longest body that it takes now, in bytes.
+    /// The maximum frame body size that is currently accepted, in bytes.
     fn body_max(&self) -> usize;
 
-    /// Whether it reads no more while much waits for the peer. One side at most may.
+    /// Whether this side stops reading while its send queue is full. At most one side may do so.
     fn pauses(&self) -> bool;
 
-    /// Takes in a frame.
+    /// Handles a received frame.
     fn receive(&mut self, frame: Frame<'_>) -> impl Future<Output = Result<(), FrameError>> + Send;
 }
 
@@ -245,7 +245,7 @@ impl<T: Send> Link<T> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state, and wakes the writer if there is something for it.
+    /// Updates the state, and wakes the writer if it has work.
     pub fn with<R>(&self, change: impl FnOnce(&mut State<T>) -> R) -> R {
         let (result, writer) = {
             let mut state = self.lock();
@@ -261,14 +261,14 @@ impl<T: Send> Link<T> {
         result
     }
 
-    /// Something was read. The writer looks for itself when what came has been dealt with, and need not be woken.
+    /// Records a read. The writer is polled after the input is handled, so it need not be woken.
     fn heard(&self) {
         let mut state = self.lock();
         state.out.heard_at = Instant::now();
         state.out.writer = None;
     }
 
-    /// Resolves when there is something to write: whether another task said so, or `None` at the end.
+    /// Waits for data to write. Returns whether another task woke the writer, or `None` when the queue has ended.
     async fn something(&self) -> Option<bool> {
         poll_fn(|context| {
             let mut state = self.lock();
@@ -285,13 +285,13 @@ impl<T: Send> Link<T> {
         .await
     }
 
-    /// Writes what there is until nothing follows.
+    /// Writes queued data until the queue ends.
     async fn write(&self, mut stream: impl AsyncWrite + Unpin) -> Result<(), FrameError> {
         let broken = |error: std::io::Error| FrameError::Broken(error.to_string());
         let mut batch = Batch::default();
         while let Some(is_woken) = self.something().await {
             if is_woken {
-                // Those that are ready to run say what they have to say first, and all of it leaves at once.
+                // Let other ready tasks queue their frames first, so that all are sent in one write.
                 tokio::task::yield_now().await;
             }
             self.lock().out.take(&mut batch);
@@ -300,19 +300,19 @@ impl<T: Send> Link<T> {
                 let mut frame = Buf::chain(&header[..size], head).chain(piece);
                 stream.write_all_buf(&mut frame).await.map_err(broken)?;
             }
-            // TLS may hold some of it.
+            // TLS may buffer some of the data.
             stream.flush().await.map_err(broken)?;
             let reader = self.has_left();
             if let Some(reader) = reader {
                 reader.wake();
             }
         }
-        // The peer may be gone already.
+        // The peer may already have disconnected.
         let _ = stream.shutdown().await;
         Ok(())
     }
 
-    /// What was taken has left. Returns the reader if it waited for that.
+    /// Records that the batch was written. Returns the reader's waker if it can resume.
     fn has_left(&self) -> Option<Waker> {
         let mut state = self.lock();
         let out = &mut state.out;
@@ -320,7 +320,7 @@ impl<T: Send> Link<T> {
         if out.bytes() <= PAUSE_BYTES { out.reader.take() } else { None }
     }
 
-    /// Waits while too much waits for the peer.
+    /// Waits while the send queue is full.
     async fn room(&self) -> Result<(), FrameError> {
         if self.lock().out.bytes() <= PAUSE_BYTES {
             return Ok(());
@@ -349,7 +349,7 @@ impl<T: Send> Link<T> {
         Ok(())
     }
 
-    /// Hands what comes to `side` until nothing comes any more.
+    /// Passes received frames to `side` until the stream ends.
     async fn read<S>(&self, mut stream: impl AsyncRead + Unpin, side: &mut S) -> Result<(), FrameError>
     where
         S: Side<Shared = T>,
@@ -389,7 +389,7 @@ impl<T: Send> Link<T> {
         }
     }
 
-    /// Asks a peer that is silent whether it still lives; resolves when it does not.
+    /// Pings an idle peer. Resolves when the peer does not respond.
     async fn watch(&self) -> FrameError {
         loop {
             let heard_at = self.lock().out.heard_at;
@@ -401,7 +401,7 @@ impl<T: Send> Link<T> {
             if is_silent() {
                 self.with(|state| state.out.frame(Kind::Ping, 0, &[]));
             }
-            // Whoever has been heard since is asked again when it has been silent for as long.
+            // If the peer has sent data in the meantime, restart the idle timer.
             if self.lock().out.heard_at == heard_at {
                 sleep(KEEP_ALIVE_TIMEOUT).await;
             }
@@ -414,7 +414,7 @@ impl<T: Send> Link<T> {
     /// Reads and writes until the connection ends.
     ///
     /// # Errors
-    /// Why it ended, unless one of both sides wanted it to.
+    /// The connection failed. A deliberate close by either side is not an error.
     pub async fn run<S>(&self, stream: Box<dyn Stream>, side: &mut S) -> Result<(), FrameError>
     where
         S: Side<Shared = T>,
@@ -425,7 +425,7 @@ impl<T: Send> Link<T> {
         let mut watch = pin!(self.watch());
         poll_fn(|context| {
             let read = read.as_mut().poll(context);
-            // After the reader, always: what it dealt with waits now, and what it refuses is told why.
+            // Always poll the writer after the reader, which may have queued responses or the reason for a rejection.
             let written = write.as_mut().poll(context);
             match (read, written) {
                 (Poll::Ready(ended), _) | (_, Poll::Ready(ended)) => Poll::Ready(ended),

@@ -3,7 +3,7 @@
 //! ```text
 //! transport.rs  Raft's messages ─┐                                        ┌─ Consensus::handle
 //! forward.rs    HTTP and DNS    ─┴─ pool.rs   calls.rs ── link.rs ── serving.rs   server.rs ── Serve ┴─ http, DNS
-//!                                        wire.rs: frames   frame.rs: what messages say
+//!                                        wire.rs: frames   frame.rs: message heads
 //! ```
 //!
 //! Requests have IDs, so thousands of blocking queries share a connection. Each peer has 3 or 4 connections, so a
@@ -41,13 +41,13 @@ use agent_tls::AgentTls;
 /// The identity that this agent presents on RPC connections.
 #[derive(Clone)]
 pub struct PeerIdentity {
-    /// The data centre.
+    /// The datacenter.
     pub datacenter: String,
     /// The node name.
     pub node: String,
-    /// The cluster we are a member of, as [`agent_raft::Consensus::cluster`] says; `None` for clients and new servers.
+    /// Returns the cluster ID from [`agent_raft::Consensus::cluster`]; `None` for client agents and new servers.
     pub cluster: Arc<dyn Fn() -> Option<u128> + Send + Sync>,
-    /// What we prove, and what others have to.
+    /// The TLS settings for authenticating this agent and verifying its peers.
     pub tls: Arc<AgentTls>,
 }
 

@@ -21,34 +21,34 @@ use super::PeerIdentity;
 use super::calls::{ClientConnection, RpcResponse};
 use super::frame::{Head, Hello, PAYLOAD_BYTES_MAX, ReplyHead};
 
-/// How long a connection may take to open and to be greeted.
+/// The timeout for connecting and completing the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a certificate may take: an invitation is written down first.
+/// The timeout of a certificate request, which must first record the invitation's use.
 const ENROL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The first pause after a connection that failed; doubles up to [`PAUSE_MAX`].
+/// The initial backoff after a failed connection attempt. It doubles up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The longest pause. Short, since a server that restarts must be found again before its voters miss it.
+/// The maximum backoff. It is short, because a restarted server must be reached again before the other voters miss it.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Peers that are remembered. More than a data centre has servers.
+/// The maximum number of tracked peers. It exceeds the number of servers in a datacenter.
 const PEERS_MAX: usize = 64;
 
-/// Which of a peer's connections a request takes.
+/// The traffic class of a request, which selects one of a peer's connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// Small messages for which late means lost.
+    /// Small, latency-sensitive messages.
     Urgent,
-    /// Entries and snapshots.
+    /// Log entries and snapshots.
     Bulk,
-    /// What clients asked for.
+    /// Client requests.
     Requests,
 }
 
 impl Lane {
-    /// The lane of a message of Raft.
+    /// The lane of a Raft message.
     pub fn of(rpc: Rpc) -> Lane {
         match rpc {
             Rpc::Append | Rpc::Snapshot => Lane::Bulk,
@@ -64,10 +64,10 @@ pub enum CallError {
     /// There is no connection, and nothing was sent.
     #[error("could not reach the server: {0}")]
     NotSent(String),
-    /// The peer did not act upon it, and says why.
+    /// The peer did not process the request, for this reason.
     #[error("the server refused the request: {0}")]
     Refused(String),
-    /// The peer may have acted upon it.
+    /// The peer may have processed the request.
     #[error("the server did not answer: {0}")]
     Lost(String),
 }
@@ -95,22 +95,23 @@ pub struct Pool {
 
 #[derive(Default)]
 struct Peer {
-    /// Urgent, bulk, and two for requests: a connection is the work of one task, and so of one core at a time.
+    /// The urgent connection, the bulk connection, and two for requests, because one connection's task uses only one
+    /// core.
     lines: [Line; 4],
-    /// Requests that wait for their answers on either of theirs.
+    /// The number of in-flight requests on each of the two request connections.
     waiting: [AtomicUsize; 2],
-    /// It was said that it does not answer; nothing more is until it does.
+    /// Whether a failure was logged. Further failures are not logged until the peer responds.
     is_told: AtomicBool,
 }
 
-/// How many more requests than the second connection the first one takes: a few are no reason to open another.
+/// How many more requests the first connection may have than the second, so that light load needs only one.
 const FIRST_TAKES: usize = 16;
 
-/// A request's place on one of the two connections for requests, until this is dropped.
+/// Counts an in-flight request on one of the two request connections until it is dropped.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl Peer {
-    /// The connection for the next message, and the place on it if it is a request.
+    /// Selects the connection for a message. For the request lane, also returns the in-flight guard.
     fn choose(&self, lane: Lane) -> (&Line, Option<Waiting<'_>>) {
         match lane {
             Lane::Urgent => (&self.lines[0], None),
@@ -131,20 +132,20 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// One connection, or the lack of it.
+/// A slot for one connection, which may not be open.
 #[derive(Default)]
 struct Line {
     open: Mutex<Option<Open>>,
     opening: tokio::sync::Mutex<Opening>,
 }
 
-/// An open connection, and whether the certificates it was opened with are still in use.
+/// An open connection, and a watch for changes of the certificates that it was opened with.
 struct Open {
     calling: Arc<ClientConnection>,
     changes: Changes,
 }
 
-/// What came of opening a connection before.
+/// The backoff state from earlier connection attempts.
 #[derive(Default)]
 struct Opening {
     failures: u32,
@@ -198,7 +199,7 @@ impl Pool {
             && open.is_closed()
             && let Ok(next) = self.line(&peer, to, line).await
         {
-            // The server only wants another connection, as when certificates changed.
+            // The server closed the connection gracefully, for example after a certificate change.
             answer = next.call(head, payload).await;
         }
         match &answer {
@@ -209,7 +210,7 @@ impl Pool {
         answer
     }
 
-    /// As [`Pool::call`], for answers that are not streamed.
+    /// Like [`Pool::call`], for responses that are not streamed.
     ///
     /// # Errors
     /// [`CallError`].
@@ -217,7 +218,7 @@ impl Pool {
         self.call(to, lane, head, payload).await?.done()
     }
 
-    /// The certificates of its connections.
+    /// The TLS configuration of the pool's connections.
     pub fn tls(&self) -> &Arc<AgentTls> {
         &self.identity.tls
     }
@@ -231,13 +232,13 @@ impl Pool {
     fn peer(&self, address: SocketAddr) -> Arc<Peer> {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         if peers.len() >= PEERS_MAX && !peers.contains_key(&address) {
-            // Whom nobody is asking right now can be connected to again.
+            // Evict idle peers; they can be reconnected later.
             peers.retain(|_, peer| Arc::strong_count(peer) > 1);
         }
         peers.entry(address).or_default().clone()
     }
 
-    /// Counts that a peer did not answer, and says so the first time.
+    /// Counts a failed call to a peer, and logs the first of consecutive failures.
     fn failed(&self, peer: &Peer, to: SocketAddr, why: &dyn fmt::Display) {
         if let Some(metrics) = &self.metrics {
             metrics.count(Counter::RpcUnanswered);
@@ -247,7 +248,7 @@ impl Pool {
         }
     }
 
-    /// The connection, opened if it is not and its pause is over.
+    /// Returns the connection, opening it if necessary. Fails during the backoff.
     async fn line(&self, peer: &Peer, to: SocketAddr, line: &Line) -> Result<Arc<ClientConnection>, String> {
         if let Some(open) = line.is_open() {
             return Ok(open);
@@ -283,13 +284,13 @@ impl Pool {
         self.identity.tls.connect(&*self.env.network, to).await
     }
 
-    /// Who we are.
+    /// This agent's handshake message.
     pub(super) fn hello(&self) -> Hello {
         let PeerIdentity { datacenter, node, cluster, .. } = &self.identity;
         Hello { datacenter: datacenter.clone(), node: node.clone(), cluster: cluster() }
     }
 
-    /// Opens a connection and says who we are.
+    /// Opens a connection and performs the RPC handshake.
     async fn open(&self, to: SocketAddr) -> Result<Open, String> {
         let changes = self.identity.tls.changes();
         let calling = ClientConnection::start(self.dial(to).await?);
@@ -309,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_requests_share_two_connections_and_a_few_share_one() {
+    fn a_second_request_connection_is_used_only_under_load() {
         let peer = Peer::default();
         let is_second = |choice: &(&Line, Option<Waiting<'_>>)| std::ptr::eq(choice.0, &peer.lines[3]);
         let few: Vec<_> = (0..=FIRST_TAKES).map(|_| peer.choose(Lane::Requests)).collect();

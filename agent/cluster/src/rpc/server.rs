@@ -29,40 +29,42 @@ use super::frame::{CatalogHead, DnsAnswer, DnsHead, FrameError, Head, Hello, Htt
 use super::link::Link;
 use super::serving::{READ_TIMEOUT, ServerConnection, SharedTasks};
 
-/// Connections at the same time. A client has up to three, a server of five too.
+/// The maximum number of concurrent connections. Each client agent or other server opens up to 4.
 const CONNECTIONS_MAX: usize = 8_192;
 
-/// The bytes of all requests that are being read or worked on, in KiB.
+/// The memory budget for all requests that are being received or processed, in KiB.
 const BUDGET_KIB: usize = 256 << 10;
 
-/// How long requests may go on after the server was told to stop: reads that wait are asked again elsewhere.
+/// How long requests may continue after shutdown begins. Blocking queries are then retried on another server.
 pub(super) const DRAIN: Duration = Duration::from_millis(500);
 
-/// How long writes may take longer: whoever asked does not know what became of one that is cut off.
+/// The longer drain timeout for writes, because the caller cannot know the outcome of an interrupted write.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
-/// Why a request of somebody unknown is refused.
+/// The error for a request sent before the handshake.
 pub(super) const ANONYMOUS: &str =
     "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
-/// Refusals remembered as logged; after that they are only counted.
+/// The maximum number of distinct rejections that are logged. Further ones are only counted.
 const LOGGED_MAX: usize = 1024;
 
-/// The longest reason that is logged, and remembered, in bytes: names in it are as long as whoever sends them likes.
+/// The maximum length of a logged and stored rejection reason, in bytes. It may contain arbitrarily long names from the
+/// peer.
 const LOGGED_BYTES_MAX: usize = 256;
 
 /// The handlers of a server's RPCs.
 pub trait RpcHandlers: Send + Sync + 'static {
-    /// Told of every request that was handed on, and of everything refused, for metrics.
+    /// Called for each dispatched request and each rejection, for metrics.
     fn counted(&self, _: Counter) {}
 
-    /// Answers a message of Raft.
+    /// Handles a Raft message.
     fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>>;
 
-    /// Answers an HTTP request as if it had come in here. Dropped when whoever asked is gone.
+    /// Handles a forwarded HTTP request like a local one. The future is dropped if the caller disconnects.
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response>;
 
-    /// The same for another data centre, which may not ask for everything, or for the peer of this name, which sees what is exported to it.
+    /// Handles an HTTP request from another datacenter, which has restricted access, or from the named peer, which sees
+    /// only exported services.
     fn http_from_remote(
         &self,
         _peer: Option<Arc<str>>,
@@ -72,8 +74,9 @@ pub trait RpcHandlers: Send + Sync + 'static {
         self.http(head, body)
     }
 
-    /// Reads or writes an agent's own records in the catalog; refuses what is not that. Dropped when whoever asked is
-    /// gone, which leaves the outcome of a write open. `who` asks, where agents have to prove who they are.
+    /// Reads or writes an agent's own catalog records, and rejects anything else. The future is dropped if the caller
+    /// disconnects, which leaves the outcome of a write unknown. `who` is the caller's identity, if agents must
+    /// authenticate.
     fn catalog(
         &self,
         who: Option<&Principal>,
@@ -82,12 +85,13 @@ pub trait RpcHandlers: Send + Sync + 'static {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>>;
 
-    /// Gives a certificate to an agent that has none yet, or one that ends soon. `request` says why it may have one.
+    /// Issues a certificate to an agent that has none, or whose certificate expires soon. `request` contains its
+    /// credential.
     fn enroll(&self, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         Box::pin(std::future::ready(Err("this server does not issue certificates".to_owned())))
     }
 
-    /// Has another data centre answer a DNS question that is about it; `None` for all other questions.
+    /// Forwards a DNS question about another datacenter to that datacenter. Returns `None` for all other questions.
     fn dns_remote(
         &self,
         _token: &str,
@@ -97,10 +101,10 @@ pub trait RpcHandlers: Send + Sync + 'static {
         None
     }
 
-    /// Answers a DNS question of another data centre, at once; with the addresses that are tagged `wan` if it wants those.
+    /// Answers a DNS question from another datacenter immediately, with the `wan` tagged addresses if requested.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The reason for the rejection.
     fn dns_from_remote(
         &self,
         _head: DnsHead,
@@ -110,7 +114,7 @@ pub trait RpcHandlers: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("WAN federation is not enabled on this server".to_owned())))
     }
 
-    /// Opens a connection to a proxy of the service mesh, for another data centre or for the peer of this name.
+    /// Opens a connection to a mesh proxy, for another datacenter or for the named peer.
     fn proxy_from_remote(
         &self,
         _peer: Option<Arc<str>>,
@@ -119,17 +123,17 @@ pub trait RpcHandlers: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("the service mesh is not enabled on this server".to_owned())))
     }
 
-    /// Lets a peer in whose certificate has proven its servers. Returns its name.
+    /// Accepts a peer whose certificate has authenticated its servers. Returns its name.
     fn peer(&self, _who: PeerHandshake) -> BoxFuture<'static, Result<String, String>> {
         Box::pin(std::future::ready(Err("cluster peering is not enabled on this server".to_owned())))
     }
 
-    /// Takes what a peer has said of itself.
+    /// Records the information that a peer has sent about itself.
     fn peer_updated(&self, _name: String, _about: PeerInfo) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Opens a connection to a proxy that is not in this data centre, for a client agent.
+    /// Opens a connection to a proxy outside this datacenter, for a client agent.
     fn tunnel(
         &self,
         _place: super::tunnel::TunnelTarget,
@@ -138,42 +142,42 @@ pub trait RpcHandlers: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("the service mesh is not enabled on this server".to_owned())))
     }
 
-    /// Answers a DNS question, at once.
+    /// Answers a DNS question immediately.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The reason for the rejection.
     fn dns(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Result<DnsAnswer, String>;
 }
 
 /// RPC counters for metrics.
 #[derive(Debug, Default)]
 pub struct Counts {
-    /// Requests that were handed on.
+    /// The number of dispatched requests.
     pub served: AtomicU64,
-    /// Requests and connections that were refused.
+    /// The number of rejected requests and connections.
     pub refused: AtomicU64,
 }
 
-/// Checks requests and hands them on. Shared by all connections.
+/// Validates and dispatches requests. Shared by all connections.
 pub(super) struct RequestHandler {
     pub(super) identity: PeerIdentity,
     pub(super) serve: Arc<dyn RpcHandlers>,
     counts: Arc<Counts>,
     pub(super) budget: Arc<Semaphore>,
-    /// Refusals that were logged already, by address.
+    /// The rejections that were already logged, by address and reason.
     logged: Mutex<BTreeSet<(Option<IpAddr>, String)>>,
 }
 
-/// One connection's other end.
+/// The remote end of a connection.
 pub(super) struct Caller {
     pub(super) peer: Option<SocketAddr>,
-    /// It said who it is, and may stay.
+    /// Whether the caller has completed the handshake.
     is_known: AtomicBool,
-    /// It has requested a certificate, which takes longer than a handshake.
+    /// Whether the caller has requested a certificate, which takes longer than a handshake.
     is_enrolling: AtomicBool,
-    /// What its certificate says.
+    /// The verified names in the caller's certificate.
     proof: VerifiedNames,
-    /// Who it is by that, where it has to be somebody.
+    /// The identity from the certificate, if the settings require one.
     who: OnceLock<Principal>,
 }
 
@@ -183,44 +187,44 @@ impl Caller {
     }
 }
 
-/// What is answered.
+/// A response to a request.
 pub(super) enum Reply {
-    /// Nothing was done, and why.
+    /// The request was not processed, for this reason.
     Refused(String),
     /// A head and its payload.
     Whole(ReplyHead<'static>, Bytes),
-    /// An HTTP response, whose body may come in pieces.
+    /// An HTTP response, whose body may be streamed.
     Http(Response),
 }
 
-/// A request that is being worked on.
+/// An in-flight request.
 pub(super) enum Work {
-    /// It is done.
+    /// A completed request.
     Ready(Option<Reply>),
-    /// By Raft.
+    /// A Raft message.
     Raft(BoxFuture<'static, Result<Vec<u8>, RpcRejection>>),
-    /// By a handler of HTTP.
+    /// An HTTP request.
     Http {
-        /// Whether it is no `GET`.
+        /// Whether the method is neither `GET` nor `HEAD`.
         writes: bool,
-        /// What comes of it.
+        /// The pending response.
         response: BoxFuture<'static, Response>,
     },
-    /// By the catalog.
+    /// A catalog request.
     Catalog {
-        /// Whether it is no read, which may wait for as long as nothing changes.
+        /// Whether it is a write. A read may block until the data changes.
         writes: bool,
-        /// What comes of it.
+        /// The pending response.
         answer: BoxFuture<'static, Result<Vec<u8>, String>>,
     },
-    /// By the authority of the data centre.
+    /// A certificate request to the datacenter's CA.
     Enroll(BoxFuture<'static, Result<Vec<u8>, String>>),
-    /// By another data centre.
+    /// A DNS question forwarded to another datacenter.
     Dns(BoxFuture<'static, Result<DnsAnswer, String>>),
 }
 
 impl Work {
-    /// Whether it may change something: then whoever asks has to know how it ended.
+    /// Whether the request may change state, in which case the caller needs its outcome.
     pub(super) fn writes(&self) -> bool {
         match self {
             Work::Ready(_) | Work::Dns(_) => false,
@@ -229,7 +233,7 @@ impl Work {
         }
     }
 
-    /// Whether it ends when nobody waits for it any more. What Raft has begun is not undone.
+    /// Whether the request is aborted when the caller cancels it. Raft messages always run to completion.
     pub(super) fn may_end(&self) -> bool {
         !matches!(self, Work::Raft(_))
     }
@@ -258,7 +262,7 @@ impl Future for Work {
     }
 }
 
-/// Serves connections of `listener` until `stop` resolves, then lets running requests finish for a moment.
+/// Serves connections from `listener` until `stop` resolves, then briefly drains in-flight requests.
 pub async fn serve(
     listener: Box<dyn Listener>,
     identity: PeerIdentity,
@@ -284,7 +288,7 @@ pub async fn serve(
     };
     let stop = async {
         stop.await;
-        // Whoever asks something new from now on learns that it was not received, and asks another server.
+        // From now on, callers are notified that new requests were not processed, and try another server.
         closing.send_replace(true);
     };
     accept::connections(listener, "an rpc connection", admit, stop, DRAIN_MAX).await;
@@ -331,7 +335,7 @@ async fn connection(
     let mut is_anonymous = std::pin::pin!(is_anonymous);
     let (mut is_stopping, mut writes) = (closing.clone(), link.with(|state| state.side.writes()));
     let drained = async {
-        // An error means that the server is gone, and this with it.
+        // An error means that the server has stopped, which also ends this connection.
         let _ = is_stopping.wait_for(|closing| *closing).await;
         tokio::time::sleep(DRAIN).await;
         let _ = writes.wait_for(|count| *count == 0).await;
@@ -352,13 +356,13 @@ async fn connection(
                 };
             }
             () = &mut is_anonymous => return handler.refuse(peer, "the remote agent did not identify itself after connecting"),
-            // An error means that the server is gone, and this with it.
+            // An error means that the server has stopped, which also ends this connection.
             Ok(_) = closing.wait_for(|closing| *closing), if !is_closing => is_closing = true,
             () = &mut drained, if !is_drained => {
                 is_drained = true;
                 link.with(|state| state.end());
             }
-            // The next one is opened with those that are in use now.
+            // Close gracefully, so that the next connection uses the new certificates.
             () = certificates.next(), if !is_closing => is_closing = true,
         }
         link.with(|state| state.close());
@@ -371,7 +375,7 @@ impl RequestHandler {
         Work::Catalog { writes, answer: self.serve.catalog(caller.who.get(), token, head, payload) }
     }
 
-    /// Counts a refusal, and logs it the first time that this host is refused for this reason: who is refused comes again.
+    /// Counts a rejection. Logs it only once per host and reason, because rejected callers retry.
     pub(super) fn refuse(&self, peer: Option<SocketAddr>, why: &str) {
         self.counts.refused.fetch_add(1, Ordering::Relaxed);
         self.serve.counted(Counter::RpcRefused);
@@ -385,7 +389,7 @@ impl RequestHandler {
         }
     }
 
-    /// Begins to answer a request.
+    /// Starts processing a request.
     pub(super) fn work(&self, caller: &Caller, head: Head<'_>, payload: Bytes) -> Work {
         let refused = |why| Work::Ready(Some(Reply::Refused(why)));
         match (&head, caller.is_known()) {
@@ -408,7 +412,7 @@ impl RequestHandler {
         let asks = match &head {
             Head::Hello(_) | Head::Enroll => None,
             Head::Raft(_) => Some(RpcOperation::Raft),
-            // Whose records are written is looked at with the command.
+            // The catalog handler checks whose records a command writes.
             Head::Http(_) | Head::Dns(_) | Head::DnsAs(..) | Head::Catalog(_) | Head::CatalogAs(..) => {
                 Some(RpcOperation::Query)
             }
@@ -422,7 +426,7 @@ impl RequestHandler {
             Head::Hello(hello) => match self.check(&hello, &caller.proof) {
                 Ok(who) => {
                     if let Some(who) = who {
-                        // It says who it is once.
+                        // A connection has only one handshake.
                         let _ = caller.who.set(who);
                     }
                     caller.is_known.store(true, Ordering::Release);

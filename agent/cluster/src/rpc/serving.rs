@@ -23,46 +23,46 @@ use super::link::{Link, SendQueue, Side, State};
 use super::server::{ANONYMOUS, Caller, Reply, RequestHandler, Work};
 use super::wire::{BODY_BYTES_MAX, Frame, Kind, Partial};
 
-/// Requests at the same time on one connection; most of them are blocking queries.
+/// The maximum number of concurrent requests on one connection. Most of them are blocking queries.
 pub(super) const REQUESTS_MAX: usize = 16_384;
 
-/// Pieces of a payload that are on their way to whoever takes them.
+/// The maximum number of in-flight chunks of a streamed payload.
 pub(super) const PIECES_MAX: usize = 16;
 
-/// The longest piece, in bytes.
+/// The maximum size of a chunk, in bytes.
 const PIECE_BYTES_MAX: usize = 16 << 10;
 
-/// How long a request may take to arrive, and how long a connection may take to say who it is.
+/// The timeout for receiving a request, and for a connection to identify itself.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often it is looked which requests take too long to arrive, at most.
+/// The minimum interval between checks for requests that arrive too slowly.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The largest request of somebody who has not said who it is, in bytes: names, and nothing else.
+/// The maximum size of a request before the handshake, in bytes. A handshake contains only names.
 const HELLO_BYTES_MAX: usize = 4 << 10;
 
-/// What tasks share with the connection.
+/// The state that request tasks share with the connection.
 #[derive(Default)]
 pub(super) struct SharedTasks {
     running: BTreeMap<u64, Running>,
-    /// How many of them may change something.
+    /// The number of running requests that may change state.
     writes: watch::Sender<usize>,
-    /// What comes from now on is not heard.
+    /// Whether new requests are rejected as unprocessed.
     is_closing: bool,
 }
 
-/// A request that is being worked on.
+/// An in-flight request.
 struct Running {
-    /// Ends the work, if it may end before it is done.
+    /// Aborts the task; `None` if it must run to completion.
     abort: Option<AbortHandle>,
-    /// It may change something.
+    /// Whether the request may change state.
     writes: bool,
-    /// How many pieces of its answer may be sent.
+    /// The flow control credit: how many response chunks may be sent.
     credit: Option<Arc<Semaphore>>,
 }
 
 impl SharedTasks {
-    /// How many requests that may change something are being worked on.
+    /// Watches the number of in-flight requests that may change state.
     pub fn writes(&self) -> watch::Receiver<usize> {
         self.writes.subscribe()
     }
@@ -82,27 +82,27 @@ impl SharedTasks {
 }
 
 impl State<SharedTasks> {
-    /// Nothing more is answered than what waits to leave.
+    /// Closes the connection once the queued responses are sent.
     pub fn end(&mut self) {
         self.out.end();
     }
 
-    /// Nothing new is heard. Whoever asks ends the connection, once it has read that and waits for nothing: if it ended
-    /// here, what is on its way would be lost without a word.
+    /// Stops accepting requests. The caller closes the connection once it has read the notice and has no pending calls.
+    /// Closing it here would silently lose requests in transit.
     pub fn close(&mut self) {
         if !std::mem::replace(&mut self.side.is_closing, true) {
             self.out.frame(Kind::Closing, 0, &[]);
         }
     }
 
-    /// A request that is done with, unless it was given up before.
+    /// Removes a finished request. Returns the queue for its response, or `None` if it was canceled.
     fn done(&mut self, id: u64) -> Option<&mut SendQueue> {
         self.side.remove(id)?;
         Some(&mut self.out)
     }
 }
 
-/// A whole answer.
+/// Queues a complete response.
 fn put(out: &mut SendQueue, id: u64, reply: Result<(ReplyHead<'_>, Bytes), String>) {
     match reply {
         Ok((head, payload)) => out.message(Kind::Whole, id, &head, payload),
@@ -110,21 +110,21 @@ fn put(out: &mut SendQueue, id: u64, reply: Result<(ReplyHead<'_>, Bytes), Strin
     }
 }
 
-/// The headers as they travel.
+/// The response headers in wire format.
 fn headers(response: &Response) -> Vec<(&str, &[u8])> {
     let mut headers = Vec::with_capacity(response.headers.len());
     headers.extend(response.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())));
     headers
 }
 
-/// One connection's requests.
+/// The requests of one connection.
 pub(super) struct ServerConnection {
     handler: Arc<RequestHandler>,
     caller: Arc<Caller>,
     link: Arc<Link<SharedTasks>>,
-    /// Requests of which not everything is there, since when, and the room they take.
+    /// Partially received requests, with their start times and memory reservations.
     partial: BTreeMap<u64, (Partial, Instant, OwnedSemaphorePermit)>,
-    /// When it was looked which of them take too long.
+    /// The time of the last check for slow requests.
     looked_at: Instant,
 }
 
@@ -166,7 +166,7 @@ impl Side for ServerConnection {
                 self.partial.insert(id, (partial, Instant::now(), permit));
             }
             Kind::More => {
-                // What was given up or came too slowly may still be coming.
+                // Frames of a canceled or timed-out request may still arrive.
                 let Some((partial, ..)) = self.partial.get_mut(&id) else { return Ok(()) };
                 partial.add(body)?;
                 if partial.is_whole() {
@@ -193,7 +193,7 @@ impl ServerConnection {
         ServerConnection { handler, caller, link, partial: BTreeMap::new(), looked_at: Instant::now() }
     }
 
-    /// Waits for room for a request of so many bytes.
+    /// Reserves memory for a request of `size` bytes, waiting if necessary.
     async fn room(&self, size: usize) -> Result<OwnedSemaphorePermit, FrameError> {
         let kib = u32::try_from(size.div_ceil(1024)).expect("the request size is limited");
         if let Ok(permit) = self.handler.budget.clone().try_acquire_many_owned(kib) {
@@ -208,7 +208,7 @@ impl ServerConnection {
         }
     }
 
-    /// Gives up requests that take too long to arrive.
+    /// Rejects requests that take too long to arrive.
     fn drop_slow(&mut self) {
         let now = Instant::now();
         if now < self.looked_at + LOOK_EVERY {
@@ -228,7 +228,8 @@ impl ServerConnection {
         }
     }
 
-    /// Answers a request at once, or has a task answer it. A long one is kept where it is, in `whole`.
+    /// Responds to a request immediately, or spawns a task for it. A large request stays in its buffer, `whole`, and is
+    /// not copied.
     async fn request(
         &self,
         id: u64,
@@ -263,14 +264,14 @@ impl ServerConnection {
         match poll_fn(|context| Poll::Ready(Pin::new(&mut work).poll(context))).await {
             Poll::Ready(reply) => self.reply(id, reply),
             Poll::Pending => {
-                // A blocking query has no body worth counting, and stays for minutes.
+                // A blocking query lasts for minutes and has a negligible body, so it releases its reservation.
                 let permit = if work.may_end() { None } else { Some(permit) };
                 self.go_on(id, work, permit);
             }
         }
     }
 
-    /// Sends an answer that was there at once.
+    /// Sends a response that was ready immediately.
     fn reply(&self, id: u64, reply: Reply) {
         match reply {
             Reply::Refused(why) => self.refuse(id, why),
@@ -282,14 +283,14 @@ impl ServerConnection {
         }
     }
 
-    /// Has a task finish what is under way.
+    /// Spawns a task to finish a pending request.
     fn go_on(&self, id: u64, work: Work, permit: Option<OwnedSemaphorePermit>) {
         let (may_end, writes) = (work.may_end(), work.writes());
         let credit = may_end.then(|| Arc::new(Semaphore::new(PIECES_MAX)));
         let (handler, caller, link) = (self.handler.clone(), self.caller.clone(), self.link.clone());
         let pieces_credit = credit.clone();
         self.link.with(|state| {
-            // Within the lock: it may be done before it is known here otherwise.
+            // Spawn while holding the lock; otherwise the task could finish before it is registered.
             let task = tokio::spawn(async move {
                 finish(id, work, &handler, &caller, &link, pieces_credit).await;
                 drop(permit);
@@ -299,13 +300,13 @@ impl ServerConnection {
         });
     }
 
-    /// Nobody waits for this one any more.
+    /// Handles the cancellation of a request.
     fn cancel(&mut self, id: u64) {
         self.partial.remove(&id);
         let abort = self.link.with(|state| {
             let may_end = state.side.running.get(&id).is_some_and(|running| running.abort.is_some());
             let running = if may_end { state.side.remove(id) } else { None };
-            // Of a long answer the rest needs not leave.
+            // Discard the unsent part of a large response.
             state.out.withdraw(id);
             running?.abort
         });
@@ -314,7 +315,7 @@ impl ServerConnection {
         }
     }
 
-    /// There is room for another piece.
+    /// Grants the credit for another chunk.
     fn credit(&self, id: u64) -> Result<(), FrameError> {
         self.link.with(|state| {
             let credit = state.side.running.get(&id).and_then(|running| running.credit.as_ref());
@@ -326,7 +327,7 @@ impl ServerConnection {
                     credit.add_permits(1);
                     Ok(())
                 }
-                // It ended meanwhile.
+                // The request has already finished.
                 None => Ok(()),
             }
         })
@@ -343,7 +344,7 @@ fn put_http(out: &mut SendQueue, id: u64, response: &Response) {
     put(out, id, Ok((head, body.clone())));
 }
 
-/// Waits for an answer and sends it.
+/// Waits for a response and sends it.
 async fn finish(
     id: u64,
     work: Work,
@@ -379,7 +380,7 @@ async fn finish(
     }
 }
 
-/// Sends an answer as its payload comes, as fast as it is taken.
+/// Streams a response body, subject to the caller's flow control.
 async fn stream(id: u64, link: &Link<SharedTasks>, response: &Response, mut pieces: Chunks, credit: &Semaphore) {
     let headers = headers(response);
     let is_long = headers.iter().map(|(name, value)| name.len() + value.len() + 8).sum::<usize>() > PIECE_BYTES_MAX;

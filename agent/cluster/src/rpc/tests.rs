@@ -1,4 +1,4 @@
-//! Over real loopback sockets: what goes through, in which order, and what ends with whom. Peers that are not to be trusted: [`peers`].
+//! RPC tests over real loopback sockets: delivery, ordering and cancellation. For untrusted peers, see [`peers`].
 
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
@@ -25,14 +25,14 @@ use super::*;
 mod certificates;
 mod peers;
 
-/// Answers everything in a way that tests recognise.
+/// A handler that gives recognizable responses to all requests.
 #[derive(Default)]
 struct Echo {
-    /// Told when the future of a blocking query is dropped.
+    /// Notified when the future of a blocking query is dropped.
     dropped: Mutex<Option<oneshot::Sender<()>>>,
-    /// What a stream's pieces come from.
+    /// The source of a streamed response's chunks.
     pieces: Mutex<Option<mpsc::Receiver<Bytes>>>,
-    /// Told when its thread stands still, and what it stands still for.
+    /// A sender that is notified when the handler's thread stalls, and the receiver that it blocks on.
     stall: Mutex<Option<(oneshot::Sender<()>, std::sync::mpsc::Receiver<()>)>>,
 }
 
@@ -86,7 +86,7 @@ impl RpcHandlers for Echo {
         _: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         match head {
-            // Nothing ever changes.
+            // The catalog never changes, so the query blocks forever.
             CatalogHead::Read { past: 1.., .. } => Box::pin(std::future::pending()),
             _ => Box::pin(async { Err("there is none".to_owned()) }),
         }
@@ -110,12 +110,12 @@ fn identity(datacenter: &str, cluster: Option<u128>) -> PeerIdentity {
     }
 }
 
-/// A server of data centre `dc1` and cluster 7.
+/// Starts a server in datacenter `dc1` and cluster 7.
 async fn start(echo: Echo) -> (std::net::SocketAddr, Arc<Counts>) {
     start_until(echo, std::future::pending()).await
 }
 
-/// A server that is this one to others, and what it counts.
+/// Starts a server with this identity. Returns its address and counters.
 async fn start_as(identity: PeerIdentity) -> (std::net::SocketAddr, Arc<Counts>) {
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let listener = Env::real().network.listen(&any).await.unwrap();
@@ -125,7 +125,7 @@ async fn start_as(identity: PeerIdentity) -> (std::net::SocketAddr, Arc<Counts>)
     (address, counts)
 }
 
-/// The same until `stop` resolves.
+/// Like `start`, but the server stops when `stop` resolves.
 async fn start_until(
     echo: Echo,
     stop: impl Future<Output = ()> + Send + 'static,
@@ -148,7 +148,7 @@ fn get(uri: &str) -> Head<'_> {
 }
 
 #[tokio::test]
-async fn messages_go_there_and_answers_come_back() {
+async fn raft_messages_round_trip() {
     let (address, counts) = start(Echo::default()).await;
     let transport = RpcTransport::new(pool(), Arc::default());
     let target = Server { id: "a".into(), node: "a".into(), address, voter: true };
@@ -165,7 +165,7 @@ async fn messages_go_there_and_answers_come_back() {
 }
 
 #[tokio::test]
-async fn messages_of_every_size_go_there_and_come_back() {
+async fn messages_of_every_size_round_trip() {
     let (address, _) = start(Echo::default()).await;
     let (pool, frame) = (pool(), wire::BODY_BYTES_MAX);
     let around = |size: usize| [size - 3, size - 2, size - 1, size, size + 1];
@@ -177,7 +177,7 @@ async fn messages_of_every_size_go_there_and_come_back() {
 }
 
 #[tokio::test]
-async fn http_requests_are_answered_as_if_they_had_come_in_there() {
+async fn forwarded_http_requests_are_handled_like_local_ones() {
     let (address, _) = start(Echo::default()).await;
     let head = Head::Http(HttpHead {
         method: "PUT",
@@ -198,7 +198,7 @@ async fn http_requests_are_answered_as_if_they_had_come_in_there() {
 }
 
 #[tokio::test]
-async fn a_response_that_is_streamed_arrives_bit_by_bit() {
+async fn a_streamed_response_arrives_in_chunks() {
     let (sender, pieces) = mpsc::channel(1);
     let (address, _) = start(Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() }).await;
 
@@ -214,7 +214,7 @@ async fn a_response_that_is_streamed_arrives_bit_by_bit() {
 }
 
 #[tokio::test]
-async fn a_query_nobody_waits_for_any_more_is_dropped_at_the_server() {
+async fn a_canceled_query_is_dropped_at_the_server() {
     let (sender, dropped) = oneshot::channel();
     let (address, counts) = start(Echo { dropped: Mutex::new(Some(sender)), ..Echo::default() }).await;
     let pool = pool();
@@ -248,7 +248,7 @@ async fn a_thousand_blocking_queries_share_a_connection_with_others() {
 }
 
 #[tokio::test]
-async fn a_dns_question_that_makes_no_sense_is_refused() {
+async fn an_invalid_dns_question_is_rejected() {
     let (address, counts) = start(Echo::default()).await;
     let head = DnsHead { tcp: false, policy: [].into(), resolved: None };
 
@@ -263,7 +263,7 @@ fn encode(head: &impl serde::Serialize) -> Vec<u8> {
 }
 
 #[test]
-fn the_heads_of_dns_keep_their_bytes() {
+fn the_wire_format_of_dns_heads_is_stable() {
     let resolved = RecursorResponses { seed: 5, replies: vec![("a".to_owned(), vec![7, 8])] };
     let question = Head::Dns(DnsHead { tcp: true, policy: [9].into(), resolved: Some(resolved) });
     let cases = [
@@ -278,14 +278,14 @@ fn the_heads_of_dns_keep_their_bytes() {
     }
 }
 
-/// A connection on which a test sees every frame.
+/// A connection that exposes every frame to the test.
 struct Raw {
     stream: tokio::net::TcpStream,
     buffer: Vec<u8>,
 }
 
 impl Raw {
-    /// A connection on which both sides have said that they speak our language, and nothing else.
+    /// Opens a connection and exchanges only the preambles.
     async fn open(address: std::net::SocketAddr) -> Raw {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         stream.write_all(&PREAMBLE).await.unwrap();
@@ -295,7 +295,7 @@ impl Raw {
         Raw { stream, buffer: Vec::new() }
     }
 
-    /// A connection of somebody who is known.
+    /// Opens a connection and completes the handshake.
     async fn known(address: std::net::SocketAddr) -> Raw {
         let mut raw = Raw::open(address).await;
         raw.send(Kind::Whole, 1, &hello("x")).await;
@@ -305,7 +305,7 @@ impl Raw {
 
     async fn send(&mut self, kind: Kind, id: u64, body: &[u8]) {
         let frame = [header(kind, id, body.len()).as_slice(), body].concat();
-        // The peer may have hung up, which is for the reader to see.
+        // The peer may have closed the connection, which the next read detects.
         let _ = self.stream.write_all(&frame).await;
     }
 
@@ -323,7 +323,7 @@ impl Raw {
         }
     }
 
-    /// The number of the request that is answered next, or why it is not.
+    /// Reads the next response. Returns its request ID, or the reason for the rejection.
     async fn answer(&mut self) -> Result<u64, String> {
         let (kind, id, body) = self.next().await.ok_or("it hung up")?;
         assert_eq!(kind, Kind::Whole);
@@ -341,7 +341,7 @@ fn hello(node: &str) -> Vec<u8> {
 const ANONYMOUS: &str = "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
 #[tokio::test]
-async fn what_was_given_up_while_it_was_sent_is_not_missed() {
+async fn frames_of_a_request_canceled_in_transit_are_ignored() {
     let (address, counts) = start(Echo::default()).await;
     let mut raw = Raw::known(address).await;
     raw.send(Kind::Begin, 2, &[0, 1, 0, 1, 1]).await;
@@ -356,7 +356,7 @@ async fn what_was_given_up_while_it_was_sent_is_not_missed() {
 }
 
 #[tokio::test]
-async fn what_comes_while_a_server_stops_is_unheard_and_what_is_under_way_is_answered() {
+async fn a_stopping_server_rejects_new_requests_and_finishes_running_ones() {
     let (sender, pieces) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel::<()>();
     let echo = Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() };
@@ -375,7 +375,7 @@ async fn what_comes_while_a_server_stops_is_unheard_and_what_is_under_way_is_ans
 }
 
 #[tokio::test]
-async fn an_agent_that_waits_for_changes_holds_up_no_server_that_stops() {
+async fn a_blocking_query_does_not_delay_server_shutdown() {
     let (stop, stopped) = oneshot::channel::<()>();
     let (address, counts) = start_until(Echo::default(), async { drop(stopped.await) }).await;
     let mut raw = Raw::known(address).await;
@@ -391,7 +391,7 @@ async fn an_agent_that_waits_for_changes_holds_up_no_server_that_stops() {
 }
 
 #[tokio::test]
-async fn a_stream_that_nobody_reads_holds_up_nobody_else() {
+async fn an_unread_stream_does_not_block_other_requests() {
     let (sender, pieces) = mpsc::channel(1);
     let (address, _) = start(Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() }).await;
     let mut raw = Raw::known(address).await;
@@ -418,7 +418,7 @@ async fn a_stream_that_nobody_reads_holds_up_nobody_else() {
 }
 
 #[tokio::test]
-async fn many_queries_given_up_at_once_do_not_end_the_others() {
+async fn canceling_many_queries_does_not_affect_the_others() {
     let (address, counts) = start(Echo::default()).await;
     let pool = pool();
     let ask = |uri: &'static str| {
@@ -440,7 +440,7 @@ async fn many_queries_given_up_at_once_do_not_end_the_others() {
     assert!(!stays.is_finished(), "{:?}", stays.await);
 }
 
-/// A server that is a thread of its own and stands still while a request to `/stalls` is answered.
+/// Starts a server on its own thread, which stalls while it handles a request to `/stalls`.
 fn start_that_stalls() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>, oneshot::Receiver<()>) {
     let (go_on, stall) = std::sync::mpsc::channel();
     let (stalled, stalls) = oneshot::channel();
@@ -457,7 +457,7 @@ fn start_that_stalls() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>, on
 }
 
 #[tokio::test]
-async fn queries_given_up_while_a_server_stood_still_do_not_end_the_others() {
+async fn queries_canceled_during_a_server_stall_do_not_affect_the_others() {
     let (address, go_on, stalls) = start_that_stalls();
     let pool = pool();
     let ask = |uri: &'static str| {
@@ -469,7 +469,7 @@ async fn queries_given_up_while_a_server_stood_still_do_not_end_the_others() {
     stalls.await.unwrap();
 
     let given_up: Vec<_> = (0..200).map(|_| ask("/blocks")).collect();
-    // As many turns as it takes to send them: nobody can answer meanwhile.
+    // Yield often enough for all requests to be sent. The stalled server cannot respond meanwhile.
     for _ in 0..1_000 {
         tokio::task::yield_now().await;
     }

@@ -9,14 +9,15 @@ use super::address_book::AddressBook;
 use super::frame::Head;
 use super::pool::{CallError, Lane, Pool};
 
-/// Carries Raft's messages to other servers.
+/// Sends Raft messages to other servers.
 pub struct RpcTransport {
     pool: Pool,
     book: Arc<AddressBook>,
 }
 
 impl RpcTransport {
-    /// A transport over `pool` to the addresses of `book`, or of the membership where that has none.
+    /// Creates a transport over `pool`. It uses the addresses in `book`, and falls back to those in the Raft
+    /// membership.
     pub fn new(pool: Pool, book: Arc<AddressBook>) -> Self {
         RpcTransport { pool, book }
     }

@@ -21,28 +21,29 @@ use super::pool::{CallError, Pool};
 use super::server::{DRAIN, RequestHandler};
 use super::wire::PREAMBLE;
 
-/// What such a connection begins with, in place of the preamble of frames. An agent that knows none takes it for a later version.
+/// The preamble of a tunnel, sent instead of the RPC preamble. An agent without tunnels treats it as a newer protocol
+/// version.
 const BEGIN: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', b't'];
 
-/// The longest question and the longest answer, in bytes.
+/// The maximum size of the tunnel request and response, in bytes.
 const MESSAGE_BYTES_MAX: u32 = 16 << 10;
 
-/// How long a server may take to open a connection far away.
+/// The timeout for a server to open the remote connection.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// How many bytes are on their way each way.
+/// The size of the copy buffer in each direction.
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// The remote datacenter or peer of a tunnel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TunnelTarget {
-    /// In this data centre.
+    /// The datacenter with this name.
     Datacenter(String),
-    /// In the cluster of this peer.
+    /// The peer cluster with this name.
     Peer(String),
 }
 
-/// What a client agent asks for.
+/// A client agent's tunnel request.
 #[derive(Serialize, Deserialize)]
 struct Question<'a> {
     hello: Hello,
@@ -51,7 +52,7 @@ struct Question<'a> {
     proxy: ProxyAddress<'a>,
 }
 
-/// Whether the connection is open, or why not.
+/// The tunnel response: success, or the reason for the failure.
 type Answer = Result<(), String>;
 
 async fn write(stream: &mut (dyn Stream + '_), message: &impl Serialize) -> io::Result<()> {
@@ -100,7 +101,7 @@ impl Pool {
     }
 }
 
-/// Looks how a connection begins. Returns it if it is one of frames; one that is to carry something is served here until it ends.
+/// Reads a connection's preamble. Returns an RPC connection to the caller, but serves a tunnel until it closes.
 pub(super) async fn or_frames(
     handler: &Arc<RequestHandler>,
     (mut stream, slot): (Box<dyn Stream>, Slot),
@@ -111,7 +112,7 @@ pub(super) async fn or_frames(
 ) -> Option<(Box<dyn Stream>, Slot)> {
     let mut first = [0; PREAMBLE.len()];
     let stopped = async {
-        // An error means that the server is gone, and this with it.
+        // An error means that the server has stopped, which also ends this connection.
         let _ = closing.wait_for(|closing| *closing).await;
         sleep(DRAIN).await;
     };
@@ -128,7 +129,7 @@ pub(super) async fn or_frames(
             None
         }
         Ok(Ok(_)) => Some((Box::new(PrefixedStream { first: Bytes::copy_from_slice(&first), stream }), slot)),
-        // Whoever hangs up at once only looked whether somebody is there.
+        // A peer that disconnects immediately was only probing the port.
         Ok(Err(_)) => None,
         Err(_) => {
             handler.refuse(peer, "the remote agent did not identify itself after connecting");

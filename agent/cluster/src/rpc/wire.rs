@@ -6,47 +6,47 @@
 
 use super::frame::FrameError;
 
-/// The version of what follows the preamble. Version 1 were HTTP/2 streams.
+/// The version of the protocol after the preamble. Version 1 used HTTP/2 streams.
 pub const PROTOCOL_VERSION: u8 = 2;
 
-/// What a connection begins with, in both directions; the last byte is the version.
+/// The first bytes of a connection, in both directions. The last byte is the version.
 pub const PREAMBLE: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', PROTOCOL_VERSION];
 
-/// The longest body of a frame, in bytes.
+/// The maximum size of a frame body, in bytes.
 pub const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// The bytes in front of a body.
+/// The size of a frame header, in bytes.
 pub const HEADER_BYTES: usize = 13;
 
-/// The bytes that say how long a message is that is longer than a frame.
+/// The size of the length prefix of a multi-frame message, in bytes.
 pub const SIZE_BYTES: usize = 4;
 
-/// What a frame is. Numbers are only added.
+/// The type of a frame. Values are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A whole request or answer.
+    /// A complete request or response.
     Whole = 1,
-    /// The beginning of one that is longer than a frame: its length in four bytes, then its first bytes.
+    /// The first frame of a multi-frame message: its 4-byte length, then its first bytes.
     Begin = 2,
-    /// More of it.
+    /// A continuation of a multi-frame message.
     More = 3,
-    /// An answer whose payload comes in pieces, as long as that takes.
+    /// The head of a response whose payload is streamed, with no time limit.
     Stream = 4,
-    /// A piece of that payload.
+    /// A chunk of a streamed payload.
     Chunk = 5,
-    /// There are no more pieces.
+    /// The end of a streamed payload.
     End = 6,
-    /// Whoever takes the pieces has room for another one.
+    /// Flow control: the receiver has capacity for another chunk.
     Credit = 7,
-    /// Nobody waits for the answer any more.
+    /// The caller has canceled the request.
     Cancel = 8,
-    /// No request that comes from now on is heard.
+    /// The server accepts no further requests.
     Closing = 9,
-    /// This one came after that.
+    /// The request arrived after `Closing` and was not processed.
     Unprocessed = 10,
-    /// Whoever is there answers with [`Kind::Pong`].
+    /// A keep-alive request, which the peer answers with [`Kind::Pong`].
     Ping = 11,
-    /// The answer to that.
+    /// The response to a ping.
     Pong = 12,
 }
 
@@ -70,18 +70,18 @@ impl Kind {
     }
 }
 
-/// A frame, still where it arrived.
+/// A frame that borrows from the read buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// What it is.
+    /// The frame type.
     pub kind: Kind,
-    /// The request it is about; zero for those about the connection.
+    /// The request ID; zero for connection-level frames.
     pub id: u64,
-    /// What it carries.
+    /// The frame body.
     pub body: &'a [u8],
 }
 
-/// The bytes in front of a body of `size` bytes, which is at most [`BODY_BYTES_MAX`].
+/// Encodes the header for a body of `size` bytes, which is at most [`BODY_BYTES_MAX`].
 pub fn header(kind: Kind, id: u64, size: usize) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..4]
@@ -91,10 +91,10 @@ pub fn header(kind: Kind, id: u64, size: usize) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// Reads the version off the first bytes of a connection; `None` while there are too few.
+/// Validates the preamble at the start of a connection. Returns `None` if more bytes are needed.
 ///
 /// # Errors
-/// Somebody else speaks, or another version.
+/// The peer uses another protocol or version.
 pub fn check_preamble(bytes: &[u8]) -> Result<Option<()>, FrameError> {
     let (magic, version) = (&PREAMBLE[..7], bytes.get(7));
     if !bytes.iter().zip(magic).all(|(byte, expected)| byte == expected) {
@@ -108,10 +108,10 @@ pub fn check_preamble(bytes: &[u8]) -> Result<Option<()>, FrameError> {
     }
 }
 
-/// The first frame of `bytes` and its length, header included; `None` while it has not arrived.
+/// Parses the first frame of `bytes`. Returns it with its length including the header, or `None` if it is incomplete.
 ///
 /// # Errors
-/// Its body is longer than `body_max` bytes, or it is of no known kind.
+/// The body exceeds `body_max` bytes, or the frame type is unknown.
 pub fn parse(bytes: &[u8], body_max: usize) -> Result<Option<(Frame<'_>, usize)>, FrameError> {
     let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let [size @ .., _, _, _, _, _, _, _, _, _] = *header;
@@ -126,7 +126,7 @@ pub fn parse(bytes: &[u8], body_max: usize) -> Result<Option<(Frame<'_>, usize)>
     Ok(Some((Frame { kind, id: u64::from_be_bytes(id), body }, HEADER_BYTES + size)))
 }
 
-/// A message that is longer than a frame, as far as it has arrived.
+/// A partially received multi-frame message.
 #[derive(Debug)]
 pub struct Partial {
     size: usize,
@@ -134,16 +134,16 @@ pub struct Partial {
 }
 
 impl Partial {
-    /// How long the message is that begins with the body of [`Kind::Begin`].
+    /// Reads the total message length from the body of a [`Kind::Begin`] frame.
     ///
     /// # Errors
-    /// It is longer than `max` bytes, would fit into a frame, or does not say how long it is.
+    /// The length is missing, exceeds `max` bytes, or would fit in one frame.
     pub fn size(body: &[u8], max: usize) -> Result<usize, FrameError> {
         let Some((size, _)) = body.split_first_chunk::<SIZE_BYTES>() else {
             return Err(FrameError::Damaged("received a malformed RPC message (its length is missing)".to_owned()));
         };
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
-            // Each takes room from the budget, so there can't be many.
+            // A minimum size lets the memory budget bound the number of partial messages.
             ..=BODY_BYTES_MAX => Err(FrameError::Damaged(
                 "received a malformed RPC message (invalid length for a multipart message)".to_owned(),
             )),
@@ -152,7 +152,7 @@ impl Partial {
         }
     }
 
-    /// A message of which this is the body of [`Kind::Begin`].
+    /// Starts a message from the body of a [`Kind::Begin`] frame.
     ///
     /// # Errors
     /// As [`Partial::size`] and [`Partial::add`].
@@ -165,7 +165,7 @@ impl Partial {
     /// Adds the body of a [`Kind::More`].
     ///
     /// # Errors
-    /// More comes than was announced.
+    /// The data exceeds the declared length.
     pub fn add(&mut self, body: &[u8]) -> Result<(), FrameError> {
         if body.len() > self.size - self.bytes.len() {
             return Err(FrameError::Damaged(
@@ -173,7 +173,7 @@ impl Partial {
             ));
         }
         if self.bytes.capacity() - self.bytes.len() < body.len() {
-            // Twice as much each time, but no more than there will be.
+            // Double the capacity, up to the declared length.
             let more = self.bytes.len().max(body.len()).min(self.size - self.bytes.len());
             self.bytes.reserve_exact(more);
         }
@@ -181,12 +181,12 @@ impl Partial {
         Ok(())
     }
 
-    /// Whether all of it is there.
+    /// Whether the message is complete.
     pub fn is_whole(&self) -> bool {
         self.bytes.len() == self.size
     }
 
-    /// What is there.
+    /// Returns the bytes received.
     pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }
@@ -197,14 +197,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_keeps_its_bytes() {
+    fn the_frame_encoding_is_stable() {
         let bytes = [header(Kind::Cancel, 0x0102, 2).as_slice(), b"ab"].concat();
         assert_eq!(bytes, b"\0\0\0\x02\x08\0\0\0\0\0\0\x01\x02ab");
         assert_eq!(parse(&bytes, 2), Ok(Some((Frame { kind: Kind::Cancel, id: 0x0102, body: b"ab" }, 15))));
     }
 
     #[test]
-    fn a_frame_is_read_once_it_is_there_and_refused_before() {
+    fn parse_waits_for_the_body_but_rejects_an_oversized_or_unknown_frame() {
         let bytes = [header(Kind::Whole, 1, 3).as_slice(), b"abc"].concat();
         assert!((0..bytes.len()).all(|size| parse(&bytes[..size], 3) == Ok(None)));
         assert_eq!(parse(&bytes[..HEADER_BYTES], 2), Err(FrameError::TooLarge(2)));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_says_at_once_that_it_is_another_one() {
+    fn a_foreign_preamble_is_detected_immediately() {
         assert_eq!(check_preamble(b""), Ok(None));
         assert_eq!(check_preamble(&PREAMBLE[..7]), Ok(None));
         assert_eq!(check_preamble(&PREAMBLE), Ok(Some(())));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_message_is_put_together_and_no_longer_than_it_said() {
+    fn a_large_message_is_reassembled_up_to_its_declared_length() {
         let size = BODY_BYTES_MAX + 3;
         let begin = |size: usize| [u32::try_from(size).unwrap().to_be_bytes().as_slice(), b"ab"].concat();
         let mut partial = Partial::begin(&begin(size), size).unwrap();

@@ -44,7 +44,7 @@ pub(super) struct Join {
     pub reply: oneshot::Sender<Result<(), JoinError>>,
 }
 
-/// A request to join whose addresses have not all been tried.
+/// A join request whose addresses have not all been tried.
 struct PendingJoin {
     addresses: BTreeSet<String>,
     reasons: Vec<String>,
@@ -64,7 +64,7 @@ struct Connector {
     dials: JoinSet<DialResult>,
     /// The inbound handshakes in progress.
     inbound: JoinSet<Option<(InboundPeer, Uplink)>>,
-    /// The same by address.
+    /// The number of inbound handshakes in progress, by address.
     handshakes: AddressCounts,
     /// The open connections and the background tasks.
     tasks: JoinSet<()>,

@@ -17,79 +17,80 @@ use super::fleet::SiblingRequest;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, open};
 use crate::rpc::{DnsHead, HttpHead};
 
-/// Servers that an envelope may name: one for each link of a way.
+/// The maximum number of servers in an envelope: one for each hop of a route.
 pub const THROUGH_MAX: usize = agent_core::wan::directory::LINKS_MAX;
 
-/// What a stream begins with.
+/// The first message of a stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Envelope<'a> {
-    /// The servers that it has to pass from here, the one that answers last. None: whoever reads it answers.
+    /// The remaining servers on the route, ending with the one that responds. If empty, the receiver responds.
     pub through: Vec<Arc<str>>,
-    /// The question.
+    /// The request.
     #[serde(borrow)]
     pub asks: WanRequest<'a>,
 }
 
-/// A question. Variants are only appended.
+/// A WAN request. Variants are only appended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum WanRequest<'a> {
-    /// The first of a link: who opened it.
+    /// The first request of a connection, which identifies the dialing server.
     #[serde(rename = "Greeting")]
     Handshake(Box<Handshake>),
-    /// Everything that is known of the pool; the answer is the same from the other side.
+    /// The sender's full pool state. The response is the receiver's.
     Exchange,
-    /// A message of the pool, which has no answer.
+    /// A pool message, which has no response.
     Pool,
-    /// An HTTP request to the data centre that is asked; the payload is its body.
+    /// An HTTP request to the target datacenter; the payload is its body.
     #[serde(borrow)]
     Http(HttpHead<'a>),
-    /// A DNS question about it; the payload is the packet.
+    /// A DNS question about the target datacenter; the payload is the packet.
     Dns {
-        /// How it came, and how it is to be answered.
+        /// The question's transport and answer policy.
         head: DnsHead,
-        /// Whether the addresses that are tagged `wan` are wanted (`translate_wan_addrs`).
+        /// Whether to return the addresses tagged `wan` (`translate_wan_addrs`).
         wan_addresses: bool,
     },
-    /// A connection to a proxy of its service mesh. After the answer, the stream carries what the connection does.
+    /// A connection to a mesh proxy in the target datacenter. After the response, the stream carries the connection's
+    /// data.
     #[serde(borrow)]
     Proxy(ProxyAddress<'a>),
-    /// The first of a link with a peer: who opened it.
+    /// The first request of a peering connection, which identifies the dialing peer.
     Peer(Box<PeerHandshake>),
     /// A request about site connections, from a server of the same datacenter. It is never relayed.
     Sibling(SiblingRequest),
 }
 
 impl WanRequest<'_> {
-    /// Whether somebody waits for the answer who is no server.
+    /// Whether the request is made on behalf of a client rather than a server.
     pub fn is_of_users(&self) -> bool {
         matches!(self, WanRequest::Http(_) | WanRequest::Dns { .. } | WanRequest::Proxy(_))
     }
 }
 
-/// Who has opened a link.
+/// The identity of the server that opened a WAN connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Handshake {
     /// The server.
     pub server: Server,
-    /// Its cluster.
+    /// The server's cluster ID.
     pub cluster: Option<u128>,
-    /// What lets its data centre in, if that was invited.
+    /// The invitation that admits the server's datacenter, if it was invited.
     pub invitation: Option<WanInvitation>,
 }
 
-/// An invitation, and what will prove the servers of the data centre that comes with it.
+/// An invitation, and the CA that will authenticate the invited datacenter's servers.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct WanInvitation {
     /// The invitation ID.
     pub id: u64,
     /// The invitation secret.
     pub secret: [u8; 16],
-    /// A certificate as DER.
+    /// The CA certificate, in DER.
     pub authority: Vec<u8>,
 }
 
 impl std::fmt::Debug for WanInvitation {
-    /// Without the secret.
+    /// Omits the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:x}", self.id)
     }
@@ -104,7 +105,7 @@ pub async fn write<T: Serialize>(
     write_together(stream, framed(head, payload.len())?, payload).await
 }
 
-/// Writes a head without payload, and behind it what follows on the stream.
+/// Writes a head without a payload, and then the first bytes of the stream's data.
 pub async fn write_stream_head<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     head: &T,
@@ -121,7 +122,7 @@ pub(super) fn framed<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result
     Ok(message)
 }
 
-/// What is short goes in one piece: each takes a packet of its own, and each packet may be lost.
+/// Combines small data into one write, because each write takes its own packet, and each packet may be lost.
 async fn write_together(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     mut message: Vec<u8>,
@@ -135,12 +136,12 @@ async fn write_together(
     stream.write_all(more).await
 }
 
-/// Reads what [`write()`] has written, from a server that has proven who it is.
+/// Reads a message written by [`write()`], from an authenticated server.
 pub async fn read(stream: &mut (impl AsyncRead + Unpin + ?Sized)) -> io::Result<Bytes> {
     read_up_to(stream, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX).await
 }
 
-/// The same, up to so many bytes.
+/// Reads a message of at most `bytes_max` bytes.
 pub async fn read_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), bytes_max: usize) -> io::Result<Bytes> {
     let length = stream.read_u32().await? as usize;
     if length > bytes_max {
@@ -152,7 +153,7 @@ pub async fn read_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), bytes_ma
 /// Reads `length` bytes.
 pub(super) async fn read_exactly(stream: &mut (impl AsyncRead + Unpin + ?Sized), length: usize) -> io::Result<Bytes> {
     let mut message = Vec::new();
-    // Grows with what really comes.
+    // The buffer grows only with the bytes received.
     stream.take(length as u64).read_to_end(&mut message).await?;
     if message.len() < length {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -160,13 +161,13 @@ pub(super) async fn read_exactly(stream: &mut (impl AsyncRead + Unpin + ?Sized),
     Ok(message.into())
 }
 
-/// Takes apart what was read.
+/// Splits a message into its head and payload.
 pub fn taken<'a, T: Deserialize<'a>>(message: &'a Bytes) -> Result<(T, Bytes), String> {
     let (head, payload) = open(message).map_err(|error| error.to_string())?;
     Ok((head, message.slice_ref(payload)))
 }
 
-/// A refusal in the form of an answer.
+/// Builds a rejection response.
 pub fn refusal(why: String) -> crate::rpc::frame::ReplyHead<'static> {
     crate::rpc::frame::ReplyHead::Refused(Cow::Owned(why))
 }

@@ -21,25 +21,25 @@ use tokio::time::timeout;
 use super::Wan;
 use crate::acl::is_delegated;
 
-/// How long one data centre may take before the next is asked.
+/// The timeout for one datacenter, after which the next one is tried.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The most instances that are used from one remote response.
+/// The maximum number of instances used from one remote response.
 const INSTANCES_MAX: usize = 4_096;
 
-/// What other data centres have for a query.
+/// The result of a query's failover to other datacenters.
 #[derive(Debug, Default)]
 pub struct FailoverResult {
-    /// The last one that answered.
+    /// The last datacenter that responded.
     pub datacenter: Option<String>,
-    /// Its instances, as `/v1/health/service` lists them; none if nobody has any.
+    /// Its instances, in the format of `/v1/health/service`; empty if no datacenter has any.
     pub instances: Vec<Value>,
-    /// How many were asked.
+    /// The number of datacenters tried.
     pub failovers: usize,
 }
 
 impl Wan {
-    /// Asks one data centre after the other, in the order of the query, until one has an instance that the token may see.
+    /// Tries the query's failover datacenters in order, until one has an instance that the token may read.
     pub async fn execute(&self, query: &Query, token: &str) -> FailoverResult {
         let mut found = FailoverResult::default();
         let nearest = self.trusted_datacenters();
@@ -60,7 +60,7 @@ impl Wan {
         found
     }
 
-    /// What a query finds in another data centre, which does not know it.
+    /// Executes a query in another datacenter, sending the definition because that datacenter does not have it.
     async fn carried_out(&self, query: &Query, token: &str, datacenter: &str) -> Result<Vec<Value>, ApiError> {
         let failed = |why: String| ApiError::internal(why);
         let (mut sent, mut token) = (query.clone(), token);
@@ -81,7 +81,7 @@ impl Wan {
         .await
     }
 
-    /// The instances that a peer has for a question of DNS, or had last while none of its servers can be reached.
+    /// Returns a peer's instances for a DNS query. Uses the cached response while none of its servers is reachable.
     pub(super) async fn at_peer(&self, query: &Query) -> Vec<HealthInstance> {
         let wanted = &query.service;
         let family = if wanted.connect { "connect" } else { "service" };
@@ -109,7 +109,7 @@ impl Wan {
             if self.settings.wan_addresses {
                 (one.node, one.service) = (one.node.at_wan_address(), one.service.at_wan_address());
             }
-            // Names of a peer's nodes mean nothing here, those of addresses do.
+            // A peer's node names do not resolve here, but names derived from addresses do.
             let address = one.address().to_owned();
             Arc::make_mut(&mut one.service).address = address;
         }
@@ -117,7 +117,7 @@ impl Wan {
     }
 }
 
-/// The instances that a response lists.
+/// Decodes the instances in a response.
 async fn listed(response: Response) -> Result<Vec<Value>, ApiError> {
     let status = response.status;
     let body = response.body.collect().await.unwrap_or_else(|never| match never {}).to_bytes();
@@ -132,7 +132,7 @@ async fn listed(response: Response) -> Result<Vec<Value>, ApiError> {
     }
 }
 
-/// An instance as `/v1/health/service` lists it, as far as DNS speaks of it.
+/// Decodes the fields that DNS needs from a `/v1/health/service` entry.
 pub(super) fn instance(listed: &Value) -> HealthInstance {
     let (node, service) = (&listed["Node"], &listed["Service"]);
     let tagged = |(tag, address): (&String, &Value)| {

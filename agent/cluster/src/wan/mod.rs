@@ -139,7 +139,7 @@ pub struct Identity {
     pub datacenter: String,
     /// The domain of the names in certificates.
     pub domain: String,
-    /// The node id.
+    /// The node ID.
     pub id: String,
     /// The gossip tags.
     pub tags: BTreeMap<String, String>,
@@ -196,7 +196,7 @@ pub struct Deps {
     pub fleet: Arc<Fleet>,
     /// Serves remote requests.
     pub serve: Arc<dyn RpcHandlers>,
-    /// The cluster, once there is one.
+    /// Returns the cluster ID, once there is one.
     pub cluster: Arc<dyn Fn() -> Option<u128> + Send + Sync>,
 }
 
@@ -207,7 +207,7 @@ impl Wan {
         self.links.get()?.upgrade()
     }
 
-    /// Creates it with the port closed.
+    /// Creates the WAN state with the port closed.
     pub fn new(env: Env, settings: WanSettings, identity: Identity) -> Arc<Wan> {
         let (joins, to_join) = mpsc::channel(JOINS_MAX);
         let is_wanted = watch::Sender::new(settings.is_open || !settings.join.is_empty());
@@ -246,7 +246,7 @@ impl Wan {
         names
     }
 
-    /// Creates it with the port disabled, for tests.
+    /// Creates the WAN state with the port disabled, for tests.
     pub fn alone(env: Env) -> Arc<Wan> {
         let identity = Identity {
             node: String::new(),
@@ -330,7 +330,7 @@ impl Wan {
     /// Maintains the connections for as long as it is polled.
     ///
     /// # Errors
-    /// The port can't be opened; the text says why.
+    /// The port cannot be opened. The message gives the cause.
     pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), String> {
         self.wanted().await;
         let joins = self.to_join.lock().unwrap_or_else(PoisonError::into_inner).take();

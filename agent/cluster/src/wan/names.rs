@@ -9,11 +9,11 @@ use super::failover::instance;
 /// The result of a prepared query in another datacenter.
 #[derive(Clone, Debug)]
 pub struct RemoteQueryResult {
-    /// Its name.
+    /// The datacenter's name.
     pub datacenter: String,
     /// The instances: at least one.
     pub instances: Vec<HealthInstance>,
-    /// Whether the addresses that are tagged `wan` are wanted.
+    /// Whether to return the addresses tagged `wan`.
     pub wan_addresses: bool,
 }
 

@@ -40,7 +40,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The handshake timeout, which allows for a Raft write on the peer.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The largest handshake response.
+/// The maximum size of a handshake response.
 const GREETING_BYTES_MAX: usize = 16 << 10;
 
 /// How long this server may take to open its port for the first peer.
@@ -61,7 +61,7 @@ pub(super) fn target(request: &Request) -> String {
 }
 
 struct Open {
-    /// By what this cluster knows the peer: another token may give its name to another cluster.
+    /// The local ID of the peering. The name is not enough, because another token may reassign it to another cluster.
     id: String,
     server: Name,
     uplink: Uplink,
@@ -76,30 +76,30 @@ pub struct PeerStatus {
     pub failure: Option<Disconnect>,
 }
 
-/// All links with peers.
+/// All peer connections.
 #[derive(Default)]
 pub(super) struct Peers {
     open: Mutex<BTreeMap<String, Vec<Open>>>,
-    /// Why there is no link, by peer.
+    /// The reason for each peer's disconnection.
     failures: Mutex<BTreeMap<String, Disconnect>>,
-    /// Told of links that came and went.
+    /// Signals that a connection opened or closed.
     changed: watch::Sender<()>,
-    /// What opens links, with the certificates of now.
+    /// The dialer and the current certificates.
     dialling: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
 }
 
 impl Peers {
-    /// Every change of it is complete in itself, so a panic elsewhere leaves it usable.
+    /// Each update is atomic, so the map is still valid after a panic.
     fn open(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Open>>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens links by these certificates from now on.
+    /// Sets the dialer and certificates for new connections.
     pub fn dial_with(&self, dialer: Dialer, tls: Arc<WanTls>) {
         self.dialling.send_replace(Some((dialer, tls)));
     }
 
-    /// The servers of a peer that there are links with, the nearest first.
+    /// The connected servers of a peer, nearest first.
     pub fn paths(&self, name: &str) -> Vec<(Name, Path)> {
         let open = self.open();
         let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| !open.uplink.has_ended());
@@ -112,7 +112,7 @@ impl Peers {
         paths
     }
 
-    /// Ends the links with peers that are no more.
+    /// Closes the connections of deleted peerings.
     fn keep_only(&self, peers: &[StoredPeering]) {
         for (name, links) in self.open().iter() {
             let stays = |open: &&Open| peers.iter().any(|peer| peer.name == *name && peer.content.known.id == open.id);
@@ -122,7 +122,7 @@ impl Peers {
         failures.retain(|name, _| peers.iter().any(|peer| peer.name == *name));
     }
 
-    /// Notes why there is no link, and says it in the log once.
+    /// Records why a peer is disconnected, and logs the reason when it changes.
     fn failed(&self, name: &str, why: Disconnect) {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         if failures.get(name) != Some(&why) {
@@ -132,7 +132,7 @@ impl Peers {
     }
 }
 
-/// What a link is opened to.
+/// A peer server to dial.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Target {
     name: String,
@@ -159,7 +159,8 @@ impl Target {
     }
 }
 
-/// Keeps links with all peers that were come to, and ends those with peers that are no more, for as long as it is polled.
+/// Maintains connections to all peers that this cluster dials, and closes those of deleted peerings, for as long as it
+/// is polled.
 pub(super) async fn keep(links: Arc<Links>) {
     let mut tasks = JoinSet::new();
     let mut reached: BTreeMap<Target, AbortHandle> = BTreeMap::new();
@@ -184,12 +185,12 @@ pub(super) async fn keep(links: Arc<Links>) {
     }
 }
 
-/// Keeps a link to one server of a peer.
+/// Maintains a connection to one server of a peer.
 async fn reach(links: Arc<Links>, target: Target) {
     let mut dialling = links.peers.dialling.subscribe();
     let mut pause = PAUSE;
     loop {
-        // An error is impossible: we have the other end.
+        // This cannot fail, because `links` owns the sender.
         let _ = dialling.wait_for(Option::is_some).await;
         let Some((dialer, tls)) = dialling.borrow_and_update().clone() else { continue };
         let why = match greet(&links, &dialer, &tls, &target, "").await {
@@ -206,7 +207,7 @@ async fn reach(links: Arc<Links>, target: Target) {
             }
             Err(why) => Disconnect::from_wire(why),
         };
-        // Another link with it may be open.
+        // Another connection to the peer may still be open.
         if links.peers.paths(&target.name).is_empty() {
             links.peers.failed(&target.name, why);
         }
@@ -216,7 +217,7 @@ async fn reach(links: Arc<Links>, target: Target) {
     }
 }
 
-/// Serves a link with a peer until it ends. Returns why it did.
+/// Serves a peer connection until it closes, and returns the reason.
 pub(super) async fn hold(
     links: &Arc<Links>,
     (name, id): (&str, &str),
@@ -254,7 +255,7 @@ pub(super) async fn hold(
     Disconnect::from_wire(why)
 }
 
-/// Notes why a link ended that a peer had opened.
+/// Records why an inbound peer connection closed.
 pub(super) fn lost(links: &Links, name: &str, why: Disconnect) {
     if links.peers.paths(name).is_empty() && why != Disconnect::Introduced {
         links.peers.failed(name, why);
@@ -267,7 +268,7 @@ fn about(links: &Links) -> PeerInfo {
     PeerInfo { datacenter: links.identity.datacenter.clone(), trust_domain }
 }
 
-/// Opens a link to a server of a peer, and says who comes.
+/// Connects to a server of a peer and performs the peering handshake.
 async fn greet(
     links: &Arc<Links>,
     dialer: &Dialer,
@@ -309,10 +310,10 @@ async fn introduce(
     }
 }
 
-/// Answers a server that has come as a peer's. Returns the peer's name, and by what this cluster knows it.
+/// Responds to an inbound peering handshake. Returns the peer's name and the local ID of the peering.
 ///
 /// # Errors
-/// Why it was turned away.
+/// The reason for the rejection.
 pub(super) async fn welcome(
     links: &Arc<Links>,
     uplink: &Uplink,
@@ -332,7 +333,7 @@ pub(super) async fn welcome(
         Err(why) => write(&mut stream, &refusal(why.clone()), &[]).await,
     };
     written.map_err(|error| error.to_string())?;
-    // The answer has to leave before the link is closed.
+    // The response must be delivered before the connection is closed.
     let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
     let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await;
     judged.map(|name| (name, id))
@@ -389,7 +390,7 @@ impl Wan {
         let Some(links) = self.open_links() else { return };
         let mut changed = links.peers.changed.subscribe();
         let linked = async { while links.peers.paths(name).is_empty() && changed.changed().await.is_ok() {} };
-        // Links go on to be opened after it.
+        // Connection attempts continue after the timeout.
         let _ = timeout(longest, linked).await;
     }
 }

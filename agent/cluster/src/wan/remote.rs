@@ -40,16 +40,16 @@ const CACHED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time limit for a DNS query. Resolvers give up after a few seconds.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long after the round-trip time a read is sent again.
+/// The delay, in addition to the round-trip time, before a read is resent.
 const LATE_MIN: Duration = Duration::from_millis(20);
 
 /// How long a request waits for a route.
 const ROUTE_GRACE: Duration = Duration::from_secs(1);
 
-/// How often it checks for one.
+/// The interval between checks for a route.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A larger response body is streamed, in bytes.
+/// The size in bytes from which a response body is streamed.
 const WHOLE_BYTES_MAX: usize = 256 << 10;
 
 /// The answer to a query whose token was rejected. An agent returns SERVFAIL for the empty packet. Unlike an error, it
@@ -66,7 +66,7 @@ pub enum RemoteError {
 }
 
 impl fmt::Display for RemoteError {
-    /// In Consul's words, which clients know.
+    /// Uses Consul's messages, which clients match on.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             RemoteError::NoPath => f.write_str("No path to datacenter"),
@@ -251,7 +251,7 @@ fn dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     if response.status != StatusCode::OK {
         return Err(CallError::Refused(format!("the DNS query failed with status {}", response.status)));
     }
-    // A packet, and the names that remain to be resolved.
+    // The response holds a packet and the names that remain to be resolved.
     if response.whole().len() > 2 * MESSAGE_BYTES_MAX {
         return Err(lost("the DNS response is too large"));
     }
@@ -380,7 +380,7 @@ pub(super) async fn body_of(mut stream: Box<dyn Stream>) -> io::Result<Content> 
             }
             chunk = next.into();
         }
-        // It may have ended already.
+        // The stream may already be closed.
         let _ = stream.shutdown().await;
     });
     Ok(Content::Stream(receiver.into()))

@@ -18,19 +18,20 @@ use super::exchange::{Envelope, THROUGH_MAX, WanRequest, read_up_to, refusal, ta
 use super::links::Links;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead};
 
-/// Questions of one server at a time; most of them are blocking queries.
+/// The maximum number of concurrent requests from one server. Most of them are blocking queries.
 const STREAMS_MAX: u32 = 16_384;
 
-/// Those of one server of a peer.
+/// The maximum number of concurrent requests from one server of a peer.
 const STREAMS_OF_PEER_MAX: u32 = 1_024;
 
-/// How long a question may take to arrive.
+/// The timeout for receiving a request.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The buffer of each direction of what is passed on, in bytes, once there is something.
+/// The size of the relay buffer in each direction, in bytes. It is allocated when data first arrives.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// Answers until the link ends; a server of a peer, if one is named, gets only what is exported to that. Returns why it ended.
+/// Serves requests until the connection closes, and returns the reason. A server of the named `peer` can access only
+/// the services exported to it.
 pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<str>>) -> String {
     let streams_max = if peer.is_some() { STREAMS_OF_PEER_MAX } else { STREAMS_MAX };
     uplink.widen();
@@ -45,12 +46,12 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
         while streams.try_join_next().is_some() {}
         let (links, asked_by, peer) = (Arc::clone(&links), uplink.clone(), peer.clone());
         streams.spawn(async move {
-            // Whoever asked sees the stream end.
+            // The requester sees the stream close.
             if let Err(error) = answer(&links, &asked_by, peer, stream).await {
                 tracing::debug!(%error, "could not serve a WAN request");
             }
         });
-        // Whoever asks learns only a round trip later that a stream has ended.
+        // Raise the limit early: the requester learns that a stream has closed only one round trip later.
         if streams.len() * 4 > allowed as usize && allowed < streams_max {
             allowed *= 2;
             uplink.allow(allowed);
@@ -58,19 +59,19 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
     }
 }
 
-/// What a question leads to, once it was read and passed on.
+/// The remaining work after a request was read and dispatched.
 enum Begun {
-    /// It has its answer, or needs none.
+    /// The request was answered, or needs no response.
     Done,
-    /// Another server answers: it has been asked on the second stream.
+    /// The request was relayed to another server on the second stream.
     Passed(Box<dyn Stream>, Box<dyn Stream>),
-    /// What comes on either goes to the other.
+    /// The two streams are proxied to each other.
     Joined(Box<dyn Stream>, Box<dyn Stream>),
-    /// This server answers on the stream.
+    /// This server responds on the stream.
     Asked(Box<dyn Stream>, BoxFuture<'static, Response>),
 }
 
-/// Most questions wait, and thousands may. So what is needed for a moment only is boxed, and given back before that.
+/// Serves one request. Thousands may be blocking at once, so short-lived state is boxed and freed before the wait.
 async fn answer(
     links: &Arc<Links>,
     uplink: &Uplink,
@@ -82,16 +83,16 @@ async fn answer(
         Begun::Passed(asking, answering) => Box::pin(relay(asking, answering)).await,
         Begun::Joined(mut asking, mut answering) => {
             let copying = copy_bidirectional_with_sizes(&mut asking, &mut answering, BUFFER_BYTES, BUFFER_BYTES);
-            // Whoever hangs up does it to both.
+            // When either side disconnects, both streams close.
             let _ = Box::pin(copying).await;
         }
         Begun::Asked(stream, responding) => {
             let (mut from, mut to) = tokio::io::split(stream);
             tokio::select! {
                 biased;
-                // Nobody waits any more.
+                // The requester has canceled the request.
                 () = ended(&mut from) => {}
-                // The task keeps room for what is bound here, also while it waits.
+                // Box the response, because the task reserves space for this binding even while it waits.
                 response = async { Box::new(responding.await) } => {
                     Box::pin(respond(&mut to, response)).await.map_err(words)?;
                 }
@@ -122,7 +123,7 @@ async fn begin(
     peer: Option<Arc<str>>,
     mut stream: Box<dyn Stream>,
 ) -> Result<Begun, String> {
-    // Peers only read, and have nothing to send with that.
+    // Peers send only reads, which have no payload.
     let bytes_max = if peer.is_some() { HEAD_BYTES_MAX } else { HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX };
     let reading = timeout(READ_TIMEOUT, read_up_to(&mut stream, bytes_max));
     let message = reading.await.map_err(|error| error.to_string())?.map_err(words)?;
@@ -208,17 +209,17 @@ async fn respond(to: &mut (impl AsyncWrite + Unpin), response: Box<Response>) ->
     to.shutdown().await
 }
 
-/// Carries bytes both ways until the answer has ended, or nobody waits for it any more.
+/// Relays the response until it ends or the requester cancels.
 async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
     let (mut question, mut to_asker) = tokio::io::split(asking);
     let (mut reply, mut to_server) = tokio::io::split(answering);
     let there = async {
         ended(&mut question).await;
-        // What was asked has gone on already: that nobody waits is all that is left to say.
+        // The request was already relayed, so only the cancellation remains to be forwarded.
         let _ = to_server.shutdown().await;
     };
     let back = async {
-        // However it ends, the other side sees it.
+        // The requester sees the stream end even if the copy fails.
         let _ = carry(&mut reply, &mut to_asker).await;
         let _ = to_asker.shutdown().await;
     };
@@ -229,7 +230,7 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
     }
 }
 
-/// Copies, with a buffer only once there is something: most answers are waited for.
+/// Copies a stream. Allocates the buffer only when data arrives, because most responses follow a long wait.
 async fn carry(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut first = [0; 64];
     let length = from.read(&mut first).await?;

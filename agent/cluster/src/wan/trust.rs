@@ -12,7 +12,7 @@ use rustls::pki_types::CertificateDer;
 use super::Identity;
 use super::links::Links;
 
-/// Who proves to be a server: its data centre, and its node if the certificate is for that one alone.
+/// The verified identity of a server: its datacenter, and its node if the certificate names one.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct VerifiedServer {
     pub datacenter: String,
@@ -20,7 +20,7 @@ pub(super) struct VerifiedServer {
 }
 
 impl VerifiedServer {
-    /// Whether that fits what it says of itself.
+    /// Whether the identity matches the name and datacenter that the server claims.
     pub fn is(&self, name: &str, datacenter: &str) -> bool {
         let is_node = |node: &String| name.eq_ignore_ascii_case(&format!("{node}.{datacenter}"));
         self.datacenter.eq_ignore_ascii_case(datacenter) && self.node.as_ref().is_none_or(is_node)
@@ -35,8 +35,8 @@ fn server(names: &[String], ours: &Identity) -> Result<VerifiedServer, String> {
     }
 }
 
-/// Who shows this certificate: by an authority that all data centres share, or by that of a site that was let in, which is believed
-/// in the name of that site alone.
+/// Identifies a server by its certificate. The issuer must be a CA that all datacenters share, or the CA of an admitted
+/// datacenter, which is trusted only for that datacenter.
 pub(super) fn identify(chain: &[CertificateDer<'_>], tls: &WanTls, links: &Links) -> Result<VerifiedServer, String> {
     let (ours, clock) = (&links.identity, &*links.env.clock);
     let by_ours = tls.names(chain, clock).and_then(|names| server(&names, ours));
@@ -53,7 +53,7 @@ pub(super) fn identify(chain: &[CertificateDer<'_>], tls: &WanTls, links: &Links
     Err(format!("could not verify the remote server's certificate with any trusted CA ({why})"))
 }
 
-/// Whether this certificate is a server's by this authority, which proves a peer's servers and nobody else. Those are called `server_name`.
+/// Verifies that `authority` issued this certificate for `server_name`. That CA is trusted only for a peer's servers.
 pub(super) fn prove(
     authority: &[u8],
     chain: &[CertificateDer<'_>],
@@ -74,7 +74,7 @@ pub(super) fn prove(
     }
 }
 
-/// Who shows this certificate, by an authority that it sends along and of which an invitation has the digest.
+/// Identifies a server by its certificate, using the CA in its chain that matches an invitation's digest.
 pub(super) fn identify_by_digest(
     chain: &[CertificateDer<'_>],
     authority: Digest,

@@ -21,7 +21,7 @@ fn is_line_break(byte: u8) -> bool {
     matches!(byte, b'\r' | b'\n')
 }
 
-/// Where Go's decoder gives up: at a symbol that does not belong there, or where a group of four begins that has no end.
+/// Returns the offset at which Go's decoder fails: an invalid symbol, or the start of an incomplete 4-symbol group.
 fn fault(text: &[u8]) -> usize {
     let mut symbols = text.iter().copied().enumerate().filter(|(_, byte)| !is_line_break(*byte));
     let mut in_group = 0;
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_are_counted_as_go_does() {
+    fn error_offsets_match_go() {
         for (text, at) in [
             ("!", 0),
             ("abc", 0),
@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_was_encoded_is_decoded(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
+        fn encode_and_decode_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
             prop_assert_eq!(decode(GO.encode(&bytes).as_bytes()), Ok(bytes));
         }
     }

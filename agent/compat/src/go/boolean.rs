@@ -1,6 +1,6 @@
-//! Booleans as Go's `strconv.ParseBool` reads them.
+//! Parses booleans like Go's `strconv.ParseBool`.
 
-/// The boolean that `text` stands for; `None` when Go says `invalid syntax`.
+/// Parses a boolean. Returns `None` where Go reports `invalid syntax`.
 #[must_use]
 pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_go_s_words_are_booleans() {
+    fn only_gos_boolean_spellings_are_accepted() {
         for (text, expected) in [
             ("1", Some(true)),
             ("T", Some(true)),

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-/// A count, then one line for each mistake.
+/// Formats the error count, followed by one line per error.
 #[must_use]
 pub fn error_list(mistakes: &[impl Display]) -> String {
     let errors = if mistakes.len() == 1 { "error" } else { "errors" };
@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_counted() {
+    fn the_message_counts_and_lists_the_errors() {
         let mistakes = ["first", "second"];
         assert_eq!(error_list(&mistakes[..1]), "1 error occurred:\n\t* first\n\n");
         assert_eq!(error_list(&mistakes), "2 errors occurred:\n\t* first\n\t* second\n\n");

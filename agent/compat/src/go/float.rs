@@ -1,6 +1,6 @@
 //! Formats floating-point numbers like Go's `strconv.FormatFloat`.
 
-/// How a number is written.
+/// The notation of a formatted number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notation {
     /// `1.5e+06`
@@ -11,11 +11,11 @@ pub enum Notation {
     Shorter,
 }
 
-/// More digits behind the point than any number has that is not followed by zeros alone.
+/// More fractional digits than any `f64` needs. All further digits are zero.
 const DIGITS_MAX: usize = 1_100;
 
-/// A number with `precision` digits behind the point (for [`Notation::Shorter`]: digits in all), or with as many as it takes
-/// to tell it from every other.
+/// Formats a number with `precision` fractional digits (significant digits for [`Notation::Shorter`]). Without a
+/// precision, uses the fewest digits that identify the number uniquely.
 #[must_use]
 pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -> String {
     if number.is_nan() {
@@ -49,7 +49,8 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
             let (digits, exponent) = written.split_once('e').unwrap_or((&written, "0"));
             let exponent: i32 = exponent.parse().unwrap_or(0);
             let count = digits.bytes().filter(u8::is_ascii_digit).count();
-            // Without a precision Go decides as if it were 6, and with one never below the digits there are.
+            // Without a precision, Go chooses the notation as if it were 6. With one, the limit is never below the
+            // digit count.
             let limit = match precision {
                 None => 6,
                 Some(precision)
@@ -68,19 +69,19 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
     }
 }
 
-/// What is left of a precision that the standard library does not take: it stops at 65,535.
+/// The zeros that pad a large precision, because the standard library supports at most 65,535.
 fn more_zeros(precision: usize) -> String {
     "0".repeat(precision.saturating_sub(DIGITS_MAX))
 }
 
-/// An exponent has a sign and at least two digits.
+/// Rewrites the exponent with a sign and at least 2 digits.
 fn with_exponent(written: &str) -> String {
     let (digits, exponent) = written.split_once('e').unwrap_or((written, "0"));
     let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |exponent| ('-', exponent));
     format!("{digits}e{sign}{exponent:0>2}")
 }
 
-/// Digits with a point behind the first, without their exponent.
+/// Converts a mantissa such as `1.25` and its exponent to plain notation.
 fn shift(digits: &str, exponent: i32) -> String {
     let (sign, digits) = digits.strip_prefix('-').map_or(("", digits), |digits| ("-", digits));
     let mut plain: String = digits.chars().filter(|digit| *digit != '.').collect();
@@ -104,9 +105,9 @@ fn shift(digits: &str, exponent: i32) -> String {
 mod tests {
     use super::*;
 
-    /// What Go 1.19 prints.
+    /// The expected values are the output of Go 1.19.
     #[test]
-    fn numbers_are_written_as_go_writes_them() {
+    fn floats_are_formatted_as_in_go() {
         let shortest = |number| format_float(number, Notation::Shorter, None);
         for (number, expected) in [
             (0.0, "0"),

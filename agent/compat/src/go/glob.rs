@@ -1,11 +1,11 @@
 //! Glob patterns of Go's `path.Match`: `*` and `?` match anything except a slash, and `[a-z]` is a character class.
 
-/// Whether a text is of a pattern. A pattern that is malformed matches nothing.
+/// Whether `text` matches `pattern`. A malformed pattern matches nothing.
 #[must_use]
 pub fn matches(pattern: &str, text: &str) -> bool {
     let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
     let (mut at, mut place) = (0, 0);
-    // Where the last star stands, and how much it has taken so far.
+    // The pattern position of the last `*`, and the text position up to which it has matched.
     let mut star: Option<(usize, usize)> = None;
     loop {
         if pattern.get(at) == Some(&'*') {
@@ -35,7 +35,7 @@ pub fn matches(pattern: &str, text: &str) -> bool {
     }
 }
 
-/// How many characters of a pattern stand for the next character of the text.
+/// The length of the pattern's first element, which matches one character.
 fn length(pattern: &[char]) -> usize {
     match pattern.first() {
         Some('\\') => 2,
@@ -50,12 +50,12 @@ fn length(pattern: &[char]) -> usize {
     }
 }
 
-/// Whether a character is what a pattern begins with.
+/// Whether the pattern's first element matches a character.
 fn one(pattern: &[char], letter: char) -> bool {
     match pattern {
         ['?', ..] => letter != '/',
         ['\\', escaped, ..] => *escaped == letter,
-        // Nothing is escaped.
+        // A trailing backslash is malformed.
         ['\\'] => false,
         ['[', rest @ ..] => {
             let length = length(pattern);
@@ -84,7 +84,7 @@ fn one(pattern: &[char], letter: char) -> bool {
     }
 }
 
-/// A character of a range, which may be escaped.
+/// Parses one bound of a character range, which may be escaped.
 fn bound(range: &[char]) -> Option<(char, &[char])> {
     match range {
         ['\\', letter, rest @ ..] => Some((*letter, rest)),
@@ -127,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_text_matches_itself_escaped_and_no_pattern_panics(text in "[]a*?^\\[\\\\é/-]{0,6}", pattern in "[]a*?^\\[\\\\é/-]{0,6}") {
+        fn an_escaped_string_matches_itself_and_no_pattern_panics(text in "[]a*?^\\[\\\\é/-]{0,6}", pattern in "[]a*?^\\[\\\\é/-]{0,6}") {
             let _ = matches(&pattern, &text);
             let escaped: String = text.chars().flat_map(|letter| ['\\', letter]).collect();
             prop_assert!(matches(&escaped, &text));

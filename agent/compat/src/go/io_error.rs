@@ -2,7 +2,7 @@
 
 use std::io::{Error, ErrorKind};
 
-/// An error as Go prints it, without what was tried.
+/// Formats an error as Go does, without the operation.
 #[must_use]
 pub fn io_error(error: &Error) -> String {
     match error.kind() {
@@ -10,7 +10,7 @@ pub fn io_error(error: &Error) -> String {
         ErrorKind::NotFound => "no such file or directory".to_owned(),
         ErrorKind::PermissionDenied => "permission denied".to_owned(),
         ErrorKind::IsADirectory => "is a directory".to_owned(),
-        // Without the number.
+        // Strip the OS error number.
         _ => error.to_string().split(" (os error").next().unwrap_or_default().to_lowercase(),
     }
 }
@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_read_as_in_go() {
+    fn io_errors_match_gos_messages() {
         for (number, expected) in [
             (2, "no such file or directory"),
             (13, "permission denied"),

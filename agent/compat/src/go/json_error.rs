@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::quote;
 
-/// The text for `error`, which came from reading `json`.
+/// Returns Go's message for an `error` from parsing `json`.
 #[must_use]
 pub fn json_error(json: &str, error: &serde_json::Error) -> String {
     if error.is_eof() {
@@ -36,16 +36,16 @@ pub fn json_error(json: &str, error: &serde_json::Error) -> String {
     format!("invalid character {} {context}", character(found))
 }
 
-/// What Go's decoder says of a whole document or an item of a list whose value is of another type than `go_type`.
+/// Returns Go's message for a document or list item that is not of type `go_type`.
 #[must_use]
 pub fn json_type_error(value: &Value, go_type: &str) -> String {
     format!("json: cannot unmarshal {} into Go value of type {go_type}", json_kind(value))
 }
 
-/// The same of `field`, which is written with the type that has it: `Entry.flags`.
+/// Returns Go's message for a field of the wrong type. `field` includes its struct type, as in `Entry.flags`.
 #[must_use]
 pub fn json_field_error(value: &Value, field: &str, go_type: &str) -> String {
-    // A number is only not such a number where a whole one is wanted, so its digits are shown.
+    // A number mismatches an integer type only because of its value, so the value is shown.
     let digits = match value {
         Value::Number(number) if matches!(go_type, "int" | "int64" | "uint" | "uint64") => format!(" {number}"),
         _ => String::new(),
@@ -53,7 +53,7 @@ pub fn json_field_error(value: &Value, field: &str, go_type: &str) -> String {
     format!("json: cannot unmarshal {}{digits} into Go struct field {field} of type {go_type}", json_kind(value))
 }
 
-/// What Go's decoder calls the type of a value.
+/// Returns the name that Go's decoder uses for a value's type.
 #[must_use]
 pub fn json_kind(value: &Value) -> &'static str {
     match value {
@@ -66,16 +66,16 @@ pub fn json_kind(value: &Value) -> &'static str {
     }
 }
 
-/// What stands before the character that could not be read, and the character.
+/// Returns the input before the invalid character, and the character.
 fn place<'a>(json: &'a str, error: &serde_json::Error) -> Option<(&'a str, char)> {
     let start: usize = json.split_inclusive('\n').take(error.line().checked_sub(1)?).map(str::len).sum();
-    // A line feed that does not belong there counts as the beginning of the next line.
+    // An unexpected line feed is reported at the start of the next line.
     let at = (start + error.column()).checked_sub(1)?;
     let (before, rest) = json.split_at_checked(at)?;
     Some((before, rest.chars().next()?))
 }
 
-/// What should have followed the letters of a word such as `true`.
+/// Describes the expected next character of a partial literal such as `true`.
 fn literal(before: &str) -> String {
     let begun = before.rsplit(|letter: char| !letter.is_ascii_lowercase()).next().unwrap_or_default();
     let word = match begun.chars().next() {
@@ -87,7 +87,7 @@ fn literal(before: &str) -> String {
     format!("in literal {word} (expecting {})", character(next))
 }
 
-/// Which part of a number is unfinished.
+/// Describes the incomplete part of a number.
 fn number(before: &str) -> &'static str {
     let before = before.strip_suffix(['+', '-']).filter(|number| number.ends_with(['e', 'E'])).unwrap_or(before);
     match before.chars().next_back() {
@@ -97,8 +97,8 @@ fn number(before: &str) -> &'static str {
     }
 }
 
-/// A character in single quotes. Of one outside ASCII, Go shows the first byte as if it were a letter (`ï` for a byte
-/// order mark); the character itself says more.
+/// Puts a character in single quotes. For a non-ASCII character, Go shows only its first byte (`ï` for a byte order
+/// mark); this shows the whole character, which is more useful.
 fn character(found: char) -> String {
     match found {
         '"' => "'\"'".to_owned(),
@@ -111,9 +111,9 @@ fn character(found: char) -> String {
 mod tests {
     use super::*;
 
-    /// `consul kv import` of Consul 1.8.7 says the same, but for the byte order mark.
+    /// `consul kv import` of Consul 1.8.7 prints the same messages, except for the byte order mark.
     #[test]
-    fn mistakes_are_named_as_in_go() {
+    fn syntax_errors_match_gos_messages() {
         for (json, expected) in [
             ("[", "unexpected end of JSON input"),
             ("x", "invalid character 'x' looking for beginning of value"),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_another_type_are_named_as_in_go() {
+    fn type_errors_match_gos_messages() {
         let prefix = "json: cannot unmarshal";
         assert_eq!(
             json_type_error(&Value::from("x"), "api.TxnOps"),

@@ -4,24 +4,24 @@ use std::num::IntErrorKind;
 
 use super::quote;
 
-/// Why a text is not the value it should be.
+/// Why a string could not be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// It is written differently.
+    /// The syntax is invalid.
     #[error("invalid syntax")]
     Syntax,
-    /// The type has no room for it.
+    /// The value is out of range for the type.
     #[error("value out of range")]
     Range,
 }
 
-/// What `strconv` says when `function` cannot read `text`: `strconv.Atoi: parsing "x": invalid syntax`.
+/// Formats the error of a `strconv` function, such as `strconv.Atoi: parsing "x": invalid syntax`.
 #[must_use]
 pub fn strconv_error(function: &str, text: &str, fault: Fault) -> String {
     format!("strconv.{function}: parsing {}: {fault}", quote(text))
 }
 
-/// A decimal number without a sign (`ParseUint`).
+/// Parses an unsigned decimal integer (`ParseUint`).
 ///
 /// # Errors
 /// As [`strconv_error`].
@@ -29,7 +29,7 @@ pub fn parse_uint(text: &str) -> Result<u64, String> {
     digits(text, 10).map_err(|fault| strconv_error("ParseUint", text, fault))
 }
 
-/// A decimal number that may have a sign (`Atoi`).
+/// Parses a decimal integer with an optional sign (`Atoi`).
 ///
 /// # Errors
 /// As [`strconv_error`].
@@ -37,10 +37,11 @@ pub fn atoi(text: &str) -> Result<i64, String> {
     signed(text, |text| digits(text, 10)).map_err(|fault| strconv_error("Atoi", text, fault))
 }
 
-/// A number as in Go's source code: `0x`, `0o`, `0b` or a leading zero say the base, and underscores separate digits.
+/// Parses an unsigned Go integer literal: `0x`, `0o`, `0b` or a leading zero sets the base, and underscores separate
+/// digits.
 ///
 /// # Errors
-/// What is wrong with it; callers say it in different words.
+/// The kind of error; each caller formats its own message.
 pub fn uint_literal(text: &str) -> Result<u64, Fault> {
     let lower = text.to_ascii_lowercase();
     let (radix, body) = match lower.as_bytes() {
@@ -50,7 +51,7 @@ pub fn uint_literal(text: &str) -> Result<u64, Fault> {
         [b'0', _, ..] => (8, &lower[1..]),
         _ => (10, lower.as_str()),
     };
-    // An underscore stands between digits, or between the base and the first digit.
+    // An underscore is allowed only between digits, or between the base prefix and the first digit.
     let has_base = body.len() < lower.len();
     if body.ends_with('_') || body.contains("__") || (body.starts_with('_') && !has_base) {
         return Err(Fault::Syntax);
@@ -58,7 +59,7 @@ pub fn uint_literal(text: &str) -> Result<u64, Fault> {
     digits(&body.replace('_', ""), radix)
 }
 
-/// The same with an optional sign.
+/// Parses a Go integer literal with an optional sign.
 ///
 /// # Errors
 /// As [`uint_literal`].
@@ -76,7 +77,7 @@ fn signed(text: &str, unsigned: impl Fn(&str) -> Result<u64, Fault>) -> Result<i
 }
 
 fn digits(text: &str, radix: u32) -> Result<u64, Fault> {
-    // Rust takes a plus sign here, Go does not.
+    // Rust accepts a plus sign here, but Go does not.
     if text.starts_with('+') {
         return Err(Fault::Syntax);
     }
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decimal_numbers_are_refused_as_in_go() {
+    fn invalid_decimal_numbers_are_rejected_as_in_go() {
         assert_eq!(parse_uint("18446744073709551615"), Ok(u64::MAX));
         assert_eq!((atoi("-5"), atoi("+5")), (Ok(-5), Ok(5)));
         for (text, fault) in [
@@ -109,9 +110,9 @@ mod tests {
         }
     }
 
-    /// `consul kv put -flags` of Consul 1.8.7 takes and refuses the same.
+    /// `consul kv put -flags` of Consul 1.8.7 accepts and rejects the same inputs.
     #[test]
-    fn literals_are_read_as_in_go() {
+    fn integer_literals_are_parsed_as_in_go() {
         for (text, expected) in [
             ("80", Ok(80)),
             ("-5", Ok(-5)),

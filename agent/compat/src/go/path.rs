@@ -1,6 +1,6 @@
 //! Cleans and joins slash-separated paths like Go's `path` package.
 
-/// The shortest path that means the same: `a//b/../c/` is `a/c`, and an empty one is `.`.
+/// Returns the shortest equivalent path: `a//b/../c/` becomes `a/c`, and an empty path becomes `.`.
 #[must_use]
 pub fn clean_path(path: &str) -> String {
     let is_rooted = path.starts_with('/');
@@ -9,7 +9,7 @@ pub fn clean_path(path: &str) -> String {
         match part {
             "" | "." => {}
             ".." if parts.last().is_some_and(|last| *last != "..") => _ = parts.pop(),
-            // Nothing is above the root.
+            // The root has no parent.
             ".." if is_rooted => {}
             part => parts.push(part),
         }
@@ -21,7 +21,7 @@ pub fn clean_path(path: &str) -> String {
     }
 }
 
-/// Two paths as one (`path.Join`).
+/// Joins two paths (`path.Join`).
 #[must_use]
 pub fn join_path(first: &str, second: &str) -> String {
     match (first, second) {
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_shortened_as_in_go() {
+    fn paths_are_cleaned_as_in_go() {
         for (path, expected) in [
             ("", "."),
             ("/", "/"),

@@ -1,6 +1,6 @@
 //! Quotes and unquotes strings like Go's `strconv`.
 
-/// `text` in double quotes (`%q`): what cannot be seen is escaped.
+/// Puts `text` in double quotes and escapes unprintable characters (`%q`).
 #[must_use]
 pub fn quote(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
@@ -25,20 +25,20 @@ pub fn quote(text: &str) -> String {
     out
 }
 
-/// Whether it can be seen; of white space, that is the plain space only. Rust's rule for characters within a text is
-/// the same.
+/// Whether a character is printable. The only printable whitespace is the ASCII space. Rust uses the same rule for
+/// characters that are not at the start of a string.
 fn is_printable(c: char) -> bool {
     matches!(c, ' '..='~') || ['a', c].iter().collect::<String>().escape_debug().eq(['a', c])
 }
 
-/// The text of a literal with its quotes, as Go's `strconv.Unquote` reads it: double quotes with escapes, or backticks.
+/// Decodes a quoted literal like Go's `strconv.Unquote`: double quotes with escapes, or backticks.
 #[must_use]
 pub fn unquote(literal: &str) -> Option<String> {
-    // Byte escapes may spell something that is not UTF-8; it can't equal any name we hold.
+    // Byte escapes may produce invalid UTF-8, which cannot match any stored name.
     unquote_bytes(literal).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The same as bytes, which escapes may make of anything.
+/// Decodes a quoted literal to bytes, which need not be valid UTF-8.
 #[must_use]
 pub fn unquote_bytes(literal: &str) -> Option<Vec<u8>> {
     let quote = literal.chars().next()?;
@@ -59,7 +59,7 @@ pub fn unquote_bytes(literal: &str) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Reads what follows a backslash and returns what is left.
+/// Decodes the escape sequence after a backslash, and returns the remaining input.
 fn unescape<'t>(text: &'t str, out: &mut Vec<u8>) -> Option<&'t str> {
     let kind = text.chars().next()?;
     let rest = &text[kind.len_utf8()..];
@@ -103,9 +103,9 @@ mod tests {
 
     use super::*;
 
-    /// `consul kv put -flags` of Consul 1.8.7 prints this text so.
+    /// `consul kv put -flags` of Consul 1.8.7 quotes this string the same way.
     #[test]
-    fn what_cannot_be_seen_is_escaped() {
+    fn unprintable_characters_are_escaped() {
         let text = "a\u{301}b\u{200b}c\u{a0}d\u{7f}\u{1}\u{e000}\u{1f600}\u{e0001}'\"\n";
         let quoted =
             concat!(r#""a"#, "\u{301}", r"b\u200bc\u00a0d\u007f\x01\ue000", "\u{1f600}", r#"\U000e0001'\"\n""#);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_read_as_go_reads_them() {
+    fn strings_are_unquoted_as_in_go() {
         for (literal, expected) in [
             (r#""n1""#, Some("n1")),
             (r#""\x6e1""#, Some("n1")),
@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_quoted_is_read_back(text in any::<String>()) {
+        fn quote_and_unquote_round_trip(text in any::<String>()) {
             prop_assert_eq!(unquote(&quote(&text)), Some(text));
         }
     }

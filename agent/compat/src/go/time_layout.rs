@@ -10,7 +10,7 @@ use jiff::tz::TimeZone;
 
 use super::time_parse::{Field, Part};
 
-/// What the example may have, the longer before what it begins with: how `strftime` calls it, and what is read for it.
+/// The layout elements, each with its `strftime` format and its parser. An element precedes any that is a prefix of it.
 const PARTS: &[(&str, &str, Part)] = &[
     ("January", "%B", Part::Month { is_short: false }),
     ("Jan", "%b", Part::Month { is_short: true }),
@@ -47,17 +47,18 @@ const PARTS: &[(&str, &str, Part)] = &[
     ("5", "%-S", Part::Number(Field::Second, 1, 2)),
 ];
 
-/// The part that an example begins with, but for fractions.
+/// Returns the element at the start of a layout, other than fractional seconds.
 pub(super) fn part_of(example: &str) -> Option<&'static (&'static str, &'static str, Part)> {
     PARTS.iter().find(|(part, ..)| {
-        // "Jan" within a longer word, such as "Janet", is no month.
+        // "Jan" within a longer word, such as "Janet", is not a month.
         example.strip_prefix(part).is_some_and(|behind| {
             !matches!(*part, "Jan" | "Mon") || !behind.starts_with(|letter: char| letter.is_ascii_lowercase())
         })
     })
 }
 
-/// The `.000` or `.999` that an example begins with: a fraction of a second with three digits, or one without zeros at its end.
+/// Returns the fractional seconds element at the start of a layout: `.000` for 3 digits, or `.999` to omit trailing
+/// zeros.
 pub(super) fn fraction_of(example: &str) -> Option<&str> {
     let digits = example.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|digit| matches!(digit, '0' | '9'))?;
@@ -66,7 +67,7 @@ pub(super) fn fraction_of(example: &str) -> Option<&str> {
     is_whole.then(|| &example[..example.len() - behind.len()])
 }
 
-/// Milliseconds since 1970 of a time as JSON has it; 0 for any other text.
+/// Parses an RFC 3339 time to Unix milliseconds; 0 if it is invalid.
 #[must_use]
 pub fn parse_time(text: &str) -> i64 {
     try_parse_time(text).unwrap_or(0)
@@ -78,7 +79,7 @@ pub fn try_parse_time(text: &str) -> Option<i64> {
     text.parse().ok().map(Timestamp::as_millisecond)
 }
 
-/// The moment `unix_ms` after 1970, written as the example is.
+/// Formats a Unix time in milliseconds with the Go layout `example`.
 #[must_use]
 pub fn format_time(unix_ms: i64, example: &str) -> String {
     let at = TimeZone::UTC.to_datetime(Timestamp::from_millisecond(unix_ms).unwrap_or(Timestamp::UNIX_EPOCH));
@@ -92,7 +93,7 @@ pub fn format_time(unix_ms: i64, example: &str) -> String {
         }
         match part_of(rest) {
             Some((part, name, _)) => {
-                // Writing to a text can't fail.
+                // Writing to a string cannot fail.
                 let _ = write!(out, "{}", at.strftime(name));
                 rest = &rest[part.len()..];
             }
@@ -105,7 +106,7 @@ pub fn format_time(unix_ms: i64, example: &str) -> String {
     out
 }
 
-/// A fraction of a second, written as [`fraction_of`] has found it.
+/// Formats fractional seconds with the element that [`fraction_of`] returned.
 fn fraction(written: &str, at: DateTime) -> String {
     let digits: String = format!("{:03}000000", at.millisecond()).chars().take(written.len() - 1).collect();
     let digits = if written.ends_with('9') { digits.trim_end_matches('0') } else { &digits };
@@ -116,9 +117,9 @@ fn fraction(written: &str, at: DateTime) -> String {
 mod tests {
     use super::*;
 
-    /// What Go 1.19 prints.
+    /// The expected values are the output of Go 1.19.
     #[test]
-    fn moments_are_written_by_example() {
+    fn times_are_formatted_with_go_layouts() {
         let ms = 1_709_211_845_120;
         for (example, expected) in [
             ("2006-01-02T15:04:05Z07:00", "2024-02-29T13:04:05Z"),

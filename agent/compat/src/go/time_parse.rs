@@ -23,22 +23,22 @@ const MONTHS: &[&str] = &[
 
 const DAYS: &[&str] = &["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 
-/// What a part of the example asks for.
+/// The input that a layout element expects.
 #[derive(Clone, Copy)]
 pub(super) enum Part {
-    /// A number of so many digits, at least and at most.
+    /// A number, with its minimum and maximum digit counts.
     Number(Field, usize, usize),
-    /// The last two digits of a year from 1969 on.
+    /// A 2-digit year, from 1969 onward.
     ShortYear,
-    /// The name of a month; of a short one, three letters.
+    /// A month name; the short form has 3 letters.
     Month { is_short: bool },
-    /// The name of a day of the week, which says nothing new.
+    /// A weekday name, whose value is ignored.
     Weekday { is_short: bool },
     /// `AM` or `PM`, or the same in lower case.
     HalfOfDay { is_upper: bool },
-    /// How far local time is ahead of UTC: written as in the example, or `Z` where that has one.
+    /// The UTC offset, in the layout's format, or `Z` if the layout allows it.
     Offset,
-    /// The letters of a time zone. What they mean is not known, so they count as UTC, as in Go.
+    /// A time zone abbreviation. Its offset is unknown, so it is treated as UTC, as in Go.
     Zone,
 }
 
@@ -53,10 +53,10 @@ pub(super) enum Field {
     Second,
 }
 
-/// Milliseconds since 1970 of a time that is written as the example is.
+/// Parses a time with the Go layout `example`, and returns Unix milliseconds.
 ///
 /// # Errors
-/// What does not fit, in Go's words.
+/// The input does not match the layout, or a field is out of range. Messages match Go's.
 pub fn parse_time_by(example: &str, text: &str) -> Result<i64, String> {
     let mismatch = |rest: &str, part: &str| {
         let [text, example, rest, part] = [text, example, rest, part].map(quote);
@@ -71,7 +71,7 @@ pub fn parse_time_by(example: &str, text: &str) -> Result<i64, String> {
         } else if let Some((written, _, part)) = part_of(wanted) {
             rest = time.read(*part, written, rest).ok_or_else(|| mismatch(rest, written))?;
             wanted = &wanted[written.len()..];
-            // Seconds may have a fraction that the example does not show.
+            // Seconds may have a fraction even if the layout has none.
             if matches!(part, Part::Number(Field::Second, ..)) && fraction_of(wanted).is_none() {
                 rest = time.fraction(rest, None).unwrap_or(rest);
             }
@@ -91,10 +91,10 @@ pub fn parse_time_by(example: &str, text: &str) -> Result<i64, String> {
     time.unix_ms().map_err(|field| format!("parsing time {}: {field} out of range", quote(text)))
 }
 
-/// A text without what the example has literally at its start. Spaces there stand for any number of them.
+/// Strips a literal part of the layout from the start of `text`. A space matches any number of spaces.
 ///
 /// # Errors
-/// What is left where they differ.
+/// The remaining input at the first mismatch.
 fn without<'t>(literal: &str, mut text: &'t str) -> Result<&'t str, &'t str> {
     let mut wanted = literal;
     while let Some(first) = wanted.chars().next() {
@@ -111,7 +111,7 @@ fn without<'t>(literal: &str, mut text: &'t str) -> Result<&'t str, &'t str> {
     Ok(text)
 }
 
-/// What has been read so far.
+/// The fields parsed so far.
 #[derive(Default)]
 struct Time {
     year: i16,
@@ -123,12 +123,12 @@ struct Time {
     second: i16,
     nanosecond: i32,
     is_afternoon: Option<bool>,
-    /// Seconds that local time is ahead of UTC.
+    /// The UTC offset, in seconds.
     offset: i64,
 }
 
 impl Time {
-    /// Reads a part from the start of a text, and returns what follows.
+    /// Parses one element from the start of `text`, and returns the remaining input.
     fn read<'t>(&mut self, part: Part, written: &str, text: &'t str) -> Option<&'t str> {
         match part {
             Part::Number(field, least, most) => {
@@ -167,7 +167,7 @@ impl Time {
                 }
                 let sign = if text.starts_with('-') { -1 } else { 1 };
                 let mut rest = text.strip_prefix(['+', '-'])?;
-                // Hours, minutes and seconds, each of which is 60 of the next.
+                // The unit in seconds: hours, then minutes, then seconds.
                 let mut unit = 3_600;
                 for _ in written[1..].split(':').flat_map(|digits| digits.as_bytes().chunks(2)) {
                     if unit < 3_600 && written.contains(':') {
@@ -186,7 +186,7 @@ impl Time {
         }
     }
 
-    /// Reads a fraction with as many digits as the example has, or with any number of them where that has nines.
+    /// Parses a fraction with as many digits as the layout has zeros, or with any number if the layout has nines.
     fn written_fraction<'t>(&mut self, written: &str, text: &'t str) -> Option<&'t str> {
         match written.ends_with('0') {
             true => self.fraction(text, Some(written.len() - 1)),
@@ -194,7 +194,7 @@ impl Time {
         }
     }
 
-    /// Reads a point with digits behind it: so many, or all.
+    /// Parses a decimal point and `count` digits, or all digits for `None`.
     fn fraction<'t>(&mut self, text: &'t str, count: Option<usize>) -> Option<&'t str> {
         let digits = text.strip_prefix(['.', ','])?;
         let all = digits.bytes().take_while(u8::is_ascii_digit).count();
@@ -203,7 +203,7 @@ impl Time {
         Some(rest)
     }
 
-    /// Milliseconds since 1970, or the name of what is too large or too small.
+    /// Returns Unix milliseconds, or the name of the field that is out of range.
     fn unix_ms(&self) -> Result<i64, &'static str> {
         let hour = match self.is_afternoon {
             Some(true) if self.hour < 12 => self.hour + 12,
@@ -233,14 +233,14 @@ impl Time {
     }
 }
 
-/// A number of so many digits from the start of a text, and what follows.
+/// Parses a number of `least` to `most` digits. Returns it with the remaining input.
 fn number(text: &str, least: usize, most: usize) -> Option<(i16, &str)> {
     let count = text.bytes().take(most).take_while(u8::is_ascii_digit).count();
     let (digits, rest) = text.split_at(count);
     Some((digits.parse().ok().filter(|_| count >= least)?, rest))
 }
 
-/// The place of the name that a text begins with, in upper or lower case, and what follows.
+/// Finds the name that `text` starts with, ignoring case. Returns its index and the remaining input.
 fn name<'t>(text: &'t str, names: &[&str], is_short: bool) -> Option<(usize, &'t str)> {
     names.iter().enumerate().find_map(|(place, name)| {
         let (start, rest) = text.split_at_checked(if is_short { 3 } else { name.len() })?;
@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_by_example() {
+    fn times_are_parsed_with_go_layouts() {
         for (example, text, expected) in [
             ("2006-01-02T15:04:05Z07:00", "2024-02-29T13:04:05Z", "2024-02-29 13:04:05"),
             ("2006-01-02T15:04:05Z07:00", "2024-02-29T13:04:05.12+01:30", "2024-02-29 11:34:05.12"),
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_match_gos_messages() {
         for (text, expected) in [
             ("2017/12/31", r#" as "2006-01-02": cannot parse "/12/31" as "-""#),
             ("2017-12-3", r#" as "2006-01-02": cannot parse "3" as "02""#),
@@ -285,14 +285,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_printed_is_read_back(at in -62_135_596_800_000i64..253_402_300_800_000) {
+        fn format_and_parse_round_trip(at in -62_135_596_800_000i64..253_402_300_800_000) {
             for example in ["2006-01-02T15:04:05.999Z07:00", "Monday, _2 Jan 2006 03:04:05.000 PM", "2006 __2 15 4 5.000"] {
                 prop_assert_eq!(parse_time_by(example, &format_time(at, example)), Ok(at), "{}", example);
             }
         }
 
         #[test]
-        fn no_text_panics(example in "[-Z0-9JanMonPM_ .,:é]{0,12}", text in "[-+0-9JanMonPMZ .,:é]{0,12}") {
+        fn parse_never_panics(example in "[-Z0-9JanMonPM_ .,:é]{0,12}", text in "[-+0-9JanMonPMZ .,:é]{0,12}") {
             let _ = parse_time_by(&example, &text);
         }
     }

@@ -3,7 +3,7 @@
 //! A plus sign is literal in a path and means a space in a query. Clients compare the escaped form, and it appears in
 //! error messages.
 
-/// A path with everything escaped that Go escapes in one (`URL.EscapedPath`). Slashes stay.
+/// Escapes a path like Go's `URL.EscapedPath`. Slashes are not escaped.
 #[must_use]
 pub fn escape_path(path: &str) -> String {
     let mut escaped = String::with_capacity(path.len());
@@ -11,13 +11,13 @@ pub fn escape_path(path: &str) -> String {
     escaped
 }
 
-/// A path without its escapes; `None` when one is malformed, or when that is not UTF-8.
+/// Unescapes a path. Returns `None` if an escape is malformed or the result is not UTF-8.
 #[must_use]
 pub fn unescape_path(path: &str) -> Option<String> {
     String::from_utf8(unescape(path, false)?).ok()
 }
 
-/// A query: parameters sorted by name, values of one name in their order.
+/// Encodes a query string, sorted by name. Values of the same name keep their order.
 #[must_use]
 pub fn encode_query(parameters: &[(String, String)]) -> String {
     let mut sorted: Vec<&(String, String)> = parameters.iter().collect();
@@ -34,7 +34,7 @@ pub fn encode_query(parameters: &[(String, String)]) -> String {
     text
 }
 
-/// A part of a query (`QueryEscape`): spaces become plus signs.
+/// Escapes a query component (`QueryEscape`). Spaces become plus signs.
 #[must_use]
 pub fn escape_query(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
@@ -42,12 +42,12 @@ pub fn escape_query(text: &str) -> String {
     escaped.replace("%20", "+")
 }
 
-/// The parameters of a query in their order; a semicolon separates as well, as in the Go that Consul 1.8 was made with.
-/// `None` when an escape is malformed: without its condition, a write would mean something else.
+/// Parses query parameters in order. A semicolon is also a separator, as in the Go version of Consul 1.8. Returns
+/// `None` if an escape is malformed, because dropping a parameter could make a conditional write unconditional.
 #[must_use]
 pub fn parse_query(text: &str) -> Option<Vec<(String, String)>> {
     let pairs = text.split(['&', ';']).filter(|pair| !pair.is_empty());
-    // As long as it needs to be: thousands of queries wait with theirs.
+    // Allocate exactly, because thousands of blocking queries may each hold their parameters.
     let mut query = Vec::with_capacity(pairs.clone().count());
     for pair in pairs {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -56,7 +56,7 @@ pub fn parse_query(text: &str) -> Option<Vec<(String, String)>> {
     Some(query)
 }
 
-/// Parameters that are not UTF-8 are as good as any other wrong value.
+/// Unescapes a parameter. Invalid UTF-8 is replaced, and then treated like any other invalid value.
 fn unescape_parameter(text: &str) -> Option<String> {
     let bytes = unescape(text, true)?;
     Some(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
@@ -108,20 +108,20 @@ mod tests {
     }
 
     #[test]
-    fn queries_are_printed_as_in_go() {
+    fn queries_are_encoded_as_in_go() {
         let query = parse_query("foo=b%20c&foo=d&acquire=y%2F;cas&&filter=a+==+%22b%22").expect("well formed");
         assert_eq!(encode_query(&query), "acquire=y%2F&cas=&filter=a+%3D%3D+%22b%22&foo=b+c&foo=d");
     }
 
     #[test]
-    fn a_malformed_query_is_refused_as_a_whole() {
+    fn a_malformed_escape_rejects_the_whole_query() {
         assert_eq!(parse_query("a=1&cas=%zz"), None);
         assert_eq!(parse_query("a=%ff"), Some(vec![("a".to_owned(), "\u{fffd}".to_owned())]));
     }
 
     proptest! {
         #[test]
-        fn whatever_is_escaped_is_read_back(name in "\\PC*", value in "\\PC*") {
+        fn escape_and_unescape_round_trip(name in "\\PC*", value in "\\PC*") {
             prop_assert_eq!(unescape_path(&escape_path(&name)), Some(name.clone()));
             let query = vec![(name, value)];
             prop_assert_eq!(parse_query(&encode_query(&query)), Some(query));

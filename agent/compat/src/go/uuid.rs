@@ -1,6 +1,6 @@
 //! Validates UUID strings like HashiCorp's `go-uuid`: 36 characters, any version.
 
-/// Why `text` is no UUID; `None` when it is one.
+/// Returns the error if `text` is not a valid UUID.
 #[must_use]
 pub fn uuid_error(text: &str) -> Option<String> {
     if text.len() != 36 {
@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_named_as_in_go() {
+    fn errors_match_gos_messages() {
         for (text, fault) in [
             ("40e4a748-2192-161a-0510-9bf59fe950b9", None),
             ("40E4A748-2192-161A-0510-9BF59FE950B9", None),

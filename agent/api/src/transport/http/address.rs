@@ -11,10 +11,10 @@ pub enum Target {
     Unix(String),
 }
 
-/// A target and whether it speaks TLS.
+/// A target and whether it uses TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// TLS or plain.
+    /// Whether to use TLS.
     pub https: bool,
     /// The host or socket.
     pub target: Target,
@@ -51,7 +51,7 @@ impl Address {
         }
     }
 
-    /// What to connect to: the target with the scheme's port if it names none. For a Unix socket, its path.
+    /// The address to connect to: the host, with the scheme's default port if it has none, or the Unix socket path.
     pub(super) fn dial_target(&self) -> String {
         let port = if self.https { 443 } else { 80 };
         match &self.target {
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_every_notation() {
+    fn parses_every_address_format() {
         for (text, root) in [
             ("127.0.0.1:8500", "http://127.0.0.1:8500"),
             ("http://h:1", "http://h:1"),

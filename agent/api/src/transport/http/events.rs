@@ -5,7 +5,7 @@ use hyper::body::Incoming;
 
 use crate::Error;
 
-/// The longest event that is taken, in bytes.
+/// The maximum size of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 256 << 20;
 
 /// A stream of events.
@@ -13,7 +13,7 @@ pub struct Events {
     body: Incoming,
     /// The received part of the next event.
     buffer: Vec<u8>,
-    /// How much of it has been searched for the terminator.
+    /// The length of the buffer prefix already searched for the terminator.
     searched: usize,
 }
 
@@ -27,7 +27,7 @@ pub struct Event {
 }
 
 impl Events {
-    /// The events of a body.
+    /// Creates an event stream from a response body.
     pub(super) fn new(body: Incoming) -> Events {
         Events { body, buffer: Vec::new(), searched: 0 }
     }
@@ -64,7 +64,7 @@ impl Events {
                 return Ok(Some(String::from_utf8_lossy(&whole).into_owned()));
             }
             self.searched = self.buffer.len().saturating_sub(1);
-            // A connection that breaks ends it as well as the server does.
+            // A broken connection is treated as the end of the stream.
             let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
             if let Some(data) = frame.data_ref() {
                 if self.buffer.len() + data.len() > EVENT_BYTES_MAX {
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_of_lines_is_an_event() {
+    fn parses_a_block_of_lines_as_an_event() {
         let told = |index, data: &str| Ok(Some(Event { index, data: data.to_owned() }));
         assert_eq!(event("id: 7\ndata: {\"a\":\ndata:  1}\n\n"), told(7, "{\"a\":\n 1}"));
         assert_eq!(event(":\n\n"), Ok(None));

@@ -15,11 +15,11 @@ use agent_raft::{Consensus, Server};
 /// The autopilot settings and the leader's last health assessment of each server.
 #[derive(Debug)]
 pub struct ServerHealth {
-    /// In force until a leader has written the replicated record, and what it then writes.
+    /// The configuration that applies until the first leader stores it in the replicated state.
     initial: AutopilotConfig,
-    /// Between two heartbeats of this server.
+    /// This server's heartbeat interval.
     heartbeat: Duration,
-    /// How each server did at the last look, by node id; empty while this server does not lead.
+    /// Each server's health at the last check, by node ID. Empty unless this server is the leader.
     health: Mutex<BTreeMap<String, Health>>,
 }
 
@@ -42,7 +42,8 @@ impl ServerHealth {
     /// The effective settings for the autopilot rules.
     pub fn settings(&self, state: &State) -> Settings {
         let settings = Settings::from(self.config(state));
-        // A server says nothing between two heartbeats: below two of them the best would count as silent.
+        // Servers send nothing between heartbeats, so a threshold below 2 intervals would mark healthy servers as
+        // unhealthy.
         Settings { last_contact_max: settings.last_contact_max.max(2 * self.heartbeat), ..settings }
     }
 
@@ -70,7 +71,7 @@ impl ServerHealth {
     }
 }
 
-/// Raft's membership as it is recorded, itself included, and how the leader hears each server.
+/// The recorded Raft membership, including this server, with each server's last contact and log lag.
 pub(super) fn peers(consensus: &Consensus) -> Vec<Peer> {
     let last = consensus.stats().last_log_index;
     let followers = consensus.followers();
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_replicated_wins_over_what_was_configured() {
+    fn replicated_settings_override_configured_ones() {
         let server_health = server_health();
         assert_eq!(server_health.settings(&State::default()).quorum_min, 3);
         let replicated = AutopilotConfig { min_quorum: 5, ..AutopilotConfig::default() };
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn no_server_is_silent_between_two_heartbeats() {
+    fn the_last_contact_threshold_is_at_least_two_heartbeats() {
         for (set_ms, taken_ms) in [(0, 200), (200, 200), (300, 300)] {
             let config =
                 AutopilotConfig { last_contact_threshold_ns: set_ms * 1_000_000, ..AutopilotConfig::default() };

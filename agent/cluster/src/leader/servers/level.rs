@@ -9,7 +9,7 @@ use super::Deps;
 use crate::gossip::{Roster, roster};
 use crate::leader::propose;
 
-/// Looks who is in the way of the level that somebody waits for, and as the leader writes it down once nobody is.
+/// Updates the view of the agents that block a requested level. On the leader, raises the level once none does.
 pub(super) async fn follow(deps: &Deps, roster: &Roster, leads: bool) {
     let wish = deps.levels.wish();
     if wish == 0 && !roster::wants_level(roster) {
@@ -35,7 +35,7 @@ pub(super) async fn follow(deps: &Deps, roster: &Roster, leads: bool) {
     deps.levels.saw(view);
 }
 
-/// Says once of each server that is too old that it is not let in.
+/// Warns once for each server that is too old to be added.
 pub(super) fn warn_of_old(deps: &Deps, candidates: &[Candidate], warned: &mut BTreeSet<String>) {
     let level = deps.levels.now();
     for server in too_old(deps.consensus.cluster(), level, candidates) {

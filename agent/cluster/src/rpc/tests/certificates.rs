@@ -1,11 +1,12 @@
-//! Certificates between agents: who is served, who is told why not, and that a change of them costs nobody an answer.
+//! Tests of TLS between agents: which callers are accepted, the errors for the others, and rotation without failed
+//! requests.
 
 use agent_tls::test_files::Files;
 use agent_tls::{AgentTls, AgentTlsSettings};
 
 use super::*;
 
-/// An agent with the certificate `name` of these files.
+/// The TLS settings of an agent that uses the certificate `name` from these files.
 fn settings(files: &Files, name: &str) -> AgentTlsSettings {
     AgentTlsSettings {
         cert_file: files.path(&format!("{name}.pem")),
@@ -31,7 +32,7 @@ async fn ask(pool: &Pool, server: std::net::SocketAddr) -> Result<Bytes, CallErr
 }
 
 #[tokio::test]
-async fn agents_without_a_certificate_are_served_until_one_is_asked_for() {
+async fn agents_without_a_certificate_are_served_until_verify_incoming_is_set() {
     let files = Files::new();
     let with = settings(&files, "leaf");
     let server = tls(&with).await;
@@ -50,7 +51,7 @@ async fn agents_without_a_certificate_are_served_until_one_is_asked_for() {
 }
 
 #[tokio::test]
-async fn servers_prove_who_they_are() {
+async fn clients_verify_server_certificates() {
     let (files, others) = (Files::new(), Files::new());
     files.keep("server", &files.issue("server.dc1.consul"));
     let by_name = AgentTlsSettings { verify_server_name: true, ..settings(&files, "leaf") };
@@ -71,9 +72,9 @@ async fn servers_prove_who_they_are() {
     }
 }
 
-/// First everybody trusts both authorities, then certificates of the new one are shown, then the old one is forgotten.
+/// First all agents trust both CAs, then they present certificates from the new one, and then the old one is removed.
 #[tokio::test]
-async fn another_authority_takes_over_while_requests_run() {
+async fn the_ca_is_rotated_without_interrupting_requests() {
     let (old, new) = (Files::new(), Files::new());
     let mutual = |files: &Files| AgentTlsSettings { verify_incoming: true, ..settings(files, "leaf") };
     let (server, client) = (tls(&mutual(&old)).await, tls(&mutual(&old)).await);
@@ -115,7 +116,7 @@ async fn a_server_that_waits_for_the_built_in_ca_uses_no_plain_connections() {
 }
 
 #[tokio::test]
-async fn an_issued_client_certificate_is_no_server_even_without_verify_server_hostname() {
+async fn a_client_certificate_cannot_act_as_a_server_without_verify_server_hostname() {
     let files = Files::new();
     files.keep("client", &files.issue("spiffe://consul/agent/client/dc/dc1/id/n"));
     let server = agent(&tls(&AgentTlsSettings { verify_incoming: true, ..settings(&files, "leaf") }).await);
@@ -130,7 +131,7 @@ async fn an_issued_client_certificate_is_no_server_even_without_verify_server_ho
 }
 
 #[tokio::test]
-async fn files_that_do_not_work_change_nothing() {
+async fn reloading_invalid_files_keeps_the_current_certificates() {
     let files = Files::new();
     files.keep("old", &files.issue_until("localhost", 1000));
     let good = settings(&files, "leaf");

@@ -1,9 +1,9 @@
-//! Peers that are turned away, speak what makes no sense, or say nothing: what they cannot make us do.
+//! Tests with rejected, malformed and silent peers.
 
 use super::*;
 
 #[tokio::test]
-async fn other_data_centres_and_clusters_are_turned_away_before_anything_is_sent() {
+async fn other_datacenters_and_clusters_are_rejected_at_the_handshake() {
     let (address, counts) = start(Echo::default()).await;
     let cases = [
         (identity("dc2", None), "agent n belongs to datacenter dc2, but this server belongs to dc1"),
@@ -25,7 +25,7 @@ async fn other_data_centres_and_clusters_are_turned_away_before_anything_is_sent
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_refused_and_costs_nothing() {
+async fn malformed_requests_are_rejected_without_closing_the_connection() {
     let (address, counts) = start(Echo::default()).await;
     let raft = encode(&Head::Raft(Rpc::Append));
     let cases = [
@@ -50,7 +50,7 @@ async fn what_makes_no_sense_is_refused_and_costs_nothing() {
 }
 
 #[tokio::test]
-async fn frames_that_make_no_sense_end_the_connection() {
+async fn invalid_frames_close_the_connection() {
     let (address, counts) = start(Echo::default()).await;
     let long = u32::try_from(HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX + 1).unwrap().to_be_bytes();
     let blocks = encode(&get("/blocks"));
@@ -77,7 +77,7 @@ async fn frames_that_make_no_sense_end_the_connection() {
 }
 
 #[tokio::test]
-async fn another_version_is_told_which_one_is_spoken_here() {
+async fn a_peer_with_another_protocol_version_receives_the_preamble() {
     let (address, counts) = start(Echo::default()).await;
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"lictor\n\x03").await.unwrap();
@@ -90,7 +90,7 @@ async fn another_version_is_told_which_one_is_spoken_here() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_version_is_not_asked() {
+async fn no_request_is_sent_to_a_server_with_another_protocol_version() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -108,13 +108,13 @@ async fn a_server_of_another_version_is_not_asked() {
 #[tokio::test]
 async fn garbage_ends_the_connection() {
     let (address, counts) = start(Echo::default()).await;
-    // Who only looks whether somebody listens is not refused.
+    // A port probe does not count as a rejection.
     drop(tokio::net::TcpStream::connect(address).await.unwrap());
     for garbage in [b"GET / HTTP/1.1\r\n\r\n".as_slice(), &[0xff; 4096]] {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         stream.write_all(garbage).await.unwrap();
         let mut answer = Vec::new();
-        // However it ends, it ends.
+        // The connection may end with EOF or a reset.
         let _ = stream.read_to_end(&mut answer).await;
     }
     while counts.refused.load(Ordering::Relaxed) < 2 {
@@ -136,8 +136,8 @@ async fn a_request_that_is_too_large_is_not_sent() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_known_at_once_and_not_tried_again_at_once() {
-    // A port that the system never hands out.
+async fn a_refused_connection_fails_immediately_and_backs_off() {
+    // A port that the OS never assigns.
     let closed = "127.0.0.1:1".parse().unwrap();
     let pool = pool();
     let ask = || pool.ask(closed, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new());
@@ -149,7 +149,7 @@ async fn nobody_there_is_known_at_once_and_not_tried_again_at_once() {
 }
 
 #[tokio::test]
-async fn a_peer_that_accepts_and_never_answers_is_given_up() {
+async fn a_peer_that_accepts_but_never_responds_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let silent = tokio::spawn(async move {
@@ -170,7 +170,7 @@ async fn a_peer_that_accepts_and_never_answers_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_peer_that_falls_silent_after_its_greeting_is_given_up() {
+async fn a_peer_that_goes_silent_after_the_handshake_times_out() {
     let (address, _) = start(Echo::default()).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let between = listener.local_addr().unwrap();
@@ -182,7 +182,7 @@ async fn a_peer_that_falls_silent_after_its_greeting_is_given_up() {
             _ = tokio::io::copy_bidirectional(&mut here, &mut there) => {}
             _ = silenced.wait_for(|silent| *silent) => {}
         }
-        // The connection stays open, and nothing passes any more.
+        // The connection stays open, but no more data is forwarded.
         std::future::pending::<()>().await;
     });
     let pool = pool();
@@ -198,9 +198,9 @@ async fn a_peer_that_falls_silent_after_its_greeting_is_given_up() {
     assert!(began.elapsed() < Duration::from_secs(16), "{:?}", began.elapsed());
 }
 
-/// Until somebody says who it is, it has one small request.
+/// Before the handshake, a peer may send only one small request.
 #[tokio::test]
-async fn strangers_get_no_room() {
+async fn only_a_small_handshake_is_accepted_from_an_unidentified_peer() {
     let (address, counts) = start(Echo::default()).await;
     let cases =
         [(Kind::Whole, vec![9; 100]), (Kind::Whole, encode(&Head::Raft(Rpc::Append))), (Kind::Begin, vec![0; 9])];
@@ -218,13 +218,13 @@ async fn strangers_get_no_room() {
 }
 
 #[tokio::test]
-async fn one_who_does_not_say_who_it_is_is_hung_up_on() {
+async fn a_peer_that_sends_no_handshake_is_disconnected() {
     let (address, counts) = start(Echo::default()).await;
     let mut silent = tokio::net::TcpStream::connect(address).await.unwrap();
     silent.write_all(&PREAMBLE[..7]).await.unwrap();
     tokio::time::pause();
     let mut answer = Vec::new();
-    // However it ends, it ends.
+    // The connection may end with EOF or a reset.
     let _ = silent.read_to_end(&mut answer).await;
     while counts.refused.load(Ordering::Relaxed) == 0 {
         tokio::task::yield_now().await;
