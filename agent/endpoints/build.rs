@@ -8,7 +8,7 @@ use std::{env, fs, io};
 
 use flate2::{Compression, GzBuilder};
 
-/// The files that browsers ask for.
+/// The extensions of the files to serve.
 const SERVED: [&str; 4] = ["js", "css", "svg", "LICENSE"];
 
 fn main() -> io::Result<()> {
@@ -17,7 +17,7 @@ fn main() -> io::Result<()> {
     fs::write(out.join("ui.rs"), table(Path::new("ui"), &out)?)
 }
 
-/// Rust code with the files below a folder, whose compressed forms go to `out`.
+/// Generates the Rust table of the files under `folder`, and writes their compressed contents to `out`.
 fn table(folder: &Path, out: &Path) -> io::Result<String> {
     let mut names = Vec::new();
     find(folder, "", &mut names)?;
@@ -34,7 +34,7 @@ fn table(folder: &Path, out: &Path) -> io::Result<String> {
         writeln!(files, "    ({name:?}, include_bytes!({packed:?})),").expect("writing to a String cannot fail");
     }
     let mark = format!("{:016x}", all.finish());
-    // What the page names is below the mark; where it is itself may be anywhere.
+    // The page references its assets by relative paths under the fingerprint, so it can be served at any path.
     let mut page = fs::read_to_string(folder.join("index.html"))?;
     for name in &names {
         page = page.replace(&format!("=\"{name}\""), &format!("=\"{mark}/{name}\""));

@@ -1,7 +1,7 @@
 //! The `lictor` binary: selects the allocator and runs the command line.
 
-/// Records are many small pieces that threads free for each other: the C library's allocator spends a third of a
-/// write on them and gives nothing back to the system.
+/// Records consist of many small allocations that are freed across threads. The C library's allocator spends a third of
+/// a write's time on them and never returns memory to the OS.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -16,7 +16,7 @@ use tokio::time::{MissedTickBehavior, interval};
 /// How often memory is measured.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Keeps the agent of `api` below `limit_bytes`. Runs until it is dropped.
+/// Keeps the agent's memory usage below `limit_bytes`. Runs until the future is dropped.
 pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
     let status = match File::open("/proc/self/status") {
         Ok(status) => status,
@@ -76,7 +76,7 @@ fn report(api: &Api, level: Level, limit_bytes: u64) {
     api.shortages.set(Resource::Memory, effect.map(describe));
 }
 
-/// What is in memory of this process. The file is the kernel's tables, not a disk's: reading it waits for nothing.
+/// Returns the process's resident memory. Reading from procfs does no disk I/O, so it does not block.
 fn resident_bytes(status: &File) -> io::Result<u64> {
     let mut text = [0; 4096];
     let length = status.read_at(&mut text, 0)?;
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_runs_has_memory() {
+    fn resident_memory_is_read_from_procfs() {
         assert!(resident_bytes(&File::open("/proc/self/status").unwrap()).unwrap() > 100 << 10);
     }
 }

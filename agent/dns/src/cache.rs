@@ -1,9 +1,9 @@
 //! A cache of encoded service answers.
 //!
 //! ```text
-//! request -> key: flags, counts, question in lower case, OPT record without options
-//!   kept, and the service's index is what it was  -> some pieces in random order -> packet
-//!   otherwise                                     -> core's shares, encoded      -> kept
+//! request -> key: flags, counts, lowercase question, OPT record without options
+//!   cached, and the service's index is unchanged  -> record groups in random order -> packet
+//!   otherwise                                     -> `shares`, encoded             -> cache
 //! ```
 //!
 //! An entry is never stale: a service's index changes with its answers, the policy is compared by identity, and records
@@ -23,25 +23,25 @@ use agent_core::state::tables::{Index, ServiceName};
 use super::fragment::RecordGroup;
 use super::packet::{self, Encoding, HEADER_BYTES, Request};
 
-/// What a cache may hold, in bytes, with what each entry costs besides its contents.
+/// The cache's size limit in bytes, including per-entry overhead.
 const CACHE_BYTES_MAX: usize = 2 << 20;
 
-/// An entry besides its contents, roughly.
+/// The approximate overhead of an entry, in bytes.
 const ENTRY_BYTES: usize = 256;
 
-/// The largest packet of a client whose answers are kept, in bytes; what EDNS clients usually take is less.
+/// The largest client payload size for which answers are cached, in bytes. EDNS clients usually advertise less.
 const PACKET_BYTES_MAX: usize = 4096;
 
-/// The bit of the header's third byte that says that answers were left out.
+/// The TC (truncated) bit in the header's third byte.
 const TRUNCATED: u8 = 0x02;
 
-/// The bytes of an OPT record without options.
+/// The size of an OPT record without options.
 const OPT_BYTES: usize = 11;
 
-/// Answers to questions of the same kind, ready but for their order.
+/// Encoded answers by question. Only the record order is chosen per response.
 pub(super) struct Cache {
     config: Arc<DnsConfig>,
-    /// The rights that the answers were made by.
+    /// The fingerprint of the ACL permissions that the answers were computed with.
     mark: Option<Digest>,
     kept: BTreeMap<Vec<u8>, Entry>,
     size_bytes: usize,
@@ -55,34 +55,35 @@ enum Entry {
     Unshared(Unshared),
 }
 
-/// All that answers to one question are made of.
+/// The encoded parts from which responses to one question are assembled.
 struct Kept {
     service: ServiceName,
     index: Index,
-    /// The second in which it holds, when it has no pieces but shows the time.
+    /// The Unix second in which the entry is valid. Set only for an empty answer, which contains the time.
     second: Option<u32>,
-    /// The header of an answer without pieces.
+    /// The header of the empty answer.
     head: [u8; HEADER_BYTES],
-    /// What follows in a packet without pieces.
+    /// The bytes that follow the question in the empty answer.
     tail: Vec<u8>,
     pieces: Vec<RecordGroup>,
-    /// How many pieces a client may see: what differs, up to the limit of the policy.
+    /// The number of distinct record groups, capped at the policy's answer limit.
     had: usize,
     room: SizeLimit,
-    /// Some pieces look the same to a client.
+    /// Whether some record groups have duplicate answers.
     repeats: bool,
     enable_truncate: bool,
-    /// The order of the last answer, from where the next one is shuffled.
+    /// The order of the previous response, which the next one reshuffles.
     order: Vec<usize>,
 }
 
 impl Cache {
-    /// An empty cache.
+    /// Creates an empty cache.
     pub(super) fn new() -> Self {
         Cache { config: Arc::default(), mark: None, kept: BTreeMap::new(), size_bytes: 0, key: Vec::new() }
     }
 
-    /// Answers the packet `bytes` from what is kept or can be; `false` if it is for [`super::respond`] to answer.
+    /// Answers the request `bytes` from the cache, filling it on a miss. Returns `false` if [`super::respond`] must
+    /// answer instead.
     pub(super) fn answer(
         &mut self,
         view: &View<'_>,
@@ -111,7 +112,7 @@ impl Cache {
         written
     }
 
-    /// Keeps it under the latest key. A full cache starts anew: what is asked often is back soon.
+    /// Inserts an entry under the current key. A full cache is cleared first; frequent questions soon refill it.
     fn keep(&mut self, kept: Entry) {
         let size_bytes = kept.size_bytes() + self.key.len();
         let before = self.kept.remove(&self.key).map_or(0, |kept| kept.size_bytes() + self.key.len());
@@ -132,7 +133,7 @@ impl Cache {
 }
 
 impl Entry {
-    /// What the answers to a request can be made of, if it is a question with shares.
+    /// Builds the entry for a request. Returns `None` if the question is not cacheable.
     fn new(view: &View<'_>, bytes: &[u8]) -> Option<Entry> {
         let config = view.config;
         let request = packet::decode(bytes).ok().filter(|_| !config.disable_compression)?;
@@ -197,8 +198,8 @@ impl Kept {
         ENTRY_BYTES + self.service.len() + self.tail.len() + pieces + size_of_val(&self.order[..])
     }
 
-    /// Writes an answer to a request, given up to the end of its question; `false` if it would have to be shortened.
-    /// What is left out, and when, is as in [`agent_core::dns::trim::trim`].
+    /// Writes a response, given the request up to the end of its question. Returns `false` if not even one record fits.
+    /// Records are dropped as in [`agent_core::dns::trim::trim`].
     fn write(&mut self, question: &[u8], seed: u64, out: &mut Vec<u8>) -> bool {
         let most = self.had.min(self.room.records_max());
         self.draw(most, seed);
@@ -207,7 +208,7 @@ impl Kept {
         let (count, whole) = if most == self.had && whole <= room {
             (most, true)
         } else {
-            // An answer that is too large as a whole loses at least one record.
+            // If the complete response is too large, drop at least one record.
             (self.fitting(if most == self.had { most.saturating_sub(1) } else { most }, room), false)
         };
         if count == 0 && most > 0 {
@@ -228,7 +229,7 @@ impl Kept {
         true
     }
 
-    /// Puts `most` random pieces that a client can tell apart in front.
+    /// Moves `most` random, distinct record groups to the front of the order.
     fn draw(&mut self, most: usize, seed: u64) {
         let mut sequence = SplitMix64::new(seed);
         let (mut drawn, mut at) = (0, 0);
@@ -244,7 +245,7 @@ impl Kept {
         }
     }
 
-    /// How many of the first `most` pieces fit into `room` bytes, with one additional record for each name.
+    /// Returns how many of the first `most` record groups fit in `room` bytes, with one additional record per name.
     fn fitting(&self, most: usize, room: usize) -> usize {
         let mut size_bytes = 0;
         let fits = |at: &usize| {
@@ -255,13 +256,14 @@ impl Kept {
         (0..most).take_while(fits).count()
     }
 
-    /// Whether none of the pieces before the one at this place of the order is about the same name.
+    /// Whether the record group at position `at` is the first in the order with its target name.
     fn is_new(&self, at: usize) -> bool {
         let name = self.pieces[self.order[at]].name;
         self.order[..at].iter().all(|other| self.pieces[*other].name != name)
     }
 
-    /// Writes the answers of the first `count` pieces, then what is behind them; returns how many records that was.
+    /// Writes the answers of the first `count` record groups, then their additional records. Returns the number of
+    /// additional records.
     fn write_pieces(&self, count: usize, whole: bool, out: &mut Vec<u8>) -> usize {
         let answers_at = out.len();
         for at in &self.order[..count] {
@@ -278,7 +280,7 @@ impl Kept {
     }
 }
 
-/// The shares, encoded; `None` if one can't be.
+/// Encodes each share as a record group. Returns `None` if any cannot be encoded.
 fn pieces(bytes: &[u8], request: &Request, list: Vec<Share>) -> Option<Vec<RecordGroup>> {
     let mut names = BTreeMap::new();
     let mut pieces = Vec::with_capacity(list.len());

@@ -1,4 +1,4 @@
-//! A client agent's DNS: packets and sockets here, the catalog with a server in the same process.
+//! Tests of a client agent's DNS server, with the catalog on an in-process server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::respond::{Next, Transport, relay};
 use super::tests::{World, config, query_udp, recursor};
 use super::*;
 
-/// Servers with this catalog.
+/// Mock servers that answer from a catalog.
 struct Servers(DnsResponder);
 
 impl ServerResolver for Servers {
@@ -28,7 +28,7 @@ impl ServerResolver for Servers {
     }
 }
 
-/// No server can be reached.
+/// Mock servers that are unreachable.
 struct Nobody;
 
 impl ServerResolver for Nobody {
@@ -37,7 +37,7 @@ impl ServerResolver for Nobody {
     }
 }
 
-/// Servers that accept and never answer; tells of each question.
+/// Mock servers that never answer, and report each question on a channel.
 struct Silent(mpsc::Sender<DnsQuestion>);
 
 impl ServerResolver for Silent {
@@ -51,7 +51,7 @@ fn desk(world: &World) -> DnsResponder {
     DnsResponder::new(Arc::new(Store::new(world.state.clone())), "dc1", Env::real(), AccessControl::off(Env::real()))
 }
 
-/// A client's DNS with these servers and this policy.
+/// Starts a client agent's DNS server with these servers and this policy.
 async fn client(servers: impl ServerResolver + 'static, config: DnsConfig) -> (DnsServer, SocketAddr) {
     let source = Source::Servers(Arc::new(servers));
     let server = start(DnsOptions { source, config, ..World::default().options() }).await.expect("a free port");
@@ -76,7 +76,7 @@ async fn query_tcp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
     reply
 }
 
-/// A catalog behind a client.
+/// A catalog that is queried through a client agent.
 #[derive(Default)]
 struct Behind(World);
 
@@ -113,7 +113,7 @@ fn a_client_answers_recorded_questions_as_consul_does() {
 }
 
 #[tokio::test]
-async fn a_client_answers_from_the_catalog_by_its_own_policy() {
+async fn a_client_applies_its_own_dns_policy_to_catalog_answers() {
     let mut world = World::default();
     world.config.node_ttl_s = 99;
     world.register(
@@ -155,7 +155,7 @@ async fn a_client_answers_from_the_catalog_by_its_own_policy() {
 }
 
 #[tokio::test]
-async fn an_answer_fits_the_transport_by_which_the_client_was_asked() {
+async fn answer_size_depends_on_the_transport_of_the_original_query() {
     let mut world = World::default();
     for node in 1..=50 {
         world.register(&format!(
@@ -175,7 +175,7 @@ async fn an_answer_fits_the_transport_by_which_the_client_was_asked() {
 }
 
 #[tokio::test]
-async fn what_servers_do_not_know_is_asked_of_the_clients_recursors() {
+async fn external_names_are_resolved_by_the_clients_recursors() {
     let mut world = World::default();
     world.register(
         r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"db","Port":1,"Address":"db.example.com"}}"#,
@@ -230,7 +230,7 @@ async fn without_servers_a_client_answers_as_consul_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_that_do_not_answer_are_given_up() {
+async fn unresponsive_servers_time_out_with_servfail() {
     let (sender, _questions) = mpsc::channel(1024);
     let (_client, address) = client(Silent(sender), DnsConfig::default()).await;
     let began = tokio::time::Instant::now();
@@ -242,7 +242,7 @@ async fn servers_that_do_not_answer_are_given_up() {
 }
 
 #[tokio::test]
-async fn a_flood_of_questions_waits_in_bounded_number_and_holds_nothing_else_up() {
+async fn pending_server_queries_are_bounded_and_do_not_block_other_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
     let theirs = DnsConfig { recursors: vec![recursor(0).await], ..DnsConfig::default() };
     let (_client, address) = client(Silent(sender), theirs).await;
@@ -260,7 +260,7 @@ async fn a_flood_of_questions_waits_in_bounded_number_and_holds_nothing_else_up(
 }
 
 #[tokio::test]
-async fn a_server_that_answers_nonsense_is_no_answer() {
+async fn a_malformed_server_response_yields_servfail() {
     struct Nonsense;
     impl ServerResolver for Nonsense {
         fn ask(&self, _: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
@@ -274,7 +274,7 @@ async fn a_server_that_answers_nonsense_is_no_answer() {
 }
 
 #[tokio::test]
-async fn a_client_that_stopped_holds_no_socket_for_questions_that_wait() {
+async fn shutdown_releases_the_socket_despite_pending_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
     let (client, address) = client(Silent(sender), DnsConfig::default()).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
@@ -288,7 +288,7 @@ async fn a_client_that_stopped_holds_no_socket_for_questions_that_wait() {
 }
 
 #[test]
-fn a_server_refuses_what_no_client_sends_and_bounds_what_one_does() {
+fn a_server_rejects_invalid_forwarded_queries_and_bounds_valid_ones() {
     let mut world = World::default();
     for number in 0..20 {
         world.register(&format!(

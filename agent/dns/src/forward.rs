@@ -1,11 +1,11 @@
 //! DNS on a client agent: forwards catalog questions to the servers.
 //!
 //! ```text
-//! packet -> respond::relay -> no catalog needed: answered here
-//!                          -> Next::Ask -> AskServers -> the answer
-//!                                                     -> Recurse: our recursors
-//!                                                     -> Resolve: our recursors, then asked once more
-//!                                                     -> nobody there: what is in the buffer
+//! packet -> respond::relay -> no catalog needed: answered locally
+//!                          -> Next::QueryServers -> ServerResolver -> the answer
+//!                                                                  -> Recurse: local recursors
+//!                                                                  -> Resolve: local recursors, then a second query
+//!                                                                  -> unreachable: the fallback in the buffer
 //! ```
 //!
 //! Every question carries the client's DNS policy. The number of pending questions and their duration are bounded.
@@ -30,22 +30,22 @@ use super::policy;
 use super::recursor::{NAMES_MAX, Recursors};
 use super::respond::Transport;
 
-/// Questions that wait for servers at a time.
+/// The maximum number of questions in flight to the servers.
 pub(super) const QUESTIONS_MAX: usize = 512;
 
-/// How long servers may take, together. Resolvers commonly give up after 5 s.
+/// The total timeout for querying the servers. Resolvers commonly time out after 5 s.
 const ASK_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The bytes of what recursors said that go along with a question.
+/// The maximum size of the recursor responses that are sent with a question, in bytes.
 const RESOLVED_BYTES_MAX: usize = 16 << 10;
 
 /// Forwards DNS questions to servers.
 pub trait ServerResolver: Send + Sync {
-    /// Has any server answer. `None` when none can be reached, as soon as that is known; the future is dropped when the
-    /// answer would come too late.
+    /// Sends the question to any server. Resolves to `None` as soon as it is clear that no server is reachable. The
+    /// caller drops the future on timeout.
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>>;
 
-    /// A current local copy of all records that the answer to a packet needs, if there is one.
+    /// Returns an up-to-date local view with all records needed to answer the packet, if there is one.
     fn current_view(&self, _packet: &[u8], _config: &DnsConfig) -> Option<Arc<Contents>> {
         None
     }
@@ -56,20 +56,21 @@ pub trait RemoteResolver: Send + Sync {
     /// Whether a datacenter of this name may exist.
     fn knows(&self, datacenter: &str) -> bool;
 
-    /// The servers of a datacenter. They answer with the packet `nxdomain` if it turns out not to exist.
+    /// Returns a resolver for a datacenter's servers. It responds with the packet `nxdomain` if the datacenter does not
+    /// exist.
     fn servers(&self, datacenter: String, nxdomain: Bytes) -> Arc<dyn ServerResolver>;
 
     /// Runs a prepared query that found no local instances in its failover datacenters.
     fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>>;
 }
 
-/// What a client has instead of a catalog.
+/// Forwards questions on a client agent, which has no catalog.
 pub(super) struct Forwarder {
     pub(super) servers: Arc<dyn ServerResolver>,
     places: Arc<Semaphore>,
-    /// The policy that was encoded last.
+    /// The most recent policy and its encoding.
     policy: ArcSwap<(Arc<DnsConfig>, Arc<[u8]>)>,
-    /// The catalog of a client.
+    /// An empty state that serves as the client agent's catalog.
     pub(super) nothing: State,
 }
 
@@ -85,7 +86,7 @@ impl Forwarder {
         }
     }
 
-    /// The right to ask once, unless too many do.
+    /// Acquires a permit for one query, or returns `None` at the concurrency limit.
     pub(super) fn permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.places).try_acquire_owned().ok()
     }
@@ -100,8 +101,8 @@ impl Forwarder {
         encoded
     }
 
-    /// Has servers answer `request`. `reply` holds the answer for when none does, and afterwards what to send.
-    /// `reverse` questions are then left to the recursors.
+    /// Sends `request` to the servers. `reply` holds the fallback response on entry, and the response to send on
+    /// return. If no server responds, `reverse` questions go to the recursors.
     pub(super) async fn finish(
         &self,
         recursors: &Recursors,
@@ -140,7 +141,7 @@ impl Forwarder {
     }
 }
 
-/// Takes a server's packet, if it is one, under the id of the request.
+/// Copies a server's packet into `reply`, with the request's ID. Ignores a packet that is too short.
 fn put(packet: &[u8], request: &[u8], reply: &mut Vec<u8>) {
     if packet.len() < HEADER_BYTES {
         return;
@@ -150,7 +151,7 @@ fn put(packet: &[u8], request: &[u8], reply: &mut Vec<u8>) {
     reply.extend_from_slice(&packet[2..]);
 }
 
-/// What recursors say about these names, as far as it fits.
+/// Resolves `names` with the recursors, and returns the responses that fit the size limit.
 async fn resolve(
     recursors: &Recursors,
     config: &DnsConfig,

@@ -3,26 +3,26 @@
 //! Names in additional records may be compression pointers (RFC 1035, section 4.1.4). A fragment adjusts its pointers
 //! when it is copied, and never points into another fragment.
 
-/// A record of an answer with the additional records behind it.
+/// An answer record and its additional records.
 pub(super) struct RecordGroup {
-    /// The answer, then what is behind it.
+    /// The answer record, followed by the additional records.
     bytes: Vec<u8>,
     answer_end: usize,
-    /// Where the first additional record ends.
+    /// The end offset of the first additional record.
     first_end: usize,
-    /// Where pointers stand and what they point to, both in `bytes`.
+    /// The offset and target of each compression pointer, both relative to `bytes`.
     pointers: Vec<(usize, usize)>,
-    /// How many additional records there are.
+    /// The number of additional records.
     pub(super) behind: usize,
-    /// Pieces with the same number look the same to a client.
+    /// An ID shared by groups whose answers look identical to a client.
     pub(super) same: usize,
-    /// Pieces with the same number are about the same name.
+    /// An ID shared by groups with the same target name.
     pub(super) name: usize,
 }
 
 impl RecordGroup {
-    /// Takes a packet apart whose question ends at `start` and that holds one answer and what is behind it. Pointers
-    /// must only be at the ends of owners' names. `None` if there is no answer.
+    /// Parses a packet whose question ends at `start`, followed by one answer and its additional records. Compression
+    /// pointers may appear only at the end of owner names. Returns `None` if there is no answer.
     pub(super) fn read(packet: &[u8], start: usize, same: usize, name: usize) -> Option<RecordGroup> {
         let bytes = packet.get(start..)?.to_vec();
         let (mut ends, mut pointers) = (Vec::new(), Vec::new());
@@ -33,13 +33,13 @@ impl RecordGroup {
             }
             if bytes[at] != 0 {
                 let target = usize::from(u16::from_be_bytes([bytes[at], *bytes.get(at + 1)?]) & 0x3fff);
-                // The answer's own points to the question, which stands where it stood.
+                // The answer's pointer targets the question, whose offset never changes.
                 if !ends.is_empty() {
                     pointers.push((at, target.checked_sub(start)?));
                 }
                 at += 1;
             }
-            // Type, class and TTL, then the length of the data.
+            // Skip the type, class and TTL, then read the data length.
             at += 9;
             at += 2 + usize::from(u16::from_be_bytes([*bytes.get(at)?, *bytes.get(at + 1)?]));
             ends.push(at);
@@ -49,28 +49,28 @@ impl RecordGroup {
         Some(RecordGroup { bytes, answer_end, first_end, pointers, behind: ends.len() - 1, same, name })
     }
 
-    /// What it takes in memory besides itself, in bytes.
+    /// Returns the memory used, in bytes.
     pub(super) fn size_bytes(&self) -> usize {
         size_of::<RecordGroup>() + self.bytes.len() + size_of_val(&self.pointers[..])
     }
 
-    /// The bytes of the answer.
+    /// Returns the encoded answer record.
     pub(super) fn answer(&self) -> &[u8] {
         &self.bytes[..self.answer_end]
     }
 
-    /// The bytes with all that is behind it.
+    /// Returns the answer with all additional records.
     pub(super) fn whole(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The bytes with the first record behind it.
+    /// Returns the answer with only the first additional record.
     pub(super) fn lean(&self) -> &[u8] {
         &self.bytes[..self.first_end]
     }
 
-    /// Appends what is behind the answer, or only the first of it, to a packet where the answer stands at `answer_at`;
-    /// returns the number of records.
+    /// Appends all additional records, or only the first, to a packet whose answer record is at `answer_at`. Returns
+    /// the number of records written.
     pub(super) fn write_behind(&self, all: bool, answer_at: usize, out: &mut Vec<u8>) -> usize {
         let end = if all { self.bytes.len() } else { self.first_end };
         let behind_at = out.len();

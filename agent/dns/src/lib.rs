@@ -66,7 +66,7 @@ pub use local::ServersDns;
 pub use remote::{WanDns, remote_query};
 pub use responder::{DnsResponder, RemoteLookup};
 
-/// How often a port that is free for TCP may turn out to be taken for UDP, when the system chooses it.
+/// The maximum number of bind attempts when the OS picks a port that is free for TCP but in use for UDP.
 const PORT_TRIES: usize = 16;
 
 /// The source of catalog data.
@@ -81,29 +81,29 @@ pub enum Source {
         /// Answers while the state is outdated.
         leader: Option<Arc<LeaderDns>>,
     },
-    /// Others do, and answer by our policy.
+    /// The servers, which answer using this agent's policy.
     Servers(Arc<dyn ServerResolver>),
 }
 
 /// The configuration and dependencies of the DNS server.
 pub struct DnsOptions {
-    /// Where to listen, over UDP and TCP. Port zero lets the system choose the same port for both.
+    /// The listen addresses, for UDP and TCP. With port zero, the OS chooses one port for both.
     pub addresses: Vec<SocketAddr>,
-    /// The policy at first.
+    /// The initial policy.
     pub config: DnsConfig,
-    /// The data centre of the catalog.
+    /// The local datacenter.
     pub datacenter: String,
-    /// Who knows the catalog.
+    /// The source of catalog data.
     pub source: Source,
     /// Wall time and randomness.
     pub env: Env,
-    /// Where questions are timed.
+    /// The registry for query timers.
     pub metrics: Arc<Metrics>,
-    /// What may be told.
+    /// The ACLs that filter answers.
     pub access: Arc<AccessControl>,
-    /// UDP sockets that share one address: one per core up to this.
+    /// The maximum number of UDP sockets per address, further capped by the CPU count.
     pub sockets_max: usize,
-    /// The same answers over TLS, HTTPS and QUIC.
+    /// The configuration of DNS over TLS, HTTPS and QUIC.
     pub encrypted: EncryptedDns,
 }
 
@@ -127,7 +127,7 @@ impl DnsServer {
         &self.encrypted
     }
 
-    /// Changes the policy; questions from now on see it.
+    /// Replaces the policy for subsequent questions.
     pub fn reconfigure(&self, config: DnsConfig) {
         self.recursors.reconfigure(&config);
         self.config.store(Arc::new(config));
@@ -136,7 +136,7 @@ impl DnsServer {
     /// Returns a function that evicts the answer caches of all sockets.
     pub fn cache_evictor(&self) -> impl Fn() + Send + Sync + use<> {
         let config = Arc::clone(&self.config);
-        // They forget with every change of the policy: the same, anew, is one.
+        // Caches compare the policy by identity, so storing a clone clears them.
         move || drop(config.rcu(|config| DnsConfig::clone(config)))
     }
 
@@ -146,10 +146,10 @@ impl DnsServer {
     }
 }
 
-/// Binds every address, if there is any, and starts to answer.
+/// Binds all addresses and starts serving.
 ///
 /// # Errors
-/// An address can't be bound; the text names it. Nothing is left running.
+/// An address cannot be bound. The error names the address, and no tasks are left running.
 pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
     let DnsOptions { addresses, config, datacenter, source, env, metrics, access, sockets_max, encrypted } = options;
     let mut bound = Vec::new();

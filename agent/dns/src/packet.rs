@@ -13,7 +13,7 @@ use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 
-/// A pointer reaches this far into a packet.
+/// The largest offset that a compression pointer can address.
 const POINTER_MAX: usize = 0x3fff;
 
 const RESPONSE: u16 = 0x8000;
@@ -28,38 +28,38 @@ const OPCODE_NOTIFY: u16 = 4 << 11;
 /// A decoded DNS request.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The name, lower case, without the final dot. A dot inside a label stands as a character no name has.
+    /// The lowercase name without the trailing dot. A dot inside a label is replaced with U+FFFD.
     pub name: String,
-    /// What is asked for.
+    /// The query type.
     pub kind: Kind,
     /// The OPT record, if there was one.
     pub edns: Option<Edns>,
-    /// Where the question ends in the packet.
+    /// The offset at which the question ends.
     pub question_end: usize,
     flags: u16,
 }
 
-/// What a request's OPT record says, as far as the answer repeats it.
+/// The fields of a request's OPT record that the answer echoes.
 #[derive(Clone, Debug)]
 pub struct Edns {
-    /// The largest UDP packet the client takes, in bytes; less than 512 counts as 512 (RFC 6891).
+    /// The client's maximum UDP payload size, in bytes. Values below 512 are treated as 512 (RFC 6891).
     pub payload_bytes: u16,
     subnet: Option<(IpAddr, u8)>,
 }
 
-/// Why a packet is not answered like a question.
+/// Why a packet gets no regular answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PacketError {
-    /// Too short for a header, or an answer itself: there is nobody to reply to.
+    /// The packet is shorter than a header or is itself a response, so no reply is sent.
     Drop,
-    /// Reply with this code (1 format error, 4 not implemented) and nothing else.
+    /// Reply with only this code: 1 for a format error, 4 for not implemented.
     Reply(u8),
 }
 
-/// Reads a request.
+/// Decodes a request.
 ///
 /// # Errors
-/// It is no question that could be answered; see [`PacketError`].
+/// The packet is not a valid question; see [`PacketError`].
 pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
     let header = bytes.first_chunk::<HEADER_BYTES>().ok_or(PacketError::Drop)?;
     let word = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
@@ -70,7 +70,7 @@ pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
     if flags & OPCODE != 0 && flags & OPCODE != OPCODE_NOTIFY {
         return Err(PacketError::Reply(4));
     }
-    // One question, and no more other records than a question can have.
+    // Require exactly one question, and no more other records than a valid query has.
     if word(4) != 1 || word(6) > 1 || word(8) > 1 || word(10) > 2 {
         return Err(PacketError::Reply(1));
     }
@@ -90,7 +90,7 @@ pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
     Ok(Request { name: folded(query.name().iter()), kind: kind(query.query_type()), edns, question_end, flags })
 }
 
-/// A question and nothing else, as most are.
+/// Decodes the common case: a question with no other records.
 fn plain(bytes: &[u8], flags: u16, question_end: usize) -> Request {
     let mut rest = &bytes[HEADER_BYTES..question_end - 4];
     let labels = std::iter::from_fn(|| {
@@ -132,7 +132,7 @@ fn kind(record_type: RecordType) -> Kind {
     }
 }
 
-/// Where the first question ends. Its name can't be compressed: nothing stands before it.
+/// Returns the offset at which the first question ends. Its name cannot be compressed, because no name precedes it.
 pub fn question_end(bytes: &[u8]) -> Option<usize> {
     let mut at = HEADER_BYTES;
     loop {
@@ -147,7 +147,7 @@ pub fn question_end(bytes: &[u8]) -> Option<usize> {
     (at - HEADER_BYTES <= 255 && at + 4 <= bytes.len()).then_some(at + 4)
 }
 
-/// Writes a reply that is a header with a code and nothing else.
+/// Writes a header-only reply with the response code `code`.
 pub fn encode_refusal(request: &[u8], code: u8, out: &mut Vec<u8>) {
     out.clear();
     let Some(header) = request.first_chunk::<HEADER_BYTES>() else { return };
@@ -156,14 +156,14 @@ pub fn encode_refusal(request: &[u8], code: u8, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0; HEADER_BYTES - 4]);
 }
 
-/// How an answer is written, besides what it says.
+/// Options for encoding an answer.
 #[derive(Clone, Copy, Debug)]
 pub struct Encoding {
-    /// The header's promise to ask elsewhere.
+    /// Whether to set the RA (recursion available) flag.
     pub recursion_available: bool,
-    /// Point to names that were written before.
+    /// Whether to use name compression.
     pub compress: bool,
-    /// Answer an OPT record with one.
+    /// Whether to include an OPT record if the request has one.
     pub edns: bool,
 }
 
@@ -206,7 +206,8 @@ fn put(out: &mut [u8], at: usize, word: u16) {
     out[at..at + 2].copy_from_slice(&word.to_be_bytes());
 }
 
-/// RFC 6891, and RFC 7871 for the subnet: repeated with scope zero, since answers are the same for everybody.
+/// Writes the OPT record (RFC 6891). The client subnet (RFC 7871) is echoed with scope zero, because answers do not
+/// depend on it.
 fn write_edns(edns: &Edns, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0, 41]);
     out.extend_from_slice(&edns.payload_bytes.to_be_bytes());
@@ -228,13 +229,13 @@ fn write_edns(edns: &Edns, out: &mut Vec<u8>) {
 
 struct Writer<'a, 'b> {
     out: &'b mut Vec<u8>,
-    /// Where each name and each end of a name stands.
+    /// The offsets of the names and name suffixes written so far.
     names: BTreeMap<&'a str, u16>,
     compress: bool,
 }
 
 impl<'a> Writer<'a, '_> {
-    /// Writes a record, or nothing if a name in it can't be written.
+    /// Writes a record. Writes nothing and returns `false` if it contains an invalid name.
     fn record(&mut self, record: &'a Record) -> bool {
         let start = self.out.len();
         let written = self.try_record(record);
@@ -247,7 +248,7 @@ impl<'a> Writer<'a, '_> {
 
     fn try_record(&mut self, record: &'a Record) -> Option<()> {
         match &record.owner {
-            // The question stands right behind the header. Without compression it is copied.
+            // The question directly follows the header. Without compression, its name is copied.
             Owner::Question if self.compress => self.out.extend_from_slice(&[0xc0, HEADER_BYTES as u8]),
             Owner::Question => self.copy_question(),
             Owner::Name(name) => self.name(name, self.compress)?,
@@ -309,7 +310,7 @@ impl<'a> Writer<'a, '_> {
         self.out.extend_from_within(HEADER_BYTES..end);
     }
 
-    /// Writes a name, pointing to an earlier one if `point`. `None` if it is no name DNS could carry.
+    /// Writes a name, using a compression pointer if `point` is set. Returns `None` if it is not a valid DNS name.
     fn name(&mut self, name: &'a str, point: bool) -> Option<()> {
         if name.len() > 253 {
             return None;

@@ -10,10 +10,10 @@ use agent_core::dns::DnsConfig;
 use agent_core::dns::config::SoaConfig;
 use serde::{Deserialize, Serialize};
 
-/// The largest policy that is sent or read, in bytes: a thousand services with TTLs of their own.
+/// The maximum size of an encoded policy, in bytes. It fits about 1,000 per-service TTLs.
 pub const POLICY_BYTES_MAX: usize = 32 << 10;
 
-/// The longest domain, in bytes: what is left of a name when the shortest label stands in front.
+/// The maximum domain length in bytes, which leaves space for a one-character label in front.
 const DOMAIN_BYTES_MAX: usize = 251;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,16 +32,16 @@ struct Wire {
     recursion: bool,
 }
 
-/// What a server knows of a client's policy.
+/// A client agent's policy, as decoded by a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// How to answer. Without recursors.
+    /// The DNS settings, without recursors.
     pub config: DnsConfig,
-    /// The client has recursors.
+    /// Whether the client agent has recursors.
     pub recursion: bool,
 }
 
-/// The bytes of a policy. One that is too large loses the TTLs of its services, and the log says so.
+/// Encodes a policy. If it is too large, the service TTLs are dropped with a warning.
 pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
     let bytes = bytes(config, config.service_ttl_s.clone());
     if bytes.len() <= POLICY_BYTES_MAX {
@@ -73,10 +73,10 @@ fn bytes(config: &DnsConfig, service_ttl_s: BTreeMap<String, u32>) -> Vec<u8> {
     postcard::to_stdvec(&wire).expect("DNS settings are serializable")
 }
 
-/// Reads a policy.
+/// Decodes a policy.
 ///
 /// # Errors
-/// It is too large or makes no sense; the text says why.
+/// The policy is too large or malformed.
 pub fn decode(bytes: &[u8]) -> Result<Policy, String> {
     if bytes.len() > POLICY_BYTES_MAX {
         return Err(format!("the client agent's DNS settings are larger than {POLICY_BYTES_MAX} bytes"));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_arrives_without_the_recursors() {
+    fn a_policy_round_trips_without_its_recursors() {
         let recursors = vec![([127, 0, 0, 1], 53).into()];
 
         let arrived = decode(&encode(&DnsConfig { recursors, recursor_timeout_ms: 9, ..unusual() }));
@@ -144,14 +144,14 @@ mod tests {
     }
 
     #[test]
-    fn its_bytes_stay_as_they_are() {
+    fn the_wire_format_is_stable() {
         let bytes = b"\x06lictor\x03alt\x01\x01\x01\x03we*\xac\x02\x02\x04\x01\x01\x00\x05\x06\x07\x08\x00";
 
         assert_eq!(&encode(&unusual())[..], bytes);
     }
 
     #[test]
-    fn what_is_damaged_or_too_large_is_refused() {
+    fn a_malformed_or_oversized_policy_is_rejected() {
         let sound = encode(&unusual());
         let long = encode(&DnsConfig { domain: "x".repeat(252), ..DnsConfig::default() });
         for (bytes, why) in [
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_too_large_is_sent_without_the_ttls_of_services() {
+    fn an_oversized_policy_is_encoded_without_service_ttls() {
         let service_ttl_s = (0..5_000).map(|number| (format!("service-{number}"), 1)).collect();
 
         let arrived = decode(&encode(&DnsConfig { service_ttl_s, ..unusual() })).expect("it is small enough");

@@ -25,16 +25,16 @@ use super::packet;
 use super::recursor_addresses::RecursorAddresses;
 use super::respond::{Next, QueryKind, Responder, Transport, fail};
 
-/// Recursions that run at a time.
+/// The maximum number of concurrent recursions.
 const RECURSIONS_MAX: usize = 512;
 
-/// Records taken from the answer about one name.
+/// The maximum number of records taken from the answer for one name.
 const RECORDS_MAX: usize = 64;
 
-/// Names resolved for one answer.
+/// The maximum number of names resolved for one answer.
 pub(super) const NAMES_MAX: usize = 16;
 
-/// How many recursions may still start, and where their randomness comes from.
+/// Queries the recursors, with bounded concurrency.
 pub(super) struct Recursors {
     places: Arc<Semaphore>,
     directory: RecursorAddresses,
@@ -42,27 +42,28 @@ pub(super) struct Recursors {
 }
 
 impl Recursors {
-    /// For an agent that answers DNS at the addresses `own`.
+    /// Creates the recursor client for an agent that serves DNS on the addresses `own`.
     pub(super) fn new(env: Env, own: &[SocketAddr]) -> Self {
         let directory = RecursorAddresses::new(env.clone(), own);
         Recursors { places: Arc::new(Semaphore::new(RECURSIONS_MAX)), directory, env }
     }
 
-    /// Prepares for questions under a new policy.
+    /// Updates the recursor list from a new policy.
     pub(super) fn reconfigure(&self, config: &DnsConfig) {
         self.directory.list(&config.recursors);
     }
 
-    /// The right to recurse once, unless too many do.
+    /// Acquires a permit for one recursion, or returns `None` at the concurrency limit.
     pub(super) fn permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.places).try_acquire_owned().ok()
     }
 
-    /// The reply of the first recursor that knows, with the id of `request`.
+    /// Returns the first usable reply from the recursors, with the ID of `request`.
     async fn ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let asked = packet::decode(request).map(|request| request.name).unwrap_or_default();
         for recursor in self.order(config) {
-            // The host's resolver may ask us: then the lookup waits for this answer, and not the other way round.
+            // The system resolver may query this agent for the recursor's own name. Waiting for that lookup would
+            // deadlock.
             if recursor.is_looked_up_by(&asked) && !self.directory.knows(&recursor) {
                 continue;
             }
@@ -75,7 +76,7 @@ impl Recursors {
         None
     }
 
-    /// The reply of one recursor, if it knows. One that does not answer may have moved: it is looked up once more.
+    /// Queries one recursor. If it does not respond, its address may have changed, so it is resolved once more.
     async fn ask_one(
         &self,
         recursor: &Recursor,
@@ -110,7 +111,7 @@ impl Recursors {
         None
     }
 
-    /// Sends a question with an id of its own, and receives the reply to it.
+    /// Sends the question with a random ID, and returns the reply.
     async fn exchange(&self, address: SocketAddr, request: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
         let mut question = request.to_vec();
         question[..2].copy_from_slice(&(self.env.random.u64() as u16).to_be_bytes());
@@ -133,13 +134,13 @@ impl Recursors {
         recursors
     }
 
-    /// As `ask`, unless too many do already.
+    /// Like `ask`, but returns `None` at the concurrency limit.
     pub(super) async fn try_ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let _permit = self.permit()?;
         self.ask(config, request, transport).await
     }
 
-    /// A reply about what is behind a host name that the answer to `request` points to. `None` when nobody knows.
+    /// Resolves a host name that the answer to `request` points to. Returns `None` if no recursor answers.
     pub(super) async fn resolve(&self, config: &DnsConfig, request: &[u8], name: &str) -> Option<Vec<u8>> {
         let asked = Name::from_ascii(format!("{name}.")).ok()?;
         let mut message = Message::query();
@@ -150,12 +151,12 @@ impl Recursors {
         if !is_truncated(&reply) {
             return Some(reply);
         }
-        // The end of a long chain of aliases is what counts.
+        // Truncation cuts off the end of a long CNAME chain, which holds the addresses.
         Some(self.ask(config, &question, Transport::Tcp).await.unwrap_or(reply))
     }
 }
 
-/// The type of address that whoever sent `request` is after.
+/// Returns the address record type that `request` asks for.
 fn address_type(request: &[u8]) -> RecordType {
     match packet::decode(request).map(|request| request.kind) {
         Ok(Kind::Aaaa) => RecordType::AAAA,
@@ -163,7 +164,7 @@ fn address_type(request: &[u8]) -> RecordType {
     }
 }
 
-/// The right to do what `next` says, unless too many do.
+/// Acquires a permit for the step `next`, or returns `None` at the concurrency limit.
 pub(super) fn permit(recursors: &Recursors, responder: &Responder, next: &Next) -> Option<OwnedSemaphorePermit> {
     match next {
         Next::QueryServers { .. } => responder.asking()?.permit(),
@@ -171,7 +172,7 @@ pub(super) fn permit(recursors: &Recursors, responder: &Responder, next: &Next) 
     }
 }
 
-/// Does what `next` says; afterwards `reply` is what to send.
+/// Runs the step `next`, and leaves the response in `reply`.
 pub(super) async fn finish(
     recursors: &Recursors,
     responder: &Responder,
@@ -234,13 +235,13 @@ async fn run_step(
     }
 }
 
-/// Whether the recursor knows: that a name does not exist is knowledge, too.
+/// Whether a reply is a definite answer. NXDOMAIN counts as one.
 fn is_answer(reply: &[u8]) -> bool {
     let code = ResponseCode::from_low(reply[3] & 0x0f);
     code == ResponseCode::NoError || code == ResponseCode::NXDomain
 }
 
-/// What a reply to [`Recursors::resolve`] says. Nothing when it makes no sense.
+/// Extracts the records from a reply of [`Recursors::resolve`]. A malformed reply has none.
 pub(super) fn records(reply: &[u8]) -> Vec<Record> {
     let Ok(reply) = Message::from_vec(reply) else { return Vec::new() };
     reply.answers.iter().take(RECORDS_MAX).filter_map(record).collect()

@@ -15,32 +15,32 @@ use agent_runtime::env::Env;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// What is known of each recursor. Cheap to clone.
+/// The resolved addresses of each recursor. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct RecursorAddresses {
     env: Env,
-    /// Where this agent answers DNS.
+    /// The agent's own DNS listen addresses.
     own: Arc<[SocketAddr]>,
     places: Arc<Mutex<BTreeMap<Recursor, Arc<Place>>>>,
-    /// Held by whoever asks the system's resolver.
+    /// Serializes calls to the system resolver.
     resolver: Arc<Semaphore>,
 }
 
 struct Place {
     known: Mutex<KnownAddresses>,
-    /// Held by the lookup under way.
+    /// Held while a lookup is in flight.
     lookup: Arc<Semaphore>,
-    /// What the log was told last.
+    /// The last problem that was logged.
     told: Mutex<Option<String>>,
 }
 
 impl RecursorAddresses {
-    /// An empty directory of an agent that answers DNS at the addresses `own`.
+    /// Creates an empty cache for an agent that serves DNS on the addresses `own`.
     pub(super) fn new(env: Env, own: &[SocketAddr]) -> Self {
         RecursorAddresses { env, own: own.into(), places: Arc::default(), resolver: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Forgets all recursors but these, and looks up those that are new.
+    /// Replaces the set of recursors, and looks up the new ones.
     pub(super) fn list(&self, recursors: &[Recursor]) {
         lock(&self.places).retain(|known, _| recursors.contains(known));
         for recursor in recursors {
@@ -48,8 +48,8 @@ impl RecursorAddresses {
         }
     }
 
-    /// The addresses of a recursor, the best one first; none if it can't be asked. Waits at most for `limit`, and only
-    /// when nothing is known that can be relied on.
+    /// Returns a recursor's usable addresses, best first. Waits up to `limit` for a lookup, but only if no reliable
+    /// address is known.
     pub(super) async fn addresses(&self, recursor: &Recursor, limit: Duration) -> Vec<SocketAddr> {
         let place = self.place(recursor);
         self.refresh(recursor, &place);
@@ -60,17 +60,17 @@ impl RecursorAddresses {
         lock(&place.known).addresses().to_vec()
     }
 
-    /// Whether a recursor can be asked without looking it up.
+    /// Whether a recursor can be queried without a lookup.
     pub(super) fn knows(&self, recursor: &Recursor) -> bool {
         lock(&self.place(recursor).known).is_reliable()
     }
 
-    /// A recursor answered at this address.
+    /// Records that a recursor responded at `address`.
     pub(super) fn answered(&self, recursor: &Recursor, address: SocketAddr) {
         lock(&self.place(recursor).known).answered(address);
     }
 
-    /// A recursor did not answer at any of its addresses.
+    /// Records that a recursor did not respond at any of its addresses.
     pub(super) fn record_no_response(&self, recursor: &Recursor) {
         lock(&self.place(recursor).known).record_no_response();
     }
@@ -84,7 +84,7 @@ impl RecursorAddresses {
         Arc::clone(places.entry(recursor.clone()).or_insert(Arc::new(place)))
     }
 
-    /// Has a recursor looked up in the background, if it is time to and nobody does.
+    /// Starts a background lookup of a recursor, if one is due and none is in flight.
     fn refresh(&self, recursor: &Recursor, place: &Arc<Place>) {
         if !lock(&place.known).is_due(self.env.now()) {
             return;
@@ -112,13 +112,13 @@ impl RecursorAddresses {
         }
     }
 
-    /// Those of the addresses that don't lead back here, and what is wrong with the others.
+    /// Filters out the addresses that point to this agent, and returns a warning if there were any.
     async fn without_own(
         &self,
         recursor: &Recursor,
         all: Vec<SocketAddr>,
     ) -> (Option<Vec<SocketAddr>>, Option<String>) {
-        // Mostly the ports differ, and this host's addresses don't matter.
+        // The ports usually differ, and then the host's addresses need not be listed.
         let in_question = all.iter().any(|found| self.own.iter().any(|own| own.port() == found.port()));
         let host = if in_question { host_addresses().await } else { Vec::new() };
         let (own, others): (Vec<_>, Vec<_>) =
@@ -130,7 +130,7 @@ impl RecursorAddresses {
     }
 }
 
-/// The log hears of a problem once, and of its end.
+/// Logs a problem once when it appears, and once when it clears.
 fn tell(place: &Place, recursor: &Recursor, problem: Option<String>) {
     let mut told = lock(&place.told);
     if *told == problem {

@@ -1,4 +1,4 @@
-//! Recursors: outside names with chains of aliases behind them, and servers that are written as names themselves.
+//! Tests of recursion: external names with CNAME chains, and recursors that are configured by host name.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -19,7 +19,7 @@ use super::recursor_addresses::RecursorAddresses;
 use super::tests::{World, query_udp};
 use super::*;
 
-/// A chain of aliases as in front of a content network, longer than the three answers that go without EDNS.
+/// A CDN-style CNAME chain, longer than the 3 answers allowed without EDNS.
 const NEWS: [&str; 5] = [
     "www.news.test CNAME news.map.cdn.test",
     "news.map.cdn.test CNAME Edge7.cdn.test",
@@ -28,7 +28,7 @@ const NEWS: [&str; 5] = [
     "edge7.eu.cdn.test AAAA 2001:db8::7",
 ];
 
-/// A server for a zone that stops when it is dropped.
+/// A mock DNS server for an external zone. Dropping it stops it.
 struct Outside {
     address: SocketAddr,
     _loops: JoinSet<()>,
@@ -40,7 +40,7 @@ impl Outside {
         let zone: Arc<[String]> = zone.iter().map(|line| (*line).to_owned()).collect();
         let (listener, socket) = loop {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-            // Another program may have the same port for UDP.
+            // Another process may be using the same port for UDP.
             if let Ok(socket) = UdpSocket::bind(listener.local_addr().expect("it is bound")).await {
                 break (listener, socket);
             }
@@ -73,7 +73,7 @@ impl Outside {
     }
 }
 
-/// The alias of the name that was asked for, that of the alias, and so on to the records of the type.
+/// Builds a reply that follows the CNAME chain from the queried name to the records of the queried type.
 fn reply(zone: &[String], request: &[u8]) -> Vec<u8> {
     let mut message = Message::from_vec(request).expect("a question");
     let kind = message.queries[0].query_type();
@@ -99,16 +99,16 @@ fn reply(zone: &[String], request: &[u8]) -> Vec<u8> {
     message.to_vec().expect("it fits")
 }
 
-/// The system's network, with the names of hosts in a table.
+/// The real network, with host names resolved from a table.
 struct Hosts {
     network: Arc<dyn Network>,
     table: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
-    /// Who is asked for other names, which have no address whatever it says.
+    /// The DNS server to query for names that are not in the table. The lookup fails regardless of its answer.
     name_server: OnceLock<SocketAddr>,
 }
 
 impl Hosts {
-    /// An outside world with this table, which is empty at first.
+    /// Returns an environment that resolves names from an initially empty table.
     fn env() -> (Env, Arc<Hosts>) {
         let real = Env::real();
         let hosts = Arc::new(Hosts { network: real.network, table: Mutex::default(), name_server: OnceLock::new() });
@@ -148,9 +148,9 @@ fn named(host: &str) -> Recursor {
     Recursor::Name { host: host.to_owned(), port: 53 }
 }
 
-/// An agent with these recursors, and where it answers.
+/// Starts a DNS server with these recursors, and returns it with its address.
 async fn agent(world: &World, env: Env, recursors: Vec<Recursor>) -> (DnsServer, SocketAddr) {
-    // Whatever is waited for comes by itself, however busy this machine is.
+    // A long timeout, so that a busy machine cannot trigger it.
     let config = DnsConfig { recursors, recursor_timeout_ms: 600_000, ..world.config.clone() };
     let server = start(DnsOptions { config, env, ..world.options() }).await.expect("a free port");
     let address = server.addresses()[0];
@@ -161,7 +161,7 @@ async fn ask(address: SocketAddr, question: &str) -> Vec<String> {
     describe(&query_udp(address, &packet(question)).await, false)
 }
 
-/// Lets time pass, as far as timers see.
+/// Advances tokio's clock.
 async fn pass(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
@@ -173,7 +173,7 @@ const KNOWN: [&str; 2] = ["NOERROR", "answer edge7.eu.cdn.test. 60 A 198.51.100.
 const UNKNOWN: [&str; 1] = ["SERVFAIL ra"];
 
 #[tokio::test]
-async fn a_service_at_an_outside_name_is_answered_with_the_end_of_its_chain() {
+async fn a_service_with_an_external_name_resolves_through_its_cname_chain() {
     let outside = Outside::serve(&NEWS).await;
     let mut world = World::default();
     world.register(r#"{"Node":"news","Address":"www.news.test","Service":{"Service":"paper","Port":80}}"#);
@@ -209,12 +209,12 @@ async fn a_chain_that_does_not_fit_a_datagram_is_fetched_over_tcp() {
 
     let whole = ask(address, "db.service.consul A edns=1232").await;
     assert!(whole.contains(&format!("answer {third}. 0 A 198.51.100.9")), "{whole:?}");
-    // A client that takes less learns that there is more.
+    // A client with a smaller payload limit gets the TC flag.
     assert_eq!(ask(address, "db.service.consul A").await[0], "NOERROR aa tc ra");
 }
 
 #[tokio::test]
-async fn a_recursor_is_found_by_its_name_and_again_after_it_moved() {
+async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
     let (env, hosts) = Hosts::env();
     let first = Outside::serve(&NEWS).await;
     hosts.set("dns.test", &[first.address]);
@@ -230,7 +230,7 @@ async fn a_recursor_is_found_by_its_name_and_again_after_it_moved() {
 }
 
 #[tokio::test]
-async fn a_recursor_without_an_address_keeps_nothing_from_starting_and_is_found_later() {
+async fn an_unresolvable_recursor_does_not_block_startup_and_resolves_later() {
     let (env, hosts) = Hosts::env();
     let outside = Outside::serve(&NEWS).await;
     let (_server, address) = agent(&World::default(), env, vec![named("dns.test")]).await;
@@ -243,7 +243,7 @@ async fn a_recursor_without_an_address_keeps_nothing_from_starting_and_is_found_
 }
 
 #[tokio::test]
-async fn an_agent_that_its_host_resolves_by_is_not_asked_in_a_circle_for_its_recursor() {
+async fn recursor_lookup_does_not_deadlock_when_the_agent_is_the_host_resolver() {
     let (env, hosts) = Hosts::env();
     let outside = Outside::serve(&NEWS).await;
     let (_server, address) = agent(&World::default(), env, vec![named("dns.test"), outside.address.into()]).await;
@@ -256,7 +256,7 @@ async fn an_agent_that_its_host_resolves_by_is_not_asked_in_a_circle_for_its_rec
 }
 
 #[tokio::test]
-async fn a_recursor_that_is_this_agent_itself_is_left_out() {
+async fn a_recursor_that_points_to_this_agent_is_ignored() {
     let (env, hosts) = Hosts::env();
     let own: SocketAddr = ([0, 0, 0, 0], 53).into();
     let other: SocketAddr = ([192, 0, 2, 1], 53).into();

@@ -30,76 +30,76 @@ use super::{LeaderDns, Source};
 pub enum Transport {
     /// One datagram each way.
     Udp,
-    /// A stream of messages with their lengths.
+    /// A stream of length-prefixed messages.
     Tcp,
 }
 
 /// The next step for a request.
 #[derive(Clone, Debug)]
 pub enum Next {
-    /// Nothing; not even an error can be sent.
+    /// Send nothing, not even an error.
     Drop,
-    /// Send what is in the buffer.
+    /// Send the response in the buffer.
     Send,
-    /// Ask the recursors the client's question. The buffer holds what to send if none answers.
+    /// Forward the question to the recursors. The buffer holds the fallback response.
     Forward,
-    /// Ask the recursors for these names, then respond again with the seed and what they said. The buffer holds the
+    /// Resolve these names with the recursors, then respond again with the seed and the results. The buffer holds the
     /// answer without them.
     Resolve {
-        /// The names.
+        /// The names to resolve.
         names: Vec<String>,
-        /// Repeats the order of instances.
+        /// The shuffle seed, which reproduces the order of instances.
         seed: u64,
     },
-    /// Ask another data centre. The buffer holds what to send if it is not known.
+    /// Query another datacenter. The buffer holds the response for when it is unknown.
     Remote {
-        /// Its name.
+        /// The datacenter's name.
         datacenter: String,
     },
-    /// Have other data centres carry a prepared query out. The buffer holds what to send if they find nothing either.
+    /// Run a prepared query in its failover datacenters. The buffer holds the response for when they find nothing.
     Failover(Box<Query>),
     /// Resolve the DNS token at the primary datacenter, then respond again. The buffer holds SERVFAIL.
     Authorize,
-    /// Ask servers, who have the catalog. The buffer holds what to send if none can be reached.
+    /// Forward the question to the servers. The buffer holds the response for when none is reachable.
     QueryServers {
-        /// It is about the name of an address: what servers do not know, recursors may.
+        /// Whether this is a reverse lookup, which can fall back to the recursors.
         reverse: bool,
     },
 }
 
-/// What a question was about, for metrics.
+/// The category of a question, for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueryKind {
-    /// Names of the domain.
+    /// A name in the agent's domain.
     Domain,
-    /// The name of an address.
+    /// A reverse lookup.
     Reverse,
-    /// A name outside the domain, or nothing that could be read.
+    /// A name outside the domain, or a malformed request.
     Other,
 }
 
-/// A response.
+/// The result of handling a request.
 #[derive(Clone, Debug)]
 pub struct ResponseOutcome {
-    /// What to do now.
+    /// The next step.
     pub next: Next,
-    /// What was asked.
+    /// The category of the question.
     pub asked: QueryKind,
 }
 
-/// Responds to the packet `bytes` with what is left in `out`. Pure, and takes any bytes: the fuzzer's way in.
+/// Writes the response to the packet `bytes` into `out`. Pure and safe for any input; this is the fuzzer's entry point.
 pub fn respond(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
     respond_as(view, !view.config.recursors.is_empty(), bytes, transport, out)
 }
 
-/// Responds where there is no catalog: what needs one is left to servers. `view` is of an empty state.
+/// Responds on an agent without a catalog, deferring catalog questions to the servers. `view` has an empty state.
 pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
     let responded = respond(view, bytes, transport, out);
     let Ok(request) = packet::decode(bytes) else { return responded };
     let reverse = match parse(&request.name, request.kind, view.config) {
         Question::Foreign | Question::Reverse(None) => return responded,
         Question::Reverse(Some(_)) => true,
-        // Without servers the domain has no name servers: that much is known here.
+        // Keep the local answer as the fallback: without servers, the domain has no name servers.
         _ if matches!(request.kind, Kind::Soa | Kind::Ns) => false,
         _ if request.kind == Kind::Axfr => return responded,
         Question::Address(_) | Question::NoAddress | Question::Unknown => return responded,
@@ -118,7 +118,8 @@ pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u
     ResponseOutcome { next: Next::QueryServers { reverse }, ..responded }
 }
 
-/// Responds on a server whose catalog is not usable yet: SERVFAIL for questions that need it. `view` is of an empty state.
+/// Responds on a server whose catalog is not usable yet, with SERVFAIL for catalog questions. `view` has an empty
+/// state.
 fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
     let responded = relay(view, bytes, transport, out);
     match responded.next {
@@ -133,7 +134,7 @@ fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut
     }
 }
 
-/// As [`respond`], for an agent of which is known whether it has recursors, but not which.
+/// Like [`respond`], but `recursion` says whether the agent has recursors, because `view` may not list them.
 pub(super) fn respond_as(
     view: View<'_>,
     recursion: bool,
@@ -185,7 +186,7 @@ pub(super) fn respond_as(
     ResponseOutcome { next, asked }
 }
 
-/// Responds to a question about a prepared query with what another data centre has for it. `view` is of this one.
+/// Responds to a prepared query with the results from another datacenter. `view` is the local datacenter's.
 pub(super) fn respond_found(
     view: View<'_>,
     recursion: bool,
@@ -196,7 +197,7 @@ pub(super) fn respond_found(
 ) {
     let Ok(request) = packet::decode(bytes) else { return };
     let config = DnsConfig { wan_addresses: found.wan_addresses, ..view.config.clone() };
-    // What may not be seen is left out there.
+    // The remote datacenter has already applied ACL filtering.
     let view = View { datacenter: &found.datacenter, config: &config, rights: None, ..view };
     let answer = dns::remote_query_answer(&view, query, request.kind, found.instances);
     let encoding = Encoding { recursion_available: recursion, compress: !config.disable_compression, edns: true };
@@ -229,7 +230,7 @@ fn write(
     out: &mut Vec<u8>,
 ) {
     let room = size_limit(request, config, transport);
-    // The last packet measured is mostly the one to send.
+    // The last packet that `trim` measures is usually the one to send.
     let mut written = None;
     trim(&mut answer, room, config, |answer| {
         packet::encode(bytes, request, answer, encoding, out);
@@ -244,8 +245,8 @@ fn write(
     }
 }
 
-/// What is not trimmed (a node with much metadata) or can't be (one huge record): first without the additional
-/// section, then empty, and the client is told to ask over TCP.
+/// Shrinks an answer that is still too large, such as a node with much metadata or one huge record. Drops the
+/// additional section first, then all records, and sets TC so that the client retries over TCP.
 fn shorten(bytes: &[u8], request: &Request, answer: Answer, encoding: Encoding, bytes_max: usize, out: &mut Vec<u8>) {
     let lean = Answer { additionals: Vec::new(), ..answer };
     packet::encode(bytes, request, &lean, encoding, out);
@@ -255,7 +256,7 @@ fn shorten(bytes: &[u8], request: &Request, answer: Answer, encoding: Encoding, 
     }
 }
 
-/// Leaves in `out` that nobody can answer now.
+/// Writes a SERVFAIL response into `out`.
 pub(super) fn fail(bytes: &[u8], out: &mut Vec<u8>) {
     if let Ok(request) = packet::decode(bytes) {
         let encoding = Encoding { recursion_available: false, compress: true, edns: true };
@@ -268,7 +269,7 @@ enum Catalog {
     AtServers(Box<Forwarder>),
 }
 
-/// Responds for the running agent.
+/// Answers requests using the running agent's state and policy.
 pub(super) struct Responder {
     catalog: Catalog,
     remote: Option<Arc<dyn RemoteResolver>>,
@@ -299,12 +300,12 @@ impl Responder {
         Responder { catalog, remote, leader, config, datacenter, env, metrics, access, nothing_resolved }
     }
 
-    /// The policy of the moment.
+    /// Returns the current policy.
     pub(super) fn config(&self) -> Arc<DnsConfig> {
         self.config.load_full()
     }
 
-    /// Responds to a request that was not seen before, and times it. Only answers over UDP may come from a cache.
+    /// Handles a new request and times it. Only UDP answers may come from a cache.
     pub(super) fn first(
         &self,
         bytes: &[u8],
@@ -329,7 +330,7 @@ impl Responder {
         next
     }
 
-    /// Carries out [`Next::Authorize`].
+    /// Performs the [`Next::Authorize`] step.
     pub(super) async fn authorize(&self, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> Next {
         if let Catalog::Here(store) = &self.catalog {
             self.access.prepare_dns(store, &self.access.token(TokenUse::Dns)).await;
@@ -377,7 +378,7 @@ impl Responder {
                 })
             }
         };
-        // What servers are asked is timed when they have answered.
+        // Forwarded questions are timed when the servers respond.
         if !matches!(responded.next, Next::QueryServers { .. }) {
             self.time(responded.asked, started);
         }
@@ -393,7 +394,7 @@ impl Responder {
         self.remote.as_deref()
     }
 
-    /// Responds with what other data centres have for a prepared query, if they have anything.
+    /// Runs a prepared query in its failover datacenters, and responds with their results, if any.
     pub(super) async fn fail_over(&self, query: Box<Query>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) {
         let (Catalog::Here(store), Some(remote)) = (&self.catalog, &self.remote) else { return };
         let token = self.access.token(TokenUse::Dns);
@@ -405,7 +406,7 @@ impl Responder {
         });
     }
 
-    /// Times an answer from `started` until now.
+    /// Records the time since `started` in the query's timer.
     pub(super) fn time(&self, asked: QueryKind, started: tokio::time::Instant) {
         let timer = match asked {
             QueryKind::Domain => Timer::DnsDomainQuery,
@@ -415,7 +416,7 @@ impl Responder {
         self.metrics.time(timer, started.elapsed().as_secs_f64() * 1000.0);
     }
 
-    /// Where the catalog is asked for, if it is not here.
+    /// Returns the forwarder for catalog questions that cannot be answered locally.
     pub(super) fn asking(&self) -> Option<&Forwarder> {
         match &self.catalog {
             Catalog::Here(_) => self.leader.as_ref().map(|(_, forwarder)| forwarder),
@@ -423,7 +424,7 @@ impl Responder {
         }
     }
 
-    /// Responds again, knowing what recursors said.
+    /// Responds again, using the records that the recursors returned.
     pub(super) fn again(
         &self,
         bytes: &[u8],
@@ -432,7 +433,7 @@ impl Responder {
         resolved: &BTreeMap<String, Vec<Record>>,
         out: &mut Vec<u8>,
     ) {
-        // Whatever is still unresolved stays so: the answer in the buffer is the best there is.
+        // There is no further round: names that are still unresolved stay unresolved.
         if let Catalog::Here(store) = &self.catalog {
             let rights = self.rights(store);
             self.with_view(&store.snapshot(), rights.as_deref(), seed, resolved, |view, _| {
@@ -441,7 +442,7 @@ impl Responder {
         }
     }
 
-    /// What may be told to whoever asks: questions have no token, so the agent's own counts.
+    /// Returns the permissions of the agent's DNS token, which apply because DNS queries carry no token.
     fn rights(&self, store: &Store) -> TokenPermissions {
         if !self.access.settings.enabled {
             return None;

@@ -23,9 +23,9 @@ use super::trace;
 
 /// The remote target of a question that the local catalog cannot answer.
 pub enum RemoteLookup {
-    /// Another data centre.
+    /// Another datacenter.
     Datacenter(String),
-    /// Those that a prepared query names.
+    /// The failover datacenters of a prepared query.
     Query(Box<Query>),
 }
 
@@ -44,7 +44,7 @@ impl DnsResponder {
         DnsResponder { store, datacenter: datacenter.into(), env, access }
     }
 
-    /// The remote target of a question, if it has one.
+    /// Returns the remote target of a question, if it has one.
     pub fn elsewhere(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Option<RemoteLookup> {
         let Policy { config, .. } = policy::decode(&head.policy).ok()?;
         let request = super::packet::decode(packet).ok()?;
@@ -69,7 +69,7 @@ impl DnsResponder {
     /// Answers a packet with the permissions of `token`, optionally with WAN addresses.
     ///
     /// # Errors
-    /// The request is malformed, or the catalog is not usable yet; the text says why.
+    /// The request is malformed, or the catalog is not usable yet.
     pub fn answer(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<DnsAnswer, String> {
         let (next, out) = self.next(token, head, packet, wan_addresses)?;
         let (reply, out) = match next {
@@ -79,7 +79,7 @@ impl DnsResponder {
                 (DnsReply::Resolve { names, seed }, out)
             }
             Next::Drop => (DnsReply::Whole, Vec::new()),
-            // Whatever is still unresolved stays so.
+            // There is no further round: names that are still unresolved stay unresolved.
             _ => (DnsReply::Whole, out),
         };
         trace::log("Forwarded DNS query finished", packet, &out);
@@ -89,7 +89,7 @@ impl DnsResponder {
     /// Answers a prepared query with the result from a remote datacenter.
     ///
     /// # Errors
-    /// As [`DnsResponder::answer`].
+    /// The client agent's policy cannot be decoded.
     pub fn answer_found(
         &self,
         head: &DnsHead,

@@ -15,32 +15,32 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind as bind_socket, s
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// A socket for questions and answers.
+/// A UDP socket for DNS.
 pub(super) struct Socket {
     udp: UdpSocket,
     on_all_addresses: bool,
 }
 
-/// Whom to answer, and from where.
+/// The destination and source addresses of a reply.
 #[derive(Clone, Copy)]
 pub(super) struct ReplyAddress {
     client: SocketAddr,
     asked: Option<Asked>,
 }
 
-/// The address that was asked, as the system has it.
+/// The query's destination address, as reported by the kernel.
 #[derive(Clone, Copy)]
 enum Asked {
     V4(in_pktinfo),
     V6(in6_pktinfo),
 }
 
-/// Room for what the system says of one datagram.
+/// A buffer for the control messages of one datagram.
 #[repr(align(8))]
 struct Control([u8; 64]);
 
 impl Socket {
-    /// A socket on `address` that others of this process share: the system spreads clients over them.
+    /// Binds `address` with `SO_REUSEPORT`, so that the kernel spreads clients across this process's sockets.
     pub(super) fn bind(address: SocketAddr) -> io::Result<Socket> {
         let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -56,12 +56,12 @@ impl Socket {
         Ok(Socket { udp: UdpSocket::from_std(std::net::UdpSocket::from(socket))?, on_all_addresses })
     }
 
-    /// Waits until there may be a question. An error is about datagrams that were sent before.
+    /// Waits until the socket is readable. An error refers to a datagram that was sent earlier.
     pub(super) async fn readable(&self) -> io::Result<()> {
         self.udp.readable().await
     }
 
-    /// Takes a question, if there is one: its length in `buffer`, and who asks.
+    /// Receives a pending datagram into `buffer`, and returns its length and reply address.
     pub(super) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, ReplyAddress)> {
         if self.on_all_addresses {
             return self.udp.try_io(Interest::READABLE, || receive(&self.udp, buffer));
@@ -69,7 +69,7 @@ impl Socket {
         self.udp.try_recv_from(buffer).map(|(length, client)| (length, ReplyAddress { client, asked: None }))
     }
 
-    /// Answers. A reply that can't be sent is lost, as any datagram may be.
+    /// Sends a reply. Send errors are ignored, since any datagram may be lost.
     pub(super) async fn send(&self, reply: &[u8], to: ReplyAddress) {
         let Some(asked) = to.asked else {
             if is_busy(&self.udp.try_send_to(reply, to.client)) {
@@ -96,7 +96,7 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, ReplyAdd
     let client = received.address.as_ref().and_then(address).ok_or(io::ErrorKind::InvalidData)?;
     let asked = received.cmsgs()?.find_map(|message| match message {
         ControlMessageOwned::Ipv4PacketInfo(info) => Some(Asked::V4(info)),
-        // Nobody can answer from a group's address.
+        // A multicast address cannot be the source of a reply.
         ControlMessageOwned::Ipv6PacketInfo(info) if !ip(&info).is_multicast() => Some(Asked::V6(info)),
         _ => None,
     });
@@ -122,11 +122,11 @@ fn address(found: &SockaddrStorage) -> Option<SocketAddr> {
 }
 
 impl Asked {
-    /// What to send the answer with. The route to the client decides by which interface it leaves, not the one that the
-    /// question came by; only link-local addresses mean nothing without theirs.
+    /// Returns the packet info for the reply. The interface index is cleared so that routing selects the outgoing
+    /// interface, except for link-local addresses, which require theirs.
     fn source(self) -> Asked {
         match self {
-            // For a question to everybody this is the interface's own address.
+            // For a broadcast query, the source is the interface's own address.
             Asked::V4(info) => Asked::V4(in_pktinfo { ipi_ifindex: 0, ..info }),
             Asked::V6(info) if ip(&info).is_unicast_link_local() => Asked::V6(info),
             Asked::V6(info) => Asked::V6(in6_pktinfo { ipi6_ifindex: 0, ..info }),

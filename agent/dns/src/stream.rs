@@ -10,10 +10,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use super::recursor::{Recursors, finish, permit};
 use super::respond::{Next, Responder, Transport};
 
-/// How long a connection may be silent, or a message may take.
+/// The timeout for an idle connection, and for reading or writing one message.
 pub(super) const IDLE: Duration = Duration::from_secs(8);
 
-/// Whoever answers such questions. Cheap to clone.
+/// Answers questions from stream transports. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct StreamHandler {
     pub responder: Arc<Responder>,
@@ -21,8 +21,8 @@ pub(super) struct StreamHandler {
 }
 
 impl StreamHandler {
-    /// Leaves the answer to `request` in `reply`, however long it takes to find. Returns whether there is one: what is no question
-    /// gets none.
+    /// Writes the answer to `request` into `reply`, waiting for any forwarding or recursion. Returns `false` if the
+    /// packet must be dropped without a reply.
     pub async fn answer(&self, request: &[u8], reply: &mut Vec<u8>) -> bool {
         let StreamHandler { responder, recursors } = self;
         let next = responder.first(request, Transport::Tcp, None, reply);
@@ -42,7 +42,7 @@ impl StreamHandler {
 /// Reads one message.
 ///
 /// # Errors
-/// As the stream; that it has ended is one.
+/// An I/O error, including the end of the stream.
 pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), message: &mut Vec<u8>) -> io::Result<()> {
     let length = stream.read_u16().await?;
     message.resize(usize::from(length), 0);
@@ -53,7 +53,7 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), message: &mut Ve
 /// Writes one message.
 ///
 /// # Errors
-/// As the stream.
+/// An I/O error.
 pub(super) async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
     let length =
         u16::try_from(message.len().min(MESSAGE_BYTES_MAX)).expect("the length is capped at the DNS message limit");

@@ -10,13 +10,13 @@ use tokio::time::{sleep, timeout};
 
 use super::stream::{IDLE, StreamHandler, read, write};
 
-/// Connections open at a time on one address; more wait to be accepted.
+/// The maximum number of open connections per listen address. Further ones wait in the accept queue.
 const CONNECTIONS_MAX: usize = 256;
 
-/// How long to wait when the system can't accept (no file descriptors).
+/// The backoff after `accept` fails, such as when file descriptors run out.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// Accepts connections, for as long as the task lives.
+/// Accepts connections until the task is dropped.
 pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     // Dropped with this task, so connections end when the server does.
@@ -29,7 +29,7 @@ pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
             Ok((stream, _)) => {
                 let answers = answers.clone();
                 connections.spawn(async move {
-                    // However it ends, the client sees the connection close.
+                    // On success or error, the client sees the connection close.
                     let _ = converse(stream, &answers).await;
                     drop(place);
                 });

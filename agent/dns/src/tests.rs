@@ -1,4 +1,4 @@
-//! DNS over packets and sockets, against what Consul answered.
+//! Tests of DNS packets and sockets, compared with Consul's recorded answers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::respond::{Next, Transport, relay, respond};
 use super::*;
 
 #[test]
-fn recorded_questions_are_answered_as_by_consul() {
+fn answers_to_recorded_questions_match_consul() {
     for file in cases::files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
         let config = cases::dns::config(&case).map(config).unwrap_or_default();
@@ -29,7 +29,7 @@ fn recorded_questions_are_answered_as_by_consul() {
 }
 
 #[test]
-fn the_domain_names_its_servers() {
+fn ns_and_soa_answers_list_the_servers() {
     let mut world = World::default();
     world.register(r#"{"Node":"foo","Address":"127.0.0.1","Service":{"ID":"consul","Service":"consul","Port":8300}}"#);
     let servers = ["additional foo.node.dc1.consul. 0 A 127.0.0.1", "answer consul. 0 NS foo.node.dc1.consul."];
@@ -46,7 +46,7 @@ fn the_domain_names_its_servers() {
 }
 
 #[test]
-fn the_second_domain_is_answered_for_and_points_into_the_first() {
+fn alt_domain_srv_targets_use_the_primary_domain() {
     let mut world = World::default();
     world.config.alt_domain = "alt.example".to_owned();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"web","Port":80}}"#);
@@ -61,7 +61,7 @@ fn the_second_domain_is_answered_for_and_points_into_the_first() {
 }
 
 #[test]
-fn what_the_second_domain_has_not_is_said_in_its_own_name() {
+fn alt_domain_negative_answers_have_an_alt_domain_soa() {
     let mut world = World::default();
     world.config.alt_domain = "alt.example".to_owned();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"web","Port":80}}"#);
@@ -78,7 +78,7 @@ fn what_the_second_domain_has_not_is_said_in_its_own_name() {
 }
 
 #[test]
-fn packets_that_are_no_question_are_refused_or_dropped() {
+fn invalid_queries_are_rejected_or_dropped() {
     let question = b"\x02n1\x04node\x06consul\x00\x00\x01\x00\x01";
     let header = |flags: u16, counts: [u8; 4]| {
         let [qd, an, ns, ar] = counts;
@@ -141,7 +141,7 @@ fn damaged_packets_are_answered_or_dropped() {
 }
 
 #[test]
-fn a_node_with_more_metadata_than_fits_is_answered_without_it() {
+fn oversized_node_metadata_is_omitted_from_udp_answers() {
     let mut world = World::default();
     let meta: Vec<String> = (0..20).map(|at| format!(r#""key-{at}":"{}""#, "x".repeat(100))).collect();
     world.register(&format!(r#"{{"Node":"n1","Address":"10.1.0.1","NodeMeta":{{{}}}}}"#, meta.join(",")));
@@ -176,7 +176,7 @@ async fn udp_and_tcp_are_served_on_the_same_port() {
 }
 
 #[tokio::test]
-async fn an_answer_comes_from_the_address_that_was_asked() {
+async fn a_reply_is_sent_from_the_queried_address() {
     let mut world = World::default();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
     for (listening, client, asked) in [
@@ -190,7 +190,7 @@ async fn an_answer_comes_from_the_address_that_was_asked() {
         let server = start(DnsOptions { addresses, ..world.options() }).await.expect("a free port");
         let socket = UdpSocket::bind(client).await.expect("a free port");
         let asked = SocketAddr::new(asked.parse().expect("an address"), server.addresses()[0].port());
-        // Connected, it takes datagrams from there alone.
+        // A connected socket accepts datagrams only from that address.
         socket.connect(asked).await.expect("there is a way to it");
         socket.send(&packet("n1.node.consul A")).await.expect("the server is there");
 
@@ -211,7 +211,7 @@ async fn a_second_server_on_the_same_address_is_refused() {
 }
 
 #[tokio::test]
-async fn foreign_names_and_aliases_are_asked_of_the_first_recursor_that_answers() {
+async fn external_names_and_cnames_resolve_via_the_first_working_recursor() {
     let refusing = recursor(5).await;
     let knowing = recursor(0).await;
     let mut world = World::default();
@@ -232,7 +232,7 @@ async fn foreign_names_and_aliases_are_asked_of_the_first_recursor_that_answers(
 }
 
 #[tokio::test]
-async fn a_question_no_recursor_answers_fails() {
+async fn a_query_returns_servfail_if_all_recursors_fail() {
     let mut world = World::default();
     world.config.recursors = vec![recursor(2).await];
     let server = world.start().await;
@@ -241,7 +241,7 @@ async fn a_question_no_recursor_answers_fails() {
 }
 
 #[tokio::test]
-async fn a_changed_policy_counts_at_once() {
+async fn a_policy_change_applies_immediately() {
     let mut world = World::default();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
     let server = world.start().await;
@@ -251,7 +251,7 @@ async fn a_changed_policy_counts_at_once() {
 }
 
 #[test]
-fn files_for_containers_publish_dns_over_both_transports() {
+fn container_manifests_publish_dns_over_udp_and_tcp() {
     for file in ["compose.yaml", "kubernetes/clients.yaml", "kubernetes/servers.yaml"] {
         let text = std::fs::read_to_string(format!("{}/../../cross/{file}", env!("CARGO_MANIFEST_DIR")));
         let text = text.expect("the file is readable").to_lowercase();
@@ -262,7 +262,7 @@ fn files_for_containers_publish_dns_over_both_transports() {
     }
 }
 
-/// A recursor that answers 5.6.7.8 to everything, or only `code`.
+/// Starts a mock recursor that answers every query with 5.6.7.8, or with the response code `code` if it is nonzero.
 pub(super) async fn recursor(code: u8) -> Recursor {
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     let address = socket.local_addr().expect("it is bound");
@@ -345,7 +345,7 @@ impl cases::dns::World for World {
     }
 }
 
-/// What a configuration file with this `dns_config` means.
+/// Loads a configuration file with this `dns_config`.
 pub(super) fn config(json: &str) -> DnsConfig {
     let file = tempfile::Builder::new().suffix(".json").tempfile().expect("a temporary file");
     std::fs::write(file.path(), format!("{{\"dns_config\": {json}}}")).expect("a temporary file is writable");

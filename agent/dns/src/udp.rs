@@ -10,22 +10,22 @@ use super::respond::{Next, Responder, Transport};
 use super::socket::Socket;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 
-/// The longest request read, in bytes. Questions are far smaller; what is longer reads as malformed.
+/// The maximum request size, in bytes. Real queries are far smaller; a longer one is treated as malformed.
 const REQUEST_BYTES_MAX: usize = 4096;
 
-/// Requests answered before other tasks of the thread get their turn.
+/// The number of requests to answer before yielding to other tasks.
 const BURST: usize = 64;
 
-/// Answers what comes in, for as long as the task lives.
+/// Answers incoming requests until the task is dropped.
 pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: Arc<Recursors>) {
     let socket = Arc::new(socket);
     let mut request = vec![0; REQUEST_BYTES_MAX];
     let mut reply = Vec::with_capacity(MESSAGE_BYTES_MAX);
     let mut cache = Cache::new();
-    // Dropped with this task, so nothing holds the socket when the server is gone.
+    // Dropped with this task, so no pending query keeps the socket open after shutdown.
     let mut waiting = JoinSet::new();
     loop {
-        // Errors of a UDP socket are about earlier datagrams (nobody there); the next one may be fine.
+        // UDP socket errors refer to earlier datagrams (port unreachable), so keep receiving.
         if socket.readable().await.is_err() {
             continue;
         }
@@ -47,7 +47,7 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
                                 drop(permit);
                             });
                         }
-                        // As many of its kind as may run are running: what is in the buffer has to do.
+                        // At the concurrency limit, send the fallback response in the buffer.
                         None => socket.send(&reply, asker).await,
                     }
                 }

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use crate::site::node_status;
 use crate::{ServerApi, respond_to_agent};
 
-/// What a server answers other agents with.
+/// A server's handlers for RPCs from other agents.
 pub struct AgentRequests {
     /// The consensus handle.
     pub consensus: Consensus,
@@ -201,7 +201,7 @@ fn traced<T: 'static>(id: Option<RequestId>, work: BoxFuture<'static, T>) -> Box
     }
 }
 
-/// Where a DNS query must be forwarded, if the local catalog cannot answer it.
+/// Returns the forwarding target of a DNS query that the local catalog cannot answer.
 fn remote_target(
     api: &ServerApi,
     dns: &DnsResponder,
@@ -217,7 +217,7 @@ fn remote_target(
 /// Reads or writes the catalog for another agent.
 ///
 /// # Errors
-/// Nothing was done, because it asked for what agents must not do here.
+/// The request is malformed or not allowed. Nothing was written.
 async fn answer_agent(
     api: &ServerApi,
     catalog: &RaftCatalog,
@@ -226,7 +226,7 @@ async fn answer_agent(
     head: CatalogHead,
     payload: Bytes,
 ) -> Result<Vec<u8>, String> {
-    // The certificate of one node proves that its agent asks, which needs no token for its own.
+    // A node certificate authenticates its agent, which needs no token for its own node's records.
     let own_node = who.and_then(|who| match who {
         Principal::Client { node, .. } | Principal::Server { node, .. } => node.as_deref(),
         Principal::Anonymous => None,

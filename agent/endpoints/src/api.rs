@@ -105,7 +105,7 @@ pub struct AgentApi {
     pub templates: Arc<TemplateStates>,
     /// The status of the templates from a hub.
     pub hub_templates: Arc<TemplateStates>,
-    /// What this node has done with the definitions from a hub.
+    /// This node's progress in applying the definitions from a hub.
     pub hub_progress: watch::Sender<NodeProgress>,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
@@ -117,7 +117,7 @@ pub struct AgentApi {
     pub access: Arc<AccessControl>,
     /// Rejects requests under memory pressure.
     pub shedding: LoadShedding,
-    /// The resources that are short.
+    /// The current resource shortages.
     pub shortages: agent_runtime::shortages::Shortages,
     /// The login sessions of the web UI.
     pub sessions: Sessions,
@@ -228,7 +228,7 @@ impl Deref for ClientApi {
 }
 
 impl ServerApi {
-    /// The access to the replicated state that operations take.
+    /// Returns the handle through which operations access the replicated state.
     pub fn server(&self) -> Server<'_> {
         let ServerApi { agent: AgentApi { identity, env, metrics, .. }, store, consensus, levels, .. } = self;
         Server { datacenter: &identity.datacenter, env, store, consensus, levels, metrics }
@@ -244,10 +244,11 @@ impl ServerApi {
         }
     }
 
-    /// Proposes a command and waits for its result. A refusal becomes Consul's error.
+    /// Proposes a command and waits for its result. A rejection is converted to Consul's error.
     ///
     /// # Errors
-    /// No leader, Raft has stopped, or the command was refused; only the last promises that nothing was written.
+    /// There is no leader, Raft has stopped, or the command was rejected. Only a rejection guarantees that nothing was
+    /// written.
     pub async fn write(&self, command: Command) -> Result<ApplyResult, ApiError> {
         Ok(self.server().write(command).await?)
     }

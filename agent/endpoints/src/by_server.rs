@@ -33,7 +33,7 @@ impl ClientApi {
     /// # Errors
     /// 500 with Consul's message if no server responds.
     pub async fn by_server(&self, request: &Request) -> Result<Response, ApiError> {
-        // A server accepts polls from any agent, so those of HTTP clients must end here.
+        // A server accepts view polls from any agent, so an HTTP client's poll must not be forwarded.
         if request.path == agent_cluster::views::wire::PATH {
             return Err(ApiError::denied());
         }
@@ -66,7 +66,7 @@ impl ClientApi {
         });
         match (answered.await, question) {
             (Ok(response), question) => {
-                // A server that is behind after a power cut refuses even stale reads.
+                // A server that is behind after a power failure rejects even stale reads.
                 if accepts_stale(options.as_ref())
                     && server_failure(&response) == Some(Rejection::NoLeader)
                     && let Some((seen, age_ms)) = question.as_ref().and_then(|question| servers.seen.recall(question))
@@ -127,8 +127,8 @@ impl ServerApi {
         self.forward_to_leader(request).await
     }
 
-    /// The permissions of a token according to the leader, while this server's disk accepts no writes. `None` otherwise,
-    /// and if the leader gives no response.
+    /// Fetches a token's permissions from the leader while this server's disk accepts no writes. Returns `None`
+    /// otherwise, or if the leader does not respond.
     pub async fn permissions_at_leader(&self, secret: &str) -> Option<Result<TokenPermissions, UnknownToken>> {
         let leader = self.consensus.substitute().filter(|_| !is_delegated(secret))?;
         let head = permissions_request(&self.identity.node_name, secret);
@@ -143,7 +143,7 @@ impl ServerApi {
 }
 
 impl ClientApi {
-    /// The permissions of a token, from a server or from the cache.
+    /// Returns a token's permissions, from a server or the cache.
     ///
     /// # Errors
     /// There is no such token.
@@ -177,7 +177,7 @@ impl ClientApi {
                 self.evict(secret);
                 return Err(UnknownToken);
             }
-            // Servers without access control have no such endpoint.
+            // Servers that do not support ACLs lack this endpoint.
             Ok(response) if response.status == StatusCode::NOT_FOUND => return Ok(None),
             Ok(_) | Err(_) => Lookup::Unreachable,
         };
@@ -197,7 +197,7 @@ fn is_unknown_token(response: &Response) -> bool {
     rejection(response) == Some(Rejection::UnknownToken)
 }
 
-/// Whether a response says that the request's own token is unknown. The ACL API uses the same words for a missing record.
+/// Whether a response rejects the request's own token. The ACL API uses the same message for a missing record.
 fn rejects_token(request: &Request, response: &Response) -> bool {
     is_unknown_token(response) && (!request.path.starts_with("/v1/acl/") || request.path == "/v1/acl/token/self")
 }
@@ -227,7 +227,7 @@ impl ServerApi {
     /// Forwards a request to another datacenter or a peer. A request for a peer must already be authorized.
     ///
     /// # Errors
-    /// As [`ServerApi::forward_to_datacenter`].
+    /// The same as for [`ServerApi::forward_to_datacenter`].
     pub async fn forward_to_remote(&self, to: RemoteTarget<'_>, request: &Request) -> Result<Response, ApiError> {
         if let RemoteTarget::Datacenter(datacenter) = to {
             return self.forward_to_datacenter(datacenter, request).await;
@@ -250,7 +250,7 @@ impl ServerApi {
         }
     }
 
-    /// The cache key of a read, and whether the read accepts a stale response.
+    /// Returns the cache key of a read, and whether the read accepts a stale response.
     fn cacheable_read(&self, request: &Request) -> Option<(String, bool)> {
         let options =
             (request.method == Method::GET && is_cacheable(request)).then(|| ReadOptions::parse(self, request))?;
@@ -274,7 +274,7 @@ fn refused(failure: &ForwardError) -> ApiError {
     ApiError::internal(failure.to_string())
 }
 
-/// The changes since an index are not cached, because that request is never repeated.
+/// Requests with `since` are not cached, because they are never repeated.
 fn is_cacheable(request: &Request) -> bool {
     !request.has("since")
 }
@@ -283,7 +283,7 @@ fn accepts_stale(options: Option<&ReadOptions>) -> bool {
     options.is_some_and(|options| options.consistency == Consistency::Stale)
 }
 
-/// Why a server could not serve a request that another server might.
+/// Returns the reason for a failure that another server might not have.
 fn server_failure(response: &Response) -> Option<Rejection> {
     rejection(response).filter(|reason| matches!(reason, Rejection::NoLeader | Rejection::ServerStopped))
 }
@@ -292,7 +292,7 @@ fn rejection(response: &Response) -> Option<Rejection> {
     (!response.status.is_success()).then(|| Rejection::classify(response.status.as_u16(), response.whole()))
 }
 
-/// The timeouts of a request. A query that accepts a cached response does not wait for the servers to return,
+/// Returns the retry policy of a request. A query that accepts a cached response does not wait for unreachable servers,
 /// unless it blocks for newer data.
 fn retry_policy(
     servers: &Servers,
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stale_query_is_answered_with_what_was_seen_and_its_age() {
+    async fn a_stale_query_gets_the_cached_response_and_its_age() {
         let servers = no_servers();
         let question = question_of(&request("/v1/kv/a"));
         servers.seen.remember(&question, &answer(5));
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stale_query_waits_for_servers_only_for_news() {
+    async fn a_stale_query_waits_for_servers_only_if_it_needs_newer_data() {
         let servers = no_servers();
         let request = request("/v1/kv/a?stale");
         let question = question_of(&request);
@@ -393,7 +393,7 @@ mod tests {
             let retry_policy = retry_policy(&servers, &request, Some(options), Some(&question));
             retry_policy.until - Instant::now()
         };
-        // Nothing was seen yet, so there is nothing to answer with.
+        // Nothing is cached yet, so the request waits for a server.
         assert_eq!(held(&options(Consistency::Stale, 0)), HOLD);
         servers.seen.remember(&question, &answer(5));
         assert_eq!(held(&options(Consistency::Stale, 0)), Duration::ZERO);

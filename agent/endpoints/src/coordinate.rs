@@ -31,7 +31,8 @@ pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/coordinate/update" => update),
 ];
 
-/// How often those who wait are told of changes, which come with every probe. Consul's servers write as often.
+/// The interval at which blocking queries return. Coordinates change with every probe, and Consul's servers write them
+/// at the same interval.
 const NEWS_EVERY_MS: u64 = 5_000;
 
 #[derive(Serialize)]
@@ -60,7 +61,7 @@ pub(super) async fn node_coordinates(api: &ServerApi) -> Result<BTreeMap<String,
     Ok(coordinates)
 }
 
-/// The places of all members that are known, by name.
+/// Returns the known coordinates of all members, by name.
 fn places(pool: &Gossip) -> BTreeMap<String, Coordinate> {
     let me = pool.me();
     let place = |name: &str| match *name == *me.profile.name {
@@ -105,10 +106,10 @@ async fn answer(api: &ServerApi, request: &Request, wanted: impl Fn(&str) -> boo
     Ok(response)
 }
 
-/// How long it takes until there is news for who knows of those up to the index `known`.
+/// Returns the time until the index exceeds `known`.
 fn until_news(known: u64, now_ms: u64) -> Duration {
     match known.saturating_mul(NEWS_EVERY_MS).saturating_sub(now_ms) {
-        // Another server's clock may be ahead by a little. What is further ahead is from before a clock was set.
+        // Another server's clock may be slightly ahead. An index that is further ahead predates a clock change.
         ms if ms <= 2 * NEWS_EVERY_MS => Duration::from_millis(ms),
         _ => FROM_BEFORE_PAUSE,
     }
@@ -117,7 +118,7 @@ fn until_news(known: u64, now_ms: u64) -> Duration {
 const TRUE: hyper::header::HeaderValue = hyper::header::HeaderValue::from_static("true");
 const FALSE: hyper::header::HeaderValue = hyper::header::HeaderValue::from_static("false");
 
-/// The servers of each data centre. Those of others stand as far away as they are from here.
+/// Lists the servers of each datacenter. A remote server's coordinate is derived from its round-trip time.
 async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let is_server = |name: &str, pool: &Gossip| {
         pool.member(name).is_some_and(|member| member.profile.tags.get("role") == Some("consul"))
@@ -141,7 +142,7 @@ async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, Api
     Ok(Response::json(request, api.limits.pretty, &all))
 }
 
-/// The servers of other data centres that can be reached, by data centre and node.
+/// Returns the coordinates of reachable remote servers, by datacenter and node.
 fn far_places(api: &ServerApi) -> BTreeMap<String, BTreeMap<String, Coordinate>> {
     let mut places: BTreeMap<String, BTreeMap<String, Coordinate>> = BTreeMap::new();
     for (server, rtt) in api.wan.distances() {
@@ -190,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn news_come_every_five_seconds_and_nobody_waits_for_those_of_another_time() {
+    fn the_index_advances_every_5_seconds_and_far_future_indexes_wait_briefly() {
         let seconds = [0, 1, 2, 3, 4, 5, 1_000, u64::MAX].map(|known| until_news(known, 11_000).as_secs());
         assert_eq!(seconds, [0, 0, 0, 4, 9, 1, 1, 1]);
     }

@@ -1,6 +1,6 @@
-//! The keys of shared responses, and a cache for the changes that all streams of a key prefix receive.
+//! Cache keys for shared responses, and a cache of the encoded changes that all streams of a key prefix receive.
 //!
-//! An entry has the index of the state that it was made from, so it is never stale. The cache is bounded in bytes.
+//! An entry records the state index that it was encoded at, so it is never stale. The cache is bounded in bytes.
 //! Lists are cached in [`super::lists`].
 
 use std::collections::BTreeMap;
@@ -11,16 +11,16 @@ use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
 use bytes::Bytes;
 
-/// What all kept bodies and their keys may take, in bytes. When it is full, keeping starts anew.
+/// The size limit for all cached bodies and keys, in bytes. A full cache is cleared.
 const BYTES_MAX: usize = 1024 * 1024;
 
-/// Longer bodies would push everything else out, in bytes.
+/// The size limit for one body, in bytes. A larger body would evict too much.
 const BODY_BYTES_MAX: usize = 256 * 1024;
 
-/// Parameters that decide when a query is answered, and from which state, but not what the answer is.
+/// Parameters that affect a query's timing and consistency, but not its content.
 const TIMING: [&str; 6] = ["index", "wait", "stale", "consistent", "cached", agent_cluster::views::wire::NEEDS_LEADER];
 
-/// Kept bodies. Shared; every call holds a lock for a lookup.
+/// A shared cache of encoded bodies. Each call holds a lock only for a lookup or insert.
 #[derive(Debug, Default)]
 pub struct BodyCache {
     kept: Mutex<Kept>,
@@ -28,13 +28,13 @@ pub struct BodyCache {
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// With the index they are of, and whether somebody's rights kept something out.
+    /// Each body with its index, and whether ACLs filtered it.
     bodies: BTreeMap<String, (Index, Bytes, bool)>,
     bytes: usize,
 }
 
 impl BodyCache {
-    /// The body for `key` at `index`: the kept one, or what `encode` makes by the rights of `authorizer`.
+    /// Returns the cached body for `key` at `index`, or calls `encode`, which filters with `authorizer`.
     pub fn get_or_encode(
         &self,
         key: &str,
@@ -50,7 +50,7 @@ impl BodyCache {
             }
             return body.clone();
         }
-        // Not under the lock: others find theirs meanwhile. Two that make the same keep one of them.
+        // Encode outside the lock, so that other lookups proceed. If two callers race, one result is cached.
         let body = Bytes::from(encode());
         if body.len() <= BODY_BYTES_MAX {
             self.lock().keep(key, index, body.clone(), authorizer.has_refused());
@@ -58,12 +58,12 @@ impl BodyCache {
         body
     }
 
-    /// Forgets everything.
+    /// Clears the cache.
     pub fn clear(&self) {
         *self.lock() = Kept::default();
     }
 
-    /// Every change of `Kept` is complete in itself, so a panic elsewhere leaves it usable.
+    /// Ignores lock poisoning, because every update leaves `Kept` consistent.
     fn lock(&self) -> MutexGuard<'_, Kept> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -84,13 +84,13 @@ impl Kept {
     }
 }
 
-/// What an answer of this server depends on besides the state: path and parameters, and the rights of whoever asks.
+/// Returns the cache key for a local response: the path, parameters and the caller's permissions.
 pub(super) fn shared_key(request: &Request) -> String {
     let rights = request.authorizer.resolved().map(|resolved| resolved.mark.hex());
     key_for(request, rights.as_deref().unwrap_or_default())
 }
 
-/// What an answer of others depends on besides their state: path and parameters, and the token.
+/// Returns the cache key for a forwarded response: the path, parameters and token.
 pub fn key(request: &Request) -> String {
     key_for(request, request.authorizer.token())
 }
@@ -99,14 +99,14 @@ fn key_for(request: &Request, whose: &str) -> String {
     let mut key = request.path.clone();
     let decides = |name: &str| name != "token" && !TIMING.contains(&name);
     let parameters = request.query.iter().filter(|(name, _)| decides(name));
-    // Lengths keep a separator within a value from looking like one between values.
+    // Length prefixes prevent a separator inside a value from causing key collisions.
     for (name, value) in parameters {
         key.push_str(&format!("\0{}\0{name}\0{}\0{value}", name.len(), value.len()));
     }
     key + &token_suffix(whose)
 }
 
-/// The end of every [`key`] of a token.
+/// Returns the suffix that every [`key`] of a token ends with.
 pub(super) fn token_suffix(token: &str) -> String {
     format!("\0token={token}")
 }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_made_once_for_each_index() {
+    fn a_body_is_encoded_once_per_index() {
         let encoded = BodyCache::default();
         encoded.get_or_encode("a", 7, &anybody(), || body(1));
         assert_eq!(encoded.get_or_encode("a", 7, &anybody(), || unreachable!("it is kept")), body(1));
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn the_cache_size_is_bounded() {
         let encoded = BodyCache::default();
         for number in 0..100 {
             encoded.get_or_encode(&number.to_string(), 1, &anybody(), || body(1));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn watchers_of_the_same_share_and_others_do_not() {
+    fn only_equivalent_queries_share_a_cache_key() {
         let watcher = key_of("/v1/health/service/web?index=7&wait=5m&stale&passing=1");
         assert_eq!(watcher, key_of("/v1/health/service/web?passing=1&index=9"));
         let others =

@@ -21,7 +21,7 @@ use super::{AgentApi, Api};
 pub(super) const ROUTES: &[Route] =
     &[route!(member PUT "/v1/event/fire/" => fire), route!(here GET "/v1/event/list" => list)];
 
-/// The version of events that Consul's clients expect to see.
+/// The event version that Consul's clients expect.
 const VERSION: u8 = 1;
 
 #[derive(Serialize)]
@@ -55,7 +55,7 @@ impl<'a> EventView<'a> {
     }
 }
 
-/// Fires an event here: every member is as good a place for that as another.
+/// Fires an event from this agent. Any member can do so.
 async fn fire(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     let name = request.rest();
     if name.is_empty() {
@@ -65,7 +65,7 @@ async fn fire(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     let filter = |name: &str| request.parameter(name).unwrap_or_default().to_owned();
     let id = (u128::from(api.env.random.u64()) << 64) | u128::from(api.env.random.u64());
     let fired = BoundedEvent {
-        // A UUID of random bits, as its version and variant say.
+        // A version 4 (random) UUID.
         id: uuid::Builder::from_random_bytes(id.to_be_bytes()).into_uuid().as_u128(),
         name: name.to_owned(),
         payload: request.body.to_vec(),
@@ -94,7 +94,7 @@ fn check_filters(fired: &BoundedEvent) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// What was heard here: wherever a request says it is for, nobody else is asked.
+/// Lists the events that this agent received. The request is never forwarded, whatever datacenter it names.
 async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (known, wait) = parse_wait(api, request)?;
     let name = request.parameter("name").unwrap_or_default();
@@ -107,7 +107,7 @@ async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let mut heard = api.gossip.received_events();
     let mut events = visible(&heard);
     let deadline = tokio::time::Instant::now() + wait;
-    // The index is no number that grows: any other one is news.
+    // The index is not monotonic, so any different value counts as a change.
     while known > 0 && index(&events) == known {
         tokio::select! {
             biased;

@@ -17,7 +17,7 @@ use agent_runtime::telemetry::exposition::{Gauge, Labels};
 
 use super::Api;
 
-/// What the catalog and the key/value store hold.
+/// Gauges for the size of the catalog and the KV store.
 pub fn of_state(state: &State, datacenter: &str) -> Vec<Gauge> {
     let labels = || vec![("datacenter".into(), datacenter.to_owned())];
     [
@@ -30,8 +30,8 @@ pub fn of_state(state: &State, datacenter: &str) -> Vec<Gauge> {
     .into()
 }
 
-/// Who is in the pool, and what gossip did and refused. What was counted only grows; `refused_streams` were closed at
-/// once because too many were open.
+/// Gauges for pool membership and gossip activity. The counters are cumulative. `refused_streams` counts the streams
+/// that were closed immediately because too many were open.
 pub fn of_pool(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<Gauge> {
     let Stats { members, failed, left, health_score, intent_queue, event_queue, query_queue, .. } = *stats;
     let labeled = |name: &'static str, label: &'static str, values: &[(&str, u64)]| -> Vec<Gauge> {
@@ -88,7 +88,7 @@ pub fn of_pool(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<
     gauges
 }
 
-/// Where this server's Raft is, and what it does as a leader. Only a leader has a report of the servers.
+/// Gauges for this server's Raft progress and leader duties. `report` is set only on the leader.
 pub fn of_server(state: &State, stats: consensus::Stats, report: Option<&Report>) -> Vec<Gauge> {
     let leads = report.is_some();
     let with_ttl = || state.sessions.values().filter(|session| session.ttl_ms > 0).count();
@@ -105,7 +105,7 @@ pub fn of_server(state: &State, stats: consensus::Stats, report: Option<&Report>
     gauges
 }
 
-/// The links with servers of other data centres.
+/// Gauges for the WAN connections to servers in other datacenters.
 pub fn of_links(links: &[LinkView]) -> Vec<Gauge> {
     let gauges = links.iter().flat_map(|link| {
         let (server, figures) = link.figures();
@@ -118,8 +118,8 @@ pub fn of_links(links: &[LinkView]) -> Vec<Gauge> {
     gauges.collect()
 }
 
-/// The connection and the report of each site, and the connection to each hub. An offline site keeps its series until
-/// it is removed.
+/// Gauges for each site's connection and report, and for each hub connection. An offline site keeps its series until it
+/// is removed.
 pub fn of_fleet(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
     let labeled = |metric: &'static str, label: &'static str, name: &str, value: u64| Gauge {
         name: metric.into(),
@@ -146,7 +146,7 @@ pub fn of_fleet(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
     gauges
 }
 
-/// Seconds until each certificate in use expires; negative once it has.
+/// Gauges for the seconds until each certificate in use expires; negative after expiry.
 pub fn of_certificates(api: &Api) -> Vec<Gauge> {
     let now_ms = api.env.clock.wall_ms();
     let gauge = |name, until_ms: UnixMs| plain(name, ((until_ms as f64 - now_ms as f64) / 1000.0).floor());
@@ -174,7 +174,7 @@ pub fn of_certificates(api: &Api) -> Vec<Gauge> {
     gauges.collect()
 }
 
-/// Whether each template of the agent has an error. Templates with the same destination share a series.
+/// Gauges for whether each template has an error. Templates with the same destination share a series.
 pub fn of_templates(api: &Api) -> Vec<Gauge> {
     let mut failing = BTreeMap::<String, bool>::new();
     for state in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
@@ -187,7 +187,7 @@ pub fn of_templates(api: &Api) -> Vec<Gauge> {
     failing.into_iter().map(gauge).collect()
 }
 
-/// Whether each resource is short.
+/// Gauges for whether each resource has a shortage.
 pub fn of_shortages(api: &Api) -> impl Iterator<Item = Gauge> {
     let current = api.shortages.all();
     agent_core::shortage::Resource::ALL.into_iter().map(move |resource| Gauge {
@@ -196,7 +196,7 @@ pub fn of_shortages(api: &Api) -> impl Iterator<Item = Gauge> {
     })
 }
 
-/// Memory and tasks of the process. Call inside a runtime; `status` is the text of `/proc/self/status`.
+/// Gauges for the process's memory and tasks. Call inside a runtime; `status` is the content of `/proc/self/status`.
 pub fn of_process(status: &str) -> Vec<Gauge> {
     let bytes = |field: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
@@ -210,7 +210,7 @@ pub fn of_process(status: &str) -> Vec<Gauge> {
     gauges
 }
 
-/// What plugins measured, and how they are.
+/// Gauges for the metrics that plugins report, and for each plugin's status.
 pub fn of_plugins(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gauge> {
     let measured = plugins.measured(current).into_iter().map(|PluginMetric { name, labels, value }| {
         let labels = labels.into_iter().map(|(label, value)| (label.into(), value)).collect();
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn memory_is_read_off_the_process_status() {
+    async fn memory_gauges_are_parsed_from_proc_status() {
         let gauges = of_process("Name:\tlictor\nVmRSS:\t    3072 kB\nRssAnon:\t    2048 kB\n");
         let values: Vec<(&str, f64)> = gauges.iter().map(|gauge| (&*gauge.name, gauge.value)).collect();
         let expected =

@@ -20,7 +20,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/health/connect/" => connect).reaching(Reach::Peers),
 ];
 
-/// The checks of a node and of its services.
+/// Lists the checks of a node and its services.
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "node name")?;
@@ -30,28 +30,28 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(answer(api, request, &found, &views))
 }
 
-/// The checks of a service's instances.
+/// Lists the checks of a service's instances.
 async fn checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = Subject::ServiceChecks(fold(named(request, "service name")?));
     list(api, request, &options, Family::Checks, subject).await
 }
 
-/// The checks in a state, or in `any`.
+/// Lists the checks in a state, which may be `any`.
 async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = Subject::ChecksInState(named(request, "check state")?.to_owned());
     list(api, request, &options, Family::Checks, subject).await
 }
 
-/// The instances of a service with the checks that decide their health.
+/// Lists a service's instances with the checks that determine their health.
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = Subject::Health(fold(named(request, "service name")?));
     Ok(mark_cached(request, list(api, request, &options, Family::Health, subject).await?))
 }
 
-/// The instances that speak the mesh protocol for a service.
+/// Lists a service's mesh-capable instances.
 async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let subject = Subject::MeshHealth(named(request, "service name")?.to_owned());

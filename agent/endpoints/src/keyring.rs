@@ -37,7 +37,7 @@ struct KeyringView<'a> {
     num_nodes: usize,
 }
 
-/// Refuses with Consul's status, which is another one than everywhere else.
+/// Checks the keyring permission. As in Consul, a denial here is 500 instead of the usual 403.
 fn authorize(request: &Request, access: Access, refusal: &str) -> Result<(), ApiError> {
     request.require(access, Resource::Keyring).map_err(|_| ApiError::internal(refusal))
 }
@@ -97,8 +97,8 @@ async fn change(
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// Checks the parameters of every request; says whether `local-only` is set. Answers need no relays here, and there is
-/// no WAN to leave out.
+/// Validates the common parameters, and returns whether `local-only` is set. Neither has an effect, because responses
+/// need no relays and there is no WAN pool.
 fn check_parameters(request: &Request) -> Result<bool, ApiError> {
     if let Some(text) = request.parameter("relay-factor").filter(|text| !text.is_empty()) {
         let invalid = |reason: String| ApiError::bad_request(format!("Bad request: {reason}"));
@@ -116,7 +116,7 @@ fn check_parameters(request: &Request) -> Result<bool, ApiError> {
     }
 }
 
-/// Fails when a member refused or did not answer, with Consul's list of reasons.
+/// Fails with Consul's error list if any member reported an error or did not respond.
 fn refuse_failures(api: &Api, report: &KeyReport) -> Result<(), ApiError> {
     let KeyReport { members, answered, errors, silent, keys: _, primary_keys: _ } = report;
     let datacenter = &api.identity.datacenter;

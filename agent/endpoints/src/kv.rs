@@ -32,7 +32,7 @@ use super::routes::{Route, route};
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/kv/" => get), route!(PUT "/v1/kv/" => put, KvValue), route!(DELETE "/v1/kv/" => delete)];
 
-/// A key as Consul prints it.
+/// A KV entry in Consul's format.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct KvView<'a> {
@@ -68,14 +68,14 @@ fn base64_or_null<S: Serializer>(value: &Option<&[u8]>, serializer: S) -> Result
     }
 }
 
-/// Entries as Consul prints them, in a list. The same bytes as [`KvView`] gives, in a fourth of the time: keys are what
-/// most clients read.
+/// Encodes entries as a JSON array. Produces the same bytes as [`KvView`] in 25% of the time, which matters because KV
+/// reads are the most common request.
 fn encode(entries: &[impl AsRef<KvEntry>], pretty: bool) -> Vec<u8> {
     if pretty {
         let views: Vec<KvView<'_>> = entries.iter().map(|entry| KvView::new(entry.as_ref())).collect();
         return json::encode(&views, pretty);
     }
-    // Names and numbers take about 120 bytes, base64 four for three.
+    // Field names and numbers take about 120 bytes, and base64 takes 4 bytes for every 3.
     let room = |entry: &KvEntry| 160 + entry.key.len() + entry.session.len() + entry.value.len() / 3 * 4;
     let mut out = String::with_capacity(2 + entries.iter().map(|entry| room(entry.as_ref())).sum::<usize>());
     let mut separator = '[';
@@ -117,32 +117,32 @@ fn encode_entry(entry: &KvEntry, out: &mut String) {
     out.push('}');
 }
 
-/// What a read looks for.
+/// The key or prefix that a read looks up.
 struct Names<'a> {
-    /// As the client wrote it.
+    /// The name as the client sent it.
     written: &'a str,
-    /// The same without what Consul takes out of it, where that is another.
+    /// The name as Consul normalizes it, if that differs.
     clean: Option<String>,
 }
 
 impl<'a> Names<'a> {
-    /// The names of a key or prefix, which the token may read.
+    /// Builds the names for a key or prefix, and checks that the token may read both.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if a read is denied.
     fn new(written: &'a str, may_read: impl Fn(&str) -> Result<(), ApiError>) -> Result<Self, ApiError> {
         let clean = path::cleaned_key(written);
         [Some(written), clean.as_deref()].into_iter().flatten().try_for_each(may_read)?;
         Ok(Names { written, clean })
     }
 
-    /// Everything that is waited for.
+    /// Returns the topics that wake a blocking query.
     fn topics(&self, topic: fn(String) -> Topic) -> Vec<Topic> {
         [Some(self.written), self.clean.as_deref()].into_iter().flatten().map(|name| topic(name.to_owned())).collect()
     }
 
-    /// The answer for what was written or, when that is empty, for the clean name. Its index never goes back: what appears
-    /// or disappears under one of them does so at an index greater than all before.
+    /// Looks up the original name, and the normalized one if that finds nothing. The index never decreases, because a
+    /// change under either name has a higher index than all earlier ones.
     fn ask<'s, T>(&'s self, ask: impl Fn(&'s str) -> QueryResult<T>, is_empty: impl Fn(&T) -> bool) -> QueryResult<T> {
         let written = ask(self.written);
         match &self.clean {
@@ -157,14 +157,14 @@ impl<'a> Names<'a> {
 
 async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    // In boxes, so that the many queries that wait for one key don't carry room for lists.
+    // Boxed, so that the futures of the many single-key blocking queries stay small.
     if request.has("keys") {
         return Box::pin(keys(api, request, &options)).await;
     }
     if request.has("recurse") {
         return Box::pin(recurse(api, request, &options)).await;
     }
-    // One key is not filtered, and clients use its index for check-and-set.
+    // A single key is not filtered by ACLs, and clients use its index for check-and-set.
     let options = ReadOptions { index_min: 0, ..options };
     let names = Names::new(key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
     let (is_raw, pretty) = (request.has("raw"), api.limits.pretty || request.has("pretty"));
@@ -183,7 +183,8 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     })
 }
 
-/// Lists leave out what a token may not see. Where configuration says so, it needs a right for the list as well.
+/// Checks the `list` permission if the key list policy is enabled. Either way, lists omit keys that the token cannot
+/// read.
 fn may_list(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
     match api.access.settings.key_list_policy {
         true => request.require(Access::List, Resource::KeyPrefix(prefix)),
@@ -191,15 +192,16 @@ fn may_list(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiE
     }
 }
 
-/// What [`changes`] says where there are none.
+/// The body that [`changes`] returns when nothing changed.
 pub(super) const NO_CHANGES: &[u8] = br#"{"Reset":false,"Deleted":[],"Changed":[]}"#;
 
-/// What changed below a prefix after an index, for streams: `Changed` and `Deleted`. With `Reset` it is all there is. The index of the
-/// answer is that of the whole state, so that who follows a quiet prefix does not fall behind. It is found once for all who ask.
+/// Returns the `Changed` and `Deleted` keys under a prefix since an index, for streams. With `Reset`, the response
+/// lists all keys. Its index is that of the whole state, so that a subscriber to an idle prefix does not fall behind.
+/// The body is encoded once and shared.
 async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, since: u64) -> Result<Response, ApiError> {
     let prefix = request.rest();
     may_list(api, request, prefix)?;
-    // Keys that have not changed may have become readable, or hidden.
+    // After a permission change, unchanged keys may have become readable or hidden.
     let permissions_changed = since < options.index_min;
     let key = format!("{permissions_changed}{}", shared_key(request));
     let encode = |state: &State| {
@@ -221,7 +223,7 @@ async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, sinc
     };
     let ask = |state: &State| {
         let body = api.encoded.get_or_encode(&key, state.index, &request.authorizer, || encode(state));
-        // What has not changed is no news, whatever else has.
+        // Keep blocking while this prefix is unchanged, even if the state index has advanced.
         QueryResult { index: if body == NO_CHANGES { 0 } else { state.index }, value: (state.index, body) }
     };
     let mut found = read(api, options, || vec![Topic::KvPrefix(prefix.to_owned())], ask).await?;
@@ -244,12 +246,12 @@ async fn keys(api: &ServerApi, request: &Request, options: &ReadOptions) -> Resu
     let separator = Some(request.parameter("separator").unwrap_or_default());
     let list = KeyList { names: &names, separator, authorizer: &request.authorizer };
     let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
-    // The root is always there, even when nothing is below it.
+    // The root always exists, even when it is empty.
     let is_missing = lists::is_empty(&found.value) && !names.written.is_empty();
     Ok(if is_missing { found.not_found() } else { found.into_response() })
 }
 
-/// The value alone, with headers that keep a browser from running it.
+/// Responds with the raw value, with headers that prevent a browser from executing it.
 fn raw(value: Vec<u8>) -> Response {
     let mut response = Response::text(StatusCode::OK, value);
     response.set_header("content-type", "text/plain");
@@ -292,7 +294,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     apply(api, request, op).await
 }
 
-/// Proposes the operation; answers whether it happened.
+/// Proposes the operation, and responds with whether it took effect.
 async fn apply(api: &ServerApi, request: &Request, op: KvOp) -> Result<Response, ApiError> {
     let happened = match api.write_as(request, Command::Kv(op)).await?.reply {
         Reply::Bool(happened) => happened,
@@ -308,7 +310,7 @@ fn key(request: &Request) -> Result<&str, ApiError> {
     }
 }
 
-/// Refuses a request with more than one of `names`.
+/// Rejects a request that has more than one of the parameters in `names`.
 fn check_conflict(request: &Request, names: &[&str]) -> Result<(), ApiError> {
     if names.iter().filter(|name| request.has(name)).count() < 2 {
         return Ok(());
@@ -316,7 +318,7 @@ fn check_conflict(request: &Request, names: &[&str]) -> Result<(), ApiError> {
     Err(ApiError::bad_request(format!("Conflicting flags: {}", encode_query(&request.query))))
 }
 
-/// An unsigned parameter. A bad one is Consul's 500.
+/// Parses an unsigned integer parameter. As in Consul, an invalid value is a 500.
 pub(super) fn uint(request: &Request, name: &str) -> Result<Option<u64>, ApiError> {
     request.parameter(name).map(|text| parse_uint(text).map_err(ApiError::internal)).transpose()
 }
@@ -326,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_encoded_as_their_view_says() {
+    fn the_fast_encoder_matches_serde() {
         let plain = Arc::new(KvEntry { key: "a/b".to_owned(), value: Arc::from(&b"v"[..]), ..KvEntry::default() });
         let locked = Arc::new(KvEntry {
             key: "<\"&\u{2028}\\\u{1}ü>".to_owned(),

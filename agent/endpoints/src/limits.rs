@@ -22,38 +22,38 @@ pub struct MeshSwitches {
     pub connect_disabled: bool,
 }
 
-/// Bounds and habits that configuration sets.
+/// The configured limits and options.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// The largest value of a key, in bytes.
+    /// The maximum size of a KV value, in bytes.
     pub kv_value_bytes_max: usize,
-    /// The largest body of a transaction, in bytes.
+    /// The maximum size of a transaction body, in bytes.
     pub txn_bytes_max: usize,
-    /// The largest buffer of a connection, which bounds a request's line and headers, in bytes.
+    /// The maximum buffer size of a connection, in bytes. It bounds the request line and headers.
     pub buffer_bytes_max: usize,
-    /// How long a blocking query waits when it does not say, in milliseconds.
+    /// The default wait time of a blocking query, in milliseconds.
     pub wait_default_ms: u64,
-    /// The longest a blocking query may wait, in milliseconds.
+    /// The maximum wait time of a blocking query, in milliseconds.
     pub wait_max_ms: u64,
-    /// The shortest session TTL, in milliseconds.
+    /// The minimum session TTL, in milliseconds.
     pub session_ttl_min_ms: u64,
-    /// Print JSON with indentation even when not asked to (`-dev`).
+    /// Whether JSON is always indented (`-dev`).
     pub pretty: bool,
     /// Headers added to every response (`http_config.response_headers`).
     pub response_headers: BTreeMap<String, String>,
-    /// Whether answers of other data centres name the addresses that are tagged `wan` (`translate_wan_addrs`).
+    /// Whether responses from other datacenters use the addresses tagged `wan` (`translate_wan_addrs`).
     pub wan_addresses: bool,
-    /// Path prefixes that answer 403 (`http_config.block_endpoints`).
+    /// Path prefixes that return 403 (`http_config.block_endpoints`).
     pub blocked: Vec<String>,
-    /// Where requests that may change something come from (`http_config.allow_write_http_from`); empty for anywhere.
+    /// The networks that may send write requests (`http_config.allow_write_http_from`); empty allows all.
     pub writers: Vec<Cidr>,
-    /// How long certificates of the data centre's own authority hold.
+    /// The lifetime of the certificates that the built-in CA issues.
     pub certificate_lifetime: Duration,
-    /// Whose plugins are published (`plugin_trust`); empty for anybody's.
+    /// The keys that may sign published plugins (`plugin_trust`); empty requires no signature.
     pub plugin_trust: Vec<PublicKey>,
-    /// How much memory the agent may take (`limits.memory`); zero for no limit.
+    /// The agent's memory limit (`limits.memory`); zero for no limit.
     pub memory_bytes_max: u64,
-    /// The web UI; `None` where there is none.
+    /// The web UI; `None` if it is disabled.
     pub ui: Option<Ui>,
     /// Settings that restrict the mesh and peering.
     pub mesh: MeshSwitches,

@@ -15,7 +15,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(POST "/v1/operator/raft/transfer-leader" => transfer_leader).needs(Access::Write, Resource::Operator),
 ];
 
-/// Consul's number for the Raft protocol whose answers these are.
+/// The Consul Raft protocol version that these responses imitate.
 const RAFT_PROTOCOL: &str = "3";
 
 #[derive(Serialize)]
@@ -55,7 +55,7 @@ async fn raft_configuration(api: &ServerApi, request: &Request) -> Result<Respon
     Ok(Response::json(request, api.limits.pretty, &configuration))
 }
 
-/// Removes a server that is gone for good, by id or by address.
+/// Removes a permanently failed server, by ID or address.
 async fn raft_remove_peer(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let known = api.consensus.servers();
     let found = match (request.parameter("id"), request.parameter("address")) {
@@ -84,7 +84,7 @@ async fn raft_remove_peer(api: &ServerApi, request: &Request) -> Result<Response
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// Hands the lead to another server: the one named by `id`, or whichever is furthest.
+/// Transfers leadership to the server named by `id`, or else to the most up-to-date one.
 async fn transfer_leader(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let to = request.parameter("id").filter(|id| !id.is_empty()).map(str::to_owned);
     change(api, &Change::Transfer(to)).await?;

@@ -42,29 +42,29 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a stale read waits for a restarted server to regain the state that it had.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How fresh an answer must be.
+/// The consistency mode of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// The leader answers, by its lease.
+    /// A read based on the leader's lease.
     Default,
-    /// The leader answers, after asking a quorum.
+    /// A read for which the leader confirms its leadership with a quorum.
     Consistent,
-    /// Whoever is asked answers with what it has.
+    /// A read of any server's local state.
     Stale,
 }
 
-/// The parameters every read takes.
+/// The parameters common to all reads.
 #[derive(Clone, Debug)]
 pub struct ReadOptions {
-    /// How fresh the answer must be.
+    /// The consistency mode.
     pub consistency: Consistency,
-    /// Wait until the answer's index is past this; zero answers at once.
+    /// The index that the result must exceed; zero for a non-blocking read.
     pub index: Index,
-    /// The smallest index of the answer: the last change of the token's permissions, on which filtered results depend.
+    /// The minimum index of the result: the last change to the token's permissions, on which filtered results depend.
     pub index_min: Index,
     /// How long to wait, jitter included.
     pub wait: Duration,
-    /// Only nodes with all of this metadata.
+    /// The metadata that nodes must match in full.
     pub node_meta: BTreeMap<String, String>,
     /// A filter expression; empty for none.
     pub filter: String,
@@ -86,10 +86,10 @@ impl ReadOptions {
         }
     }
 
-    /// Reads them off a request.
+    /// Parses the options from a request.
     ///
     /// # Errors
-    /// 400 for a bad `index` or `wait` and for conflicting consistencies.
+    /// 400 for an invalid `index` or `wait`, or for conflicting consistency modes.
     pub fn parse(api: &AgentApi, request: &Request) -> Result<Self, ApiError> {
         let consistency = match (request.has("stale"), request.has("consistent")) {
             (true, true) => {
@@ -112,7 +112,7 @@ impl ReadOptions {
     }
 }
 
-/// Fails for namespaces and partitions that are not here.
+/// Rejects unsupported namespaces and partitions.
 ///
 /// # Errors
 /// 400 for a namespace or partition other than `default`.
@@ -126,7 +126,7 @@ pub fn check_namespace(request: &Request) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// From which index on an answer is news (zero: any), and how long to wait for one, jitter included.
+/// Parses the blocking query index (zero for a non-blocking read) and the wait time, including jitter.
 ///
 /// # Errors
 /// 400 for a bad `index` or `wait`.
@@ -142,33 +142,33 @@ pub fn parse_wait(api: &AgentApi, request: &Request) -> Result<(Index, Duration)
     };
     let wait_ms = match u64::try_from(asked_ns) {
         Ok(0) | Err(_) => limits.wait_default_ms,
-        // Less than a millisecond is not nothing, which would mean the default.
+        // Round up, because zero would select the default.
         Ok(ns) => ns.div_ceil(1_000_000).min(limits.wait_max_ms),
     };
-    // Waiting clients that started together must not all come back together (Consul's jitter: up to a sixteenth).
+    // Jitter keeps clients that started together from all returning together. As in Consul, it is up to 1/16.
     let jitter_ms = if index > 0 { api.env.random.u64() % (wait_ms / 16 + 1) } else { 0 };
     Ok((index, Duration::from_millis(wait_ms + jitter_ms)))
 }
 
-/// An answer with what its headers say.
+/// The result of a read, with the metadata for its response headers.
 #[derive(Debug)]
 pub struct ReadResult<T> {
-    /// The answer.
+    /// The result.
     pub value: T,
-    /// The index to wait from next.
+    /// The index for the next blocking query.
     pub index: Index,
     known_leader: bool,
-    /// How long the leader has not been heard, in milliseconds.
+    /// The time since the last contact with the leader, in milliseconds.
     last_contact_ms: u64,
     consistency: Consistency,
 }
 
-/// Answers a query, after waiting for it to change if the client asked for that.
+/// Runs a query. A blocking query first waits for the result to change.
 ///
-/// `topics` are what the answer depends on.
+/// `topics` returns the topics that the result depends on.
 ///
 /// # Errors
-/// 500 when there is no leader to make the answer as fresh as it must be.
+/// 500 if the consistency mode requires a leader and there is none.
 pub async fn read<T>(
     api: &ServerApi,
     options: &ReadOptions,
@@ -181,7 +181,7 @@ pub async fn read<T>(
             barrier(api, options.consistency).await?;
             api.store.read(&ask)
         }
-        // In a box, so that the many reads that never wait don't carry room for it.
+        // Boxed, so that the futures of the many non-blocking reads stay small.
         _ => Box::pin(wait_past(api, options, topics(), ask)).await?,
     };
     let QueryResult { index, value } = answer;
@@ -190,7 +190,7 @@ pub async fn read<T>(
         Consistency::Stale => {
             u64::try_from(api.consensus.last_contact().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
         }
-        // The leader answered for this.
+        // The leader has just confirmed this read.
         Consistency::Default | Consistency::Consistent => 0,
     };
     Ok(ReadResult {
@@ -202,10 +202,10 @@ pub async fn read<T>(
     })
 }
 
-/// As [`read`], for a list that is encoded once per change and shared: see [`super::lists`].
+/// Like [`read`], for a list that is encoded once per change and shared: see [`super::lists`].
 ///
 /// # Errors
-/// As [`read`].
+/// The same as for [`read`].
 pub async fn read_list(
     api: &ServerApi,
     request: &Request,
@@ -219,10 +219,10 @@ pub async fn read_list(
     Ok(found.with_result(body))
 }
 
-/// As [`read`], for a query whose result is built afterward. The value is the index of that result.
+/// Like [`read`], for a query whose result is built afterward. The value is the index of that result.
 ///
 /// # Errors
-/// As [`read`].
+/// The same as for [`read`].
 pub fn read_index<'a>(
     api: &'a ServerApi,
     options: &'a ReadOptions,
@@ -235,7 +235,8 @@ pub fn read_index<'a>(
     })
 }
 
-/// Subscribes, and returns what waits. Written without `async fn`, which would keep its arguments twice: thousands may wait.
+/// Subscribes to `topics`, and returns a future that waits for a newer result. Not an `async fn`, which would store its
+/// arguments twice in each of thousands of futures.
 fn wait_past<'a, T>(
     api: &'a ServerApi,
     options: &'a ReadOptions,
@@ -253,7 +254,7 @@ fn wait_past<'a, T>(
             if answer.index.max(options.index_min) > options.index {
                 return Ok(answer);
             }
-            // In a box, since few have to find that out.
+            // Boxed, because this check is rare.
             if is_ahead(api, options) && Box::pin(was_from_before(api, options, deadline)).await {
                 return Ok(api.store.read(&ask));
             }
@@ -268,7 +269,7 @@ fn wait_past<'a, T>(
     }
 }
 
-/// Resolves some seconds after this server has lost its leader, and so receives no more changes.
+/// Resolves a few seconds after this server loses its leader and so stops receiving changes.
 pub(crate) async fn leader_lost(api: &ServerApi) {
     loop {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
@@ -278,23 +279,23 @@ pub(crate) async fn leader_lost(api: &ServerApi) {
     }
 }
 
-/// Whether the client's index is greater than any that this server has had.
+/// Whether the client's index is greater than this server's latest index.
 fn is_ahead(api: &ServerApi, options: &ReadOptions) -> bool {
     options.index > api.store.read(|state| state.index)
 }
 
-/// Whether an index that is ahead of this server is from before the servers lost their data. Such a query is held for a moment.
+/// Whether an index that is ahead of this server predates a loss of the servers' data. Such a query is delayed briefly.
 async fn was_from_before(api: &ServerApi, options: &ReadOptions, deadline: Instant) -> bool {
     if !has_caught_up(api, options.consistency, deadline).await || !is_ahead(api, options) {
         return false;
     }
     tokio::time::sleep_until(deadline.min(Instant::now() + FROM_BEFORE_PAUSE)).await;
-    // A server that has just started may not have read all of its own log before.
+    // Check again, because a server that has just started may have been replaying its log.
     is_ahead(api, options)
 }
 
-/// Whether this server has every change that any client can have heard of, after a [`barrier`] of this consistency.
-/// Where that let through what lags behind, the leader is asked now.
+/// Whether this server has every change that any client may have seen, after a [`barrier`] in this consistency mode. A
+/// stale read's barrier does not guarantee that, so the leader is consulted now.
 async fn has_caught_up(api: &ServerApi, consistency: Consistency, deadline: Instant) -> bool {
     match consistency {
         Consistency::Default | Consistency::Consistent => true,
@@ -304,7 +305,7 @@ async fn has_caught_up(api: &ServerApi, consistency: Consistency, deadline: Inst
     }
 }
 
-/// Waits until a read of the local state is as fresh as that.
+/// Waits until the local state is fresh enough for `consistency`.
 ///
 /// # Errors
 /// 500 `No cluster leader`.
@@ -329,13 +330,13 @@ async fn catch_up(api: &ServerApi) -> Result<(), ApiError> {
 }
 
 impl ReadResult<Bytes> {
-    /// The encoded JSON, with the headers of a read.
+    /// Builds a response from the encoded JSON, with the read headers.
     pub fn into_response(mut self) -> Response {
         let body = std::mem::take(&mut self.value);
         self.with_headers(Response::encoded_json(body))
     }
 
-    /// As [`ReadResult::into_response`], with the consistency header of the catalog and health endpoints.
+    /// Like [`ReadResult::into_response`], with the consistency header of the catalog and health endpoints.
     pub fn into_catalog_response(self) -> Response {
         let consistency = self.effective_consistency();
         let mut response = self.into_response();
@@ -345,37 +346,37 @@ impl ReadResult<Bytes> {
 }
 
 impl<T> ReadResult<T> {
-    /// The same with another value.
+    /// Converts the value, keeping the metadata.
     pub fn map<U>(self, change: impl FnOnce(T) -> U) -> ReadResult<U> {
         let ReadResult { value, index, known_leader, last_contact_ms, consistency } = self;
         ReadResult { value: change(value), index, known_leader, last_contact_ms, consistency }
     }
 
-    /// The same with a result from the same state or a later one.
+    /// Replaces the value with a result from the same or a later state.
     pub fn with_result<U>(self, QueryResult { index, value }: QueryResult<U>) -> ReadResult<U> {
         ReadResult { index: index.max(self.index), ..self.map(|_| value) }
     }
 
-    /// As [`ReadResult::map`], with a conversion that can fail.
+    /// Like [`ReadResult::map`], with a fallible conversion.
     ///
     /// # Errors
-    /// That of the conversion.
+    /// The conversion's error.
     pub fn try_map<U, E>(self, change: impl FnOnce(T) -> Result<U, E>) -> Result<ReadResult<U>, E> {
         let ReadResult { value, index, known_leader, last_contact_ms, consistency } = self;
         Ok(ReadResult { value: change(value)?, index, known_leader, last_contact_ms, consistency })
     }
 
-    /// The value as JSON, with the headers of a read.
+    /// Builds a JSON response from `view`, with the read headers.
     pub fn json<V: Serialize + ?Sized>(&self, api: &AgentApi, request: &Request, view: &V) -> Response {
         self.with_headers(Response::json(request, api.limits.pretty, view))
     }
 
-    /// An empty 404 with the headers of a read: clients wait from its index too.
+    /// Builds an empty 404 with the read headers, because clients also block on its index.
     pub fn not_found(&self) -> Response {
         self.with_headers(Response::empty(StatusCode::NOT_FOUND))
     }
 
-    /// Adds the headers of a read.
+    /// Adds the read headers: index, known leader and last contact.
     pub fn with_headers(&self, mut response: Response) -> Response {
         let known_leader = if self.known_leader { "true" } else { "false" };
         response.header(&names::INDEX, self.index.into());
@@ -388,7 +389,7 @@ impl<T> ReadResult<T> {
         response
     }
 
-    /// How fresh the answer was asked to be, as the catalog and health families say it.
+    /// Returns the consistency header value for the catalog and health endpoints.
     pub fn effective_consistency(&self) -> HeaderValue {
         HeaderValue::from_static(match self.consistency {
             Consistency::Default => "leader",

@@ -37,16 +37,16 @@ pub enum Handler {
     Server(ServerHandler),
 }
 
-/// Answers a request about the agent itself.
+/// Handles a request about the agent itself.
 pub type LocalHandler = for<'a> fn(&'a Api, &'a Request) -> HandlerFuture<'a>;
 
-/// Answers a request with what every agent has.
+/// Handles a request with the context that every agent has.
 pub type MemberHandler = for<'a> fn(&'a AgentApi, &'a Request) -> HandlerFuture<'a>;
 
-/// Answers a request from the replicated state.
+/// Handles a request that needs the replicated state.
 pub type ServerHandler = for<'a> fn(&'a ServerApi, &'a Request) -> HandlerFuture<'a>;
 
-/// The largest body a route takes.
+/// The body size limit of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyLimit {
     /// `limits.kv_max_value_size`.
@@ -62,7 +62,7 @@ pub enum BodyLimit {
 /// The largest snapshot archive that one agent forwards to another in a single request, in bytes.
 pub const SNAPSHOT_BYTES_MAX: usize = 63 << 20;
 
-/// The largest body of anything but a key or a transaction, in bytes.
+/// The body size limit for routes without a specific one, in bytes.
 pub const OTHER_BYTES_MAX: usize = 1024 * 1024;
 
 /// The ACL permission that is checked before the handler runs.
@@ -101,7 +101,7 @@ pub struct Route {
     pub method: Method,
     /// The path, or a prefix when it ends in `/` and is longer.
     pub pattern: &'static str,
-    /// The largest body it takes.
+    /// The body size limit.
     pub body: BodyLimit,
     /// The required ACL permission.
     pub right: RoutePermission,
@@ -137,8 +137,8 @@ impl Route {
     }
 }
 
-/// A [`Route`] from a method, a pattern and an `async fn(&ServerApi, &Request) -> Result<Response, ApiError>`; after
-/// the word `here`, one of `&Api` that any agent answers itself; after `member`, one of `&AgentApi`.
+/// Builds a [`Route`] from a method, a pattern and an `async fn(&ServerApi, &Request) -> Result<Response, ApiError>`.
+/// With `here`, the handler takes `&Api` and runs on the receiving agent. With `member`, it takes `&AgentApi`.
 macro_rules! route {
     (here $method:ident $pattern:literal => $handler:path) => {
         route!(@ Here Here $method $pattern => $handler, Other)
@@ -165,7 +165,7 @@ macro_rules! route {
 }
 pub(crate) use route;
 
-/// The families.
+/// The route tables of all endpoint families.
 const FAMILIES: &[&[Route]] = &[
     acl::ROUTES,
     acl::MANAGED,
@@ -210,18 +210,18 @@ const FAMILIES: &[&[Route]] = &[
     super::usage::ROUTES,
 ];
 
-/// Those of the service mesh.
+/// The route tables of the service mesh.
 const MESH: &[&[Route]] = super::mesh::ROUTES;
 
 /// The methods of one pattern.
 #[derive(Default)]
 struct Endpoint {
-    /// The place of its name among [`names`].
+    /// The index of its name in [`names`].
     place: usize,
     routes: Vec<&'static Route>,
 }
 
-/// What requests that reach no endpoint are called in metrics, before the patterns.
+/// The metric names for requests that match no endpoint. They precede the patterns in the name list.
 const NOWHERE: [&str; 4] = ["blocked", "redirect", "unknown", "ui"];
 const BLOCKED: usize = 0;
 const REDIRECT: usize = 1;
@@ -237,7 +237,7 @@ struct Table {
     busy: usize,
 }
 
-/// The prefixes that most requests go to, tried before everything else. No other pattern begins with one of them.
+/// The prefixes with the most traffic, which are matched first. No other pattern starts with one of them.
 const BUSIEST: [&str; 3] = ["/v1/kv/", "/v1/health/service/", "/v1/catalog/service/"];
 
 static TABLE: LazyLock<Table> = LazyLock::new(|| {
@@ -259,12 +259,12 @@ static TABLE: LazyLock<Table> = LazyLock::new(|| {
     Table { names, exact: exact.into_iter().collect(), prefixes, busy: BUSIEST.len() }
 });
 
-/// What routes are called in metrics, by the places that [`dispatch`] returns.
+/// Returns the metric names of routes, indexed by the value that [`dispatch`] returns.
 pub fn names() -> &'static [&'static str] {
     &TABLE.names
 }
 
-/// Every method of every endpoint.
+/// Returns all routes.
 pub fn all() -> impl Iterator<Item = &'static Route> {
     FAMILIES.iter().chain(MESH).copied().flatten()
 }
@@ -280,12 +280,12 @@ fn find(path: &str) -> Option<(&'static str, &'static Endpoint)> {
     below(busy).or_else(exact).or_else(|| below(others))
 }
 
-/// The route for a method and decoded path.
+/// Returns the route for a method and decoded path.
 pub fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
     find(path)?.1.routes.iter().copied().find(|route| route.method == *method)
 }
 
-/// Finds the endpoint and answers the request. Also returns the place of the route's name among [`names()`].
+/// Routes and serves a request. Also returns the index of the route's name in [`names()`].
 pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
     if api.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
         return (
@@ -326,7 +326,7 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
     (response, endpoint.place)
 }
 
-/// Whether a request that may change something comes from where those may come from.
+/// Whether `allow_write_http_from` permits the request. Reads are always permitted.
 fn may_come_from_there(api: &Api, request: &Request) -> bool {
     let writers = &api.limits.writers;
     let from = request.peer.map(|peer| peer.ip());
@@ -372,7 +372,7 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
     }
 }
 
-/// Answers a peer about what is exported to it.
+/// Serves a peer's request for exported services.
 async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
     match (route.reach, route.handler) {
         (Reach::Peers, Handler::Server(handler)) => super::mesh::exported::answer(api, request, handler, peer).await,
@@ -380,7 +380,7 @@ async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
     }
 }
 
-/// Decides who answers: this agent, a server, or the leader.
+/// Serves a request locally, or forwards it to a server or the leader.
 async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Response, ApiError> {
     request.authorizer.or_token(|| api.access.token(TokenUse::Default));
     if let Some(body) = request.upload.take() {
@@ -427,8 +427,8 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
     }
 }
 
-/// A server whose disk accepts no writes acts like a client agent. That includes a read that has `failed` because the
-/// disk stopped while it was waiting.
+/// Forwards a request to the leader while this server's disk accepts no writes. That includes a read that `failed`
+/// because the disk stopped while it was blocking.
 async fn answer_by_substitute(
     api: &ServerApi,
     request: &mut Request,
@@ -509,7 +509,7 @@ async fn answer_at_server(
     }
 }
 
-/// The data centre that a written record belongs to, if that is another one.
+/// Returns the remote datacenter that owns the record being written, if any.
 fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     if !request.path.starts_with("/v1/acl/") {
         return super::mesh::replication::belongs_to(api, request);
@@ -525,7 +525,7 @@ pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> 
     }
     let elsewhere = elsewhere(api, request).filter(|_| route.reach != Reach::Here);
     match route.right {
-        // That one decides by its own tokens.
+        // The remote datacenter authorizes the request with its own tokens.
         _ if elsewhere.is_some() => {}
         RoutePermission::Nothing | RoutePermission::CheckedByHandler => {}
         RoutePermission::Fixed(access, resource) => request.require(access, resource)?,
@@ -540,28 +540,28 @@ pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> 
         return Err(no_path_to_datacenter());
     }
     if elsewhere.is_some() && request.method == Method::GET {
-        // A mistake in the request is one in every data centre.
+        // Reject invalid parameters here, since every datacenter would.
         ReadOptions::parse(api, request)?;
     }
     Ok(elsewhere)
 }
 
-/// The other data centre that a request names, if it names one.
+/// Returns the remote datacenter that the request names, if any.
 pub(crate) fn elsewhere<'a>(api: &AgentApi, request: &'a Request) -> Option<&'a str> {
     request.parameter("dc").filter(|dc| !dc.is_empty() && *dc != api.identity.datacenter)
 }
 
-/// The peer that a request names, if it names one.
+/// Returns the peer that the request names, if any.
 pub(crate) fn named_peer(request: &Request) -> Option<&str> {
     request.parameter("peer").filter(|peer| !peer.is_empty())
 }
 
-/// What is said of a data centre that can't be reached.
+/// Returns the error for an unreachable datacenter.
 pub(crate) fn no_path_to_datacenter() -> ApiError {
     ApiError::internal("No path to datacenter")
 }
 
-/// The response, an error logged and in Consul's form.
+/// Adds the cache and ACL headers to a response, or logs an error and converts it to Consul's format.
 fn shown(request: &Request, answered: Result<Response, ApiError>) -> Response {
     match answered {
         Ok(response) => {

@@ -31,16 +31,16 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/session/list" => list),
 ];
 
-/// The lock-delay of a session that names none, in milliseconds.
+/// The default lock-delay, in milliseconds.
 const LOCK_DELAY_MS_DEFAULT: u64 = 15_000;
 
-/// The longest TTL, in milliseconds: a day.
+/// The maximum TTL, in milliseconds: 1 day.
 const TTL_MS_MAX: i64 = 86_400_000;
 
 /// The length of a UUID in text form.
 const UUID_TEXT_BYTES: usize = 36;
 
-/// A session as Consul prints it.
+/// A session in Consul's format.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct SessionView<'a> {
@@ -109,7 +109,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &Created { id: &id }))
 }
 
-/// A session from a request's body, without an id. `agent` is its node when it names none.
+/// Decodes a session without its ID from a request body. The node defaults to `agent`.
 fn decode_session(api: &ServerApi, agent: &str, body: &Value) -> Result<Session, ApiError> {
     let empty = Value::Object(serde_json::Map::new());
     let body = if body.is_null() { &empty } else { body };
@@ -133,7 +133,8 @@ fn decode_session(api: &ServerApi, agent: &str, body: &Value) -> Result<Session,
     Ok(Session { behavior: behavior.map_err(ApiError::internal)?, ttl_ms, ..session })
 }
 
-/// The outer error is the shape, the inner one the value: Consul tells them apart by status.
+/// Decodes `Behavior`. The outer error is a wrong type and the inner one an invalid value; Consul returns different
+/// statuses for them.
 fn behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String>, ApiError> {
     let text = match fields.get("Behavior") {
         None => "",
@@ -147,8 +148,8 @@ fn behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String>, ApiE
     })
 }
 
-/// The node's own life unless `NodeChecks` says otherwise, and what `Checks`, the old name, has beside that. An empty
-/// `Checks` means none at all: so clients ask for it who know the old name only.
+/// Returns `NodeChecks`, which defaults to `serfHealth`, plus the IDs in the legacy field `Checks`. An empty `Checks`
+/// disables all node checks, which is how clients that know only that field request it.
 ///
 /// The stored session has no field for `Checks`, so its IDs are appended a second time for [`SessionView`].
 fn node_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
@@ -171,7 +172,7 @@ fn distinct(mut ids: Vec<String>) -> Vec<String> {
     ids
 }
 
-/// A list, where there is one: `null` is an empty one.
+/// Reads an optional list. `null` is an empty list.
 fn check_list(fields: &Fields<'_>, name: &str, go_type: &str) -> Result<Option<Vec<String>>, ApiError> {
     match fields.get(name) {
         None => Ok(fields.is_null(name).then(Vec::new)),
@@ -180,7 +181,7 @@ fn check_list(fields: &Fields<'_>, name: &str, go_type: &str) -> Result<Option<V
     }
 }
 
-/// Objects with an `ID`, or the ids alone: Consul's documentation showed those for long.
+/// Decodes `ServiceChecks`: objects with an `ID`, or bare IDs, which Consul's documentation long showed.
 fn service_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
     let items = fields.list("ServiceChecks", "[]structs.ServiceCheck")?;
     let id = |item: &Value| match item {
@@ -193,7 +194,7 @@ fn service_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
     items.iter().map(id).collect()
 }
 
-/// A duration in a string, or a number, whose unit goes by its size.
+/// Decodes `LockDelay`: a duration string, or a number whose unit is inferred from its magnitude.
 fn lock_delay_ms(fields: &Fields<'_>) -> Result<u64, ApiError> {
     let nanoseconds = match fields.get("LockDelay") {
         None => return Ok(LOCK_DELAY_MS_DEFAULT),
@@ -235,7 +236,7 @@ async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-/// Only the leader's timers know when a session ends.
+/// Renews a session. Runs on the leader, because only it has the TTL timers.
 async fn renew(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ReadOptions::parse(api, request)?;
     let id = session_id(request)?;
@@ -276,7 +277,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(found.json(api, request, &views(request, &found.value)))
 }
 
-/// The sessions that the token may see.
+/// Returns views of the sessions that the token may read.
 fn views<'a>(request: &Request, sessions: &'a [Arc<Session>]) -> Vec<SessionView<'a>> {
     let readable = |session: &&Arc<Session>| request.authorizer.allows(Access::Read, Resource::Session(&session.node));
     sessions.iter().filter(readable).map(|session| SessionView::new(session)).collect()
@@ -297,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_hangs_on_its_node_unless_it_says_otherwise() {
+    fn node_checks_default_to_serf_health_unless_overridden() {
         let cases: [(&str, &[&str]); 9] = [
             ("{}", &[SERF_HEALTH]),
             (r#"{"NodeChecks": ["a"]}"#, &["a"]),
@@ -317,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn service_checks_come_as_objects_or_as_ids() {
+    fn service_checks_accept_objects_or_ids() {
         let body = json!({"ServiceChecks": [{"ID": "a"}, "b", {"ID": "c", "Namespace": "default"}]});
         let fields = Fields::open_any(&body, Source::Http, "a session").expect("an object");
         assert_eq!(service_checks(&fields).expect("checks"), ["a", "b", "c"]);

@@ -1,4 +1,4 @@
-//! `/v1/status` and `/`: the leader, the voters and liveness. These need no leader and no token.
+//! `/v1/status` and `/`: the leader, the Raft peers and liveness. These need no leader and no token.
 
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -13,23 +13,23 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/status/peers" => peers).open(),
 ];
 
-/// What Consul answers without its UI; with it, the way there. Load balancers ask for it to see whether the agent lives.
+/// Serves `/`, which load balancers use as a liveness check: Consul's banner, or a redirect to the UI if it is enabled.
 async fn alive(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(match &api.limits.ui {
         None => Response::text(StatusCode::OK, "Consul Agent"),
         Some(ui) if ui.path == "/" => ui::answer(api, request).await.unwrap_or(Response::empty(StatusCode::NOT_FOUND)),
-        // Seen from here: whoever serves many agents below one name has more before it.
+        // Redirect to a relative path, because a reverse proxy for several agents may add a prefix.
         Some(ui) => ui::moved(&ui.path[1..]),
     })
 }
 
-/// The RPC address of the leader, or an empty string where there is none or it is not heard any more.
+/// Returns the leader's RPC address, or an empty string if there is no leader or contact with it is lost.
 async fn leader(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let leader = api.consensus.known_leader().map(|server| server.address.to_string());
     Ok(Response::json(request, api.limits.pretty, &leader.unwrap_or_default()))
 }
 
-/// The RPC addresses of all voters.
+/// Returns the RPC addresses of all servers in the Raft configuration.
 async fn peers(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let peers: Vec<String> = api.consensus.servers().iter().map(|server| server.address.to_string()).collect();
     Ok(Response::json(request, api.limits.pretty, &peers))

@@ -1,6 +1,6 @@
-//! Stories recorded from the real Consul 1.8.7 (`tests/cases/http`), told to the whole API in one process.
+//! Replays request sequences recorded from Consul 1.8.7 (`tests/cases/http`) against the in-process API.
 //!
-//! Beside them stand tales of waiting, which need virtual time.
+//! Also has tests of blocking queries, which need virtual time.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::tests::synced_api;
 use super::{Api, handle};
 
 #[tokio::test]
-async fn recorded_stories_are_answered_as_by_consul() {
+async fn responses_to_recorded_requests_match_consul() {
     let mut differences = Vec::new();
     for file in cases::files("http", "json") {
         let api = synced_api().await;
@@ -28,7 +28,7 @@ async fn recorded_stories_are_answered_as_by_consul() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hash_waits_for_the_service_to_change() {
+async fn a_hash_based_query_blocks_until_the_service_changes() {
     let api = synced_api().await;
     let register = |port: u16| Bytes::from(format!(r#"{{"Name":"web","Port":{port}}}"#));
     send(&api, "PUT /v1/agent/service/register", register(1)).await;
@@ -46,7 +46,7 @@ async fn a_hash_waits_for_the_service_to_change() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiting_read_wakes_for_its_own_service() {
+async fn a_blocking_query_wakes_only_for_its_own_service() {
     let api = synced_api().await;
     let register = |service: &str| {
         Bytes::from(format!(r#"{{"Node":"x","Address":"1.1.1.1","Service":{{"Service":"{service}"}}}}"#))
@@ -70,7 +70,7 @@ async fn a_waiting_read_wakes_for_its_own_service() {
 }
 
 #[tokio::test]
-async fn self_says_what_clients_decide_by() {
+async fn agent_self_has_the_fields_that_clients_rely_on() {
     let api = synced_api().await;
     let response = send(&api, "GET /v1/agent/self", Bytes::new()).await;
     let body: Value = serde_json::from_slice(response.whole()).expect("JSON");
@@ -82,7 +82,7 @@ async fn self_says_what_clients_decide_by() {
 }
 
 #[tokio::test]
-async fn metrics_come_in_both_formats() {
+async fn metrics_are_served_as_json_and_for_prometheus() {
     let api = synced_api().await;
     send(&api, "PUT /v1/kv/a", Bytes::from_static(b"1")).await;
     let json = send(&api, "GET /v1/agent/metrics", Bytes::new()).await;

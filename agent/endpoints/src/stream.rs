@@ -32,21 +32,22 @@ use super::kv::NO_CHANGES;
 use super::server::respond_within_memory;
 use shared::StreamEvent;
 
-/// How many questions one connection may follow.
+/// The maximum number of queries per stream.
 const QUESTIONS_MAX: usize = 64;
 
-/// How long a question waits; after that a line is sent, by which everybody between sees that the connection is alive.
+/// The wait time of each blocking query. When it expires, a keep-alive event shows proxies that the connection is
+/// alive.
 const WAIT: Duration = Duration::from_secs(25);
 
-/// The pause after an answer that came at once and has no news: nobody is asked without end.
+/// The backoff after a query that returned immediately without a change, which prevents a busy loop.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Events on their way to one client; more wait until it has taken them.
+/// The number of events buffered per client. Further events wait until the client reads.
 const EVENTS: usize = 2;
 
 static LAST_EVENT: HeaderName = HeaderName::from_static("last-event-id");
 
-/// What is followed and from where on, if a request wants that.
+/// If the request asks for a stream, returns its `Last-Event-ID`, which may be empty.
 pub(super) fn wanted(request: &Request, headers: &HeaderMap) -> Option<String> {
     let is_events = |value: &hyper::header::HeaderValue| value.as_bytes().starts_with(b"text/event-stream");
     let is_wanted = request.method == Method::GET
@@ -55,16 +56,16 @@ pub(super) fn wanted(request: &Request, headers: &HeaderMap) -> Option<String> {
     is_wanted.then(last)
 }
 
-/// A question that is asked again and again.
+/// A blocking query that a stream repeats.
 #[derive(Clone)]
 struct Question {
-    /// What events are called; empty where there is one question alone.
+    /// The event name; empty for a single-query stream.
     name: String,
-    /// Its path and query, without what says how to wait.
+    /// The path and query string, without the blocking parameters.
     call: Call,
-    /// Whether it is about keys below a prefix, of which only changes are told.
+    /// Whether this is a recursive KV query, for which only changes are sent.
     is_prefix: bool,
-    /// From where on an answer is news.
+    /// The index of the last response.
     index: u64,
 }
 
@@ -79,7 +80,7 @@ impl Question {
         Question { name: name.to_owned(), call, is_prefix, index }
     }
 
-    /// The answer that comes next: at once where the place is not known.
+    /// Builds the next request. It does not block if the index is zero.
     fn request(&self, asker: &Asker) -> Result<Request, ApiError> {
         let mut call = self.call.clone().blocking(self.index, WAIT);
         if self.is_prefix {
@@ -91,14 +92,14 @@ impl Question {
     }
 }
 
-/// Who asks.
+/// The client's token and address.
 #[derive(Clone)]
 struct Asker {
     token: String,
     peer: Option<std::net::SocketAddr>,
 }
 
-/// The questions of a request, each from where its client was.
+/// Parses a request's queries, and resumes each at its index in `last`.
 fn questions(request: &Request, last: &str) -> Result<Vec<Question>, ApiError> {
     if request.path != "/v1/stream" {
         return Ok(vec![Question::new("", &request.path, &request.query, last.parse().unwrap_or(0))]);
@@ -123,7 +124,8 @@ fn questions(request: &Request, last: &str) -> Result<Vec<Question>, ApiError> {
     asked.into_iter().map(question).collect()
 }
 
-/// Answers with events until the client goes away. A question that is refused at once is answered as ever.
+/// Streams events until the client disconnects. If a query fails initially, its error is returned as a regular
+/// response.
 pub(super) async fn follow(api: Arc<Api>, request: &Request, last: &str) -> Response {
     let asker = Asker { token: request.authorizer.token().to_owned(), peer: request.peer };
     let mut questions = match questions(request, last) {
@@ -150,12 +152,12 @@ pub(super) async fn follow(api: Arc<Api>, request: &Request, last: &str) -> Resp
     });
     response.set_header("content-type", "text/event-stream");
     response.set_header("cache-control", "no-store");
-    // Proxies that wait for a whole answer would wait for ever.
+    // A buffering proxy would wait forever for the response to end.
     response.set_header("x-accel-buffering", "no");
     response
 }
 
-/// Asks once, and moves the question's place on. What is missing is an answer, too: `null`.
+/// Runs the query once and advances its index. Returns `None` if nothing changed, and `null` for a 404.
 async fn answer(api: &Api, question: &mut Question, asker: &Asker) -> Result<Option<Bytes>, Response> {
     let mut request = question.request(asker).map_err(|error| error.response())?;
     let response = respond_within_memory(api, &mut request).await;
@@ -185,11 +187,11 @@ async fn answer(api: &Api, question: &mut Question, asker: &Asker) -> Result<Opt
     if question.is_prefix && !is_first && body == NO_CHANGES {
         return Ok(None);
     }
-    // The end of a value is part of it.
+    // Trailing whitespace is part of a raw value, so only JSON is trimmed.
     Ok(Some(if is_json { body.slice(..body.trim_ascii_end().len()) } else { body }))
 }
 
-/// Asks for the next answer. What comes at once without news is followed by a pause.
+/// Fetches the next result, and backs off if the query returns immediately without a change.
 async fn next(api: &Api, question: &mut Question, asker: &Asker) -> Result<Option<Bytes>, Response> {
     let started = Instant::now();
     let answered = answer(api, question, asker).await;
@@ -203,7 +205,7 @@ async fn next(api: &Api, question: &mut Question, asker: &Asker) -> Result<Optio
     answered
 }
 
-/// The events of a stream with one question, until it is refused. Others may wait for the same.
+/// Streams the events of a single query until it is rejected. Identical streams share each pending event.
 fn events_of_one(api: Arc<Api>, question: Question, asker: Asker) -> impl Stream<Item = Bytes> + Send + Sync {
     let asked = Arc::new((question.call.target(), asker.token.clone()));
     stream::unfold(Some(question.index), move |place| {
@@ -219,14 +221,14 @@ fn events_of_one(api: Arc<Api>, question: Question, asker: Asker) -> impl Stream
     })
 }
 
-/// Asks one question, once, for all who wait for that.
+/// Runs a query once, on behalf of all streams that wait for it.
 async fn tell_next(api: Arc<Api>, mut question: Question, asker: Asker) -> StreamEvent {
     let answered = next(&api, &mut question, &asker).await;
     let (event, goes_on) = event_of(&[question.index], &question.name, answered);
     StreamEvent { place: question.index, event, goes_on }
 }
 
-/// Sends the events of several questions until nobody takes them any more, or one is refused.
+/// Sends the events of several queries until the client disconnects or a query is rejected.
 async fn tell_all(api: Arc<Api>, questions: Vec<Question>, asker: Asker, sender: mpsc::Sender<Bytes>) {
     let mut places: Vec<u64> = questions.iter().map(|question| question.index).collect();
     let mut asked = JoinSet::new();
@@ -256,7 +258,7 @@ async fn tell_all(api: Arc<Api>, questions: Vec<Question>, asker: Asker, sender:
     }
 }
 
-/// The event of an answer, and whether the stream goes on.
+/// Converts a result to an event, and returns whether the stream continues.
 fn event_of(places: &[u64], name: &str, answered: Result<Option<Bytes>, Response>) -> (Bytes, bool) {
     match answered {
         Ok(news) => (event(places, name, news.as_deref()), true),
@@ -268,7 +270,8 @@ fn event_of(places: &[u64], name: &str, answered: Result<Option<Bytes>, Response
     }
 }
 
-/// An event with the places of all questions; without news it is no more than that, and a sign of life.
+/// Encodes an event whose ID lists the indexes of all queries. Without `news`, it has only the ID and acts as a
+/// keep-alive.
 fn event(places: &[u64], name: &str, news: Option<&[u8]>) -> Bytes {
     let mut event = String::from("id: ");
     for (number, place) in places.iter().enumerate() {
@@ -287,7 +290,7 @@ fn event(places: &[u64], name: &str, news: Option<&[u8]>) -> Bytes {
     event.into()
 }
 
-/// Each line of a text as events have it. They know no carriage returns: one counts as the end of a line.
+/// Encodes text as `data:` lines. Events cannot contain carriage returns, so each is treated as a line break.
 fn data(text: &[u8]) -> Vec<u8> {
     let lines = text.split(|byte| *byte == b'\n');
     let lines = lines.flat_map(|line| line.strip_suffix(b"\r").unwrap_or(line).split(|byte| *byte == b'\r'));

@@ -1,4 +1,4 @@
-//! What clients of streams get on the wire.
+//! Tests of the wire format of event streams.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use super::Api;
 use super::tests::{World, connect, put, send, world};
 
-/// A connection that follows something.
+/// A client connection that reads an event stream.
 struct Follower {
     stream: TcpStream,
     read: String,
@@ -25,7 +25,7 @@ impl Follower {
         Follower { stream, read: String::new(), server }
     }
 
-    /// All that came since the last time, up to this text.
+    /// Reads until `text` appears, and returns everything received since the last call, up to and including it.
     async fn until(&mut self, text: &str) -> String {
         while !self.read.contains(text) {
             let mut room = [0; 4096];
@@ -45,7 +45,7 @@ impl Drop for Follower {
 }
 
 #[tokio::test]
-async fn every_new_answer_is_an_event() {
+async fn every_new_result_is_sent_as_an_event() {
     let World { api, .. } = world().await;
     let mut follower = Follower::new(&api, "/v1/kv/a?raw", "Accept: text/event-stream\r\n").await;
     let head = follower.until("data: null\n").await;
@@ -58,7 +58,7 @@ async fn every_new_answer_is_an_event() {
     put(&api, "a", "three").await;
     assert!(!late.until("data: three\n").await.contains("two"), "it has had that");
 
-    // Lines end in many ways, and the end of a value is part of it.
+    // All line endings are recognized, and a trailing newline is part of the value.
     put(&api, "a", "1\r\n2\r3\n").await;
     late.until("data: 1\ndata: 2\ndata: 3\ndata: \n\n").await;
     let bytes = send(&api, Method::PUT, "/v1/kv/a", &[], b"\xff").await;
@@ -67,7 +67,7 @@ async fn every_new_answer_is_an_event() {
 }
 
 #[tokio::test]
-async fn below_a_prefix_only_changes_are_told() {
+async fn a_prefix_stream_sends_only_changes() {
     let World { api, .. } = world().await;
     put(&api, "app/a", "1").await;
     put(&api, "app/b", "1").await;
@@ -85,7 +85,7 @@ async fn below_a_prefix_only_changes_are_told() {
 }
 
 #[tokio::test]
-async fn several_questions_share_a_connection() {
+async fn several_queries_share_a_connection() {
     let World { api, .. } = world().await;
     let mut follower = Follower::new(&api, "/v1/stream?q=/v1/kv/a%3Fraw&q=/v1/catalog/nodes", "").await;
     follower.until("event: /v1/kv/a?raw\ndata: null\n").await;
@@ -96,7 +96,7 @@ async fn several_questions_share_a_connection() {
 }
 
 #[tokio::test]
-async fn what_nobody_can_wait_for_is_refused() {
+async fn unstreamable_requests_are_rejected() {
     let World { api, .. } = world().await;
     for (path, reason) in [
         ("/v1/agent/self?stream", "this endpoint cannot be streamed"),

@@ -1,4 +1,4 @@
-//! The whole API without sockets: requests in, responses out, over a server of one.
+//! In-process tests of the whole API on a single server.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,14 +40,14 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::*;
 
 #[tokio::test]
-async fn a_client_that_hangs_up_releases_its_query() {
+async fn a_client_disconnect_cancels_its_blocking_query() {
     let World { api, .. } = world().await;
     let index = put(&api, "a", "1").await;
     let (mut client, server) = connect(&api).await;
     client.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     let read = client.read(&mut [0; 1024]).await.unwrap();
     assert!(read > 0);
-    // The listening task and this test hold one each, the connection another.
+    // The listener task, this test and the connection each hold one reference.
     assert_eq!(Arc::strong_count(&api), 3);
 
     let query = format!("GET /v1/kv/a?index={index} HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -75,7 +75,7 @@ async fn a_body_that_is_too_large_is_refused_and_the_connection_closed() {
 }
 
 #[tokio::test]
-async fn requests_are_answered_whatever_their_lines_hold() {
+async fn request_lines_with_unescaped_characters_are_accepted() {
     let World { api, .. } = world().await;
     put(&api, "a%23%22", "it").await;
     let (mut client, server) = connect(&api).await;
@@ -90,7 +90,7 @@ async fn requests_are_answered_whatever_their_lines_hold() {
 }
 
 #[tokio::test]
-async fn renewing_a_session_with_a_ttl_tells_the_timers() {
+async fn renewing_a_session_with_a_ttl_notifies_the_timers() {
     let World { api, mut renewals } = world().await;
     let created = send(&api, Method::PUT, "/v1/session/create", &[], br#"{"TTL":"10s"}"#).await;
     let created: Value = serde_json::from_slice(created.whole()).unwrap();
@@ -103,7 +103,7 @@ async fn renewing_a_session_with_a_ttl_tells_the_timers() {
 }
 
 #[tokio::test]
-async fn a_key_is_found_where_consul_leads_from_an_unclean_path() {
+async fn a_read_falls_back_to_the_normalized_key() {
     let World { api, .. } = world().await;
     put(&api, "config/app/data", "clean").await;
     let get = async |path: &str| {
@@ -122,7 +122,7 @@ async fn a_key_is_found_where_consul_leads_from_an_unclean_path() {
 }
 
 #[tokio::test]
-async fn a_write_arrives_though_the_base_address_ends_in_a_slash() {
+async fn a_write_succeeds_if_the_base_url_ends_in_a_slash() {
     let World { api, .. } = world().await;
     let written = send(&api, Method::PUT, "//v1/kv/a//b", &[], b"1").await;
     assert_eq!(written.whole(), b"true");
@@ -130,7 +130,7 @@ async fn a_write_arrives_though_the_base_address_ends_in_a_slash() {
 }
 
 #[tokio::test]
-async fn bodies_are_read_as_windows_saves_them_and_values_stay_as_they_are() {
+async fn json_bodies_accept_a_bom_or_utf16_and_kv_values_are_stored_verbatim() {
     let World { api, .. } = world().await;
     let bodies = [
         ("/v1/agent/service/register", r#"{"Name": "web"}"#),
@@ -152,7 +152,7 @@ async fn bodies_are_read_as_windows_saves_them_and_values_stay_as_they_are() {
 }
 
 #[tokio::test]
-async fn load_balancers_see_that_the_agent_lives() {
+async fn the_root_path_serves_as_a_liveness_check() {
     let World { api, .. } = world().await;
     for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
         assert_eq!(send(&api, method.clone(), "/", &[], b"").await.status.as_u16(), 200, "{method}");
@@ -161,7 +161,7 @@ async fn load_balancers_see_that_the_agent_lives() {
     assert_eq!(get(api, "/x".to_owned()).await.status.as_u16(), 404);
 }
 
-/// A client's connection to a server of its own, and that server.
+/// Starts an HTTP server, and returns a client connection to it and its task.
 pub(super) async fn connect(api: &Arc<Api>) -> (TcpStream, JoinHandle<()>) {
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let listener = api.env.network.listen(&any).await.unwrap();
@@ -196,23 +196,23 @@ pub(super) fn index_of(response: &Response) -> u64 {
     response.headers["x-consul-index"].to_str().unwrap().parse().unwrap()
 }
 
-/// An API over a data centre of one, and where its renewals go.
+/// The API of a single-server datacenter, and the receiver of its session renewals.
 pub(super) struct World {
     pub(super) api: Arc<Api>,
     renewals: mpsc::Receiver<SessionId>,
 }
 
-/// Only requests move its indexes: local state never gets to the catalog.
+/// Returns an API whose local state is never synced to the catalog, so that only requests change its indexes.
 pub(super) async fn world() -> World {
     world_with(&AccessControl::off(Env::real()), |_, _, _| Arc::new(NoCatalog)).await
 }
 
-/// The same with local state in the catalog, as in a whole agent.
+/// Returns an API that syncs its local state to the catalog, like a full agent.
 pub(super) async fn synced_api() -> Arc<Api> {
     api_with(AccessControl::off(Env::real())).await
 }
 
-/// The same where rights may be limited.
+/// Like `synced_api`, with the given ACL configuration.
 pub(super) async fn api_with(access: Arc<AccessControl>) -> Arc<Api> {
     let catalog = |consensus: &Consensus, store: &Arc<Store>, metrics: &Arc<Metrics>| -> Arc<dyn Catalog> {
         let levels = Arc::new(FeatureLevels::new(store.clone()));
@@ -238,7 +238,7 @@ async fn world_with(
     World { api: Arc::new(Api::Server(server)), renewals }
 }
 
-/// The same of a server that waits for others, so that nobody leads.
+/// Returns the API of a server that is waiting for peers and has no leader.
 pub(super) async fn leaderless_api() -> Arc<Api> {
     Arc::new(Api::Server(server(false, &AccessControl::off(Env::real()), |_, _, _| Arc::new(NoCatalog)).await.0))
 }
@@ -325,7 +325,7 @@ async fn server(
     (server, renewals)
 }
 
-/// Who this server is to others; there are none.
+/// This server's RPC identity. It has no peers.
 fn nobody() -> agent_cluster::rpc::PeerIdentity {
     agent_cluster::rpc::PeerIdentity {
         datacenter: "dc1".to_owned(),
@@ -350,7 +350,7 @@ fn identity() -> AgentIdentity {
     }
 }
 
-/// A pool with nobody else in it, for as long as the test runs.
+/// Starts a single-member gossip pool that runs until the test ends.
 async fn pool() -> GossipHandle {
     let env = Env::real();
     let identity = gossip::MemberIdentity {
@@ -372,7 +372,7 @@ async fn pool() -> GossipHandle {
     handle
 }
 
-/// Raft alone, with ids that count.
+/// Starts a single Raft node with sequential proposal IDs.
 async fn consensus(store: &Arc<Store>, leads: bool) -> Consensus {
     let counter = AtomicU64::new(1);
     Consensus::start(Config {
@@ -394,7 +394,7 @@ async fn consensus(store: &Arc<Store>, leads: bool) -> Consensus {
     .unwrap()
 }
 
-/// Runs no check: tales tell of TTL checks and of checks that have not run yet.
+/// A prober that never completes. The tests use only TTL checks and checks that have not run yet.
 struct NoProber;
 
 impl Prober for NoProber {
@@ -403,7 +403,7 @@ impl Prober for NoProber {
     }
 }
 
-/// Local state that never gets to the catalog, so that only requests move its indexes.
+/// A catalog that never syncs local state, so that only requests change the indexes.
 struct NoCatalog;
 
 impl Catalog for NoCatalog {

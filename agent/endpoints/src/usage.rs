@@ -18,13 +18,13 @@ use super::routes::{Route, route};
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/operator/usage" => usage).needs(Access::Read, Resource::Operator)];
 
-/// What the servers call themselves, which nobody counts as a service of theirs.
+/// The servers' own service name, which is not billable.
 const SERVERS: &str = "consul";
 
-/// The largest response of another datacenter.
+/// The maximum size of a response from another datacenter.
 const REMOTE_BYTES_MAX: usize = 64 << 10;
 
-/// Kinds of services that belong to a mesh.
+/// The service kinds that belong to the mesh.
 const MESH: [&str; 4] = ["connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
 
 #[derive(Serialize)]
@@ -44,7 +44,7 @@ struct Usage {
     nodes: usize,
 }
 
-/// The usage of this datacenter, and with `global` also that of the federated datacenters.
+/// Returns this datacenter's usage and, with `global`, that of the federated datacenters.
 async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| {

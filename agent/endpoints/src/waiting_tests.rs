@@ -1,4 +1,4 @@
-//! Queries that wait, in virtual time: what wakes them, when they give up, and what becomes of an index from before.
+//! Tests of blocking queries in virtual time: wakeups, timeouts, and indexes that predate a data loss.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,20 +27,20 @@ async fn a_blocking_query_wakes_for_its_key_and_for_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blocking_query_ends_with_its_wait_and_the_same_index() {
+async fn a_blocking_query_times_out_with_an_unchanged_index() {
     let World { api, .. } = world().await;
     let index = put(&api, "a", "1").await;
     let started = tokio::time::Instant::now();
 
     let response = get(Arc::clone(&api), format!("/v1/kv/a?wait=16s&index={index}")).await;
 
-    // Up to a sixteenth longer, so that waiters don't come back together.
+    // Jitter adds up to 1/16, so that blocked clients do not all return together.
     assert!((16..=17).contains(&started.elapsed().as_secs()));
     assert_eq!(index_of(&response), index);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_shortest_wait_is_one_and_less_than_none_is_the_default() {
+async fn a_tiny_wait_is_honored_and_a_negative_wait_uses_the_default() {
     let World { api, .. } = world().await;
     let index = put(&api, "a", "1").await;
     for (wait, seconds) in [("500us", 0), ("-1s", 300)] {
@@ -51,7 +51,7 @@ async fn the_shortest_wait_is_one_and_less_than_none_is_the_default() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_query_for_services_sleeps_through_their_checks() {
+async fn a_catalog_query_is_not_woken_by_check_changes() {
     let World { api, .. } = world().await;
     let register = async |with: &str| {
         let body = format!(r#"{{"Node":"n1","SkipNodeUpdate":true,{with}}}"#);
@@ -74,7 +74,7 @@ async fn a_query_for_services_sleeps_through_their_checks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_absent_key_is_waited_for_from_the_index_of_its_404() {
+async fn a_query_for_a_missing_key_blocks_on_the_index_of_its_404() {
     let World { api, .. } = world().await;
     let index = index_of(&get(Arc::clone(&api), "/v1/kv/a".to_owned()).await);
     let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/kv/a?index={index}")));
@@ -87,7 +87,7 @@ async fn an_absent_key_is_waited_for_from_the_index_of_its_404() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_under_an_unclean_path_hears_of_the_key_it_leads_to() {
+async fn a_query_on_an_unnormalized_path_wakes_for_the_normalized_key() {
     let World { api, .. } = world().await;
     for path in ["/v1/kv//a/b?", "/v1/kv//a/?recurse", "/v1/kv/a//?keys"] {
         let index = index_of(&get(Arc::clone(&api), path.to_owned()).await);
@@ -115,7 +115,7 @@ async fn a_dropped_query_leaves_no_watch_behind() {
     assert_eq!(Arc::strong_count(&api), before);
 }
 
-/// Everything that is waited for by index, and is there in a world that just began.
+/// Endpoints that support blocking queries and work on a freshly started server.
 const WAITING: [&str; 12] = [
     "/v1/kv/a?",
     "/v1/kv/?recurse",
@@ -132,7 +132,7 @@ const WAITING: [&str; 12] = [
 ];
 
 #[tokio::test(start_paused = true)]
-async fn an_index_from_before_is_answered_soon_but_not_all_the_time() {
+async fn an_index_from_before_a_data_loss_returns_early_but_is_throttled() {
     let World { api, .. } = world().await;
     put(&api, "a", "1").await;
     for path in WAITING {
@@ -148,7 +148,7 @@ async fn an_index_from_before_is_answered_soon_but_not_all_the_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_may_lag_behind_does_not_call_an_index_old() {
+async fn a_possibly_lagging_server_keeps_blocking_on_a_higher_index() {
     let api = leaderless_api().await;
     let Api::Server(server) = &*api else { unreachable!("the fixture is a server") };
     server.store.advance_readiness(Readiness::Ready);

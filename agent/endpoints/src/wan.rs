@@ -20,7 +20,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/internal/dns" => dns).open().reaching(Reach::Here),
 ];
 
-/// What is known of a server that this one is linked with, or tries to be.
+/// An open or failed WAN connection to another server.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum View {
@@ -28,12 +28,12 @@ enum View {
     Failed(FailureView),
 }
 
-/// How far the leader is with what it copies from other data centres.
+/// Returns the leader's progress in replicating from other datacenters.
 async fn replication(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &api.replication.progress()))
 }
 
-/// Those of this server, and after them the addresses where none could be opened.
+/// Lists this server's WAN connections, followed by the addresses that it could not connect to.
 async fn links(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let open = api.wan.links().into_iter().chain(api.fleet.links(!request.has("no-sites"))).map(View::Open);
     let views: Vec<View> = open.chain(api.wan.failures().into_iter().map(View::Failed)).collect();

@@ -6,7 +6,7 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 
-/// The endpoints whose answers hold addresses.
+/// The endpoints whose responses contain addresses.
 const ENDPOINTS: [&str; 7] = [
     "/v1/catalog/nodes",
     "/v1/catalog/node/",
@@ -17,13 +17,13 @@ const ENDPOINTS: [&str; 7] = [
     "/v1/health/connect/",
 ];
 
-/// The largest answer that is changed, in bytes.
+/// The maximum size of a response to translate, in bytes.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The response of another data centre with such addresses, if it is one that has any.
+/// Substitutes WAN addresses in a remote datacenter's response, if the endpoint returns addresses.
 ///
 /// # Errors
-/// The rest of the response did not come, or it is too large.
+/// The response body is too large or is not valid JSON.
 pub(super) async fn translated(request: &Request, pretty: bool, response: Response) -> Result<Response, ApiError> {
     if response.status != StatusCode::OK || !ENDPOINTS.iter().any(|endpoint| request.path.starts_with(endpoint)) {
         return Ok(response);
@@ -41,7 +41,7 @@ pub(super) async fn translated(request: &Request, pretty: bool, response: Respon
     Ok(Response { body, ..response })
 }
 
-/// Changes the addresses of a node, of an instance, or of a list of records with either.
+/// Translates the addresses of a node, an instance, or a list of records that contain them.
 pub(super) fn translate(value: &mut Value) {
     match value {
         Value::Array(records) => records.iter_mut().for_each(translate),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_and_services_are_named_by_their_addresses_for_others() {
+    async fn node_and_service_addresses_are_replaced_by_their_wan_addresses() {
         let node = |address: &str| json!({"Node": "n1", "Address": address, "TaggedAddresses": {"lan": "10.0.0.1", "wan": "198.51.100.1"}});
         let service = |address: &str, port: u16| json!({"ID": "web", "Address": address, "Port": port, "TaggedAddresses": {"wan": {"Address": "198.51.100.2", "Port": 8080}}});
         let (near, far) = ((node("10.0.0.1"), service("", 80)), (node("198.51.100.1"), service("198.51.100.2", 8080)));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_users_wrote_stays_as_it_is() {
+    async fn kv_values_are_not_translated() {
         let value = json!([{"Address": "a", "TaggedAddresses": {"wan": "b"}}]);
         assert_eq!(seen("/v1/kv/x?raw&dc=b", &value).await, value);
     }

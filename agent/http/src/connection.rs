@@ -16,13 +16,13 @@ use crate::Content;
 use crate::eager::eagerly;
 use crate::request_line::RequestLines;
 
-/// How long a connection may take to send a request's head, idle time between requests included.
+/// The timeout for receiving a request head, including idle time between requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The smallest buffer that hyper accepts.
 const BUFFER_BYTES_MIN: usize = 8 << 10;
 
-/// A byte stream, whatever carries it.
+/// A byte stream over any transport.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
@@ -30,7 +30,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 /// A pending response. It is boxed so that idle and streaming connections reserve no space for it.
 pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Response<Content>> + Send + 'a>>;
 
-/// Answers requests.
+/// A request handler.
 pub type Service<'a> = dyn Fn(Request<Incoming>) -> ResponseFuture<'a> + Send + Sync + 'a;
 
 /// Serves a connection, with request heads of up to `head_bytes_max`. Returns the stream after the last response, and
@@ -47,7 +47,7 @@ pub fn serve<'a>(
             let answer = service(request);
             async { Ok::<_, Infallible>(answer.await) }
         });
-        // Nothing of this is kept while the connection lasts: there may be thousands.
+        // The builder is a temporary, so that it takes no memory in each of thousands of connections.
         let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)

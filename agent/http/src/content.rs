@@ -11,12 +11,12 @@ use futures_util::{Stream, stream};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::mpsc;
 
-/// A body.
+/// A response body.
 #[derive(Debug)]
 pub enum Content {
-    /// All of it.
+    /// A complete body.
     Whole(Bytes),
-    /// As it comes.
+    /// A streamed body.
     Stream(Chunks),
 }
 
@@ -29,21 +29,21 @@ impl Chunks {
         Chunks(Box::pin(pieces))
     }
 
-    /// The next one, or `None` at the end.
+    /// Returns the next chunk, or `None` at the end.
     pub async fn recv(&mut self) -> Option<Bytes> {
         poll_fn(|context| self.0.as_mut().poll_next(context)).await
     }
 }
 
 impl From<mpsc::Receiver<Bytes>> for Chunks {
-    /// They end when the sender is dropped.
+    /// The stream ends when the sender is dropped.
     fn from(mut pieces: mpsc::Receiver<Bytes>) -> Self {
         Chunks::new(stream::poll_fn(move |context| pieces.poll_recv(context)))
     }
 }
 
 impl Default for Chunks {
-    /// None.
+    /// An empty stream.
     fn default() -> Self {
         Chunks::new(stream::empty())
     }
@@ -59,7 +59,7 @@ impl Content {
     /// Collects the body, up to `bytes_max`.
     ///
     /// # Errors
-    /// It has more bytes than `bytes_max`.
+    /// A streamed body exceeds `bytes_max`.
     pub async fn whole_within(self, bytes_max: usize) -> Result<Bytes, String> {
         let mut pieces = match self {
             Content::Whole(bytes) => return Ok(bytes),

@@ -11,21 +11,21 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::task::AtomicWaker;
 
-/// How often in a row it is polled; then others have their turn.
+/// The maximum number of consecutive polls before yielding to other tasks.
 const POLLS_MAX: u32 = 8;
 
 const RESTING: u8 = 0;
 const POLLED: u8 = 1;
 const WOKEN_MEANWHILE: u8 = 2;
 
-/// What wakes the future.
+/// The future's waker, which detects wakeups during a poll.
 #[derive(Default)]
 struct Alarm {
     task: AtomicWaker,
     state: AtomicU8,
 }
 
-/// Waits for `future`.
+/// Awaits `future`, polling it again immediately if it wakes itself.
 pub(crate) async fn eagerly<F: Future + Unpin>(mut future: F) -> F::Output {
     let alarm = Arc::new(Alarm::default());
     let waker = Waker::from(Arc::clone(&alarm));
@@ -65,7 +65,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts how often it is polled, and wakes itself until that is often enough.
+    /// Wakes itself until it has been polled `of` times, and returns the count.
     async fn polls(of: u32) -> u32 {
         let mut count = 0;
         poll_fn(|context| {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wakes_itself_goes_on_at_once_but_not_for_ever() {
+    fn a_self_waking_future_is_repolled_up_to_the_limit() {
         let mut quick = Box::pin(eagerly(Box::pin(polls(POLLS_MAX))));
         let context = &mut Context::from_waker(Waker::noop());
         assert_eq!(quick.as_mut().poll(context), Poll::Ready(POLLS_MAX));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_wake_of_another_thread_is_lost() {
+    async fn wakeups_from_another_thread_are_not_lost() {
         let (asks, asked) = std::sync::mpsc::sync_channel::<Waker>(1);
         let other = thread::spawn(move || asked.into_iter().for_each(Waker::wake));
         let mut left = 10_000;

@@ -12,43 +12,43 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection whose request lines hold only what URIs may have.
+/// A connection wrapper that percent-encodes invalid URI bytes in request lines.
 pub struct RequestLines<'a, S> {
     stream: S,
     place: Place,
-    /// What a read has that there was no room for, since encoding made it longer.
+    /// Encoded bytes that did not fit in the caller's buffer.
     left: Vec<u8>,
-    /// Whether the request that hyper handed over has no body.
+    /// Whether the last request that hyper passed to the service has no body.
     bodiless: &'a AtomicBool,
 }
 
-/// Where the next byte is.
+/// The position of the next byte within a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
     /// In the method, or in empty lines before it.
     Method,
-    /// In what the request asks for.
+    /// In the request target.
     Target,
-    /// In the rest of a head, or in what follows it.
+    /// In the rest of the head, or in the data after it.
     Rest,
-    /// After something that ends as a head does, and nothing was read since.
+    /// Directly after bytes that look like the end of a head.
     Ended,
-    /// Nobody knows any more.
+    /// The position is no longer known.
     Beyond,
 }
 
 impl<'a, S> RequestLines<'a, S> {
-    /// A connection that begins. The service sets `bodiless` when it is handed a request.
+    /// Wraps a new connection. The service sets `bodiless` for each request that it receives.
     pub fn new(stream: S, bodiless: &'a AtomicBool) -> Self {
         RequestLines { stream, place: Place::Method, left: Vec::new(), bodiless }
     }
 
-    /// The connection as it is, for what comes after the last request.
+    /// Returns the underlying stream, for use after the last request.
     pub fn into_stream(self) -> S {
         self.stream
     }
 
-    /// Follows what was read; returns what to make of it, unless that is the same.
+    /// Advances the position over `read`. Returns the encoded bytes, or `None` if they are unchanged.
     fn encode(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let mut encoded: Option<Vec<u8>> = None;
         let mut at = 0;
@@ -76,16 +76,17 @@ impl<'a, S> RequestLines<'a, S> {
         encoded
     }
 
-    /// Hands over what was left, as far as there is room.
+    /// Copies as many pending bytes as fit into `buffer`.
     fn hand_over(&mut self, buffer: &mut ReadBuf<'_>) {
         let count = self.left.len().min(buffer.remaining());
         buffer.put_slice(&self.left[..count]);
-        // Nothing is kept for the next time: there may be thousands of connections.
+        // Release the spare capacity, because there may be thousands of connections.
         self.left = self.left.split_off(count);
     }
 }
 
-/// What the `http` crate refuses in a path or a query, of what comes as far as there; and `#`, from which on it forgets all.
+/// Whether `byte` needs encoding: it gets past hyper's parser but the `http` crate rejects it in a path or query, or it
+/// is `#`, which would cut off the rest.
 fn is_odd(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`')
 }
@@ -152,7 +153,7 @@ mod tests {
     const BODY: &str = "say \"hello\" <world>\n\nsay #1 `x` y";
 
     #[tokio::test]
-    async fn a_line_that_comes_in_parts_is_encoded() {
+    async fn a_line_split_across_reads_is_encoded() {
         for split in 1..ODD.len() {
             let (first, second) = ODD.split_at(split);
             assert_eq!(passed(&[(first, false), (second, false)]).await, ENCODED, "split at {split}");
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_with_little_room_gets_all_of_it() {
+    async fn a_small_read_buffer_receives_all_bytes() {
         let bodiless = AtomicBool::new(false);
         let mut lines = RequestLines::new(ODD.as_bytes(), &bodiless);
         let mut got = Vec::new();
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ordinary_lines_and_bodies_pass_as_they_are() {
+    async fn valid_lines_and_bodies_pass_unchanged() {
         let plain = "GET /v1/kv/a%22?raw&x={}|\\^[]~!$'()*+,;:@é HTTP/1.1\r\nHost: x\r\n\r\n";
         let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 33\r\n\r\n";
         let at_once = format!("{head}{BODY}");
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_before_their_turn_pass_as_they_are() {
+    async fn pipelined_requests_pass_unchanged() {
         let pipelined = [ODD, ODD].concat();
         let expected = [ENCODED, ODD, ENCODED].concat();
         assert_eq!(passed(&[(pipelined.as_str(), false), (ODD, true)]).await, expected);
@@ -212,7 +213,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn of_all_that_comes_only_the_target_is_changed(pieces in vec(vec(any::<u8>(), 1..40), 1..8)) {
+        fn only_the_request_target_is_changed(pieces in vec(vec(any::<u8>(), 1..40), 1..8)) {
             let bodiless = AtomicBool::new(false);
             let mut lines = RequestLines::new(tokio::io::empty(), &bodiless);
             let passed = pieces.iter().flat_map(|piece| lines.encode(piece).unwrap_or_else(|| piece.clone()));
@@ -230,7 +231,8 @@ mod tests {
         }
     }
 
-    /// What hyper gets of `pieces` that come one by one; and whether the service told of a request without a body before.
+    /// Returns the bytes that hyper reads when `pieces` arrive one by one. Each flag says whether the service has just
+    /// reported a request without a body.
     async fn passed(pieces: &[(&str, bool)]) -> String {
         let bodiless = AtomicBool::new(false);
         let (mut client, server) = tokio::io::duplex(4096);

@@ -17,7 +17,7 @@ use agent_raft::disk::open::has_log;
 use agent_raft::recover::Survivor;
 use agent_runtime::env::Env;
 
-/// The rows of the table of commands.
+/// The command table rows.
 pub const COMMANDS: &[Command] = &[Command {
     name: "operator raft recover",
     synopsis: "Recover from a permanent loss of quorum",
@@ -36,7 +36,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// The help.
+/// The help text.
 pub const ABOUT: &str = "After a permanent loss of quorum, the remaining servers cannot elect a leader or accept\n\
     writes. This command turns one of them into a single-server cluster that keeps its keys,\n\
     services and sessions.\n\n\
@@ -48,7 +48,7 @@ pub const ABOUT: &str = "After a permanent loss of quorum, the remaining servers
     when quorum was lost may be committed. Before you restart a failed server, empty its data\n\
     directory; otherwise the recovered cluster rejects that server.";
 
-/// `operator raft recover`.
+/// Runs `operator raft recover`.
 fn recover(run: &mut Invocation) -> Result<(), Failure> {
     let failed = |reason: String| Failure::new(format!("could not recover the server: {reason}"));
     let data_dir = data_dir(run).map_err(failed)?;
@@ -75,12 +75,12 @@ fn recover(run: &mut Invocation) -> Result<(), Failure> {
     ))
 }
 
-/// The `-data-dir` flag, if it names the data directory of a server.
+/// Returns the `-data-dir` flag, after checking that it names a server's data directory.
 pub(super) fn data_dir(run: &Invocation) -> Result<PathBuf, String> {
     let given = run.flags.last("data-dir").filter(|path| !path.is_empty());
     let data_dir =
         PathBuf::from(given.ok_or("-data-dir is required: specify the data directory of the stopped server")?);
-    // Opening would create it.
+    // Check first, because opening the log would create it.
     let log = data_dir.join("raft/raft.redb");
     match has_log(&data_dir) {
         Ok(true) => Ok(data_dir),
@@ -100,7 +100,7 @@ fn node_id(run: &Invocation, data_dir: &Path) -> Result<String, String> {
     RecordStore::new(data_dir.to_owned()).node_id(String::new).map_err(|error| error.to_string())
 }
 
-/// Shows what is there and, with `-yes`, does it.
+/// Prints a summary of the server's state and, with `-yes`, recovers the server.
 async fn recover_from(run: &mut Invocation<'_>, disk: Arc<FileDisk>, id: &str) -> Result<(), String> {
     let survivor = Survivor::examine(disk, id).await.map_err(|error| error.to_string())?;
     for line in summary(&survivor) {

@@ -1,6 +1,6 @@
-//! `services register` and `services deregister`, by flags or from definition files.
+//! `services register` and `services deregister`, from flags or definition files.
 //!
-//! Sends definitions as they are written; the agent checks their fields.
+//! Definitions are sent unvalidated; the agent checks their fields.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 
 use crate::config;
 
-/// The rows of the table of commands.
+/// The command table rows.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "services",
@@ -65,7 +65,7 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// `services register`.
+/// Runs `services register`.
 fn register(run: &mut Invocation) -> Result<(), Failure> {
     let name = run.flags.last("name").unwrap_or_default().to_owned();
     if run.args().is_empty() && name.is_empty() {
@@ -109,13 +109,13 @@ fn from_flags(run: &Invocation, name: &str) -> Result<Value, Failure> {
     Ok(service)
 }
 
-/// The halves of `host:port`; the texts of mistakes are Go's.
+/// Splits `host:port`. The error messages match Go's.
 fn host_and_port(address: &str) -> Result<(&str, i64), String> {
     let (host, port) = address.rsplit_once(':').ok_or_else(|| format!("address {address}: missing port in address"))?;
     Ok((host.trim_matches(['[', ']']), atoi(port)?))
 }
 
-/// `services deregister`.
+/// Runs `services deregister`.
 fn deregister(run: &mut Invocation) -> Result<(), Failure> {
     let id = run.flags.last("id").unwrap_or_default().to_owned();
     if run.args().is_empty() && id.is_empty() {
@@ -124,7 +124,7 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
     if !run.args().is_empty() && !id.is_empty() {
         return Err(Failure::new("Service deregistration requires arguments or -id, not both."));
     }
-    // The name is for the text of a failure, and unknown when there is only an id.
+    // The name is only for error messages, and is empty with `-id`.
     let named: Vec<(String, String)> = if id.is_empty() {
         from_files(run)?.iter().map(|service| (id_of(service), text(service, "name"))).collect()
     } else {
@@ -145,7 +145,7 @@ fn id_of(service: &Value) -> String {
     Some(text(service, "id")).filter(|id| !id.is_empty()).unwrap_or_else(|| text(service, "name"))
 }
 
-/// Every service defined in the files and folders given. Files that are passed over are named.
+/// Reads all services defined in the given files and directories, and warns about skipped files.
 fn from_files(run: &mut Invocation) -> Result<Vec<Value>, Failure> {
     let paths: Vec<PathBuf> = run.args().iter().map(PathBuf::from).collect();
     let (services, warnings) =
@@ -156,8 +156,8 @@ fn from_files(run: &mut Invocation) -> Result<Vec<Value>, Failure> {
     Ok(services.into_iter().map(for_the_api).collect())
 }
 
-/// A definition of a file as the API takes it: what files call the id of a check has another name there, and whole numbers
-/// are written without a point.
+/// Converts a service definition from the file format to the API format: a check's `id` becomes `check_id`, and whole
+/// floats become integers.
 fn for_the_api(mut service: Value) -> Value {
     drop_points(&mut service);
     if let Some(block) = service.get_mut("ports").filter(|ports| ports.is_object()) {
@@ -178,12 +178,12 @@ fn for_the_api(mut service: Value) -> Value {
     service
 }
 
-/// Writes `80.0`, which programs make of `80`, as `80`.
+/// Converts whole floats such as `80.0`, which some config generators emit, to integers.
 fn drop_points(value: &mut Value) {
     match value {
         Value::Number(number) => {
             let whole = number.as_f64().filter(|_| number.is_f64()).filter(|found| found.fract() == 0.0);
-            // What 32 bits hold is held by both kinds of numbers alike.
+            // Integers of up to 32 bits are exact in both `f64` and `i64`.
             if let Some(whole) = whole.filter(|found| found.abs() <= f64::from(u32::MAX)) {
                 *value = Value::from(whole as i64);
             }
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_definition_of_a_file_is_written_as_the_api_takes_it() {
+    fn a_file_definition_is_converted_to_the_api_format() {
         let written = json!({"name": "web", "port": 80.0, "check": {"id": "c", "interval": 1.5}, "meta": {"a": "1.0"}});
         let expected =
             json!({"name": "web", "port": 80, "check": {"check_id": "c", "interval": 1.5}, "meta": {"a": "1.0"}});

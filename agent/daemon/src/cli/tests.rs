@@ -1,9 +1,10 @@
-//! Commands against canned answers of a server in the same process.
+//! Tests of commands against an in-process server with canned responses.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
 
-/// Runs a command line against a server that gives `status` and `body` once; exit code, output, errors, request line.
+/// Runs a command against a server that responds once with `status` and `body`. Returns the exit code, stdout, stderr
+/// and request line.
 fn against(line: &[&str], status: u16, body: &str) -> (u8, String, String, String) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -29,7 +30,7 @@ fn run(line: &[&str], address: &str) -> (u8, String, String) {
 }
 
 #[test]
-fn exit_codes_and_streams_are_consul_s() {
+fn exit_codes_and_output_streams_match_consul() {
     for (line, code, to_stdout) in [
         (&["-h"][..], 0, true),
         (&["-v"], 0, true),
@@ -79,7 +80,7 @@ fn every_command_is_listed_once() {
 }
 
 #[test]
-fn members_are_a_table() {
+fn members_prints_a_table() {
     let body = r#"[{"Name":"alpha","Addr":"127.0.0.1","Port":27301,"Status":1,"Tags":{"build":"1.8.7:","dc":"dc1","role":"consul","vsn":"2"}}]"#;
     let (code, out, _, request) = against(&["members"], 200, body);
     let expected = "Node   Address          Status  Type    Build  Protocol  DC   Segment\nalpha  127.0.0.1:27301  alive   server  1.8.7  2         dc1  <all>\n";
@@ -97,18 +98,18 @@ fn members_show_their_versions_during_an_upgrade() {
 }
 
 #[test]
-fn members_without_a_match_exit_two() {
+fn members_exits_with_2_if_nothing_matches() {
     assert_eq!(against(&["members"], 200, "[]").0, 2);
 }
 
 #[test]
-fn a_missing_key_fails() {
+fn kv_get_fails_for_a_missing_key() {
     let (code, _, err, _) = against(&["kv", "get", "nope"], 404, "");
     assert_eq!((code, err.as_str()), (1, "Error! No key exists at: nope\n"));
 }
 
 #[test]
-fn a_key_is_shown_in_detail() {
+fn kv_get_detailed_prints_all_fields() {
     let body = r#"[{"LockIndex":0,"Key":"x","Flags":0,"Value":"eQ==","CreateIndex":50,"ModifyIndex":57}]"#;
     let (_, out, _, _) = against(&["kv", "get", "-detailed", "x"], 200, body);
     let expected = "CreateIndex      50\nFlags            0\nKey              x\nLockIndex        0\nModifyIndex      57\nSession          -\nValue            y\n";
@@ -116,21 +117,21 @@ fn a_key_is_shown_in_detail() {
 }
 
 #[test]
-fn a_lost_comparison_fails() {
+fn kv_put_reports_a_failed_cas() {
     let (code, _, err, request) = against(&["kv", "put", "-cas", "-modify-index=3", "x", "y"], 200, "false\n");
     assert_eq!((code, err.as_str()), (1, "Error! Did not write to x: CAS failed\n"));
     assert_eq!(request, "PUT /v1/kv/x?cas=3 HTTP/1.1");
 }
 
 #[test]
-fn an_agent_s_refusal_is_quoted() {
+fn an_error_includes_the_response_status_and_body() {
     let (code, _, err, _) = against(&["catalog", "nodes", "-datacenter=zz"], 500, "No path to datacenter");
     let expected = "Error listing nodes: Unexpected response code: 500 (No path to datacenter)\n";
     assert_eq!((code, err.as_str()), (1, expected));
 }
 
 #[test]
-fn a_log_that_the_agent_ends_is_a_failure() {
+fn monitor_fails_when_the_agent_closes_the_stream() {
     let (code, out, err, request) = against(&["monitor"], 200, "a line\n");
     let ended = "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.\n";
     assert_eq!((code, out, err.as_str()), (1, format!("a line\n{ended}"), ""));
@@ -138,14 +139,14 @@ fn a_log_that_the_agent_ends_is_a_failure() {
 }
 
 #[test]
-fn tags_stand_in_a_column() {
+fn catalog_services_prints_tags_in_a_column() {
     let (_, out, _, _) = against(&["catalog", "services", "-tags"], 200, r#"{"consul":[],"js":["b","a"]}"#);
     assert_eq!(out, "consul      \njs          a,b\n");
 }
 
 #[test]
-fn an_agent_that_is_not_there_is_named_as_go_does() {
-    // A port that the system never hands out.
+fn the_connection_refused_error_matches_go() {
+    // The OS never assigns port 1 as an ephemeral port.
     let address = "127.0.0.1:1";
     let (code, _, err) = run(&["kv", "get", "x"], address);
     let expected = format!(
@@ -155,14 +156,14 @@ fn an_agent_that_is_not_there_is_named_as_go_does() {
 }
 
 #[test]
-fn another_namespace_is_refused_before_anything_is_sent() {
+fn a_non_default_namespace_is_rejected_before_any_request() {
     let (code, _, err) = run(&["kv", "get", "-namespace=team", "x"], "127.0.0.1:1");
     let reason = "namespace \"team\" does not exist: -namespace and CONSUL_NAMESPACE accept only \"default\"";
     assert_eq!((code, err), (1, format!("Error connecting to Consul agent: {reason}\n")));
 }
 
 #[test]
-fn a_person_is_told_what_to_try_and_a_script_is_not() {
+fn hints_are_printed_only_when_enabled() {
     let args = ["kv", "get", "-http-addr=unix:///nowhere/agent.sock", "x"].map(str::to_owned);
     for hints in [true, false] {
         let shell = super::Shell { program: "lictor", hints, variable: &|_| None };

@@ -1,4 +1,4 @@
-//! The TLS options against a server in the same process that asks for a client certificate.
+//! Tests of the TLS flags against an in-process server that requires a client certificate.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 
-/// Files of an authority and of a certificate it gave to `agent.test`, for both sides.
+/// The files of a CA and of a leaf certificate for `agent.test`, used by both client and server.
 struct Pki {
     folder: tempfile::TempDir,
 }
@@ -56,7 +56,8 @@ impl Pki {
     }
 }
 
-/// Answers one request with a list of data centres, if the handshake succeeds; the request's first line.
+/// Responds to one request with a list of datacenters. The thread returns the request line, or `None` if the handshake
+/// fails.
 fn serve_once(config: ServerConfig) -> (SocketAddr, JoinHandle<Option<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -79,7 +80,7 @@ fn serve_once(config: ServerConfig) -> (SocketAddr, JoinHandle<Option<String>>) 
     (address, server)
 }
 
-/// Lists data centres with these flags; exit code, output, errors.
+/// Runs `catalog datacenters` with `flags`, and returns the exit code, stdout and stderr.
 fn datacenters(address: SocketAddr, flags: &[String], verify: bool) -> (u8, String, String) {
     let mut args = vec!["catalog".to_owned(), "datacenters".to_owned(), format!("-http-addr=https://{address}")];
     args.extend_from_slice(flags);
@@ -95,7 +96,7 @@ fn flag(name: &str, path: &Path) -> String {
 }
 
 #[test]
-fn a_command_proves_itself_and_checks_the_agent() {
+fn a_command_sends_a_client_certificate_and_verifies_the_agent() {
     let pki = Pki::new();
     let identity = [flag("client-cert", &pki.file("leaf.pem")), flag("client-key", &pki.file("leaf.key"))];
     let name = "-tls-server-name=agent.test".to_owned();
@@ -112,7 +113,7 @@ fn a_command_proves_itself_and_checks_the_agent() {
 }
 
 #[test]
-fn a_command_refuses_an_agent_it_cannot_trust() {
+fn a_command_rejects_an_untrusted_agent_certificate() {
     let pki = Pki::new();
     let identity = [flag("client-cert", &pki.file("leaf.pem")), flag("client-key", &pki.file("leaf.key"))];
     let authority = flag("ca-file", &pki.file("authorities/ca.pem"));
@@ -137,10 +138,10 @@ fn an_agent_refuses_a_command_without_a_certificate() {
 }
 
 #[test]
-fn a_command_trusts_an_agent_by_its_own_certificate() {
+fn ca_file_may_be_the_self_signed_agent_certificate() {
     let folder = tempfile::tempdir().unwrap();
     let key = KeyPair::generate().unwrap();
-    // As `openssl req -x509` makes it.
+    // A self-signed CA certificate, as `openssl req -x509` generates.
     let mut wanted = CertificateParams::new(vec!["agent.test".to_owned()]).unwrap();
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let certificate = wanted.self_signed(&key).unwrap();

@@ -6,7 +6,7 @@ use agent_core::acl::Default as ByDefault;
 
 use super::build::Reader;
 
-/// The agent's own tokens by their keys: the newest name comes last, and counts.
+/// The config keys of each agent token. The newest key is listed last and takes precedence.
 const TOKENS: [(TokenUse, &[&str]); 6] = [
     (TokenUse::Default, &["acl_token", "acl.tokens.default"]),
     (TokenUse::Agent, &["acl_agent_token", "acl.tokens.agent"]),
@@ -58,7 +58,7 @@ pub(super) fn config(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Acc
     let old_ttl = reader.duration("acl_ttl", 30 * duration::SECOND);
     let old_ttl = i64::try_from(old_ttl.as_nanos()).unwrap_or(i64::MAX);
     let settings = AccessSettings {
-        // In Consul before 1.4 it was enough to name the data centre that has the tokens.
+        // In Consul before 1.4, setting `acl_datacenter` was enough to enable ACLs.
         enabled: bool(&["acl.enabled"]).unwrap_or(!text(&["acl_datacenter"]).is_empty()),
         default,
         down_policy,

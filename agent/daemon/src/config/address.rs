@@ -10,7 +10,7 @@ use agent_runtime::sockaddr;
 
 use super::ConfigError;
 
-/// One address without its port.
+/// An address without a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Address {
     Ip(IpAddr),
@@ -18,7 +18,7 @@ pub(super) enum Address {
 }
 
 impl Address {
-    /// Where to listen with `port`; Unix sockets have none.
+    /// Returns the listen address for `port`. Unix sockets ignore the port.
     pub(super) fn listen(&self, port: u16) -> ListenAddress {
         match self {
             Address::Ip(ip) => ListenAddress::Tcp(SocketAddr::new(*ip, port)),
@@ -27,7 +27,7 @@ impl Address {
     }
 }
 
-/// The most addresses in one value.
+/// The maximum number of addresses in one setting.
 const ADDRESSES_MAX: usize = 64;
 
 /// Why an address setting is invalid. The messages are Consul's; the first field is the setting's key.
@@ -53,7 +53,7 @@ impl From<AddressError> for ConfigError {
     }
 }
 
-/// Reads a list of addresses.
+/// Parses a list of addresses.
 ///
 /// # Errors
 /// An invalid expression or address, or too many addresses.
@@ -75,10 +75,10 @@ fn one(key: &str, word: &str) -> Result<Address, AddressError> {
     bare.parse().map(Address::Ip).map_err(|_| AddressError::InvalidIp(key.to_owned(), word.to_owned()))
 }
 
-/// Reads the one IP address under `key`.
+/// Parses the setting `key` as a single IP address.
 ///
 /// # Errors
-/// In Consul's words: nothing there, several addresses, a Unix socket.
+/// The value is empty, has several addresses or is a Unix socket. The messages match Consul's.
 pub(super) fn single(key: &str, text: &str, host: &[Interface]) -> Result<IpAddr, AddressError> {
     match list(key, text, host)?.as_slice() {
         [] => Err(AddressError::Empty(key.to_owned())),
@@ -88,10 +88,10 @@ pub(super) fn single(key: &str, text: &str, host: &[Interface]) -> Result<IpAddr
     }
 }
 
-/// DNS servers, one or several in each text, where expressions may stand for addresses.
+/// Parses the recursors. Each string may hold several addresses or go-sockaddr expressions.
 ///
 /// # Errors
-/// As [`recursor`], and for an expression that makes no sense.
+/// An invalid expression, or any error of [`recursor`].
 pub(super) fn recursors(texts: &[String], host: &[Interface]) -> Result<Vec<Recursor>, ConfigError> {
     let mut found = Vec::new();
     for text in texts {
@@ -103,10 +103,10 @@ pub(super) fn recursors(texts: &[String], host: &[Interface]) -> Result<Vec<Recu
     Ok(found)
 }
 
-/// A DNS server: an IP address or a host name, with or without a port, 53 by default.
+/// Parses a recursor: an IP address or host name with an optional port, 53 by default.
 ///
 /// # Errors
-/// In Consul's words for a Unix socket, in ours for anything else.
+/// The address is invalid. Only the message for a Unix socket matches Consul's.
 fn recursor(text: &str) -> Result<Recursor, ConfigError> {
     if text.starts_with("unix://") {
         return Err(ConfigError::new(format!("DNS Recursors cannot be unix sockets: {text}")));
@@ -116,7 +116,7 @@ fn recursor(text: &str) -> Result<Recursor, ConfigError> {
     })
 }
 
-/// Another host: an IP address or a name, with or without a port.
+/// Parses a remote address: an IP address or host name with an optional port.
 pub(super) fn remote(text: &str, default_port: u16) -> Option<Recursor> {
     let bare = text.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(text);
     if let Ok(ip) = bare.parse::<IpAddr>() {
@@ -130,13 +130,13 @@ pub(super) fn remote(text: &str, default_port: u16) -> Option<Recursor> {
         None => (text, default_port),
     };
     match host {
-        // As in Go, this host; what is left of an expression that finds no address yet.
+        // As in Go, an empty host means localhost. It results from an expression that matches no address yet.
         "" if text.starts_with(':') => Some((Ipv4Addr::LOCALHOST, port).into()),
         _ => is_host_name(host).then(|| Recursor::Name { host: host.to_owned(), port }),
     }
 }
 
-/// Whether it can be the name of a host. What ends in a number is an address that was mistyped.
+/// Whether `text` is a valid host name. A numeric last label indicates a mistyped IP address.
 fn is_host_name(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
     let valid = |c: u8| c.is_ascii_alphanumeric() || c == b'-' || c == b'_';
@@ -150,13 +150,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recursors_have_port_53_unless_they_say() {
+    fn recursors_default_to_port_53() {
         assert_eq!(recursor("8.8.8.8").map(|found| found.to_string()), Ok("8.8.8.8:53".to_owned()));
         assert_eq!(recursor("[::1]:5353").map(|found| found.to_string()), Ok("[::1]:5353".to_owned()));
     }
 
     #[test]
-    fn one_text_may_hold_several_recursors_and_expressions() {
+    fn one_string_may_hold_several_recursors_and_expressions() {
         let expression = r#"{{ GetAllInterfaces | include "address" "^127.0.0.1/" | attr "address" }}:5353"#;
         let texts = ["1.1.1.1 dns.example", "", expression].map(str::to_owned);
         let found = recursors(&texts, &agent_runtime::interfaces::all()).expect("all are known");

@@ -28,7 +28,7 @@ use super::raw::Document;
 use super::resources::Resources;
 use super::{ConfigError, access, address, backup, containers, discover, gossip, mesh, network, rates, tls, wan};
 
-/// What `-dev` sets before any file is read.
+/// Returns the settings that `-dev` applies before any file is read.
 pub(super) fn dev_document() -> Document {
     let mut document = Document::default();
     for (path, value) in [
@@ -48,16 +48,17 @@ pub(super) fn dev_document() -> Document {
     document
 }
 
-/// Whether those who come by an address may write: programs that come by `localhost` and may must not come by one that may not.
+/// Whether `allow_write_http_from` allows writes from `address`. The extra loopback listener is bound only if so,
+/// because a client that uses `localhost` could otherwise lose write access.
 fn may_write(http: &Http, address: &SocketAddr) -> bool {
     let writers = &http.allow_write_http_from;
     writers.is_empty() || writers.iter().any(|network| network.contains(address.ip()))
 }
 
-/// The configuration in `document` on a host with the addresses of `host`.
+/// Builds the configuration from `document`. `host` lists the host's network interfaces.
 ///
 /// # Errors
-/// In Consul's words.
+/// A setting is invalid. The messages match Consul's.
 pub(super) fn config(
     document: &Document,
     dev: bool,
@@ -91,7 +92,7 @@ pub(super) fn config(
     let gossip = gossip::config(&mut reader, host)?;
     let mut network = network::config(&mut reader, host, warnings)?;
     let wan = wan::config(&mut reader, host);
-    // Nothing goes by these, but a mistake is one all the same.
+    // These settings have no effect, but invalid values are still errors.
     reader.duration("dns_config.max_stale", 0);
     reader.duration("telemetry.prometheus_retention_time", 0);
     network.http_extra_loopback = network.http_extra_loopback.filter(|address| may_write(&http, address));
@@ -145,14 +146,14 @@ pub(super) fn config(
     Ok(config)
 }
 
-/// Reads values and collects what cannot be read.
+/// Reads settings and collects their parse errors.
 pub(super) struct Reader<'a> {
     pub document: &'a Document,
     pub mistakes: Vec<String>,
 }
 
 impl Reader<'_> {
-    /// A duration that is not negative; `default` in nanoseconds.
+    /// Reads a non-negative duration. `default` is in nanoseconds.
     pub(super) fn duration(&mut self, path: &str, default: i64) -> Duration {
         let text = self.document.text(path).filter(|text| !text.is_empty());
         let parsed = text.map_or(Ok(default), duration::parse);
@@ -166,7 +167,7 @@ impl Reader<'_> {
         Duration::ZERO
     }
 
-    /// A duration in whole seconds, as DNS wants it.
+    /// Parses a duration into whole seconds, for DNS TTLs.
     fn seconds(&mut self, path: &str, text: &str) -> u32 {
         match duration::parse_ms(text) {
             Ok(milliseconds) => u32::try_from(milliseconds / 1000).unwrap_or(u32::MAX),
@@ -177,7 +178,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A number that is not negative. Consul's text for this comes alone, so it is checked later where it has one.
+    /// Reads a non-negative number. Settings for which Consul has its own standalone error are checked later instead.
     fn count(&mut self, path: &str, default: u32) -> u32 {
         let number = self.document.int(path).unwrap_or_else(|| i64::from(default));
         u32::try_from(number).unwrap_or_else(|_| {
@@ -204,7 +205,7 @@ fn autopilot(reader: &mut Reader<'_>) -> AutopilotConfig {
         nanoseconds("autopilot.server_stabilization_time", default.server_stabilization_time_ns);
     let document = reader.document;
     let text = |path: &str| document.text(path).unwrap_or_default().to_owned();
-    // Negative numbers are refused with the other bounds, below.
+    // `validate` rejects negative numbers later.
     let count = |path: &str, default: u64| document.int(path).map_or(default, |number| number.try_into().unwrap_or(0));
     AutopilotConfig {
         cleanup_dead_servers: document.bool("autopilot.cleanup_dead_servers").unwrap_or(default.cleanup_dead_servers),
@@ -265,7 +266,7 @@ fn document_bytes(document: &Document, path: &str, default: u64) -> u64 {
     document.int(path).map_or(default, |number| u64::try_from(number).unwrap_or(0))
 }
 
-/// A number in which everything below zero means none.
+/// Reads a number, treating negative values as zero.
 fn positive(document: &Document, path: &str, default: usize) -> usize {
     document.int(path).map_or(default, |number| usize::try_from(number).unwrap_or(0))
 }
@@ -329,7 +330,7 @@ fn log(reader: &mut Reader<'_>) -> Result<Log, ConfigError> {
     let document = reader.document;
     let level = document.text("log_level").unwrap_or("INFO");
     let facility = document.text("syslog_facility").unwrap_or("LOCAL0");
-    // As Consul's lines are marked, so that filters of the log daemon go on working.
+    // Use Consul's tag, so that existing syslog filters keep working.
     let syslog = document.bool("enable_syslog").filter(|on| *on).map(|_| SyslogOptions::new(facility, "consul"));
     let syslog = syslog.transpose().map_err(|reason| ConfigError::new(format!("syslog_facility: {reason}")))?;
     Ok(Log {
@@ -353,7 +354,7 @@ fn leave(reader: &mut Reader<'_>, server: bool) -> Leave {
     }
 }
 
-/// Where collectors of metrics listen unless an address says it.
+/// The default port of a metrics collector.
 const COLLECTOR_PORT: u16 = 8125;
 
 fn telemetry(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Telemetry {
@@ -405,7 +406,7 @@ fn dns(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsConfig, ConfigE
         only_passing: bool("dns_config.only_passing", false),
         node_ttl_s: reader.seconds("dns_config.node_ttl", document.text("dns_config.node_ttl").unwrap_or("0")),
         service_ttl_s: service_ttls(reader),
-        // Numbers below zero are refused afterwards, by name.
+        // `validate` rejects negative numbers later.
         a_record_limit: positive(document, "dns_config.a_record_limit", 0),
         udp_answer_limit: positive(document, "dns_config.udp_answer_limit", defaults.udp_answer_limit),
         enable_truncate: bool("dns_config.enable_truncate", false),
@@ -444,7 +445,7 @@ fn service_ttls(reader: &mut Reader<'_>) -> BTreeMap<String, u32> {
     read.collect()
 }
 
-/// The data centre: as written, as the invitation says, or `dc1`.
+/// Returns the datacenter from the config, else from the invitation, else `dc1`.
 fn datacenter(document: &Document) -> Result<String, ConfigError> {
     let written = document.text("datacenter").map(str::to_ascii_lowercase);
     match (written, gossip::invitation(document)?) {
@@ -533,13 +534,13 @@ fn server(document: &Document, dev: bool, warnings: &mut Vec<String>) -> Result<
         }
         _ => warnings.push(format!("bootstrap_expect > 0: expecting {expect} servers")),
     }
-    // Expecting one server is bootstrap mode by another name.
+    // `bootstrap_expect = 1` is equivalent to bootstrap mode.
     let (bootstrap, bootstrap_expect) = if expect == 1 { (true, 0) } else { (bootstrap, expect) };
     let raft_multiplier = u32::try_from(raft_multiplier).expect("1 to 10");
     Ok(Server { enabled, bootstrap, bootstrap_expect, raft_multiplier })
 }
 
-/// The web UI, which `-dev` has unless a folder has another one.
+/// Reads the web UI settings. `-dev` enables the built-in UI unless a custom UI directory is set.
 fn web_ui(document: &Document, dev: bool) -> Result<WebUi, ConfigError> {
     let enabled = document.bool("ui_config.enabled").or(document.bool("ui"));
     let dir = path(document, "ui_config.dir").or(path(document, "ui_dir"));
@@ -568,7 +569,7 @@ fn unix_sockets(document: &Document) -> UnixSockets {
     UnixSockets { user: text("unix_sockets.user"), group: text("unix_sockets.group"), mode: text("unix_sockets.mode") }
 }
 
-/// Bounds that Consul checks last, one text each.
+/// Checks the bounds that Consul checks last, and returns the first violation.
 fn validate(config: &Config, document: &Document) -> Result<(), ConfigError> {
     let autopilot = ["autopilot.max_trailing_logs", "autopilot.min_quorum"];
     for key in ["dns_config.udp_answer_limit", "dns_config.a_record_limit"].into_iter().chain(autopilot) {

@@ -61,9 +61,9 @@ pub struct Config {
     pub http: Http,
     /// The web UI.
     pub web_ui: WebUi,
-    /// Certificates of the HTTPS port.
+    /// TLS settings of the HTTPS port.
     pub https_tls: PortTlsSettings,
-    /// Certificates between agents.
+    /// TLS settings for traffic between agents.
     pub agent_tls: AgentTlsSettings,
     /// The lifetime of the agent certificates that the built-in CA issues.
     pub certificate_lifetime: Duration,
@@ -71,7 +71,7 @@ pub struct Config {
     pub checks: Checks,
     /// Plugins.
     pub plugins: Plugins,
-    /// What a hub may cause on this node.
+    /// The actions that a hub is allowed to trigger on this node.
     pub fleet: super::FleetLimits,
     /// The `secret` blocks and `shared_ports`.
     pub shared: super::SharedResources,
@@ -142,21 +142,21 @@ pub struct Plugins {
 /// Listen and advertise addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkConfig {
-    /// For traffic between agents; may be unspecified.
+    /// The bind address for traffic between agents; may be unspecified.
     pub bind: IpAddr,
     /// The advertised address; never unspecified.
     pub advertise: IpAddr,
     /// Whether these addresses are temporary, until the host has a routable one.
     pub is_fallback: bool,
-    /// The HTTP API; empty when it is off.
+    /// The HTTP listen addresses; empty if disabled.
     pub http: Vec<ListenAddress>,
-    /// The HTTP API with TLS; empty when it is off.
+    /// The HTTPS listen addresses; empty if disabled.
     pub https: Vec<ListenAddress>,
     /// The IPv6 loopback address for HTTP, bound if possible; `None` if addresses are configured explicitly.
     pub http_extra_loopback: Option<SocketAddr>,
-    /// DNS over UDP and TCP; empty when it is off.
+    /// The DNS listen addresses, for UDP and TCP; empty if disabled.
     pub dns: Vec<SocketAddr>,
-    /// As [`NetworkConfig::http_extra_loopback`].
+    /// The DNS equivalent of [`NetworkConfig::http_extra_loopback`].
     pub dns_extra_loopback: Option<SocketAddr>,
     /// DNS over TLS, HTTPS and QUIC.
     pub encrypted_dns: EncryptedAddresses,
@@ -164,7 +164,7 @@ pub struct NetworkConfig {
     pub ports: Ports,
 }
 
-/// Port numbers; `None` is off, zero lets the system choose (never from a file).
+/// Port numbers. `None` disables a port. Zero lets the OS choose, and never comes from a config file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
     /// DNS.
@@ -173,7 +173,7 @@ pub struct Ports {
     pub http: Option<u16>,
     /// The HTTP API with TLS.
     pub https: Option<u16>,
-    /// Agents to servers, and Raft.
+    /// Server RPC and Raft.
     pub server: Option<u16>,
     /// LAN gossip.
     pub serf_lan: Option<u16>,
@@ -192,26 +192,26 @@ pub struct Server {
     pub bootstrap: bool,
     /// The number of servers to wait for before the first election; zero if unset.
     pub bootstrap_expect: u32,
-    /// Stretches Raft's timeouts, 1 to 10.
+    /// The multiplier for Raft timeouts, 1 to 10.
     pub raft_multiplier: u32,
 }
 
 /// Request limits and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of a KV value.
+    /// The maximum size of a KV value, in bytes.
     pub kv_value_bytes_max: u64,
-    /// Bytes of the body of a transaction.
+    /// The maximum size of a transaction body, in bytes.
     pub txn_bytes_max: u64,
-    /// Bytes of a request's line and headers (`http_config.max_header_bytes`).
+    /// The maximum size of the request line and headers, in bytes (`http_config.max_header_bytes`).
     pub header_bytes_max: usize,
-    /// Connections of one address; zero for no limit.
+    /// The maximum number of connections per client address; zero for no limit.
     pub http_conns_per_client_max: usize,
     /// How long a blocking query may wait.
     pub query_time_max: Duration,
     /// The wait time of a blocking query that specifies none.
     pub query_time_default: Duration,
-    /// The shortest TTL of a session.
+    /// The minimum session TTL.
     pub session_ttl_min: Duration,
     /// How long a write or read waits for a leader, or for a server to answer.
     pub rpc_hold_timeout: Duration,
@@ -246,15 +246,15 @@ pub struct WebUi {
 /// Health check settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checks {
-    /// Script checks from files may run.
+    /// Whether script checks from config files may run.
     pub scripts_from_files: bool,
-    /// Script checks registered over HTTP may run.
+    /// Whether script checks registered over HTTP may run.
     pub scripts_from_http: bool,
     /// How long a sync is deferred if only a check's output has changed.
     pub update_interval: Duration,
-    /// Bytes kept of an output.
+    /// The maximum size of stored check output, in bytes.
     pub output_bytes_max: usize,
-    /// Keep no output at all.
+    /// Whether check output is discarded.
     pub discard_output: bool,
 }
 
@@ -263,7 +263,7 @@ pub struct Checks {
 pub struct Log {
     /// The lowest level to log.
     pub level: Level,
-    /// Lines are JSON.
+    /// Whether to log as JSON.
     pub json: bool,
     /// A file, or a directory when it ends with a slash.
     pub file: Option<PathBuf>,
@@ -271,7 +271,7 @@ pub struct Log {
     pub rotate_bytes: u64,
     /// The age at which the file is rotated.
     pub rotate_duration: Duration,
-    /// Old files kept: 0 keeps all, negative none.
+    /// The number of rotated files to keep: 0 keeps all, and a negative number keeps none.
     pub rotate_files_max: i64,
     /// The syslog facility and tag, if syslog is enabled.
     pub syslog: Option<SyslogOptions>,
@@ -280,9 +280,9 @@ pub struct Log {
 /// Shutdown behavior.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leave {
-    /// SIGTERM leaves gracefully.
+    /// Whether SIGTERM triggers a graceful leave.
     pub on_terminate: bool,
-    /// SIGINT stops the agent without leaving.
+    /// Whether SIGINT stops the agent without leaving.
     pub skip_on_interrupt: bool,
     /// How long a server keeps serving requests after it has left.
     pub drain_time: Duration,
@@ -291,25 +291,25 @@ pub struct Leave {
 /// LAN gossip settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Gossip {
-    /// The address it listens on, where that is not [`NetworkConfig::bind`].
+    /// The gossip listen address, if it differs from [`NetworkConfig::bind`].
     pub bind: Option<IpAddr>,
     /// Probe and broadcast timing.
     pub timing: Timing,
-    /// Networks members may come from; empty for everywhere.
+    /// Networks that members may connect from; empty allows all.
     pub allowed: Vec<Cidr>,
     /// The gossip key, unless there is a keyring file.
     pub key: Option<Key>,
-    /// Plain packets are refused while there is a key.
+    /// Whether unencrypted packets are rejected when a key is set.
     pub verify_incoming: bool,
-    /// Packets are sealed while there is a key.
+    /// Whether outgoing packets are encrypted when a key is set.
     pub verify_outgoing: bool,
-    /// Keys are kept in a file.
+    /// Whether the keyring is persisted to a file.
     pub keyring_file: bool,
     /// How long failed members are remembered.
     pub reconnect_timeout: Duration,
-    /// Peers are joined again although the agent left.
+    /// Whether to rejoin known peers even after a graceful leave.
     pub rejoin_after_leave: bool,
-    /// Addresses to join at the start, one of which must answer.
+    /// Addresses to join at startup. At least one must respond.
     pub start_join: Vec<String>,
     /// Addresses to join with retries.
     pub retry_join: RetryJoin,
@@ -349,7 +349,7 @@ pub struct Containers {
     pub explicit: bool,
     /// Tags added to every service.
     pub tags: Vec<String>,
-    /// The ACL token that they are registered with; empty for the default token.
+    /// The ACL token for registering the services; empty for the default token.
     pub token: Secret,
 }
 
@@ -368,9 +368,9 @@ pub struct Telemetry {
     pub keep_unmatched: bool,
     /// The statsd address, with its port.
     pub statsd: Option<String>,
-    /// The same for statsite.
+    /// The statsite address, with its port.
     pub statsite: Option<String>,
-    /// The same for the collector of Datadog.
+    /// The Datadog collector's address, with its port.
     pub dogstatsd: Option<String>,
     /// Tags added to every Datadog metric.
     pub dogstatsd_tags: Vec<String>,
@@ -379,17 +379,17 @@ pub struct Telemetry {
 /// Owner and mode of Unix sockets; empty leaves them as they are.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnixSockets {
-    /// Name or number of the owner.
+    /// The owner's name or UID.
     pub user: String,
-    /// Name or number of the group.
+    /// The group's name or GID.
     pub group: String,
-    /// Octal digits.
+    /// The file mode, in octal.
     pub mode: String,
 }
 
 impl Config {
-    /// What `-dev` gives an agent called `node_name` on a host with nothing but a loopback address: no files are
-    /// read, and the system chooses every port. For tests and the simulator.
+    /// Returns the `-dev` configuration for `node_name` on a loopback-only host, for tests and the simulator. No files
+    /// are read, and the OS chooses every port.
     #[must_use]
     pub fn dev_for_tests(node_name: &str) -> Config {
         let mut document = super::build::dev_document();

@@ -1,4 +1,4 @@
-//! Every key that the table calls used has an effect: it changes the configuration, and the agent reads all of that.
+//! Checks that every key marked as used in the schema changes the configuration, and that the agent reads every field.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::schema::{self, Kind, Tier};
 use super::*;
 
-/// What a configuration with this key leads to, warnings aside; `None` when the value is refused.
+/// Loads a base configuration plus `key`, dropping warnings. Returns `None` if the value is rejected.
 pub(crate) fn with(
     key: Option<(&str, &Value)>,
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
@@ -35,7 +35,7 @@ pub(crate) fn with(
     Some((loaded.config, loaded.definitions, loaded.watches, loaded.templates))
 }
 
-/// Values of which each used key of this kind takes one that is not its default.
+/// Returns sample values, including a valid non-default one for every used key of this kind.
 pub(crate) fn values(kind: Kind) -> Vec<Value> {
     const KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
     const ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
@@ -105,7 +105,7 @@ fn every_used_key_changes_the_configuration() {
     assert_eq!(idle, Vec::<&str>::new(), "these change nothing: call them ignored, or add a value they take");
 }
 
-/// The text of all source files below a folder but those of the configuration itself.
+/// Appends all source files under `folder` to `text`, except those of the `config` and `cli/docs` modules.
 fn other_sources(folder: &Path, text: &mut String) {
     for entry in fs::read_dir(folder).expect("the sources are there") {
         let path = entry.expect("the sources are there").path();
@@ -117,7 +117,7 @@ fn other_sources(folder: &Path, text: &mut String) {
     }
 }
 
-/// The fields of the structures of `checked.rs`: the structure, the field, its type.
+/// Returns the struct fields in `checked.rs` as (struct, field, type).
 fn fields() -> Vec<(&'static str, &'static str, &'static str)> {
     let (mut owner, mut found) = ("", Vec::new());
     for line in include_str!("checked.rs").lines() {
@@ -142,7 +142,7 @@ fn the_agent_reads_every_value_of_the_configuration() {
     };
     let mut unread = Vec::new();
     for (owner, name, kind) in &fields {
-        // A structure within another is called after its field there; what it consists of counts.
+        // A nested struct is accessed through its field name in the parent. Only leaf fields are checked.
         let called = fields.iter().find(|field| field.2 == *owner).map_or("config", |field| field.1);
         let is_structure = fields.iter().any(|field| field.0 == *kind);
         let place = format!("{called}.{name}");

@@ -12,7 +12,7 @@ use super::address::{self, Address};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// The host, and what was missed of it.
+/// The host's interfaces, and the configured addresses that are missing from them.
 pub(super) struct Fallbacks<'a> {
     pub(super) host: &'a [Interface],
     is_offline: bool,
@@ -21,12 +21,13 @@ pub(super) struct Fallbacks<'a> {
 
 impl<'a> Fallbacks<'a> {
     pub(super) fn on(host: &'a [Interface]) -> Fallbacks<'a> {
-        // Where the kernel lists nothing, nothing is known.
+        // An empty interface list means that the state is unknown, not offline.
         let is_offline = !host.is_empty() && host_address::is_offline(&interfaces::candidates(host));
         Fallbacks { host, is_offline, missing: Vec::new() }
     }
 
-    /// Whether an expression finds nothing yet, so that it is as if it was not written.
+    /// Whether `text` is an expression that matches no address on an offline host. The setting is then treated as
+    /// unset.
     pub(super) fn finds_nothing(&mut self, key: &str, text: &str) -> bool {
         let is_missing =
             self.is_offline && text.contains("{{") && self.read(key, text).is_some_and(|found| found.is_empty());
@@ -36,7 +37,7 @@ impl<'a> Fallbacks<'a> {
         is_missing
     }
 
-    /// Loopback in place of the one address in `text`, where the host has that not yet; else `None`.
+    /// Returns loopback if the host is offline and lacks the single address in `text`; otherwise `None`.
     pub(super) fn stand_in(&mut self, key: &str, text: &str) -> Option<IpAddr> {
         if self.finds_nothing(key, text) {
             return Some(LOOPBACK);
@@ -48,7 +49,7 @@ impl<'a> Fallbacks<'a> {
         })
     }
 
-    /// Those of the listeners' addresses that the host has; loopback if it has none of them.
+    /// On an offline host, filters listen addresses to those that the host has, falling back to loopback.
     pub(super) fn present(&mut self, key: &str, text: &str, addresses: Vec<Address>) -> Vec<Address> {
         if self.finds_nothing(key, text) {
             return vec![Address::Ip(LOOPBACK)];
@@ -61,7 +62,7 @@ impl<'a> Fallbacks<'a> {
         if present.is_empty() { vec![Address::Ip(LOOPBACK)] } else { present }
     }
 
-    /// What the operator is told; `None` when nothing was missed.
+    /// Returns a warning about the missing addresses, if there are any.
     pub(super) fn warning(&self) -> Option<String> {
         let missing = self.missing.join(", ");
         (!missing.is_empty()).then(|| {

@@ -7,10 +7,10 @@ use agent_compat::{hcl, text};
 use super::raw::Document;
 use super::{ConfigError, Format, decode};
 
-/// The most files in one folder.
+/// The maximum number of files in a config directory.
 const FOLDER_FILES_MAX: usize = 10_000;
 
-/// Lays every file of `paths` over `document`, in order; a folder stands for its files in order of their names.
+/// Merges each file in `paths` into `document`, in order. A directory expands to its files, sorted by name.
 pub(super) fn read(
     paths: &[PathBuf],
     format: Option<Format>,
@@ -51,7 +51,7 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(path).map_err(|error| failed("Readdir", error))? {
         let file = entry.map_err(|error| failed("Readdir", error))?.path();
-        // Following links matters: Kubernetes mounts every file of a folder as one.
+        // Follow symlinks, because Kubernetes mounts every file of a directory as a symlink.
         if std::fs::metadata(&file).is_ok_and(|metadata| metadata.is_file()) {
             files.push(file);
         }
@@ -81,7 +81,7 @@ fn text_of(file: &Path) -> Result<String, ConfigError> {
     Ok(text.into_owned())
 }
 
-/// The operating system's reason as Go words the frequent ones.
+/// Formats an I/O error, using Go's wording for the common ones.
 fn reason(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),

@@ -163,7 +163,7 @@ fn spec(name: &'static str, key: &str, help: &'static str) -> FlagSpec {
     }
 }
 
-/// The keys that the flags set.
+/// Builds a document from the settings given as flags.
 pub(super) fn document(given: &ParsedFlags) -> Result<Document, ConfigError> {
     let mut document = Document::default();
     if !given.positional.is_empty() {
@@ -191,7 +191,7 @@ fn whole(name: &str, text: &str) -> Result<i64, ConfigError> {
     })
 }
 
-/// `key:value` texts as an object; without a colon the value is empty.
+/// Converts `key:value` strings to an object. A string without a colon has an empty value.
 fn pairs(texts: &[String]) -> Value {
     let pairs = texts.iter().map(|text| text.split_once(':').unwrap_or((text, "")));
     Value::Object(pairs.map(|(name, value)| (name.to_owned(), Value::from(value))).collect::<Map<_, _>>())

@@ -20,13 +20,13 @@ use super::fallback::Fallbacks;
 use super::raw::Document;
 use super::{ConfigError, address};
 
-/// The shortest time between two acts of a pool; less would only burn the processor.
+/// The minimum for gossip and retry intervals. Shorter ones would only waste CPU.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Reads them. Mistakes of one value go to the reader.
+/// Reads the gossip settings. Parse errors are collected in `reader`.
 ///
 /// # Errors
-/// In Consul's words, for values that make no sense.
+/// A setting is invalid. The messages match Consul's.
 pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Gossip, ConfigError> {
     let document = reader.document;
     let bind = own_address(reader, host, "serf_lan");
@@ -58,7 +58,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
         retry_join: RetryJoin {
             addresses: addresses("retry_join").into_iter().chain(invited_by).collect(),
             interval: reader.duration("retry_interval", 30 * duration::SECOND).max(INTERVAL_MIN),
-            // Consul takes anything below one for never giving up.
+            // In Consul, any value below 1 means unlimited retries.
             attempts_max: u32::try_from(document.int("retry_max").unwrap_or(0)).unwrap_or(0),
         },
         invitation,
@@ -106,7 +106,7 @@ fn is_join_entry(entry: &str) -> bool {
         || address::remote(entry, 0).is_some()
 }
 
-/// The one address of this host that a key names. Loopback stands in for it while the host has no network.
+/// Reads the single local address in the setting `key`. Falls back to loopback while the host has no network.
 pub(super) fn own_address(reader: &mut Reader<'_>, host: &[Interface], key: &str) -> Option<IpAddr> {
     let text = reader.document.text(key).filter(|text| !text.is_empty())?;
     Fallbacks::on(host).stand_in(key, text).or_else(|| {
@@ -115,10 +115,10 @@ pub(super) fn own_address(reader: &mut Reader<'_>, host: &[Interface], key: &str
     })
 }
 
-/// The invitation among the addresses to join, if there is one.
+/// Returns the invitation among the join addresses, if any.
 ///
 /// # Errors
-/// It can't be used, or there are several.
+/// The invitation is unusable, or there is more than one.
 pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, ConfigError> {
     let written = [document.list("start_join"), document.list("retry_join")].concat();
     let mut found = written.iter().filter(|address| invitation::is_meant(address));

@@ -10,7 +10,7 @@ use super::ConfigError;
 use super::build::Reader;
 use super::raw::Document;
 
-/// Where files have entries.
+/// The config key of the bootstrap config entries.
 const ENTRIES: &str = "config_entries.bootstrap";
 
 /// Kinds of config entries that exist to restrict something. Skipping an invalid one would fail open.
@@ -28,7 +28,7 @@ pub(super) fn gateways(document: &Document) -> Option<GatewaySettings> {
     document.bool("connect.gateways").unwrap_or(false).then_some(GatewaySettings { key_directory })
 }
 
-/// Reads the settings that restrict the mesh and peering. Errors go to the reader.
+/// Reads the settings that restrict the mesh and peering. Errors are collected in `reader`.
 pub(super) fn switches(reader: &mut Reader<'_>) -> MeshSwitches {
     let document = reader.document;
     let default_intention_policy = match document.text("default_intention_policy").unwrap_or_default() {
@@ -47,7 +47,8 @@ pub(super) fn switches(reader: &mut Reader<'_>) -> MeshSwitches {
     }
 }
 
-/// What the authority begins with, if there is to be a mesh: with `connect.enabled`, which `-dev` implies, and so does running proxies.
+/// Returns the initial CA configuration if the mesh is enabled. `connect.enabled` defaults to true with `-dev` or when
+/// the agent runs proxies.
 pub(super) fn authority(
     document: &Document,
     dev: bool,
@@ -67,7 +68,7 @@ pub(super) fn authority(
     Ok(is_enabled.then_some(settings))
 }
 
-/// The entries that are written where there are none of their names (`config_entries.bootstrap`).
+/// Reads `config_entries.bootstrap`: the config entries to create if they do not exist.
 /// An invalid entry is skipped with a warning, unless that would drop a restriction.
 pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result<Vec<Value>, ConfigError> {
     let mut found = Vec::new();
@@ -88,7 +89,7 @@ fn restricts(entry: &Value) -> bool {
         || Entry::read(entry).is_ok_and(|entry| unsupported::check(&entry).is_err())
 }
 
-/// Reads `connect.ca_config`: an object as JSON, by the names of the API.
+/// Reads `connect.ca_config` into a JSON object with the API's field names.
 fn settings(document: &Document, warnings: &mut Vec<String>) -> Result<Secret, String> {
     let provider = document.text("connect.ca_provider").unwrap_or_default();
     if !matches!(provider, "" | "consul") {
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_make_no_sense_are_warnings() {
+    fn invalid_bootstrap_entries_are_warnings() {
         let text = r#"config_entries { bootstrap { kind = "proxy-defaults" name = "global" config { protocol = "http" } } bootstrap { kind = "odd" } }"#;
         let written = agent_compat::hcl::parse(text).expect("it is HCL");
         let document = Document::decode("test", written).expect("the keys are known");
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_mesh_where_somebody_wants_one() {
+    fn the_mesh_is_enabled_explicitly_or_by_dev_mode_or_sidecars() {
         let has_mesh = |connect: Value, dev: bool| {
             let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");
             authority(&document, dev, &mut Vec::new()).unwrap().is_some()

@@ -107,10 +107,10 @@ pub enum Format {
 }
 
 impl Format {
-    /// Reads the value of `-config-format`; an empty one leaves the choice to each file's name.
+    /// Parses the value of `-config-format`. If it is empty, each file's extension decides.
     ///
     /// # Errors
-    /// In Consul's words, for anything but `hcl`, `json` and nothing.
+    /// The value is not `hcl`, `json` or empty. The message matches Consul's.
     pub fn parse(text: &str) -> Result<Option<Format>, ConfigError> {
         match text {
             "" => Ok(None),
@@ -121,10 +121,11 @@ impl Format {
     }
 }
 
-/// Loads the configuration of an agent: files in the order given, then flags, then `-hcl` fragments. Later wins.
+/// Loads the agent configuration: files in the order given, then flags, then `-hcl` fragments. Later sources override
+/// earlier ones.
 ///
 /// # Errors
-/// The first source that cannot be read, or what is wrong with the values taken together.
+/// A source cannot be read, or the merged settings are invalid.
 pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
     load_on(given, &interfaces::all())
 }
@@ -132,7 +133,7 @@ pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
 /// Checks files and flags as [`load`] does, but accepts the address of an interface that is not up yet.
 ///
 /// # Errors
-/// As [`load`].
+/// The same as for [`load`].
 pub fn check(given: &ParsedFlags) -> Result<(), ConfigError> {
     let loopback: Vec<Interface> = interfaces::all().into_iter().filter(|found| found.address.is_loopback()).collect();
     load(given).or_else(|error| load_on(given, &loopback).map_err(|_| error)).map(drop)
@@ -154,23 +155,23 @@ fn load_on(given: &ParsedFlags, host: &[Interface]) -> Result<LoadedConfig, Conf
     finish(&document, dev, host, warnings)
 }
 
-/// The address that others would be told by an agent that is started now, unless that or one it needs is still a fallback.
-/// Whoever began without a network asks this until there is one.
+/// Returns the address that a newly started agent would advertise, or `None` while any address is still a fallback. An
+/// agent that started without a network polls this.
 pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
     if agent_core::host_address::is_offline(&interfaces::candidates(&interfaces::all())) {
         return None;
     }
     let network = load(given).ok()?.config.network;
-    // Another interface may have come up than the one that is to be used.
+    // The interface that came up may not be the configured one.
     let is_there = !network.is_fallback && UdpSocket::bind((network.bind, 0)).is_ok();
     is_there.then_some(network.advertise)
 }
 
-/// Checks the files as an agent that is started with nothing else would.
+/// Validates the files as if an agent were started with them and no other flags.
 /// The command prints `Config validation failed: ` before an error and exits 1.
 ///
 /// # Errors
-/// As [`load`].
+/// The same as for [`load`].
 pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfig, ConfigError> {
     let mut warnings = Vec::new();
     let mut document = Document::default();
@@ -178,10 +179,10 @@ pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfi
     finish(&document, false, &interfaces::all(), warnings)
 }
 
-/// The services that files and folders define, as they are written, and warnings about files passed over.
+/// Returns the raw service definitions in the given files and directories, and warnings about skipped files.
 ///
 /// # Errors
-/// The first file that cannot be read or holds a definition of a wrong shape, in Consul's words.
+/// A file cannot be read or has a malformed definition. The messages match Consul's.
 pub fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<String>), ConfigError> {
     let mut warnings = Vec::new();
     let mut document = Document::default();
@@ -189,7 +190,7 @@ pub fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<String>
     Ok((document.definitions("services"), warnings))
 }
 
-/// One source as a document.
+/// Parses one source into a document.
 fn decode(source: &str, text: &str, format: Format) -> Result<Document, ConfigError> {
     let parsed = match format {
         Format::Hcl => hcl::parse(text),
@@ -210,7 +211,7 @@ fn decode(source: &str, text: &str, format: Format) -> Result<Document, ConfigEr
     Ok(document)
 }
 
-/// Refuses the first definition that has a key nobody knows, naming the key as it stands in the file.
+/// Rejects the first definition with an unknown key. The error names the key's path in the file.
 fn known_keys<T>(
     source: &str,
     document: &Document,
@@ -228,7 +229,7 @@ fn known_keys<T>(
     Ok(())
 }
 
-/// From what was written to what is used on a host with these addresses.
+/// Builds the final configuration from the merged document and the host's interfaces.
 fn finish(
     document: &Document,
     dev: bool,
@@ -250,7 +251,7 @@ fn finish(
     Ok(LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars })
 }
 
-/// The blocks of consul-template, which mean the same in the agent's own files.
+/// Reads the consul-template blocks, which have the same meaning in the agent's config files.
 fn templates(document: &Document, warnings: &mut Vec<String>) -> Result<Option<agent_template::Settings>, ConfigError> {
     let written = document.definitions("templates");
     if written.is_empty() {
@@ -271,7 +272,7 @@ fn templates(document: &Document, warnings: &mut Vec<String>) -> Result<Option<a
     Ok(Some(settings))
 }
 
-/// Decodes every definition under `key`; an error names which one it is.
+/// Decodes every definition under `key`. An error includes the definition's index.
 fn definitions<T, E: fmt::Display>(
     document: &Document,
     key: &str,

@@ -13,10 +13,10 @@ use super::build::Reader;
 use super::checked::{NetworkConfig, Ports};
 use super::fallback::Fallbacks;
 
-/// Reads addresses and ports. Mistakes of one value go to the reader.
+/// Reads the addresses and ports. Parse errors are collected in `reader`.
 ///
 /// # Errors
-/// In Consul's words, for values that make no sense.
+/// A setting is invalid. The messages match Consul's.
 pub(super) fn config(
     reader: &mut Reader<'_>,
     host: &[Interface],
@@ -26,7 +26,7 @@ pub(super) fn config(
     let ports = ports(reader);
     let mut fallbacks = Fallbacks::on(host);
     let bind = bind(reader, &mut fallbacks)?;
-    // Read with the settings of gossip, which do without it, too.
+    // The gossip settings read this key and apply the same fallback. Here it is only recorded as missing.
     if let Some(text) = document.text("serf_lan") {
         fallbacks.stand_in("serf_lan", text);
     }
@@ -83,13 +83,13 @@ pub(super) fn config(
     })
 }
 
-/// Where the agent listens for other agents.
+/// Returns the bind address for traffic between agents.
 fn bind(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Result<IpAddr, ConfigError> {
     let Some(text) = reader.document.text("bind_addr") else { return Ok(IpAddr::V4(Ipv4Addr::UNSPECIFIED)) };
     if let Some(loopback) = fallbacks.stand_in("bind_addr", text) {
         return Ok(loopback);
     }
-    // Consul calls a host name an empty address.
+    // Consul reports a host name as an empty address.
     address::single("bind_addr", text, fallbacks.host).map_err(|error| match error {
         AddressError::InvalidIp(key, _) => AddressError::Empty(key).into(),
         other => other.into(),
@@ -105,7 +105,7 @@ fn encrypted_dns(reader: &mut Reader<'_>, hosts: &[IpAddr]) -> EncryptedAddresse
     EncryptedAddresses { tls: at("ports.dns_tls"), https: at("ports.dns_https"), quic: at("ports.dns_quic") }
 }
 
-/// Where `localhost` also leads, on many hosts first.
+/// The IPv6 loopback address, which `localhost` resolves to first on many hosts.
 const OTHER_LOOPBACK: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
 fn addresses(reader: &mut Reader<'_>, key: &str, default: &str, fallbacks: &mut Fallbacks<'_>) -> Vec<Address> {
@@ -140,7 +140,7 @@ fn advertise(reader: &Reader<'_>, bind: IpAddr, fallbacks: &mut Fallbacks<'_>) -
 }
 
 fn ports(reader: &mut Reader<'_>) -> Ports {
-    // Nothing listens there, but a mistake is one all the same.
+    // There is no gRPC listener, but an invalid port is still an error.
     port(reader, "ports.grpc", -1);
     let sidecars = [("ports.sidecar_min_port", 21000), ("ports.sidecar_max_port", 21255)];
     let [first, last] = sidecars.map(|(key, default)| port(reader, key, default).unwrap_or(0));
@@ -171,10 +171,10 @@ fn port(reader: &mut Reader<'_>, key: &str, default: i64) -> Option<u16> {
     }
 }
 
-/// No two listeners may share an address and a port.
+/// Checks that no two listeners share an address and port.
 ///
 /// # Errors
-/// The second listener of a pair, in Consul's words.
+/// Two listeners conflict. As in Consul, the message names the second one.
 pub(super) fn refuse_duplicates(network: &NetworkConfig) -> Result<(), ConfigError> {
     let mut taken: BTreeMap<String, &'static str> = BTreeMap::new();
     let mut claim = |name: &'static str, address: String| match taken.insert(address.clone(), name) {
@@ -184,7 +184,7 @@ pub(super) fn refuse_duplicates(network: &NetworkConfig) -> Result<(), ConfigErr
     for address in &network.dns {
         claim("DNS", address.to_string())?;
     }
-    // QUIC runs over UDP, which only plain DNS does beside it.
+    // QUIC uses UDP, so it can conflict only with plain DNS.
     for address in [&network.encrypted_dns.tls, &network.encrypted_dns.https].into_iter().flatten() {
         claim("Encrypted DNS", address.to_string())?;
     }

@@ -11,16 +11,16 @@ use serde_json::{Map, Value};
 use super::ConfigError;
 use super::schema::{self, Key, Kind, Tier};
 
-/// Known keys with checked kinds; names in lower case, nulls left out.
+/// A type-checked tree of known keys. Names are lowercase, and nulls are omitted.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Document {
     members: Map<String, Value>,
 }
 
-/// What is wrong in one document.
+/// The errors in one document.
 #[derive(Default)]
 struct Mistakes {
-    /// Values of another kind.
+    /// Type errors.
     kinds: Vec<String>,
     /// Unknown keys.
     unknown: Vec<String>,
@@ -29,17 +29,17 @@ struct Mistakes {
 }
 
 impl Document {
-    /// Checks `value`, which `source` held, against the table of keys.
+    /// Validates `value`, which was read from `source`, against the schema.
     ///
     /// # Errors
-    /// All unknown keys, or all values of a wrong kind, in Consul's words.
+    /// Lists all type errors or, if there are none, all unknown keys. The messages match Consul's.
     pub(super) fn decode(source: &str, value: Value) -> Result<Document, ConfigError> {
         let mut mistakes = Mistakes::default();
         let Value::Object(members) = value else {
             return Err(ConfigError::new(format!("failed to parse {source}: the document must be an object")));
         };
         let mut members = group("", members, &mut mistakes);
-        // A single definition and a list of them mean the same, and definitions of all files add up.
+        // Normalize single definitions to lists, so that the definitions of all files are concatenated.
         move_definition(&mut members, "service", "services");
         move_definition(&mut members, "check", "checks");
         move_definition(&mut members, "plugin", "plugins");
@@ -52,7 +52,7 @@ impl Document {
         Ok(Document { members })
     }
 
-    /// Sets a value, as flags do. The path must be in the table.
+    /// Sets a value, such as from a flag. The path must be in the schema.
     pub(super) fn set(&mut self, path: &str, value: Value) {
         debug_assert!(schema::key(path).is_some(), "unknown key {path}");
         let mut members = &mut self.members;
@@ -70,7 +70,7 @@ impl Document {
         }
     }
 
-    /// Lays `later` over this document: lists append, objects merge, anything else is replaced.
+    /// Merges `later` into this document: lists are appended, objects are merged, and other values are replaced.
     pub(super) fn merge(&mut self, later: Document) {
         merge_members(&mut self.members, later.members);
     }
@@ -83,38 +83,38 @@ impl Document {
         lookup(&self.members, path)
     }
 
-    /// A text; `None` when it is not set.
+    /// Returns a string, or `None` if unset.
     pub(super) fn text(&self, path: &str) -> Option<&str> {
         self.get(path, Kind::Text)?.as_str()
     }
 
-    /// A boolean.
+    /// Returns a boolean.
     pub(super) fn bool(&self, path: &str) -> Option<bool> {
         self.get(path, Kind::Bool)?.as_bool()
     }
 
-    /// A whole number.
+    /// Returns an integer.
     pub(super) fn int(&self, path: &str) -> Option<i64> {
         self.get(path, Kind::Int)?.as_i64()
     }
 
-    /// A number that may have a fraction.
+    /// Returns a float.
     pub(super) fn float(&self, path: &str) -> Option<f64> {
         self.get(path, Kind::Float)?.as_f64()
     }
 
-    /// A size in bytes, as it is written; `None` when it is not set or an empty text.
+    /// Returns an unparsed byte size, or `None` if it is unset or an empty string.
     pub(super) fn size(&self, path: &str) -> Option<&Value> {
         self.get(path, Kind::Size).filter(|value| value.as_str() != Some(""))
     }
 
-    /// A list of texts; empty when it is not set.
+    /// Returns a list of strings; empty if unset.
     pub(super) fn list(&self, path: &str) -> Vec<String> {
         let items = self.get(path, Kind::List).and_then(Value::as_array);
         items.into_iter().flatten().filter_map(|item| item.as_str().map(str::to_owned)).collect()
     }
 
-    /// A map of texts; empty when it is not set.
+    /// Returns a map of strings; empty if unset.
     pub(super) fn map(&self, path: &str) -> BTreeMap<String, String> {
         let members = self.get(path, Kind::Map).and_then(Value::as_object);
         let pairs = members.into_iter().flatten();
@@ -187,7 +187,7 @@ impl Mistakes {
     }
 }
 
-/// What Go calls the type that a decoded value has.
+/// Returns Go's name for the type of a decoded value.
 fn go_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "nil",
@@ -200,7 +200,7 @@ fn go_type(value: &Value) -> &'static str {
     }
 }
 
-/// The members of the object at `path` that are right; the others go to `mistakes`.
+/// Returns the valid fields of the object at `path`, and records the others in `mistakes`.
 fn group(path: &str, members: Map<String, Value>, mistakes: &mut Mistakes) -> Map<String, Value> {
     let mut known = Map::new();
     for (name, value) in members {
@@ -221,7 +221,7 @@ fn group(path: &str, members: Map<String, Value>, mistakes: &mut Mistakes) -> Ma
     known
 }
 
-/// An object, or the only item of a list of one; `None` for null and after a mistake.
+/// Returns an object, unwrapping a single-item list. Returns `None` for null or on error.
 fn object(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Map<String, Value>> {
     let kind = match only_item(value) {
         Value::Object(members) => return Some(members),
@@ -245,7 +245,7 @@ fn object(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Map<Strin
     None
 }
 
-/// The value in the form its kind is read in; `None` for null and after a mistake.
+/// Type-checks and normalizes a value. Returns `None` for null or on error.
 fn checked(path: &str, kind: Kind, value: Value, mistakes: &mut Mistakes) -> Option<Value> {
     if value.is_null() {
         return None;
@@ -288,10 +288,10 @@ fn scalar(
     converted
 }
 
-/// The whole part of a number that fits 64 bits.
+/// Truncates a number to an `i64`.
 fn whole(value: &Value) -> Option<i64> {
     let number = value.as_number()?;
-    // Converting from floating point saturates; no key has a sensible value near the ends.
+    // The cast saturates, which is harmless because no key has a useful value near the limits.
     #[allow(clippy::cast_possible_truncation)]
     number.as_i64().or_else(|| number.as_f64().map(|fraction| fraction as i64))
 }
@@ -319,7 +319,7 @@ fn map(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Value> {
     Some(Value::Object(members))
 }
 
-/// HCL 1 has no single objects, so a list of one stands for its item everywhere.
+/// Unwraps a single-item list, because HCL 1 represents every object as a list of one.
 fn only_item(value: Value) -> Value {
     match value {
         Value::Array(mut items) if items.len() == 1 => items.pop().unwrap_or(Value::Null),
@@ -327,7 +327,7 @@ fn only_item(value: Value) -> Value {
     }
 }
 
-/// Puts what stands under `one` behind what stands under `many`, as a list.
+/// Moves the definitions under `one` to the end of the list under `many`.
 fn move_definition(members: &mut Map<String, Value>, one: &str, many: &str) {
     let items: Vec<Value> = [many, one]
         .into_iter()

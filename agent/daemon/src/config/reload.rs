@@ -16,21 +16,21 @@ use agent_tls::{AgentTlsSettings, PortTlsSettings};
 use super::checked::{Config, Http};
 use super::{FleetLimits, SharedResources};
 
-/// Everything that changes while the agent runs; a value that is not here waits for a restart. Whoever applies it takes
-/// it apart without `..`, so that nothing is called reloadable and forgotten.
+/// The settings that a reload applies; all others require a restart. Destructure this without `..` when applying it, so
+/// that no field is missed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reloadable {
     /// Metadata of the node.
     pub node_meta: BTreeMap<String, String>,
-    /// The least level of the log.
+    /// The lowest level to log.
     pub log_level: Level,
-    /// Keep no output of checks.
+    /// Whether check output is discarded.
     pub discard_check_output: bool,
     /// Name prefixes of metrics that are kept.
     pub metrics_allow: Vec<String>,
     /// Name prefixes of metrics that are dropped.
     pub metrics_block: Vec<String>,
-    /// Connections of one address; zero for no limit.
+    /// The maximum number of connections per client address; zero for no limit.
     pub http_conns_per_client_max: usize,
     /// DNS policy, domains and recursors.
     pub dns: DnsConfig,
@@ -38,22 +38,22 @@ pub struct Reloadable {
     pub discover: DiscoverDeclarations,
     /// Plugins by name.
     pub plugins: PluginDeclarations,
-    /// Certificates of the HTTPS port. Their files are read again with every reload.
+    /// TLS settings of the HTTPS port. Every reload rereads the certificate files.
     pub https_tls: PortTlsSettings,
-    /// Certificates between agents, likewise.
+    /// TLS settings for traffic between agents. Every reload rereads the certificate files.
     pub agent_tls: AgentTlsSettings,
     /// The agent's own tokens.
     pub tokens: AgentTokens,
     /// The `notify` blocks, by name.
     pub notifiers: NotifierDeclarations,
-    /// What a hub may cause on this node.
+    /// The actions that a hub is allowed to trigger on this node.
     pub fleet: FleetLimits,
     /// The `secret` blocks and `shared_ports`.
     pub shared: SharedResources,
 }
 
 impl Reloadable {
-    /// What is reloadable of a configuration.
+    /// Extracts the reloadable settings from a configuration.
     #[must_use]
     pub fn of(config: &Config) -> Reloadable {
         Reloadable {
@@ -116,7 +116,7 @@ impl Reloadable {
 pub struct ReloadDiff {
     /// The old configuration with everything reloadable taken from the new one.
     pub config: Config,
-    /// What changed and needs a restart: worth one warning each.
+    /// The changed settings that require a restart. Each gets a warning.
     pub ignored: Vec<&'static str>,
 }
 
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_reloadable_takes_effect_and_a_node_name_waits() {
+    fn reloadable_settings_apply_and_a_new_node_name_needs_a_restart() {
         let old = Config::dev_for_tests("a");
         let mut new = Config::dev_for_tests("b");
         new.log.level = Level::Warn;
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_changed_is_nothing_to_do() {
+    fn an_unchanged_config_has_an_empty_diff() {
         let config = Config::dev_for_tests("a");
         let same = ReloadDiff { config: config.clone(), ignored: Vec::new() };
         assert_eq!(reloadable_diff(&config, &config), same);

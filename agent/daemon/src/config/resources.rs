@@ -6,36 +6,36 @@ use std::time::Duration;
 
 use agent_raft::disk::file::Tuning;
 
-/// Threads, sockets, memory and patience of one agent.
+/// An agent's limits on threads, sockets and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resources {
-    /// Threads that run tasks, at most: never more than the host has processors. More would only cost memory, since the
-    /// work of one server is bound by its one log.
+    /// The maximum number of worker threads, further capped by the CPU count. More would only cost memory, because a
+    /// server's throughput is bound by its Raft log.
     pub worker_threads_max: usize,
-    /// Threads for files and names, which block.
+    /// The maximum number of threads for blocking file I/O and name resolution.
     pub blocking_threads_max: usize,
-    /// Sockets of each DNS address, at most: never more than the host has processors.
+    /// The maximum number of sockets per DNS address, further capped by the CPU count.
     pub dns_sockets_max: usize,
-    /// What a client keeps of answers for the time without servers, in bytes.
+    /// The size of a client agent's cache of responses for use while the servers are unreachable, in bytes.
     pub seen_bytes_max: usize,
     /// The size of the cache of encoded lists, in bytes.
     pub list_bytes_max: usize,
     /// The size limit for all views, in bytes.
     pub view_bytes_max: usize,
-    /// What is kept of the rights of tokens, in bytes.
+    /// The size of the token permissions cache, in bytes.
     pub rights_bytes_max: usize,
     /// The default of `limits.http_max_conns_per_client`.
     pub http_conns_per_client_max: usize,
     /// The default of `plugin_memory_max`, in bytes.
     pub plugin_memory_bytes_max: u64,
-    /// The largest buffer of an HTTP connection, which bounds a request's line and headers, in bytes.
+    /// The maximum buffer size of an HTTP connection, in bytes. It bounds the request line and headers.
     pub http_buffer_bytes_max: usize,
-    /// A server's log on its disk.
+    /// Disk tuning for a server's Raft log.
     pub log: Tuning,
 }
 
 impl Default for Resources {
-    /// The profile `default`: as quick as the host allows.
+    /// The `default` profile, tuned for speed.
     fn default() -> Self {
         Resources {
             worker_threads_max: 4,
@@ -54,7 +54,8 @@ impl Default for Resources {
 }
 
 impl Resources {
-    /// The figures of a profile: `default`, or `edge` for hosts with little memory, one slow processor and flash that wears.
+    /// Returns the limits of a profile: `default`, or `edge` for hosts with little memory, one slow CPU and flash
+    /// storage that wears out.
     ///
     /// # Errors
     /// There is no profile of that name.
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_edge_takes_no_more_than_the_default_of_anything() {
+    fn edge_limits_are_lower_than_the_default_limits() {
         let (default, edge) = (Resources::default(), Resources::of("edge").unwrap());
         assert!(edge.worker_threads_max < default.worker_threads_max);
         assert!(edge.blocking_threads_max < default.blocking_threads_max);
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_that_does_not_exist_is_named_with_those_that_do() {
+    fn the_unknown_profile_error_lists_the_valid_profiles() {
         let error = Resources::of("tiny").unwrap_err();
         assert_eq!(error, r#"profile: "tiny" is not a valid profile; use default or edge"#);
     }

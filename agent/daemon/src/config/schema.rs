@@ -1,60 +1,59 @@
-//! Every configuration key, its kind, and whether it has an effect: one table.
+//! The table of all configuration keys, with their types and whether they have an effect.
 //!
-//! The names are those of Consul 1.8 and later, with the deprecated ones. A key
-//! that is not here is refused by name; a key of the tier [`Tier::Ignored`] is
-//! type-checked and then warned about. Reading values is the business of
-//! [`super::raw`] and [`super::checked`]. A key without effect that would restrict
-//! something is rejected by [`super::unsupported`], whose tests classify all such keys.
+//! The names are those of Consul 1.8 and later, including deprecated ones. An unknown key is rejected by name. A key in
+//! [`Tier::Ignored`] is type-checked and causes a warning. [`super::raw`] and [`super::checked`] read the values. An
+//! unimplemented key that would restrict something is rejected by [`super::unsupported`], whose tests classify all such
+//! keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-/// What a value must look like. Consul converts nothing but a list of one to its only item.
+/// The type of a value. The only conversion that Consul applies is to unwrap a single-item list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Text,
     Bool,
-    /// A whole number; fractions are cut off.
+    /// An integer; fractions are truncated.
     Int,
     Float,
-    /// A number of bytes: a whole number, or a text with a unit such as `32MiB`.
+    /// A byte size: an integer, or a string with a unit such as `32MiB`.
     Size,
-    /// A list of texts.
+    /// A list of strings.
     List,
-    /// An object with texts as values.
+    /// An object with string values.
     Map,
     /// An object or a list of objects whose content this table does not describe.
     Any,
 }
 
-/// What the agent does with a key.
+/// How the agent treats a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tier {
-    /// It has an effect.
+    /// The key has an effect.
     Used,
-    /// It has none; a value other than the default is worth a warning.
+    /// The key has no effect, and a non-default value causes a warning.
     Ignored,
-    /// It has none and needs none: what it asks for is always so, or never was more than a hint.
+    /// The key has no effect and causes no warning: the requested behavior always applies, or the key is only a hint.
     NotApplicable,
 }
 
-/// A key as the table has it.
+/// A key's entry in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Key {
     pub kind: Kind,
     pub tier: Tier,
-    /// The value that needs no warning, as text.
+    /// The default value as a string. Setting it causes no warning.
     pub default: &'static str,
 }
 
-/// Keys of one group that have kind and tier in common; an ignored key may be followed by `=` and its default.
+/// Keys of one group with the same kind and tier. An ignored key may be written as `name=default`.
 struct Row(&'static str, Kind, Tier, &'static [&'static str]);
 
 use Kind::{Any, Bool, Float, Int, List, Map, Size, Text};
 use Tier::{Ignored, NotApplicable, Used};
 
 static ROWS: &[Row] = &[
-    // Who the agent is and where it listens.
+    // Identity and listen addresses.
     Row("", Text, Used, &["bind_addr", "client_addr", "advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6"]),
     Row("", Text, Used, &["profile"]),
     Row("", Text, Used, &["datacenter", "data_dir", "node_name", "node_id", "domain", "alt_domain", "pid_file"]),
@@ -98,7 +97,7 @@ static ROWS: &[Row] = &[
     Row("telemetry", Bool, Used, &["disable_hostname", "filter_default"]),
     Row("telemetry", List, Used, &["prefix_filter"]),
     Row("telemetry", Text, Used, &["metrics_prefix"]),
-    // In Consul it switches Prometheus' format on, which is always there.
+    // In Consul this enables the Prometheus format, which is always available here.
     Row("telemetry", Text, NotApplicable, &["prometheus_retention_time"]),
     Row("telemetry", Text, Used, &["statsd_address", "statsite_address", "dogstatsd_addr"]),
     Row("telemetry", List, Used, &["dogstatsd_tags"]),
@@ -119,7 +118,7 @@ static ROWS: &[Row] = &[
     Row("telemetry", Text, Ignored, &["circonus_check_force_metric_activation", "circonus_check_instance_id"]),
     Row("telemetry", Text, Ignored, &["circonus_check_search_tag", "circonus_check_tags", "circonus_submission_url"]),
     Row("telemetry", Text, Ignored, &["circonus_submission_interval"]),
-    // What never happens here: phoning home, remote execution.
+    // Features that lictor never has: phoning home and remote execution.
     Row("", Bool, NotApplicable, &["disable_anonymous_signature", "disable_update_check", "disable_remote_exec"]),
     Row("", Bool, NotApplicable, &["disable_coordinates", "disable_host_node_id"]),
     Row("", Bool, NotApplicable, &["use_streaming_backend", "enable_central_service_config"]),
@@ -146,7 +145,7 @@ static ROWS: &[Row] = &[
     Row("wan", Text, Used, &["keep_alive", "hub_policy", "next_ca_file"]),
     Row("wan", List, Used, &["addresses"]),
     Row("wan", Int, Used, &["extra_tcp_port"]),
-    // What a hub may cause at a site.
+    // Actions that a hub is allowed to trigger at a site.
     Row("fleet", Text, Used, &["hub"]),
     Row("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),
     Row("fleet", Any, Used, &["commands", "plugin_allow"]),
@@ -154,14 +153,14 @@ static ROWS: &[Row] = &[
     // Scheduled backups.
     Row("backup", Text, Used, &["interval", "directory", "command"]),
     Row("backup", Int, Used, &["retain"]),
-    // Services that appear with their containers.
+    // Registration of containers as services.
     Row("containers", Text, Used, &["socket", "address", "token"]),
     Row("containers", Bool, Used, &["internal", "explicit"]),
     Row("containers", List, Used, &["tags"]),
-    // Services that plugins find.
+    // Service discovery by plugins.
     Row("", Any, Used, &["discover"]),
-    // Files that are rendered, in the words of consul-template. The others count beside a template; the agent needs neither an
-    // address of itself nor to share what it asks.
+    // Templates, in consul-template's syntax. The other blocks apply only together with a template. The agent needs
+    // neither its own address (`consul`) nor query deduplication (`deduplicate`).
     Row("", Any, Used, &["template", "templates"]),
     Row("", Any, NotApplicable, &["exec", "template_group", "vault", "wait", "consul", "deduplicate"]),
     // DNS.
@@ -217,7 +216,7 @@ static ROWS: &[Row] = &[
     Row("autopilot", Bool, Used, &["cleanup_dead_servers"]),
     Row("autopilot", Text, Used, &["last_contact_threshold", "server_stabilization_time"]),
     Row("autopilot", Int, Used, &["max_trailing_logs", "min_quorum"]),
-    // Kept and read back, as in Consul without its enterprise features.
+    // Stored and returned but otherwise unused, as in Consul without its enterprise features.
     Row("autopilot", Bool, Ignored, &["disable_upgrade_migration"]),
     Row("autopilot", Text, Ignored, &["redundancy_zone_tag", "upgrade_version_tag"]),
     // Gossip.
@@ -229,7 +228,7 @@ static ROWS: &[Row] = &[
     Row("gossip_lan", Int, Used, &["gossip_nodes", "retransmit_mult", "suspicion_mult"]),
     Row("gossip_wan", Text, Ignored, &["gossip_interval=500ms", "probe_interval=5s", "probe_timeout=3s"]),
     Row("gossip_wan", Int, Ignored, &["gossip_nodes=3", "retransmit_mult=4", "suspicion_mult=6"]),
-    // Access control. Policies come with the tokens that have them, and are kept as long.
+    // ACLs. Policies are fetched with their tokens and cached for the same time.
     Row(
         "acl",
         Bool,
@@ -294,7 +293,7 @@ const TLS_TEXTS: &[&str] = &["ca_file", "ca_path", "cert_file", "key_file", "tls
 const TLS_SWITCHES: &[&str] = &["verify_incoming", "verify_outgoing", "verify_server_hostname"];
 const TLS_BOOLS: &[&str] = &["verify_incoming", "verify_outgoing", "verify_server_hostname", "use_auto_cert"];
 
-/// The table by full path, and the paths of the objects around the keys.
+/// The keys by full path, and the paths of their enclosing objects.
 struct Index {
     keys: BTreeMap<String, Key>,
     groups: BTreeSet<String>,
@@ -318,7 +317,7 @@ static INDEX: LazyLock<Index> = LazyLock::new(|| {
     index
 });
 
-/// Whether the text at `path` is a duration, which its name tells.
+/// Whether the string setting at `path` is a duration, based on its name.
 pub(crate) fn is_duration(path: &str) -> bool {
     const ENDS: [&str; 13] = [
         "_interval",
@@ -338,7 +337,7 @@ pub(crate) fn is_duration(path: &str) -> bool {
     key(path).is_some_and(|key| key.kind == Kind::Text) && ENDS.iter().any(|end| path.ends_with(end))
 }
 
-/// The key at `path`, such as `ports.http`.
+/// Looks up the key at `path`, such as `ports.http`.
 pub(crate) fn key(path: &str) -> Option<Key> {
     INDEX.keys.get(path).copied()
 }
@@ -348,7 +347,7 @@ pub(crate) fn is_group(path: &str) -> bool {
     INDEX.groups.contains(path)
 }
 
-/// Every key with its path, in order of the paths.
+/// Returns all keys, sorted by path.
 pub(crate) fn all() -> impl Iterator<Item = (&'static str, Key)> {
     INDEX.keys.iter().map(|(path, key)| (path.as_str(), *key))
 }

@@ -1,4 +1,4 @@
-//! Whole journeys: files and flags in, a configuration or Consul's message out.
+//! End-to-end tests that load files and flags, and check the configuration or Consul's error message.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ fn refusal(hcl: &str) -> String {
 }
 
 #[test]
-fn what_consul_refuses_is_refused_in_its_words() {
+fn invalid_configs_are_rejected_with_consuls_messages() {
     let cases = include_str!("testdata/refused.txt");
     let mut wrong = Vec::new();
     let (_explanation, cases) = cases.split_once("\n").expect("the first line explains");
@@ -48,7 +48,7 @@ fn what_consul_refuses_is_refused_in_its_words() {
 }
 
 #[test]
-fn a_server_file_becomes_values() {
+fn a_server_config_file_is_loaded() {
     let LoadedConfig { config, warnings, definitions, .. } = loaded_file("accepted/server.hcl");
     assert_eq!(warnings, vec!["bootstrap = true: do not enable unless necessary"]);
     assert_eq!((config.identity.node_name.as_str(), config.identity.datacenter.as_str()), ("attic", "office-1"));
@@ -80,7 +80,7 @@ fn files_of_client_test_suites_load() {
 }
 
 #[test]
-fn keys_without_effect_are_warned_about_unless_they_ask_for_the_default() {
+fn ignored_keys_cause_a_warning_unless_set_to_the_default() {
     let text = r#"data_dir = "/x" bind_addr = "127.0.0.1" protocol = 2 raft_protocol = 3
         retry_join_wan = [] autopilot { redundancy_zone_tag = "rack" }"#;
     let document = decode("case.hcl", text, Format::Hcl).expect("known keys");
@@ -90,7 +90,7 @@ fn keys_without_effect_are_warned_about_unless_they_ask_for_the_default() {
 }
 
 #[test]
-fn what_is_not_there_yet_is_named_when_it_is_asked_for() {
+fn unimplemented_settings_are_reported_as_ignored() {
     for (hcl, key) in [
         ("enable_debug = true", "enable_debug"),
         ("ports { grpc = 8502 }", "ports.grpc"),
@@ -105,7 +105,7 @@ fn what_is_not_there_yet_is_named_when_it_is_asked_for() {
 }
 
 #[test]
-fn what_autopilot_goes_by_is_read() {
+fn autopilot_settings_are_parsed_and_validated() {
     let autopilot = |inside: &str| {
         let text = format!(r#"data_dir = "/x" bind_addr = "127.0.0.1" autopilot {{ {inside} }}"#);
         let document = decode("case.hcl", &text, Format::Hcl).expect("known keys");
@@ -137,7 +137,7 @@ fn what_autopilot_goes_by_is_read() {
     }
 }
 
-/// What `text` becomes, in a file called `name`, however Windows' programs and old ones save it.
+/// Loads `text` from a file called `name`, saved as UTF-8 with a BOM, as UTF-16 and with CR line endings.
 fn saved(name: &str, text: &str) -> LoadedConfig {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join(name);
@@ -153,7 +153,7 @@ fn saved(name: &str, text: &str) -> LoadedConfig {
 }
 
 #[test]
-fn files_are_read_however_they_were_saved() {
+fn files_with_a_bom_utf16_or_cr_line_endings_are_read() {
     let hcl = "# a comment\nnode_name = \"Küche\"\ndata_dir = \"/x\"\nbind_addr = \"127.0.0.1\"\n";
     let json = "{\"node_name\": \"Küche\",\n\"data_dir\": \"/x\", \"bind_addr\": \"127.0.0.1\"}\n";
     for (name, text) in [("a.hcl", hcl), ("a.json", json), ("A.HCL", hcl), ("A.Json", json)] {
@@ -162,7 +162,7 @@ fn files_are_read_however_they_were_saved() {
 }
 
 #[test]
-fn a_file_of_another_encoding_is_refused_with_the_place() {
+fn an_unsupported_encoding_is_rejected_with_line_and_column() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join("a.hcl");
     std::fs::write(&file, b"data_dir = \"/x\"\nnode_name = \"K\xfcche\"\n").expect("a new file");
@@ -172,7 +172,7 @@ fn a_file_of_another_encoding_is_refused_with_the_place() {
 }
 
 #[test]
-fn a_duration_that_is_a_number_is_refused_with_the_way_out() {
+fn a_duration_without_a_unit_is_rejected_with_a_hint() {
     for (hcl, key) in [
         ("retry_interval = 30", "retry_interval"),
         ("performance { rpc_hold_timeout = 30 }", "performance.rpc_hold_timeout"),
@@ -185,7 +185,7 @@ fn a_duration_that_is_a_number_is_refused_with_the_way_out() {
 }
 
 #[test]
-fn a_wrong_copy_is_refused_by_its_place() {
+fn an_invalid_replicate_block_is_rejected_with_its_index() {
     for (rule, why) in [
         (r#"datacenter = "dc2" source = "a" exclude = "b""#, "invalid type: string \"b\", expected a sequence"),
         (r#"datacenter = "dc2" sorce = "b""#, "unknown field `sorce`, expected one of `datacenter`, `source`,"),
@@ -197,7 +197,7 @@ fn a_wrong_copy_is_refused_by_its_place() {
 }
 
 #[test]
-fn a_service_that_asks_for_a_proxy_keeps_no_other_from_being_served() {
+fn an_invalid_sidecar_is_a_warning_and_all_services_still_load() {
     let text = r#"data_dir = "/x" bind_addr = "127.0.0.1" service { name = "db" }
         service { name = "web" connect { sidecar_service { id = "x" } } check { ttl = 30 } }"#;
     let document = decode("case.hcl", text, Format::Hcl).expect("known keys");
@@ -208,7 +208,7 @@ fn a_service_that_asks_for_a_proxy_keeps_no_other_from_being_served() {
     assert!(duration.contains(r#""web": ttl = 30 has no time unit"#), "{duration}");
 }
 
-/// A host with these addresses.
+/// Returns interfaces with these addresses.
 fn host(addresses: &[&str]) -> Vec<Interface> {
     let interface = |address: &&str| Interface {
         name: "eth0".to_owned(),
@@ -221,7 +221,7 @@ fn host(addresses: &[&str]) -> Vec<Interface> {
     addresses.iter().map(interface).collect()
 }
 
-/// Values on a host with these addresses, and the warnings.
+/// Builds a configuration on a host with these addresses, and returns it with the warnings.
 fn on_host(hcl: &str, addresses: &[&str]) -> (Config, Vec<String>) {
     let document = decode("case.hcl", &format!("data_dir = \"/x\" {hcl}"), Format::Hcl).expect("known keys");
     let mut warnings = Vec::new();
@@ -242,7 +242,7 @@ fn an_agent_starts_on_a_host_without_a_network() {
 }
 
 #[test]
-fn a_host_without_a_network_does_without_addresses_that_it_has_later() {
+fn an_offline_host_falls_back_for_missing_addresses() {
     let bound = |hcl: &str, addresses: &[&str]| {
         let (config, warnings) = on_host(hcl, addresses);
         let network = config.network;
@@ -269,7 +269,7 @@ fn a_host_without_a_network_does_without_addresses_that_it_has_later() {
 }
 
 #[test]
-fn localhost_is_both_loopback_addresses_unless_addresses_are_written() {
+fn ipv6_loopback_is_also_bound_unless_addresses_are_configured() {
     let (v4, v6) = (["127.0.0.1"], ["127.0.0.1", "::1"]);
     let besides = |hcl: &str, host: &[&str]| {
         let network = on_host(hcl, host).0.network;
@@ -290,7 +290,7 @@ fn localhost_is_both_loopback_addresses_unless_addresses_are_written() {
 }
 
 #[test]
-fn a_folder_is_read_in_order_and_merged() {
+fn a_config_directory_is_read_in_order_and_merged() {
     let folder = testdata("folder").display().to_string();
     let loaded = load_with(&["-config-dir", &folder, "-recursor", "3.3.3.3"]).expect("a good folder");
     assert_eq!(loaded.config.identity.node_name, "second");
@@ -303,7 +303,7 @@ fn a_folder_is_read_in_order_and_merged() {
 }
 
 #[test]
-fn flags_win_over_files_and_fragments_over_flags() {
+fn flags_override_files_and_hcl_fragments_override_flags() {
     let file = testdata("accepted/server.hcl").display().to_string();
     let words = ["-config-file", &file, "-node=flag", "-datacenter=flag", "-hcl", "datacenter = \"fragment\""];
     let config = load_with(&words).expect("valid").config;
@@ -325,7 +325,7 @@ fn development_mode_needs_no_files() {
 }
 
 #[test]
-fn mistakes_on_the_command_line_have_consuls_words() {
+fn command_line_errors_match_consuls_messages() {
     for (words, expected) in [
         (&["-config-format=yaml"][..], "-config-format must be either 'hcl' or 'json'"),
         (&[], "data_dir cannot be empty"),

@@ -23,7 +23,7 @@ impl Written<'_> {
         written.next().unwrap_or_default().to_owned()
     }
 
-    /// A switch that had other names, any of which turned it on.
+    /// Reads a boolean setting. If it is unset, any of the legacy keys in `old` enables it.
     fn is_on(&self, name: &str, old: &[&str]) -> bool {
         let keys = [format!("tls.{}.{name}", self.kind), format!("tls.defaults.{name}")];
         let written = keys.iter().find_map(|key| self.document.bool(key));
@@ -31,7 +31,7 @@ impl Written<'_> {
     }
 }
 
-/// Reports a mistake once, although `tls.defaults` is read for each kind of connection.
+/// Records an error only once, although `tls.defaults` is read for each kind of connection.
 fn report(reader: &mut Reader<'_>, mistake: String) {
     if !reader.mistakes.contains(&mistake) {
         reader.mistakes.push(mistake);
@@ -46,7 +46,7 @@ fn protocols(reader: &mut Reader<'_>, written: &Written<'_>) -> Protocols {
     Protocols { tls13_only: tls13_only(reader, written), cipher_suites }
 }
 
-/// Zero turns a limit off, as in Consul.
+/// Reads the RPC limits. Zero disables a limit, as in Consul.
 fn rpc_limits(reader: &mut Reader<'_>) -> RpcLimits {
     let timeout = reader.duration("limits.rpc_handshake_timeout", 5 * duration::SECOND);
     let connections = reader.document.int("limits.rpc_max_conns_per_client").filter(|count| *count > 0);
@@ -58,7 +58,7 @@ fn rpc_limits(reader: &mut Reader<'_>) -> RpcLimits {
 
 fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) -> AlternativeNames {
     let mut names = AlternativeNames { dns_names: reader.document.list("auto_encrypt.dns_san"), addresses: Vec::new() };
-    // Templates leave empty strings behind.
+    // Templated config files can produce empty strings.
     names.dns_names.retain(|name| !name.is_empty());
     for text in reader.document.list("auto_encrypt.ip_san").iter().filter(|text| !text.is_empty()) {
         match text.parse() {
@@ -77,7 +77,7 @@ fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) ->
 fn tls13_only(reader: &mut Reader<'_>, written: &Written<'_>) -> bool {
     match written.text("tls_min_version").to_ascii_lowercase().as_str() {
         "tls13" | "tlsv1_3" => true,
-        // What is older than 1.2 is never spoken.
+        // Versions older than TLS 1.2 are never negotiated.
         "" | "tls10" | "tls11" | "tls12" | "tlsv1_0" | "tlsv1_1" | "tlsv1_2" | "tls_auto" => false,
         other => {
             let mistake = format!("tls_min_version: unknown TLS version {other:?}: use TLSv1_2 or TLSv1_3");
@@ -87,7 +87,7 @@ fn tls13_only(reader: &mut Reader<'_>, written: &Written<'_>) -> bool {
     }
 }
 
-/// Reads the settings of the HTTPS port. Mistakes go to the reader.
+/// Reads the TLS settings of the HTTPS port. Errors are collected in `reader`.
 pub(super) fn https(reader: &mut Reader<'_>) -> PortTlsSettings {
     let handshake_timeout = reader.duration("limits.https_handshake_timeout", 5_000_000_000);
     let written = Written { document: reader.document, kind: "https" };
@@ -102,7 +102,7 @@ pub(super) fn https(reader: &mut Reader<'_>) -> PortTlsSettings {
     }
 }
 
-/// Reads the settings of connections between agents. Mistakes go to the reader.
+/// Reads the TLS settings for connections between agents. Errors are collected in `reader`.
 pub(super) fn agents(reader: &mut Reader<'_>, is_server: bool, datacenter: &str, domain: &str) -> AgentTlsSettings {
     let written = Written { document: reader.document, kind: "internal_rpc" };
     let is_set = |key: &str| written.document.bool(key) == Some(true);
@@ -112,7 +112,7 @@ pub(super) fn agents(reader: &mut Reader<'_>, is_server: bool, datacenter: &str,
         key_file: written.text("key_file"),
         ca_file: written.text("ca_file"),
         ca_path: written.text("ca_path"),
-        // Nobody connects to a client.
+        // Client agents accept no incoming connections.
         verify_incoming: is_server && written.is_on("verify_incoming", &["verify_incoming", "verify_incoming_rpc"]),
         verify_outgoing: asks_for_certificate && !is_server || written.is_on("verify_outgoing", &["verify_outgoing"]),
         verify_server_name: written.is_on("verify_server_hostname", &["verify_server_hostname"]),

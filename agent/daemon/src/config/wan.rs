@@ -17,7 +17,7 @@ use super::checked::Wan;
 use super::fallback::Fallbacks;
 use super::gossip::{allowed, join_list, own_address};
 
-/// Reads them. Mistakes go to the reader.
+/// Reads the WAN settings. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     let mut join = ["start_join_wan", "retry_join_wan"].map(|key| join_list(reader.document, key, host)).concat();
     // Such an entry causes a warning. It may contain credentials, which a failed join would log.
@@ -52,7 +52,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     }
 }
 
-/// The `wan` block.
+/// Reads the `wan` block.
 fn fleet(reader: &mut Reader<'_>) -> FleetSettings {
     let (document, keep_alive) = (reader.document, reader.duration("wan.keep_alive", 25 * duration::SECOND));
     let mut report = |key: &str, error: &str| reader.mistakes.push(format!("wan.{key}: {error}"));
@@ -82,7 +82,7 @@ fn fleet(reader: &mut Reader<'_>) -> FleetSettings {
     FleetSettings { keep_alive, hub_policy, addresses, extra_tcp_port, next_ca, ..FleetSettings::default() }
 }
 
-/// The `replicate` blocks.
+/// Reads the `replicate` blocks.
 fn replicate(reader: &mut Reader<'_>) -> Vec<Rule> {
     let mut rules = Vec::new();
     for (place, written) in reader.document.definitions("replicate").into_iter().enumerate() {
@@ -98,7 +98,8 @@ fn replicate(reader: &mut Reader<'_>) -> Vec<Rule> {
     rules
 }
 
-/// What others are told, which may be the address of a router. An expression that finds nothing without a network is left out.
+/// Returns the advertised WAN address, which may be a NAT address. An expression that matches nothing on an offline
+/// host is ignored.
 fn advertise(reader: &mut Reader<'_>, host: &[Interface]) -> Option<IpAddr> {
     let keys = ["advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6"];
     let written = keys.iter().find_map(|key| Some((*key, reader.document.text(key).filter(|text| !text.is_empty())?)));

@@ -1,4 +1,4 @@
-//! What is kept is what would be answered anew.
+//! Checks that cached answers match uncached ones.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::super::respond::{Transport, respond};
 use super::super::tests::{World, config};
 use super::*;
 
-/// A world whose answers over UDP come from a cache whenever they can.
+/// A test catalog that answers UDP queries from the cache whenever possible.
 #[derive(Default)]
 struct Cached {
     world: World,
@@ -31,7 +31,7 @@ impl Cached {
         }
     }
 
-    /// `count` instances of `web`, each on a node of its own with metadata and a check.
+    /// Registers `count` instances of `web`, each on its own node with metadata and a check.
     fn with_instances(count: usize) -> Self {
         let mut cached = Cached::default();
         (0..count).for_each(|number| cached.instance(number, "passing"));
@@ -78,7 +78,7 @@ impl cases::dns::World for Cached {
 }
 
 #[test]
-fn recorded_questions_are_answered_as_by_consul_the_second_time_too() {
+fn cached_answers_to_recorded_questions_match_consul() {
     let mut hits = 0;
     for file in cases::files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
@@ -92,7 +92,7 @@ fn recorded_questions_are_answered_as_by_consul_the_second_time_too() {
 }
 
 #[test]
-fn an_instance_that_turns_critical_is_not_answered_any_more() {
+fn an_instance_that_turns_critical_is_dropped_from_answers() {
     let mut cached = Cached::with_instances(2);
     assert_eq!(cached.ask("web.service.consul A").len(), 3);
     cached.instance(0, "critical");
@@ -102,7 +102,7 @@ fn an_instance_that_turns_critical_is_not_answered_any_more() {
 }
 
 #[test]
-fn a_changed_policy_forgets_what_was_kept() {
+fn a_policy_change_clears_the_cache() {
     let mut cached = Cached::with_instances(1);
     cached.ask("web.service.consul A");
     cached.world.config.service_ttl_s = [("*".to_owned(), 30)].into();
@@ -111,7 +111,7 @@ fn a_changed_policy_forgets_what_was_kept() {
 }
 
 #[test]
-fn the_serial_number_of_an_empty_answer_goes_with_the_time() {
+fn the_soa_serial_of_an_empty_answer_tracks_the_time() {
     let mut cached = Cached::with_instances(1);
     let question = packet("web.service.consul AAAA");
     let replies = [7, 7, 8].map(|unix_s| {
@@ -123,7 +123,7 @@ fn the_serial_number_of_an_empty_answer_goes_with_the_time() {
 }
 
 #[test]
-fn the_id_and_the_letter_case_are_those_of_the_request() {
+fn a_cached_answer_echoes_the_request_id_and_letter_case() {
     let mut cached = Cached::with_instances(1);
     cached.reply(&packet("web.service.consul A"));
     let mut question = packet("wEB.service.consul A");
@@ -134,7 +134,7 @@ fn the_id_and_the_letter_case_are_those_of_the_request() {
 }
 
 #[test]
-fn limits_are_those_of_answers_that_are_not_kept() {
+fn cached_and_uncached_answers_have_the_same_size_limits() {
     let mut cached = Cached::with_instances(50);
     cached.world.config.enable_truncate = true;
     cached.config = Arc::new(cached.world.config.clone());
@@ -155,7 +155,7 @@ fn limits_are_those_of_answers_that_are_not_kept() {
 }
 
 #[test]
-fn every_instance_gets_its_turn() {
+fn shuffling_eventually_returns_every_instance() {
     let mut cached = Cached::with_instances(20);
     let seen: BTreeSet<String> = (0..100).flat_map(|_| cached.ask("web.service.consul SRV")).collect();
     assert_eq!(seen.len(), 1 + 20 + 20, "the header, an answer and an address for each");

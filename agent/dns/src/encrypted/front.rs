@@ -13,10 +13,10 @@ use super::slots::ConnectionSlots;
 use crate::stream::IDLE;
 use crate::tcp::ACCEPT_RETRY;
 
-/// The buffer of each direction, in bytes: a question or an answer mostly fits.
+/// The buffer size for each direction, in bytes. Most DNS messages fit.
 const BUFFER_BYTES: usize = 2 << 10;
 
-/// Relays every connection to the listener at `behind`, for as long as the task lives.
+/// Proxies every connection to the listener at `behind`, until the task is dropped.
 pub(super) async fn relay(listener: TcpListener, behind: SocketAddr) {
     let (mut silent, mut speaking) = (ConnectionSlots::default(), ConnectionSlots::default());
     let (speaks, mut spoken) = mpsc::channel(1);
@@ -32,11 +32,11 @@ pub(super) async fn relay(listener: TcpListener, behind: SocketAddr) {
     }
 }
 
-/// Hands a client on as soon as it says something.
+/// Sends the connection to `speaks` as soon as the client sends data.
 async fn listen_to(client: TcpStream, speaks: mpsc::Sender<TcpStream>) {
-    // Nothing is what it says that has closed the connection.
+    // Zero bytes means that the client closed the connection.
     if let Ok(Ok(1..)) = timeout(IDLE, client.peek(&mut [0])).await {
-        // An error means that the server is gone, and this with it.
+        // An error means that the server has stopped, which also ends this task.
         let _ = speaks.send(client).await;
     }
 }
@@ -44,9 +44,9 @@ async fn listen_to(client: TcpStream, speaks: mpsc::Sender<TcpStream>) {
 async fn carry(mut client: TcpStream, behind: SocketAddr) {
     let Ok(mut server) = TcpStream::connect(behind).await else { return };
     for stream in [&client, &server] {
-        // Without it messages arrive a little later.
+        // A failure only adds a little latency.
         let _ = stream.set_nodelay(true);
     }
-    // However it ends, the client sees the connection close.
+    // On success or error, the client sees the connection close.
     let _ = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await;
 }

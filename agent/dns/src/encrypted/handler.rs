@@ -7,7 +7,7 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 
 use crate::stream::StreamHandler;
 
-/// Answers what hickory-server has received.
+/// Answers the requests that hickory-server receives.
 pub(super) struct Handler(pub StreamHandler);
 
 #[async_trait::async_trait]
@@ -26,7 +26,7 @@ impl RequestHandler for Handler {
             [],
             &reply.additionals,
         );
-        // Who has gone needs no answer.
+        // A send error means that the client has disconnected.
         to.send_response(response).await.unwrap_or_else(|_| nothing())
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! front.rs  accepts TCP, bounded ── over loopback ──▶ hickory-server: TLS, HTTPS ── handler.rs ──┐
 //! quic.rs   accepts QUIC, bounded ───────────────────────────────────────────────────────────────┴──▶ stream::Answers
-//! slots.rs the bound: the oldest connection makes room for the next
+//! slots.rs  the connection limit: a new connection evicts the oldest
 //! ```
 //!
 //! hickory-server does not limit connections, so a bounded proxy sits in front of it. Its QUIC listener performs
@@ -26,10 +26,10 @@ use tokio::task::JoinSet;
 use super::stream::{IDLE, StreamHandler};
 use handler::Handler;
 
-/// The path of DNS over HTTPS (RFC 8484 leaves it open; clients assume this one).
+/// The URL path of DNS over HTTPS. RFC 8484 does not fix it, but clients assume this one.
 const HTTPS_PATH: &str = "/dns-query";
 
-/// Where DNS is answered encrypted. Empty lists switch it off.
+/// The listen addresses of encrypted DNS. An empty list disables that protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EncryptedAddresses {
     /// DNS over TLS.
@@ -41,7 +41,7 @@ pub struct EncryptedAddresses {
 }
 
 impl EncryptedAddresses {
-    /// Whether there is none.
+    /// Whether all lists are empty.
     pub fn is_empty(&self) -> bool {
         let EncryptedAddresses { tls, https, quic } = self;
         [tls, https, quic].into_iter().all(Vec::is_empty)
@@ -51,18 +51,18 @@ impl EncryptedAddresses {
 /// The configuration of encrypted DNS.
 #[derive(Clone, Debug, Default)]
 pub struct EncryptedDns {
-    /// Where to listen.
+    /// The listen addresses.
     pub addresses: EncryptedAddresses,
-    /// The port whose certificate is shown.
+    /// The TLS port whose certificate is presented.
     pub certificate: Arc<PortTls>,
     /// The allowed TLS versions and cipher suites.
     pub protocols: Protocols,
 }
 
-/// Binds every address and answers there, in tasks of `loops`. Returns where, each after the name of its protocol.
+/// Binds every address and spawns its server task in `loops`. Returns the protocols and bound addresses.
 ///
 /// # Errors
-/// An address can't be bound; the text names it.
+/// An address cannot be bound. The error names the address.
 pub(super) async fn start(
     settings: &EncryptedDns,
     answers: &StreamHandler,

@@ -13,16 +13,16 @@ use tokio::time::timeout;
 use super::slots::{CONNECTIONS_MAX, ConnectionSlots};
 use crate::stream::{IDLE, StreamHandler, read, write};
 
-/// Questions of one connection that are answered at a time.
+/// The maximum number of concurrent questions per connection.
 const QUESTIONS_MAX: u32 = 16;
 
-/// What a client may send on one stream before it is read, and all its streams together, in bytes.
+/// The receive window of one stream, in bytes. The connection's windows are twice this size.
 const STREAM_BYTES_MAX: u32 = MESSAGE_BYTES_MAX as u32 + 2;
 
 /// Listens on `address`.
 ///
 /// # Errors
-/// As the operating system says.
+/// The socket cannot be bound, or the TLS configuration is unusable for QUIC.
 pub(super) fn listen(address: SocketAddr, tls: Arc<rustls::ServerConfig>) -> io::Result<Endpoint> {
     let crypto = QuicServerConfig::try_from(tls).map_err(io::Error::other)?;
     let mut transport = TransportConfig::default();
@@ -40,7 +40,7 @@ pub(super) fn listen(address: SocketAddr, tls: Arc<rustls::ServerConfig>) -> io:
     Endpoint::new(EndpointConfig::default(), Some(config), socket, Arc::new(TokioRuntime))
 }
 
-/// Answers whoever connects, for as long as the task lives.
+/// Accepts and serves connections until the task is dropped.
 pub(super) async fn serve(endpoint: Endpoint, answers: StreamHandler) {
     let mut places = ConnectionSlots::default();
     while let Some(incoming) = endpoint.accept().await {
@@ -51,7 +51,7 @@ pub(super) async fn serve(endpoint: Endpoint, answers: StreamHandler) {
         }
         let answers = answers.clone();
         places.admit(async move {
-            // However it ends, the client notices.
+            // On success or error, the client sees the connection close.
             let _ = converse(incoming, &answers).await;
         });
     }
@@ -65,7 +65,7 @@ async fn converse(incoming: Incoming, answers: &StreamHandler) -> Result<(), qui
         while questions.try_join_next().is_some() {}
         let answers = answers.clone();
         questions.spawn(async move {
-            // The client closes what it does not want, and a stream that is dropped tells it.
+            // Errors need no handling: the client closed the stream, or sees it close when it is dropped.
             let _ = answer(to, from, &answers).await;
         });
     }

@@ -5,19 +5,19 @@ use std::future::Future;
 
 use tokio::task::{AbortHandle, JoinSet};
 
-/// Connections open at a time on one address.
+/// The maximum number of open connections per listen address.
 pub(super) const CONNECTIONS_MAX: usize = 512;
 
-/// The connections of one address. Dropping it closes them.
+/// The connections of one listen address. Dropping this closes them.
 #[derive(Default)]
 pub(super) struct ConnectionSlots {
     open: JoinSet<()>,
-    /// In the order of their arrival, some that have ended among them.
+    /// The connections in arrival order. Some may have finished.
     by_age: VecDeque<AbortHandle>,
 }
 
 impl ConnectionSlots {
-    /// Whether the next connection costs another one its place.
+    /// Whether the next connection must evict another.
     fn are_taken(&mut self) -> bool {
         while self.open.try_join_next().is_some() {}
         self.open.len() >= CONNECTIONS_MAX
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_oldest_connection_makes_room() {
+    async fn the_oldest_connection_is_evicted_at_the_limit() {
         struct Counted(Arc<AtomicUsize>);
         impl Drop for Counted {
             fn drop(&mut self) {

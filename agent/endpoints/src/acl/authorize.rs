@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{bad_request, enabled};
 use crate::ServerApi;
 
-/// How many questions a request may have, as in Consul.
+/// The maximum number of authorizations per request, as in Consul.
 const QUESTIONS_MAX: usize = 64;
 
 pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -57,9 +57,10 @@ fn resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
     })
 }
 
-/// All rights of the request's token, for a client agent that decides itself while no server answers.
+/// Returns all permissions of the request's token, so that a client agent can authorize requests while the servers are
+/// unreachable.
 pub(super) async fn rights(_: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    // Servers answer all that is asked about intentions.
+    // Only servers authorize requests about intentions.
     let resolved = request
         .authorizer
         .resolved()

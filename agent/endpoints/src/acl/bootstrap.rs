@@ -19,10 +19,11 @@ use crate::ServerApi;
 use crate::read::{Consistency, barrier};
 use crate::view::time;
 
-/// What people read about the token that `acl bootstrap` makes.
+/// The description of the token that `acl bootstrap` creates.
 const BY_HAND: &str = "Bootstrap Token (Global Management)";
 
-/// Makes the first token, if nobody has done so since the `reset`. Returns its id, or when somebody did.
+/// Creates the bootstrap token and returns its ID. If the index of the last bootstrap is not `reset`, returns that
+/// index as `Err` instead.
 async fn make(api: &ServerApi, secret: &str, about: &str, reset: Index) -> Result<Result<String, Index>, ApiError> {
     barrier(api, Consistency::Default).await?;
     let made = |api: &ServerApi| {
@@ -42,7 +43,7 @@ async fn make(api: &ServerApi, secret: &str, about: &str, reset: Index) -> Resul
     first.set("Description", about.into());
     first.set("Policies", json!([MANAGEMENT_ID]));
     first.set("CreateTime", now.clone().into());
-    // Its time makes each a change, also after a reset.
+    // The timestamp makes every write change the marker, even after a reset.
     let text = json!({"CreateTime": now, "AccessorID": first.id}).to_string();
     let marker = Document::new(Collection::Setting, BOOTSTRAP_ID, text.into());
     let marker = DocumentOp::Put { document: Box::new(marker), cas: Some(before) };
@@ -54,7 +55,7 @@ async fn make(api: &ServerApi, secret: &str, about: &str, reset: Index) -> Resul
 /// Installs `acl.tokens.initial_management`, unless the datacenter is already bootstrapped.
 ///
 /// # Errors
-/// It can't be written yet.
+/// The token cannot be written yet.
 pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
     barrier(api, Consistency::Default).await?;
     let secret = &api.access.settings.first_secret.0;
@@ -74,7 +75,7 @@ pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
 pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
     if !api.access.settings.first_secret.0.is_empty() {
-        // The caller must not get ahead of the configured token.
+        // Create the configured token first, so that this request cannot preempt it.
         create_configured_token(api).await?;
     }
     let primary = &api.access.settings.primary;
@@ -84,7 +85,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
-    // An older leader does not know the question; who writes says that it is in the way.
+    // An older leader does not support this endpoint. The local write then reports that it must be upgraded.
     if api.levels.reached(ACLS)
         && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
     {
@@ -111,7 +112,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     match made {
         Ok(id) => {
             if let Some(file) = file.filter(|_| reset > 0) {
-                // What is left there is worth nothing any more.
+                // A failure is harmless, because the reset index in the file is no longer valid.
                 let _ = spawn_blocking(move || std::fs::remove_file(file)).await;
             }
             Ok(token::shown(api, request, &id))
@@ -123,7 +124,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     }
 }
 
-/// What an operator wrote who has lost all tokens: the index of the refusal. Zero for nothing.
+/// Reads the reset index that an operator wrote after losing all tokens. Returns zero if there is none.
 async fn reset_index(file: PathBuf) -> Index {
     let read = spawn_blocking(move || read_reset(&file)).await;
     read.unwrap_or_default()

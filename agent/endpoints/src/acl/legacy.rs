@@ -32,7 +32,7 @@ fn view(token: &Record) -> Value {
     })
 }
 
-/// Writes a token by its secret, and answers with that.
+/// Writes the legacy token with this secret, and responds with the secret as its ID.
 async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> Result<Response, ApiError> {
     let secret = if secret.is_empty() { api.env.uuid() } else { secret.to_owned() };
     let is_taken = api.store.read(|state| Record::by_id(state, Collection::AclToken, &secret)).is_some();
@@ -92,7 +92,7 @@ pub(super) async fn clone(api: &ServerApi, request: &Request) -> Result<Response
     put(api, request, "", &view(&token)).await
 }
 
-/// Whoever knows a secret may see what it stands for.
+/// Returns the token with the given secret. Knowing the secret is sufficient authorization.
 pub(super) async fn info(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     show(api, request, Missing::NotFound, &|state| {
         Some(Record::named(state, Collection::AclToken, request.rest()).iter().map(view).collect())

@@ -13,7 +13,7 @@ use super::templated_policy::fault;
 use super::{Kind, put};
 use crate::ServerApi;
 
-/// Adds what a record links to, as far as it is still there, with its name.
+/// Adds the IDs and names of a record's linked policies and roles to `view`, skipping deleted ones.
 pub(super) fn show(state: &State, record: &Record, view: &mut Map<String, Value>) {
     for (member, collection) in [("Policies", Collection::AclPolicy), ("Roles", Collection::AclRole)] {
         let linked = record.texts(member).filter_map(|id| Record::by_id(state, collection, id));
@@ -25,7 +25,7 @@ pub(super) fn show(state: &State, record: &Record, view: &mut Map<String, Value>
     }
 }
 
-/// Takes the links and identities of a body into a record.
+/// Copies the links and identities from a request body into a record.
 pub(super) fn take(api: &ServerApi, kind: &Kind, record: &mut Record, fields: &Fields<'_>) -> Result<(), ApiError> {
     let list = |member: &str| fields.list(member, "[]structs.ACLLink").map_err(|error| kind.mistake(error));
     let holder = Holder {
@@ -47,7 +47,7 @@ pub(super) fn take(api: &ServerApi, kind: &Kind, record: &mut Record, fields: &F
     Ok(())
 }
 
-/// What is kept of each, once.
+/// Converts each item with `keep`, and removes duplicates.
 fn each(given: &[Value], keep: impl Fn(&Value) -> Result<Value, String>) -> Result<Vec<Value>, ApiError> {
     let mut kept = Vec::new();
     for one in given {
@@ -59,7 +59,7 @@ fn each(given: &[Value], keep: impl Fn(&Value) -> Result<Value, String>) -> Resu
     Ok(kept)
 }
 
-/// Who gets the links.
+/// The token or role that holds the links.
 struct Holder {
     is_role: bool,
     is_local: bool,
@@ -72,7 +72,7 @@ impl Holder {
         format!("{what} field on this {}", if self.is_role { "role" } else { "token" })
     }
 
-    /// The id of what a link names.
+    /// Resolves a link to the ID of its policy or role.
     fn id(&self, api: &ServerApi, link: &Value, collection: Collection, what: &str) -> Result<Value, String> {
         let (id, name) = (text_of(link, "ID"), text_of(link, "Name"));
         let found = api.store.read(|state| match id {

@@ -21,7 +21,7 @@ const METHOD: Kind = Kind {
     besides: &["Namespace"],
 };
 
-/// The bounds of a token's life, in nanoseconds.
+/// The bounds of `MaxTokenTTL`, in nanoseconds.
 const TTL_MIN_NS: i64 = duration::MINUTE;
 const TTL_MAX_NS: i64 = 24 * duration::HOUR;
 
@@ -112,7 +112,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// Removes a method with its rules and the tokens of those who came by it.
+/// Deletes an auth method, its binding rules and the tokens that it issued.
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
     let name = request.rest();
@@ -121,7 +121,7 @@ pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Respons
             |collection| Record::all(state, collection).into_iter().filter(|record| record.text("AuthMethod") == name);
         of(Collection::BindingRule).chain(of(Collection::AclToken)).collect::<Vec<_>>()
     });
-    // The method goes first: nobody comes by it while the others go.
+    // Delete the method first, so that no login can succeed while the rest is deleted.
     gone.insert(0, Record::new(Collection::AuthMethod, name, ""));
     for some in gone.chunks(agent_core::state::document::OPS_MAX) {
         write_documents(api, some.iter().map(|record| deletion(record.collection, &record.id)).collect()).await?;

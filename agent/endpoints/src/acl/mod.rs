@@ -47,7 +47,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::first_value;
 use agent_http::message::{ApiError, Request, Response};
 
-/// Routes whose requests need a right to see or to change access control.
+/// Defines routes that require ACL read or write permission.
 macro_rules! routes {
     ($($access:ident $method:ident $pattern:literal => $handler:path $([$reach:ident])?),* $(,)?) => {
         &[$(route!($method $pattern => $handler).needs(Access::$access, Resource::Acl)$(.reaching(Reach::$reach))?),*]
@@ -85,7 +85,7 @@ pub(super) const MANAGED: &[Route] = routes![
     Read GET "/v1/acl/templated-policies" => templated_policy::list,
     Read GET "/v1/acl/templated-policy/name/" => templated_policy::show,
     Read POST "/v1/acl/templated-policy/preview/" => templated_policy::preview,
-    // Consul 1.8 still answers the endpoints of its first ACL system.
+    // Consul 1.8 still serves the legacy ACL endpoints.
     Write PUT "/v1/acl/create" => legacy::create,
     Write PUT "/v1/acl/update" => legacy::update,
     Write PUT "/v1/acl/destroy/" => legacy::destroy,
@@ -109,7 +109,8 @@ pub(super) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/token/" => agent_token::set).needs_agent(Access::Write),
 ];
 
-/// Refuses what has no meaning while access control is off, in the words by which clients tell that from a missing endpoint.
+/// Rejects the request if ACLs are disabled, with the error that clients use to distinguish this from a missing
+/// endpoint.
 fn enabled(api: &AgentApi) -> Result<(), ApiError> {
     match api.access.settings.enabled {
         true => Ok(()),
@@ -125,14 +126,14 @@ pub(crate) fn default_policy(api: &AgentApi) -> &'static str {
     }
 }
 
-/// A kind of record, as errors speak of it.
+/// A kind of ACL record, with its names for error messages.
 struct Kind {
     collection: Collection,
-    /// In the middle of a sentence.
+    /// The name in lowercase.
     name: &'static str,
-    /// At the beginning of one.
+    /// The name in title case.
     title: &'static str,
-    /// What a body may have besides the members that are shown.
+    /// Extra fields that a request body may have, beyond those in responses.
     besides: &'static [&'static str],
 }
 
@@ -149,7 +150,7 @@ impl Kind {
         self.undecoded(error)
     }
 
-    /// The body of a request.
+    /// Parses the request body.
     fn body(&self, request: &Request) -> Result<Value, ApiError> {
         first_value(&request.body).map_err(|reason| self.undecoded(reason))
     }
@@ -163,7 +164,7 @@ impl Kind {
         fields.string(member).map_err(|error| self.mistake(error))
     }
 
-    /// Refuses what can't be an id.
+    /// Rejects a malformed ID.
     fn check_id(&self, id: &str) -> Result<(), ApiError> {
         match id.len() {
             0 => Err(bad_request(format!("Missing {} ID", self.name))),
@@ -175,7 +176,7 @@ impl Kind {
         }
     }
 
-    /// The record that a body is about: the one that the path names, or a new one.
+    /// Returns the record to write: the one named in the path, or a new one.
     fn target(&self, api: &ServerApi, request: &Request, fields: &Fields<'_>) -> Result<Record, ApiError> {
         let (id, given) = (request.rest(), self.text(fields, "ID")?);
         if id.is_empty() {
@@ -192,7 +193,7 @@ impl Kind {
         record.ok_or_else(|| ApiError::internal(format!("cannot find {} {id}", self.name)))
     }
 
-    /// Gives a record the name that a body has, unless another one has it.
+    /// Sets a record's name from the request body, unless another record has that name.
     fn take_name(&self, api: &ServerApi, record: &mut Record, fields: &Fields<'_>) -> Result<(), ApiError> {
         let name = self.text(fields, "Name")?;
         let invalid = |why: &str| Err(self.invalid(why));
@@ -215,7 +216,7 @@ impl Kind {
         ApiError::internal(format!("Invalid {}: {why}", self.title))
     }
 
-    /// Removes the record that the path names. One that is gone stays so.
+    /// Deletes the record named in the path. Deleting a missing record succeeds.
     async fn delete(&self, api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
         enabled(api)?;
         let id = request.rest();
@@ -238,7 +239,7 @@ fn deletion(collection: Collection, id: &str) -> DocumentOp {
     DocumentOp::Delete { collection, id: id.to_owned(), cas: None }
 }
 
-/// Writes documents, and returns once this server has them too.
+/// Writes documents, and waits until this server has applied them.
 async fn write(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<(), ApiError> {
     let applied = api.write(Command::Documents(ops)).await?;
     if applied.reply == Reply::Bool(false) {
@@ -247,7 +248,7 @@ async fn write(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<(), ApiError> {
     barrier(api, Consistency::Default).await
 }
 
-/// What an answer about access control depends on.
+/// The collections that ACL responses depend on.
 const COLLECTIONS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
 
@@ -255,7 +256,7 @@ fn changed(state: &State) -> Index {
     COLLECTIONS.map(|collection| state.documents_changed(collection)).into_iter().max().unwrap_or(0).max(1)
 }
 
-/// What is said where there is no such record.
+/// The response for a missing record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Missing {
     /// 403, as for a token.
@@ -264,7 +265,7 @@ enum Missing {
     NotFound,
 }
 
-/// Answers a question about records, and waits for a new answer where the client wants that.
+/// Serves a read of ACL records, with blocking query support.
 async fn show(
     api: &ServerApi,
     request: &Request,
@@ -282,7 +283,7 @@ async fn show(
     }
 }
 
-/// The members of a record as Consul shows them, with its indexes.
+/// Returns a record's fields and indexes in Consul's format.
 fn view(record: &Record) -> Map<String, Value> {
     let mut view = record.members.clone();
     view.insert("CreateIndex".to_owned(), record.create_index.into());
@@ -290,7 +291,7 @@ fn view(record: &Record) -> Map<String, Value> {
     view
 }
 
-/// The same with a hash, by which clients see that something has changed.
+/// Like `view`, plus a `Hash` field that clients use to detect changes.
 fn hashed(record: &Record) -> Map<String, Value> {
     let mut view = view(record);
     let text = format!("{}\0{}", record.name, Value::Object(record.members.clone()));

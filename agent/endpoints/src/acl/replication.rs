@@ -15,13 +15,13 @@ use crate::kv::uint;
 use crate::read::{ReadOptions, read};
 use crate::{ServerApi, view};
 
-/// What has changed since an index, for other data centres: with the secrets.
+/// Returns the ACL changes since an index, including secrets, for secondary datacenters.
 pub(super) async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
     changes_since(api, request, ACCESS).await
 }
 
-/// What has changed of these collections since an index.
+/// Returns the changes to `collections` since an index.
 pub async fn changes_since(
     api: &ServerApi,
     request: &Request,
@@ -40,7 +40,7 @@ pub async fn changes_since(
     Ok(found.with_headers(Response::text(StatusCode::OK, encoded)))
 }
 
-/// How far the leader is with its copies.
+/// Returns the leader's ACL replication status.
 pub(super) async fn progress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
     let copy = api.replication.acl();
@@ -60,8 +60,8 @@ pub(super) async fn progress(api: &ServerApi, request: &Request) -> Result<Respo
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// The data centre that a written token, policy or role belongs to, if that is another one. New ones belong to the primary data
-/// centre, unless they are tokens for this one alone; known ones to where they come from.
+/// Returns the remote datacenter that owns the token, policy or role being written, if any. The primary datacenter owns
+/// new records, except local tokens. An existing record is owned by its source datacenter.
 pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.access.settings.replicated_from().filter(|_| !request.is_remote_origin)?;
     let family = request.path.trim_start_matches("/v1/acl/").split('/').next()?;

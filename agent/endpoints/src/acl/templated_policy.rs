@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::{bad_request, enabled};
 use crate::AgentApi;
 
-/// What the variables of a template with a name have to be, as a JSON schema.
+/// The JSON schema for the variables of a template that takes a name.
 const SCHEMA: &str =
     r#"{"type": "object", "properties": {"Name": {"type": "string", "minLength": 1}}, "required": ["Name"]}"#;
 
@@ -22,7 +22,7 @@ fn view(template: &Template) -> Value {
     })
 }
 
-/// What is wrong with the name that somebody gives a template; none if nothing is.
+/// Validates a template name and its `Name` variable. Returns the error message, if any.
 pub(super) fn fault(template: &str, name: &str) -> Option<String> {
     let Some(template) = Template::named(template) else {
         return Some(format!("no such ACL templated policy with Name {template:?}"));
@@ -37,7 +37,7 @@ pub(super) fn fault(template: &str, name: &str) -> Option<String> {
     }
 }
 
-/// The template that the path names.
+/// Returns the template named in the path.
 fn wanted(request: &Request) -> Result<&'static Template, ApiError> {
     let name = request.rest();
     Template::named(name).ok_or_else(|| bad_request(format!("Invalid templated policy Name: {name}")))

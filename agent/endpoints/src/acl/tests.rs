@@ -1,4 +1,4 @@
-//! Access control through the whole API.
+//! End-to-end tests of ACLs through the API.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::routes::{self, RoutePermission};
 use crate::tests::api_with;
 use crate::{Api, handle};
 
-/// An agent with access control, and the secret of its first token.
+/// An agent with ACLs enabled, and the secret of its bootstrap token.
 struct World {
     api: Arc<Api>,
     first: String,
@@ -50,7 +50,7 @@ impl World {
         World { api, first: made["SecretID"].as_str().expect("a secret").to_owned() }
     }
 
-    /// Asks by a token; `None` is the first one. Returns the status and the body.
+    /// Sends a request with `token`, or with the bootstrap token for `None`. Returns the status and body.
     async fn ask(&self, token: Option<&str>, method: Method, target: &str, body: &str) -> (u16, String) {
         let response = send(&self.api, token.unwrap_or(&self.first), method, target, body).await;
         (response.status.as_u16(), String::from_utf8_lossy(response.whole()).trim_end().to_owned())
@@ -62,14 +62,14 @@ impl World {
         serde_json::from_str(&said).expect("JSON")
     }
 
-    /// The secret of a new token with these rules, which are a policy of this name.
+    /// Creates a policy with these rules and a token that links to it. Returns the token's secret.
     async fn token(&self, policy: &str, rules: &str) -> String {
         self.put("/v1/acl/policy", &json!({"Name": policy, "Rules": rules})).await;
         let token = self.put("/v1/acl/token", &json!({"Policies": [{"Name": policy}]})).await;
         token["SecretID"].as_str().expect("a secret").to_owned()
     }
 
-    /// A service with a check and a key for everybody to see who may.
+    /// Creates an agent with sample services, checks and keys.
     async fn filled() -> World {
         let world = World::new().await;
         let service = r#"{"Name": "web", "ID": "web1", "Port": 80, "Check": {"CheckID": "c1", "TTL": "1h"}}"#;
@@ -89,7 +89,7 @@ impl World {
     }
 }
 
-/// Whether the web UI would have nothing to show.
+/// Whether a web UI response contains no data.
 fn has_only_empty_lists(body: &str) -> bool {
     let view: Value = serde_json::from_str(body).unwrap_or_default();
     let is_nothing = |value: &Value| value.is_u64() || *value == json!([]) || *value == "unchecked";
@@ -97,13 +97,13 @@ fn has_only_empty_lists(body: &str) -> bool {
 }
 
 #[tokio::test]
-async fn without_rights_every_route_refuses_or_lists_nothing() {
+async fn without_permissions_every_route_denies_or_returns_nothing() {
     let world = World::filled().await;
     let nothing = world.token("nothing", "").await;
     let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
     let index = server.store.snapshot().index;
     let mut wrong = Vec::new();
-    // What anybody may know has that in the table. Everybody may see his own token, and what it allows.
+    // Open routes are marked in the route table. In addition, every token may read itself and its permissions.
     let own = ["/v1/acl/token/self", "/v1/internal/acl/rights"];
     for route in routes::all() {
         let is_register = route.pattern.starts_with("/v1/catalog/") && route.method == Method::PUT;
@@ -127,7 +127,7 @@ async fn without_rights_every_route_refuses_or_lists_nothing() {
 }
 
 #[tokio::test]
-async fn lists_leave_out_what_a_token_may_not_see_and_say_so() {
+async fn lists_are_filtered_by_acls_and_set_the_filtered_header() {
     let world = World::filled().await;
     let rules =
         "key \"a/b\" { policy = \"read\" }\nservice \"db\" { policy = \"read\" }\nnode \"n2\" { policy = \"read\" }";
@@ -146,7 +146,7 @@ async fn lists_leave_out_what_a_token_may_not_see_and_say_so() {
     let (status, _) = world.ask(Some(&some), Method::GET, "/v1/kv/a/c?recurse", "").await;
     assert_eq!(status, 404, "as if it were not there");
     for token in [&some, &world.first] {
-        // The second time it is answered with what was kept.
+        // The second response comes from the cache.
         for _ in 0..2 {
             let response = send(&world.api, token, Method::GET, "/v1/catalog/services", "").await;
             let lacks = response.headers.contains_key("x-consul-results-filtered-by-acls");
@@ -156,14 +156,14 @@ async fn lists_leave_out_what_a_token_may_not_see_and_say_so() {
 }
 
 #[tokio::test]
-async fn a_transaction_names_each_operation_that_is_refused_and_shows_no_more_than_reads_do() {
+async fn a_transaction_reports_denied_operations_and_filters_its_results() {
     let world = World::filled().await;
     let rules = "key_prefix \"a/\" { policy = \"write\" }\nkey \"a/b\" { policy = \"deny\" }";
     let some = world.token("some", rules).await;
     let operation =
         |verb: &str, key: &str| format!(r#"{{"KV": {{"Verb": "{verb}", "Key": "{key}", "Value": "eA=="}}}}"#);
     let body = format!("[{},{},{}]", operation("set", "a/c"), operation("set", "b"), operation("get", "a/b"));
-    // As Consul 1.8.7 answers.
+    // The response of Consul 1.8.7.
     let refused = r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"Permission denied"}]}"#;
     assert_eq!(world.ask(Some(&some), Method::PUT, "/v1/txn", &body).await, (409, refused.to_owned()));
     let body = format!("[{}]", operation("get-tree", "a/"));
@@ -172,11 +172,11 @@ async fn a_transaction_names_each_operation_that_is_refused_and_shows_no_more_th
 }
 
 #[tokio::test]
-async fn the_catalog_is_changed_with_the_right_of_the_service() {
+async fn service_write_permits_catalog_changes_to_that_service_only() {
     let world = World::filled().await;
     let service = world.token("db", "service \"db\" { policy = \"write\" }").await;
     for (target, body, expected) in [
-        // The node stays as it is, and needs no right.
+        // The node is unchanged, so no node permission is needed.
         (
             "register",
             r#"{"Node": "n2", "Address": "10.0.0.2", "Service": {"Service": "db", "ID": "db1", "Port": 5}}"#,
@@ -236,7 +236,7 @@ async fn acls_are_enforced_before_the_bootstrap_which_can_be_reset() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_is_answered_by_the_rights_of_that_moment() {
+async fn a_blocking_query_is_authorized_again_before_it_returns() {
     let world = World::filled().await;
     let some = world.token("some", "key_prefix \"a/\" { policy = \"read\" }").await;
     let list = send(&world.api, &some, Method::GET, "/v1/kv/a/?recurse", "").await;
@@ -266,7 +266,7 @@ async fn who_waits_is_answered_by_the_rights_of_that_moment() {
 }
 
 #[tokio::test]
-async fn a_connection_to_a_peers_proxy_needs_the_right_to_see_the_service() {
+async fn connecting_to_a_peers_proxy_requires_service_read() {
     use crate::mesh::proxy::open_remote;
     use agent_cluster::rpc::frame::ProxyAddress;
     use agent_core::wan::target::RemoteTarget;
@@ -287,7 +287,7 @@ async fn a_connection_to_a_peers_proxy_needs_the_right_to_see_the_service() {
 }
 
 #[test]
-fn every_route_is_in_the_matrix_of_answers_by_right() {
+fn every_route_is_covered_by_the_acl_test_matrix() {
     let asked = include_str!("../../../../tests/cases/acl/matrix.txt").lines();
     let asked: Vec<&str> = asked.chain(include_str!("../../../../tests/cases/acl/own.txt").lines()).collect();
     let missing = routes::all().filter(|route| {
@@ -301,7 +301,7 @@ fn every_route_is_in_the_matrix_of_answers_by_right() {
 }
 
 #[tokio::test]
-async fn templated_policies_allow_what_they_show() {
+async fn templated_policies_grant_the_rules_in_their_preview() {
     let world = World::filled().await;
     let (status, shown) =
         world.ask(None, Method::POST, "/v1/acl/templated-policy/preview/builtin/service", r#"{"Name": "db"}"#).await;

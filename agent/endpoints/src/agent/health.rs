@@ -44,7 +44,7 @@ fn wants_text(request: &Request) -> bool {
     request.parameter("format").map_or(request.prefers_text, |format| format == "text")
 }
 
-/// An answer whose status code and reason say the same as its body.
+/// Builds a response with the given status code and `X-Consul-Reason` header, as text or JSON.
 fn answer(api: &Api, request: &Request, code: u16, reason: &str, body: &impl Serialize) -> Response {
     let mut response = match wants_text(request) {
         true => {
@@ -70,7 +70,7 @@ async fn by_id(api: &Api, request: &Request) -> Result<Response, ApiError> {
         let reason = format!("ServiceId {id} not found");
         let nothing = Report { aggregated_status: "critical", service: None, checks: None };
         if wants_text(request) {
-            // Consul answers JSON here even when asked for text.
+            // Consul responds with JSON here even if text was requested.
             let mut response = Response::json(request, api.limits.pretty, &reason);
             response.status = StatusCode::NOT_FOUND;
             response.set_header("x-consul-reason", &reason);
@@ -83,7 +83,7 @@ async fn by_id(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(answer(api, request, verdict.code(), verdict.as_str(), &report))
 }
 
-/// All instances of a name; the worst of them decides.
+/// Reports all instances of a service. The worst status determines the status code.
 async fn by_name(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let name = request.rest();

@@ -35,7 +35,7 @@ async fn host(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// What the kernel tells. A file that is not there leaves its fields empty.
+/// Collects host information from the kernel. A missing file leaves its fields empty.
 fn look(env: &Env) -> HostView {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let now_ms = env.clock.wall_ms();
@@ -49,7 +49,7 @@ fn look(env: &Env) -> HostView {
     }
 }
 
-/// `NAME: NUMBER kB` lines as bytes.
+/// Parses the `NAME: NUMBER kB` lines of `/proc/meminfo` into bytes.
 fn memory(text: &str) -> Value {
     let lines = text.lines().filter_map(|line| {
         let (name, value) = line.split_once(':')?;
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_says_is_read() {
+    fn memory_cpu_and_disk_info_are_parsed() {
         let found =
             memory("MemTotal:  100 kB\nMemFree: 40 kB\nMemAvailable:  70 kB\nCached: 10 kB\nHugePages_Total: 0\n");
         assert_eq!(

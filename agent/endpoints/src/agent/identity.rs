@@ -16,7 +16,7 @@ use crate::routes::{Route, route};
 use crate::view::{CoordinateView, MemberView};
 use crate::{AgentIdentity, Api, ReloadableSettings};
 
-/// Lictor's own version; [`API_VERSION`] is the one clients decide by.
+/// Lictor's own version. Clients use [`API_VERSION`] for feature detection.
 const LICTOR_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -79,7 +79,7 @@ fn primary_datacenter(api: &Api) -> &str {
     }
 }
 
-/// Where gossip listens, as Consul writes it.
+/// Returns the gossip address in Consul's format.
 fn serf_address(identity: &AgentIdentity) -> String {
     let AgentIdentity { address, serf_port, .. } = identity;
     if address.contains(':') {
@@ -126,7 +126,7 @@ fn debug_config(api: &Api, adjustable: &ReloadableSettings) -> Value {
     config
 }
 
-/// Figures by group, all of them as text, which is how `info` prints them.
+/// Returns statistics by group, as strings, which `info` prints.
 fn stats(api: &Api, pool: &PoolStats) -> BTreeMap<&'static str, BTreeMap<&'static str, String>> {
     let build = [("prerelease", String::new()), ("revision", String::new()), ("version", API_VERSION.to_owned())];
     let mut stats = BTreeMap::from([
@@ -240,7 +240,7 @@ fn pool_stats(pool: &PoolStats) -> BTreeMap<&'static str, String> {
 }
 
 fn runtime_stats() -> BTreeMap<&'static str, String> {
-    // Go's names, which clients know.
+    // Use Go's architecture names, which clients expect.
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

@@ -16,7 +16,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/plugin/retry/" => retry).needs_agent(Access::Write),
 ];
 
-/// One plugin as clients see it.
+/// The API representation of a plugin.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct PluginView {
@@ -46,9 +46,9 @@ struct VersionView {
     source: &'static str,
     /// `component`, `precompiled`, or a variant such as `aarch64/48.1`.
     code: String,
-    /// What it would like to be granted.
+    /// The grants that the plugin requests.
     wants: WantsView,
-    /// How long it took to load.
+    /// The load time, in milliseconds.
     load_ms: f64,
 }
 

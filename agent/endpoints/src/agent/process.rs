@@ -14,7 +14,7 @@ use crate::read::check_namespace;
 use crate::routes::{Route, route};
 use crate::{Api, autopilot, gauges};
 
-/// Lines of the log on their way to one client; more are dropped by the log.
+/// The number of log lines buffered per client. The logger drops further lines.
 const MONITOR_LINES: usize = 64;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -57,7 +57,7 @@ async fn shortages(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &api.shortages.all()))
 }
 
-/// Values of the moment.
+/// Returns the current value of every gauge.
 pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
     let mut found = vec![gauges::plain("rpc.queries_blocking", api.metrics.queries_blocking() as f64)];
     match api {
@@ -83,17 +83,17 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
         let view = api.local.view();
         found.extend(gauges::of_plugins(plugins, |check| view.checks.contains_key(check)));
     }
-    // Without a loop there is no pool to speak of.
+    // If the gossip loop is not running, there are no pool gauges.
     if let Ok((stats, counters)) = api.gossip.look(|pool| (pool.stats(), *pool.counters())).await {
         found.extend(gauges::of_pool(&stats, &counters, api.gossip.refused_streams()));
     }
-    // A system without it has no figures of memory to show.
+    // Without procfs there are no memory gauges.
     let status = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/self/status")).await;
     found.extend(gauges::of_process(&status.ok().and_then(Result::ok).unwrap_or_default()));
     found
 }
 
-/// The log as it is written, until the client goes away.
+/// Streams the log until the client disconnects.
 async fn monitor(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let word = request.parameter("loglevel").filter(|word| !word.is_empty()).unwrap_or("info");
     let level =

@@ -28,7 +28,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/service/maintenance/" => maintenance),
 ];
 
-/// The input together with the request's permissions, which the local state checks before it applies the input.
+/// Wraps an input with the request's permissions, which the local state checks before applying it.
 pub(super) fn restricted(request: &Request, input: Input) -> Result<Input, ApiError> {
     Ok(match request.limits()? {
         Some(token) => Input::Restricted { token: Arc::clone(token), input: Box::new(input) },
@@ -44,7 +44,7 @@ pub(super) fn origin(api: &Api, request: &Request) -> Origin {
     if is_administrator { Origin::Administrator } else { Origin::Token }
 }
 
-/// The token to sync a definition with: its own, or the one it came with.
+/// Returns the token for syncing a definition: its own token, or else the request's.
 pub(super) fn token(own: String, request: &Request) -> String {
     if own.is_empty() { request.authorizer.token().to_owned() } else { own }
 }
@@ -68,7 +68,7 @@ async fn services(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 
-/// One service, with a hash of its definition to wait for changes by.
+/// Returns one service, with a hash of its definition for hash-based blocking queries.
 async fn service(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let seen = request.parameter("hash").unwrap_or_default();
@@ -96,7 +96,7 @@ fn find<'a>(view: &'a LocalView, id: &str) -> Result<&'a Arc<LocalService>, ApiE
     view.services.get(id).ok_or_else(|| ApiError::not_found(format!("unknown service ID: {id}")))
 }
 
-/// Sixteen digits that change with the definition: FNV-1a over its JSON.
+/// Hashes a service's JSON with FNV-1a, as 16 hex digits.
 fn content_hash(service: &Service) -> String {
     let fold = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let bytes = json::encode(&AgentServiceView::new(service, None), false);
@@ -122,7 +122,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
         decision.map_err(|missing| LocalError::Refused(Refusal::Denied(missing)))?;
     }
     permitted.map_err(|denial| LocalError::Refused(Refusal::NotPermitted(denial)))?;
-    // Clients expect an empty answer.
+    // Warnings are only logged, because clients expect an empty response.
     for warning in warnings_of(std::slice::from_ref(&body), &[], Defaults::http().source) {
         tracing::warn!("{warning}");
     }
@@ -132,7 +132,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
-/// Deregistering what is not there is done already.
+/// Deregisters a service. An unknown service is not an error.
 async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if request.rest().is_empty() {
@@ -142,7 +142,7 @@ async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> 
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
-/// Whether maintenance is to be switched on, and why.
+/// Parses the `enable` and `reason` parameters of a maintenance request.
 pub(super) fn maintenance_wish(request: &Request) -> Result<(bool, String), ApiError> {
     let enable = request.parameter("enable").ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
     let enable =

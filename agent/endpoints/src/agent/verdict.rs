@@ -5,21 +5,21 @@ use std::sync::Arc;
 use agent_core::local::{LocalView, NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use agent_core::state::tables::{Check, Status};
 
-/// The worst of several checks. Ordered from good to bad.
+/// The aggregated status of several checks, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// All checks pass, or there are none.
     Passing,
-    /// Some check warns.
+    /// At least one check has the warning status.
     Warning,
-    /// Some check is critical.
+    /// At least one check is critical.
     Critical,
     /// The node or the service is in maintenance.
     Maintenance,
 }
 
 impl Verdict {
-    /// Consul's word for it.
+    /// Returns Consul's name for the status.
     pub fn as_str(self) -> &'static str {
         match self {
             Verdict::Passing => "passing",
@@ -29,7 +29,7 @@ impl Verdict {
         }
     }
 
-    /// The HTTP status that says it.
+    /// Returns the corresponding HTTP status code.
     pub fn code(self) -> u16 {
         match self {
             Verdict::Passing => 200,
@@ -49,13 +49,13 @@ impl Verdict {
         }
     }
 
-    /// The verdict over `checks`.
+    /// Returns the worst status of `checks`.
     pub fn over<'a>(checks: impl IntoIterator<Item = &'a Check>) -> Verdict {
         checks.into_iter().map(Verdict::of).max().unwrap_or(Verdict::Passing)
     }
 }
 
-/// The checks that decide the health of one of this agent's services: its own and the node's, by id.
+/// Returns the checks that determine a local service's health: its own and the node's, sorted by ID.
 pub fn deciding_checks<'a>(view: &'a LocalView, service_id: &str) -> Vec<&'a Check> {
     let decides = |check: &Check| check.service_id.is_empty() || check.service_id == service_id;
     view.checks.values().map(|local: &'a Arc<_>| &local.check).filter(|check| decides(check)).collect()
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_check_decides() {
+    fn the_worst_check_determines_the_status() {
         let cases = [
             (vec![], Verdict::Passing),
             (vec![check("a", Status::Passing), check("b", Status::Warning)], Verdict::Warning),

@@ -9,10 +9,10 @@ use agent_core::state::tables::AutopilotConfig;
 use agent_http::message::decode::first_value;
 use serde_json::Value;
 
-/// Reads the settings. What is absent or null is zero.
+/// Decodes the settings. Missing and null fields are zero.
 ///
 /// # Errors
-/// What Go's decoder says.
+/// The body is invalid. The messages match those of Go's decoder.
 pub fn decode(body: &[u8]) -> Result<AutopilotConfig, String> {
     let mut config = AutopilotConfig {
         cleanup_dead_servers: false,
@@ -43,7 +43,7 @@ fn set(config: &mut AutopilotConfig, name: &str, value: &Value) -> Result<(), St
         "redundancyzonetag" => config.redundancy_zone_tag = text("RedundancyZoneTag", value)?,
         "disableupgrademigration" => config.disable_upgrade_migration = flag("DisableUpgradeMigration", value)?,
         "upgradeversiontag" => config.upgrade_version_tag = text("UpgradeVersionTag", value)?,
-        // They are what the record was read with: the state machine sets them.
+        // Clients send back the indexes that they read. They are ignored, because the state machine sets them.
         "createindex" => drop(number("CreateIndex", "uint64", value)?),
         "modifyindex" => drop(number("ModifyIndex", "uint64", value)?),
         _ => return Err(format!("json: unknown field {name:?}")),
@@ -78,7 +78,7 @@ fn nanoseconds(value: &Value) -> Result<i64, String> {
     match value {
         Value::Null => Ok(0),
         Value::String(text) => duration::parse(text).map_err(|error| error.to_string()),
-        // Fractions of a nanosecond are cut off; what is too large becomes the largest there is.
+        // Fractions of a nanosecond are truncated, and overflow saturates.
         Value::Number(number) => Ok(number.as_i64().unwrap_or_else(|| number.as_f64().unwrap_or_default() as i64)),
         other => Err(strconv_error("ParseFloat", &other.to_string(), Fault::Syntax)),
     }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_out_is_zero() {
+    fn omitted_fields_are_zero() {
         let config =
             decode(br#"{"lastcontactthreshold": "300ms", "ServerStabilizationTime": 1.5e3, "MinQuorum": null}"#);
         let expected = AutopilotConfig {

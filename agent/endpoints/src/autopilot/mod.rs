@@ -30,7 +30,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/operator/autopilot/state" => state).needs(Access::Read, Resource::Operator).reaching(Reach::Leader),
 ];
 
-/// The settings as Consul prints them.
+/// The autopilot configuration in Consul's format.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ConfigView<'a> {
@@ -70,7 +70,7 @@ async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, A
     Ok(Response::json(request, api.limits.pretty, &ConfigView::new(api.server_health.config(&state))))
 }
 
-/// Replaces all settings: what the body leaves out becomes zero, as in Consul.
+/// Replaces all settings. Omitted fields become zero, as in Consul.
 async fn configure(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let config = body::decode(&request.body)
         .map_err(|reason| ApiError::bad_request(format!("Bad request: Error parsing autopilot config: {reason}")))?;
@@ -81,7 +81,7 @@ async fn configure(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     Ok(Response::json(request, api.limits.pretty, &written))
 }
 
-/// The servers as Consul prints them.
+/// Server health in Consul's format.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct HealthView {
@@ -108,7 +108,8 @@ struct ServerView {
     stable_since: String,
 }
 
-/// Answered by the leader, who alone hears every server; with status 429 unless all are well.
+/// Returns server health, with status 429 unless all servers are healthy. Served by the leader, because only it is in
+/// contact with every server.
 async fn health(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
     let view = look(api);
@@ -119,7 +120,7 @@ async fn health(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(response)
 }
 
-/// The same as newer clients ask for it, with the servers by id.
+/// Returns server health in the format that newer clients use, keyed by server ID.
 async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
     let HealthView { healthy, failure_tolerance, servers } = look(api);
@@ -158,7 +159,7 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     Ok(Response::json(request, api.limits.pretty, &state))
 }
 
-/// How the servers are doing, as this one sees it: only a leader knows.
+/// Returns this server's view of server health, which is meaningful only on the leader.
 pub(super) fn report(api: &ServerApi) -> Report {
     let roster = api.gossip.roster();
     let candidates = roster::servers(&roster, &api.identity.datacenter);
@@ -166,7 +167,7 @@ pub(super) fn report(api: &ServerApi) -> Report {
     api.server_health.report(api.env.now(), &api.store.snapshot(), &api.consensus, &api.identity.node_id, &known)
 }
 
-/// The report with what is shown beside it.
+/// Combines the health report with gossip and Raft details.
 fn look(api: &ServerApi) -> HealthView {
     let Report { healthy, failure_tolerance, servers } = report(api);
     let (roster, now, own_id) = (api.gossip.roster(), api.env.now(), &api.identity.node_id);
@@ -208,23 +209,23 @@ impl ServerView {
         }
     }
 
-    /// The leader itself follows nobody: its place in the log is its own.
+    /// Fills in the leader's last term and index from its own Raft statistics, because it has no follower entry.
     fn at(self, stats: &agent_raft::Stats) -> Self {
         match self.leader {
-            // A leader's first act is an entry of its term.
+            // A new leader first appends an entry, so its last log term is the current term.
             true => ServerView { last_term: stats.term, last_index: stats.last_log_index, ..self },
             false => self,
         }
     }
 }
 
-/// The version among a member's tags, where `1.8.7:abcdef` is one of a build.
+/// Returns the version from a member's `build` tag, which looks like `1.8.7:abcdef`.
 fn version(member: &Member) -> String {
     let build = member.profile.tags.get("build").unwrap_or(API_VERSION);
     build.split(':').next().unwrap_or_default().to_owned()
 }
 
-/// A moment as wall time, in whole seconds.
+/// Formats a monotonic instant as wall-clock time, in whole seconds.
 fn stable_since(api: &ServerApi, now: Instant, since: Instant) -> String {
     let ago_ms = u64::try_from(now.saturating_since(since).as_millis()).unwrap_or(u64::MAX);
     let at_ms = i64::try_from(api.env.clock.wall_ms().saturating_sub(ago_ms)).unwrap_or(i64::MAX);
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_state_names_the_leader_among_the_voters() {
+    async fn the_state_lists_the_leader_as_a_voter() {
         let response = asked("/v1/operator/autopilot/state").await;
         let state: serde_json::Value = serde_json::from_slice(response.whole()).unwrap();
         let id = "40e4a748-2192-161a-0510-9bf59fe950b5";
@@ -259,9 +260,9 @@ mod tests {
         assert_eq!((&state["Healthy"], &server["Healthy"]), (&json!(true), &json!(true)), "{state}");
     }
 
-    /// In no recorded story: Consul needs two seconds before it knows of any server.
+    /// No recorded case covers this, because Consul takes 2 s to report any server.
     #[tokio::test]
-    async fn a_lone_leader_is_healthy_and_may_not_die() {
+    async fn a_single_server_is_healthy_with_zero_failure_tolerance() {
         let response = asked("/v1/operator/autopilot/health").await;
 
         let body = String::from_utf8(response.whole().to_vec()).unwrap();

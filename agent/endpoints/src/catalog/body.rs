@@ -12,12 +12,12 @@ use agent_core::state::command::Register;
 use agent_core::state::tables::{Check, CheckDefinition, Node, Service, Status, Weights};
 use serde_json::Value;
 
-/// Why a body was refused. Nothing was changed.
+/// Why a request body was rejected. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BodyError {
-    /// It does not decode: `400`.
+    /// A decoding error: `400`.
     Malformed(String),
-    /// It decodes and is refused by validation, which Consul answers with `500`.
+    /// A validation error, for which Consul returns `500`.
     Refused(String),
 }
 
@@ -39,12 +39,12 @@ fn refused(reason: impl Into<String>) -> BodyError {
     BodyError::Refused(reason.into())
 }
 
-/// A command for the catalog, and the data centre it is meant for (empty for this one).
+/// A catalog command and its target datacenter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CatalogWrite {
-    /// What to do.
+    /// The command to apply.
     pub command: Command,
-    /// Where.
+    /// The target datacenter; empty for the local one.
     pub datacenter: String,
 }
 
@@ -79,7 +79,7 @@ const SERVICE_FIELDS: &[&str] = &[
     "Proxy",
     "Connect",
     "Locality",
-    // Responses contain these, and clients register what they have read.
+    // Responses contain these fields, and clients send them back when they register.
     "Datacenter",
     "ContentHash",
     "CreateIndex",
@@ -132,7 +132,7 @@ pub fn decode_register(body: &Value) -> Result<CatalogWrite, BodyError> {
     })
 }
 
-/// Decodes the body of `/v1/catalog/deregister`. A service wins over a check when both are named.
+/// Decodes the body of `/v1/catalog/deregister`. If both are set, the service ID takes precedence over the check ID.
 ///
 /// # Errors
 /// [`BodyError`].
@@ -162,7 +162,7 @@ fn validate_node(node: &Node, skip_node_update: bool) -> Result<(), BodyError> {
     uuid_error(&node.id).map_or(Ok(()), |fault| Err(refused(format!("Bad node ID: {fault}"))))
 }
 
-/// A service right in shape, not judged yet.
+/// A service that is decoded but not yet validated.
 struct RawService {
     service: Service,
     port: i64,
@@ -221,7 +221,7 @@ impl RawService {
     }
 }
 
-/// Weights that DNS can carry; the default for all others, as Consul stores them.
+/// Decodes the weights. Values outside the range that DNS supports become the default, as in Consul.
 fn weights(fields: &Fields<'_>) -> Result<Weights, DecodeError> {
     let Some(value) = fields.get("Weights") else {
         return Ok(Weights::default());
@@ -234,7 +234,7 @@ fn weights(fields: &Fields<'_>) -> Result<Weights, DecodeError> {
     })
 }
 
-/// A check right in shape, not judged yet.
+/// A check that is decoded but not yet validated.
 struct RawCheck {
     check: Check,
     status: String,
@@ -290,10 +290,10 @@ impl RawCheck {
     }
 }
 
-/// The service of a transaction as it was written: what it lacks is for the state machine to say.
+/// Decodes the service of a transaction operation. The state machine reports missing fields.
 ///
 /// # Errors
-/// What Go's decoder says.
+/// The service is malformed. The messages match those of Go's decoder.
 pub(crate) fn transacted_service(value: &Value) -> Result<Service, DecodeError> {
     let empty = Value::Object(serde_json::Map::new());
     let value = if value.is_null() { &empty } else { value };
@@ -304,10 +304,10 @@ pub(crate) fn transacted_service(value: &Value) -> Result<Service, DecodeError> 
     Ok(Service { port, modify_index, ..raw.service })
 }
 
-/// The check of a transaction as it was written. Nothing said about its status means critical.
+/// Decodes the check of a transaction operation. The status defaults to critical.
 ///
 /// # Errors
-/// What Go's decoder says, or an unknown status.
+/// The check is malformed, with the messages of Go's decoder, or its status is unknown.
 pub(crate) fn transacted_check(value: &Value) -> Result<Check, DecodeError> {
     let empty = Value::Object(serde_json::Map::new());
     let value = if value.is_null() { &empty } else { value };
@@ -319,11 +319,12 @@ pub(crate) fn transacted_check(value: &Value) -> Result<Check, DecodeError> {
         })?,
     };
     let modify_index = Fields::open_any(value, Source::Http, "structs.HealthCheck")?.index("ModifyIndex")?;
-    // Transactions know of no type, neither a named one nor one that the definition gives away.
+    // Checks in transactions have no type, whether explicit or inferred from the definition.
     Ok(Check { status, kind: String::new(), modify_index, ..check })
 }
 
-/// How others run the check. Unknown fields are ignored, as Consul does here and only here.
+/// Decodes the definition that an external monitor uses to run the check. Unknown fields are ignored, which Consul does
+/// only here.
 fn definition(value: &Value) -> Result<CheckDefinition, DecodeError> {
     let fields = Fields::open_any(value, Source::Http, "structs.HealthCheckDefinition")?.of("HealthCheckDefinition");
     Ok(CheckDefinition {
@@ -356,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registrations_are_refused_in_consuls_words() {
+    fn invalid_registrations_are_rejected_with_consuls_messages() {
         let at_x = |rest: Value| {
             let mut body = json!({"Node": "x", "Address": "1.1.1.1"});
             let fields = rest.as_object().expect("an object").clone();
@@ -413,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_gets_its_id_node_status_and_type() {
+    fn a_check_gets_a_default_id_node_status_and_type() {
         let body = json!({"Node": "x", "Address": "1.1.1.1", "Check": {
             "Name": "c1", "Definition": {"TCP": "a:1", "Interval": "5s", "Bogus": 1}}});
         let write = decode_register(&body).expect("valid");
@@ -431,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_that_dns_cannot_carry_become_the_default() {
+    fn out_of_range_weights_become_the_default() {
         let body = json!({"Node": "x", "Address": "1.1.1.1",
             "Service": {"Service": "w", "Weights": {"Passing": -1, "Warning": 99999}}});
         let write = decode_register(&body).expect("valid");
@@ -440,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn deregistration_of_a_service_leaves_a_named_check_alone() {
+    fn deregistration_ignores_the_check_id_if_a_service_id_is_set() {
         let body = json!({"Node": "x", "ServiceID": "s", "CheckID": "c"});
         let expected = Command::Deregister { node: "x".to_owned(), service_id: Some("s".to_owned()), check_id: None };
         assert_eq!(decode_deregister(&body).expect("valid").command, expected);

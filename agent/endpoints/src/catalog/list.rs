@@ -14,7 +14,7 @@ use agent_http::message::json;
 use crate::lists::{Batches, ListQuery};
 use crate::view::{ById, CatalogServiceView, CheckView, HealthView, NodeView};
 
-/// The records that a query lists. Service names are folded, except those of the mesh, which ACLs apply to.
+/// The records that a query lists. Service names are lowercased, except in mesh queries, where ACLs apply to them.
 #[derive(Clone, Debug)]
 pub enum Subject {
     /// All nodes.
@@ -58,7 +58,7 @@ impl CatalogList<'_> {
         }
     }
 
-    /// Selects the whole list at once, and then encodes it in batches. Sorting needs this.
+    /// Selects the whole list before encoding it in batches, as sorting requires.
     fn selected_at_once<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         let listing = &self.listing;
         let format = Format { datacenter: &listing.datacenter, pretty };
@@ -91,7 +91,7 @@ impl CatalogList<'_> {
         })
     }
 
-    /// A service name with the tags of the instances that `node-meta` and `filter` select, if there are any.
+    /// Returns a service name with the tags of the instances that match `node-meta` and `filter`, if there are any.
     fn selected_tags<'a>(&self, state: &'a State, name: &'a str) -> Option<(&'a str, BTreeSet<&'a String>)> {
         let instances = state.instances(&name.to_ascii_lowercase())?;
         let mut tags: Option<BTreeSet<&String>> = None;

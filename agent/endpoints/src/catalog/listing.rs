@@ -24,10 +24,10 @@ pub async fn parse<'a>(
     Ok(Listing { near: near(api, request, request.parameter("near").unwrap_or_default()).await?, ..listing })
 }
 
-/// As [`parse`], without `near`.
+/// Like [`parse`], but ignores `near`.
 ///
 /// # Errors
-/// As [`parse`].
+/// The same as for [`parse`].
 pub fn parse_unsorted<'a>(
     api: &AgentApi,
     request: &'a Request,
@@ -65,7 +65,7 @@ pub async fn near(api: &ServerApi, request: &Request, near: &str) -> Result<Near
     let node = match near {
         "" => return Ok(Near::default()),
         "_agent" => request.agent_name(&api.identity.node_name),
-        // The order would reveal where that node is.
+        // The order would reveal that node's location.
         node if !request.authorizer.allows(Access::Read, Resource::Node(node)) && request.has("near") => {
             return Ok(Near::default());
         }

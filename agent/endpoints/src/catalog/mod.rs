@@ -30,10 +30,10 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/catalog/node-services/" => node_services),
 ];
 
-/// The rest of the path, which must name something.
+/// Returns the name at the end of the path.
 ///
 /// # Errors
-/// 400 when it is empty.
+/// 400 if it is empty.
 pub(super) fn named<'a>(request: &'a Request, what: &str) -> Result<&'a str, ApiError> {
     match request.rest() {
         "" => Err(ApiError::bad_request(format!("Missing {what}"))),
@@ -41,7 +41,7 @@ pub(super) fn named<'a>(request: &'a Request, what: &str) -> Result<&'a str, Api
     }
 }
 
-/// The answer of a read of these families, which name their consistency.
+/// Builds the response to a catalog or health read, including the effective consistency header.
 pub(super) fn answer<T, V: Serialize>(api: &ServerApi, request: &Request, found: &ReadResult<T>, view: &V) -> Response {
     let mut response = found.json(api, request, view);
     response.header(&names::CONSISTENCY, found.effective_consistency());
@@ -73,7 +73,7 @@ async fn answer_list(
     Ok(read_list(api, request, options, topics, list).await?.into_catalog_response())
 }
 
-/// Marks the answer of a read that asked for the agent's cache. There is none to be stale: every answer is fresh.
+/// Adds the cache headers to the response to a `?cached` read. There is no agent cache, so it is always a miss.
 pub(super) fn mark_cached(request: &Request, mut response: Response) -> Response {
     if request.has("cached") {
         response.set_header("x-cache", "MISS");
@@ -82,7 +82,7 @@ pub(super) fn mark_cached(request: &Request, mut response: Response) -> Response
     response
 }
 
-/// This datacenter, the other datacenters by distance, and then the sites by name.
+/// Lists this datacenter, the other datacenters by distance, and then the sites by name.
 async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let sites = if request.has("no-sites") { Vec::new() } else { api.fleet.sites() };
@@ -94,7 +94,7 @@ async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     list(api, request, &ReadOptions::parse(api, request)?, Family::Nodes, Subject::Nodes).await
 }
 
-/// The service names with their tags. `filter` selects the instances that contribute to them.
+/// Lists the service names with their tags. `filter` selects the instances that contribute to them.
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let listing = listing::parse_unsorted(api, request, &options, Family::Instances)?;
@@ -121,7 +121,7 @@ struct NodeWithServices<'a, S> {
     services: Option<S>,
 }
 
-/// A node with its instances by id; `null` for a node that is not registered.
+/// Returns a node with its instances by ID, or `null` for an unregistered node.
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "node name")?;
@@ -137,7 +137,8 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(answer(api, request, &found, &view))
 }
 
-/// A node with a list of its instances, `null` when it has none; nulls for a node that is not registered.
+/// Returns a node with a list of its instances, which is `null` if empty. Both fields are `null` for an unregistered
+/// node.
 async fn node_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "node name")?;

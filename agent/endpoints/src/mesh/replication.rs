@@ -19,7 +19,8 @@ use crate::routes::{Route, route};
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/internal/config/records" => records).needs(Access::Read, Resource::Operator)];
 
-/// The changes since an index, for other datacenters. The result is all or nothing: a filtered copy would lack denies.
+/// Returns the changes since an index, for other datacenters. The result is never filtered, because a partial replica
+/// could lack deny rules.
 async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let response = changes_since(api, request, ENTRIES).await?;
     let reads_all = || {
@@ -34,7 +35,7 @@ async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     }
 }
 
-/// The primary datacenter, if a write must be forwarded there. Entries that were created locally stay local.
+/// Returns the primary datacenter if a write must be forwarded there. Locally created entries stay local.
 pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.replication.entries_from().filter(|_| !request.is_remote_origin)?;
     let changed = about(api, request);
@@ -58,7 +59,7 @@ fn creates_in_primary(api: &ServerApi, token: &str) -> bool {
         || access.own_token(TokenUse::Replication).is_some() && access.is_of_primary(&api.store, token)
 }
 
-/// The entry that a request would change.
+/// Returns the kind and name of the entry that a request would change.
 fn about(api: &ServerApi, request: &Request) -> Option<(&'static str, String)> {
     let body = || first_value(&request.body).unwrap_or_default();
     let Some(intention) = request.path.strip_prefix("/v1/connect/intentions") else {
@@ -75,7 +76,7 @@ fn about(api: &ServerApi, request: &Request) -> Option<(&'static str, String)> {
     Some((intention::KIND, destination.entry()))
 }
 
-/// The destination of a new intention.
+/// Returns the destination of a new intention.
 fn in_body(body: &Value) -> Namespaced {
     Namespaced::new(text_of(body, "DestinationNS"), text_of(body, "DestinationName"))
 }

@@ -45,11 +45,11 @@ pub enum FetchError {
 /// The record of a published plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublishedPlugin {
-    /// What the key `lictor/plugins/<name>` says, for people.
+    /// The value of the key `lictor/plugins/<name>`, for display.
     pub wanted_text: String,
-    /// The file that is to run; `None` when the key names none of the plugin's files.
+    /// The version to run; `None` if the key matches no stored version.
     pub wanted: Option<PluginVersion>,
-    /// All files there are, the newest first.
+    /// All stored versions, newest first.
     pub versions: Vec<PluginVersion>,
     /// The response body, for the disk cache.
     body: Bytes,
@@ -68,7 +68,7 @@ impl PublishedPlugin {
         Ok(PublishedPlugin { wanted_text: view.digest.clone(), wanted, versions, body })
     }
 
-    /// In the record of a plugin's releases: the release of this component.
+    /// Finds the release of `component`. `self` must be the record of a plugin's releases.
     pub fn release_of(&self, component: &Digest) -> Option<&PluginVersion> {
         let component = component.hex();
         self.versions.iter().find(|release| release.version == component)
@@ -89,8 +89,8 @@ pub struct Fetcher {
 }
 
 impl Fetcher {
-    /// A fetcher that asks by `api`, keeps files below `data_dir` if there is one, and refuses those that no key of
-    /// `trusted` has signed, unless that is empty.
+    /// Creates a fetcher that queries `api` and caches files under `data_dir`, if set. Unless `trusted` is empty, files
+    /// must be signed by one of its keys.
     pub fn new(api: Arc<Api>, data_dir: Option<&Path>, trusted: Vec<PublicKey>) -> Fetcher {
         Fetcher {
             env: api.env.clone(),
@@ -135,16 +135,16 @@ impl Fetcher {
         }
     }
 
-    /// What the servers last said about a plugin, as kept on this agent's disk.
+    /// Returns a plugin's last known record from the disk cache.
     pub async fn last_published(&self, name: &str) -> Option<PublishedPlugin> {
         let bytes = self.files.as_ref()?.record(name).await?;
         PublishedPlugin::read(bytes.into()).ok()
     }
 
-    /// The whole file of a version: from this agent's disk, or else from the servers.
+    /// Returns a version's complete file, from the disk cache or else from the servers.
     ///
     /// # Errors
-    /// [`FetchError`]; a file that is not trusted is not even looked for.
+    /// [`FetchError`]. The signature is checked before any lookup.
     pub async fn fetch(&self, version: &PluginVersion) -> Result<Bytes, FetchError> {
         let digest = version.digest;
         signature::check(&digest, version.signature.as_ref(), &self.trusted)
@@ -152,13 +152,13 @@ impl Fetcher {
         self.cached_or_download(digest, digest, 0..version.size).await
     }
 
-    /// The file with this digest, if the disk cache has it.
+    /// Returns the file with this digest, if the disk cache has it.
     pub async fn cached(&self, digest: Digest) -> Option<Bytes> {
         self.files.as_ref()?.file(digest, self.env.clock.wall_ms()).await
     }
 
-    /// The content with this digest, from the disk cache or else from `range` of the stored `file`. The caller verifies
-    /// the signature.
+    /// Returns the content with this digest, from the disk cache or else from `range` of the stored `file`. The caller
+    /// verifies the signature.
     ///
     /// # Errors
     /// The download failed, or its digest differs.
@@ -186,7 +186,7 @@ impl Fetcher {
         Ok(bytes)
     }
 
-    /// Up to `bytes_max` bytes from the start of a stored file, unverified.
+    /// Downloads the first `bytes_max` bytes of a stored file, without verifying them.
     ///
     /// # Errors
     /// The download failed.

@@ -17,22 +17,22 @@ use agent_runtime::durable_file::named;
 use agent_runtime::mirrored;
 use bytes::Bytes;
 
-/// The copies that are kept, by number.
+/// The maximum number of cached files.
 const COPIES_MAX: usize = 32;
 
-/// The folder of the copies. Cheap to clone.
+/// The cache directory. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Files {
     folder: PathBuf,
 }
 
 impl Files {
-    /// Keeps copies below `data_dir`; folders are made when first needed.
+    /// Creates a cache under `data_dir`. Directories are created on first use.
     pub fn new(data_dir: &Path) -> Files {
         Files { folder: data_dir.join("plugins") }
     }
 
-    /// A copy that is what it should be. One that is not is removed.
+    /// Returns the cached file if it matches its digest. A damaged file is removed.
     pub async fn file(&self, digest: Digest, now_ms: UnixMs) -> Option<Bytes> {
         let path = self.path(&digest);
         let read = move || {
@@ -44,17 +44,17 @@ impl Files {
                 return Some(bytes.into());
             }
             tracing::warn!(file = %path.display(), "a cached plugin file is damaged: fetching it again");
-            // Should it stay, the next write replaces it.
+            // If removal fails, the next write replaces the file.
             let _ = fs::remove_file(&path);
             None
         };
         tokio::task::spawn_blocking(read).await.ok().flatten()
     }
 
-    /// Keeps a copy of a file, and drops those used longest ago if there are too many.
+    /// Caches a file, and evicts the least recently used ones if there are too many.
     ///
     /// # Errors
-    /// As the operating system says, with the file's name.
+    /// An I/O error, with the file name.
     pub async fn keep(&self, digest: Digest, bytes: Bytes, now_ms: UnixMs) -> io::Result<()> {
         let path = self.path(&digest);
         blocking(move || {
@@ -81,10 +81,10 @@ impl Files {
         tokio::task::spawn_blocking(move || mirrored::read(&path).ok()).await.ok().flatten()
     }
 
-    /// Keeps what the servers say about a plugin. Writes nothing if that is there already.
+    /// Caches a plugin's record. Skips the write if the record is unchanged.
     ///
     /// # Errors
-    /// As the operating system says, with the file's name.
+    /// An I/O error, with the file name.
     pub async fn store_record(&self, name: &str, bytes: Bytes) -> io::Result<()> {
         let path = self.record_path(name);
         let known = move || match mirrored::read(&path) {
@@ -94,10 +94,10 @@ impl Files {
         blocking(known).await
     }
 
-    /// Forgets a plugin. One that is not known is no error.
+    /// Removes a plugin's cached record. A missing record is not an error.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// An I/O error.
     pub async fn forget_record(&self, name: &str) -> io::Result<()> {
         let path = self.record_path(name);
         blocking(move || mirrored::remove(&path)).await
@@ -107,7 +107,7 @@ impl Files {
         self.folder.join("files").join(format!("{}.wasm", digest.hex()))
     }
 
-    /// Names are of `a-z`, `0-9` and `-`.
+    /// Plugin names contain only `a-z`, `0-9` and `-`, so they are safe in a path.
     fn record_path(&self, name: &str) -> PathBuf {
         self.folder.join("names").join(format!("{name}.json"))
     }
@@ -138,13 +138,13 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
-/// Notes when a copy was used, in its time of modification.
+/// Records the last use of a cached file in its modification time.
 fn touch(path: &Path, now_ms: UnixMs) -> io::Result<()> {
     File::open(path)?.set_modified(SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms))
 }
 
-/// Removes the copies used longest ago, and what an interrupted write left. The `newest` stays, though it looks old when the
-/// clock was not set yet.
+/// Removes the least recently used files, including leftovers of interrupted writes. `newest` is always kept, because
+/// it looks old if the clock is not set yet.
 fn prune(folder: &Path, newest: &Path) -> io::Result<()> {
     let mut copies = Vec::new();
     for entry in fs::read_dir(folder)?.flatten() {
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_copy_is_believed_for_its_digest() {
+    async fn a_cached_file_is_verified_against_its_digest() {
         let folder = tempfile::tempdir().unwrap();
         let files = Files::new(folder.path());
         let digest = Digest::of(b"plugin");
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_copies_kept_longest_ago_go() {
+    async fn the_oldest_cached_files_are_evicted() {
         let folder = tempfile::tempdir().unwrap();
         let files = Files::new(folder.path());
         let bytes = |number: usize| Bytes::from(number.to_string());
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_copy_kept_before_the_clock_was_set_stays() {
+    async fn a_file_cached_before_the_clock_is_set_is_not_evicted() {
         let folder = tempfile::tempdir().unwrap();
         let files = Files::new(folder.path());
         let bytes = |number: usize| Bytes::from(number.to_string());
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_record_is_kept_until_it_is_forgotten() {
+    async fn a_record_is_cached_until_it_is_removed() {
         let folder = tempfile::tempdir().unwrap();
         let files = Files::new(folder.path());
         files.store_record("p", Bytes::from_static(b"{}")).await.unwrap();

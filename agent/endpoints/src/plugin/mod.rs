@@ -41,7 +41,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/internal/plugin-report/" => nodes::watch).reaching(Reach::Leader),
 ];
 
-/// The header that says how many bytes the whole file has.
+/// The header with the total file size, in bytes.
 pub const SIZE_HEADER: &str = "x-lictor-file-size";
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -67,7 +67,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     })
 }
 
-/// Publishes a file that is complete.
+/// Publishes a fully uploaded file.
 async fn publish(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (name, key) = name(request)?;
     request.require(Access::Write, Resource::Key(&key))?;
@@ -90,14 +90,14 @@ async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-/// Takes a chunk. Status 409 where it is not the next one; `?have` tells which is.
+/// Stores a chunk. Returns 409 if it is not the next chunk; `?have` reports the expected offset.
 async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let digest = digest(request)?;
     request.require(Access::Write, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
     let missing = |name| ApiError::bad_request(format!("the parameter {name} is missing"));
     let size = uint(request, "size")?.ok_or_else(|| missing("size"))?;
     let offset = uint(request, "offset")?.ok_or_else(|| missing("offset"))?;
-    // The log would keep what the state machine refuses.
+    // Reject it here, because the Raft log would store the chunk even if the state machine rejected it.
     if request.body.len() as u64 > CHUNK_BYTES {
         let (bytes, text) = (request.body.len(), format!("but the limit is {CHUNK_BYTES}"));
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the chunk has {bytes} bytes, {text}")));
@@ -118,7 +118,7 @@ async fn chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         return Ok(Response::json(request, api.limits.pretty, &view));
     }
     let offset = uint(request, "offset")?.unwrap_or(0);
-    // What a digest names never changes: only where it is missing here, others may know more.
+    // Content is immutable, so a read barrier is needed only if the chunk is missing locally.
     let mut found = api.store.read(|state| piece(state, &digest, offset));
     if found.is_none() {
         barrier(api, Consistency::Default).await?;
@@ -147,7 +147,7 @@ fn have(state: &State, digest: &Digest) -> UploadProgressView {
     UploadProgressView { digest: digest.to_string(), have, complete }
 }
 
-/// The size of a complete file, and its chunk at an offset. The bytes are the state's own.
+/// Returns the size of a complete file and its chunk at `offset`, without copying.
 fn piece(state: &State, digest: &Digest, offset: u64) -> Option<(u64, Bytes)> {
     let file = state.plugin_files.get(digest).filter(|file| file.is_complete())?;
     let place = usize::try_from(offset / CHUNK_BYTES).ok().filter(|_| offset.is_multiple_of(CHUNK_BYTES))?;
@@ -155,7 +155,7 @@ fn piece(state: &State, digest: &Digest, offset: u64) -> Option<(u64, Bytes)> {
     Some((file.size, Bytes::from_owner(chunk.clone())))
 }
 
-/// Proposes a command. What does not fit is 409 for a file that is not complete, and otherwise 400.
+/// Proposes a command. A rejection is 409 for an incomplete upload, and 400 otherwise.
 async fn write(api: &ServerApi, command: Command) -> Result<Reply, ApiError> {
     let applied = propose(&api.consensus, &api.levels, &api.metrics, command).await;
     match applied.map_err(|error| ApiError::internal(error.to_string()))?.reply {
@@ -167,7 +167,7 @@ async fn write(api: &ServerApi, command: Command) -> Result<Reply, ApiError> {
     }
 }
 
-/// The plugin's name and the key that says which of its files is to run.
+/// Returns the plugin's name, and the KV key that selects the version to run.
 fn name(request: &Request) -> Result<(&str, String), ApiError> {
     let name = request.rest();
     plugin::check_name(name).map_err(ApiError::bad_request)?;

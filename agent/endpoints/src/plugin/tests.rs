@@ -1,4 +1,4 @@
-//! Plugins over the whole API in one process: pushed, signed, followed, rolled back, fetched.
+//! In-process tests of the plugin API: pushing, signing, watching, rolling back and fetching.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ async fn send(api: &Api, what: &str, body: impl Into<Bytes>) -> Response {
     handle(api, Request::new(method, &uri.parse().unwrap(), &HeaderMap::new(), body.into(), None).unwrap()).await
 }
 
-/// Status and body.
+/// Sends a request, and returns the status and body.
 async fn said(api: &Api, what: &str, body: impl Into<Bytes>) -> (u16, String) {
     let response = send(api, what, body).await;
     (response.status.as_u16(), String::from_utf8_lossy(response.whole()).into_owned())
@@ -51,7 +51,7 @@ async fn push(api: &Api, name: &str, bytes: &[u8]) -> Digest {
     digest
 }
 
-/// The same API with keys that are trusted.
+/// Returns an API that trusts these keys.
 async fn trusting(keys: &[&SigningKey]) -> Arc<Api> {
     let mut api = synced_api().await;
     let Some(Api::Server(server)) = Arc::get_mut(&mut api) else { unreachable!("nobody else has it yet") };
@@ -88,7 +88,7 @@ async fn a_plugin_is_pushed_shown_rolled_back_and_removed() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_refused_with_the_reason() {
+async fn invalid_requests_are_rejected_with_the_reason() {
     let api = synced_api().await;
     let digest = upload(&api, b"there").await;
     let other = Digest::of(b"other");
@@ -131,7 +131,7 @@ async fn what_does_not_fit_is_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn only_what_a_trusted_key_signed_is_published() {
+async fn publishing_requires_a_trusted_signature() {
     let (ours, theirs) = (SigningKey::from_seed(&[1; 32]).0, SigningKey::from_seed(&[2; 32]).0);
     let api = trusting(&[&ours]).await;
     let digest = upload(&api, b"plugin").await;
@@ -154,7 +154,7 @@ async fn only_what_a_trusted_key_signed_is_published() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_wakes_for_its_plugin_and_its_key() {
+async fn a_blocking_query_wakes_only_for_its_plugin_and_key() {
     let api = synced_api().await;
     let one = push(&api, "redis", b"one").await;
     push(&api, "redis", b"two").await;

@@ -10,50 +10,50 @@ use agent_core::state::tables::PluginVersion;
 use agent_local::plugin::trust::{key_text, parse_signature, signature_text};
 use serde::{Deserialize, Serialize};
 
-/// A plugin. What stands beside `versions` is about the file that is to run.
+/// A plugin. The fields from `digest` to `signature` describe the version to run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PluginView {
-    /// Its name.
+    /// The plugin's name.
     pub name: String,
-    /// The file that is to run, as `sha256:<hex>`; or what the key `lictor/plugins/<name>` says if that is none of the
-    /// plugin's files, and then there are no version, summary, size and signature.
+    /// The digest of the version to run, as `sha256:<hex>`. If the key `lictor/plugins/<name>` matches no stored
+    /// version, this is the key's value, and the version, summary, size and signature are empty.
     pub digest: String,
-    /// The version it gives itself.
+    /// The version string that the plugin declares.
     pub version: String,
-    /// What it says it does.
+    /// The plugin's own description.
     pub summary: String,
-    /// Its size in bytes.
+    /// The file size in bytes.
     pub size: u64,
-    /// The public key it is signed with, in base 64; empty if it is not.
+    /// The signer's public key, in base64; empty if unsigned.
     pub key: String,
-    /// The signature in base 64.
+    /// The signature, in base64.
     pub signature: String,
-    /// The files there are, the newest first.
+    /// The stored versions, newest first.
     pub versions: Vec<VersionView>,
-    /// When the name appeared.
+    /// The index at which the plugin was created.
     pub create_index: u64,
-    /// When the record last changed.
+    /// The index of the record's last change.
     pub modify_index: u64,
 }
 
-/// One of a plugin's files.
+/// A stored version of a plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct VersionView {
-    /// Its SHA-256, as `sha256:<hex>`.
+    /// The file's SHA-256 digest, as `sha256:<hex>`.
     pub digest: String,
-    /// The version it gives itself.
+    /// The version string that the plugin declares.
     pub version: String,
-    /// What it says it does.
+    /// The plugin's own description.
     pub summary: String,
-    /// Its size in bytes.
+    /// The file size in bytes.
     pub size: u64,
-    /// The public key it is signed with, in base 64; empty if it is not.
+    /// The signer's public key, in base64; empty if unsigned.
     pub key: String,
-    /// The signature in base 64.
+    /// The signature, in base64.
     pub signature: String,
-    /// When it was published.
+    /// The index at which the version was published.
     pub publish_index: u64,
 }
 
@@ -83,32 +83,32 @@ pub struct NodeView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct UploadProgressView {
-    /// Which file.
+    /// The file's digest.
     pub digest: String,
-    /// How many bytes there are; the next chunk is the one at this offset.
+    /// The number of bytes received, which is the offset of the next chunk.
     pub have: u64,
-    /// Whether that is all of it.
+    /// Whether the upload is complete.
     pub complete: bool,
 }
 
-/// The body of a publication.
+/// The request body for publishing a plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
 pub struct Publication {
-    /// The file, as `sha256:<hex>`.
+    /// The file's digest, as `sha256:<hex>`.
     pub digest: String,
-    /// The version it gives itself.
+    /// The version string that the plugin declares.
     pub version: String,
-    /// What it says it does.
+    /// The plugin's own description.
     pub summary: String,
-    /// The public key it is signed with, in base 64; empty if it is not.
+    /// The signer's public key, in base64; empty if unsigned.
     pub key: String,
-    /// The signature in base 64.
+    /// The signature, in base64.
     pub signature: String,
 }
 
 impl PluginView {
-    /// The view of a plugin.
+    /// Creates the view of a plugin.
     pub fn new(found: &PluginFound) -> Self {
         let plugin = &found.plugin;
         let wanted = match &found.wanted {
@@ -145,10 +145,10 @@ impl VersionView {
         }
     }
 
-    /// The record that it is a view of.
+    /// Converts the view back to a record.
     ///
     /// # Errors
-    /// A digest or signature that is none.
+    /// The digest or signature is invalid.
     pub fn record(&self) -> Result<PluginVersion, String> {
         Ok(PluginVersion {
             digest: Digest::parse(&self.digest)?,
@@ -162,10 +162,10 @@ impl VersionView {
 }
 
 impl Publication {
-    /// What is to be published.
+    /// Converts the request to the record to publish.
     ///
     /// # Errors
-    /// A digest or signature that is none.
+    /// The digest or signature is invalid.
     pub fn record(self) -> Result<PluginVersion, String> {
         let digest = Digest::parse(&self.digest)?;
         let signature = signature(&self.key, &self.signature)?;

@@ -4,7 +4,7 @@ use agent_api::definition::{DecodeError, Fields, Source};
 use agent_core::query::{Dns, Failover, Query, ServiceQuery, Template};
 use serde_json::Value;
 
-/// A part of a query: its Go type, how errors name its members, and what these are.
+/// A section of a query definition: its Go type, the prefix of its fields in errors, and its field names.
 struct Part(&'static str, &'static str, &'static [&'static str]);
 
 const QUERY: Part = Part(
@@ -63,7 +63,7 @@ impl Part {
         Ok(Fields::open(value, members, Source::Http, go_type)?.of(owner))
     }
 
-    /// This part of a whole; empty where it is missing.
+    /// Opens this section within `whole`. A missing section is empty.
     fn of<'a>(&self, whole: &Fields<'a>, name: &str) -> Result<Fields<'a>, DecodeError> {
         match whole.get(name) {
             Some(value) if !value.is_object() => Err(whole.mismatch(value, name, self.0)),
@@ -72,10 +72,10 @@ impl Part {
     }
 }
 
-/// Decodes a query. Its indexes are not the client's to say.
+/// Decodes a query, ignoring any indexes that the client sent.
 ///
 /// # Errors
-/// A member that is not known, or of another type.
+/// A field is unknown or has the wrong type.
 pub(super) fn decode(body: &Value) -> Result<Query, DecodeError> {
     let fields = QUERY.open(body)?;
     let template = TEMPLATE.of(&fields, "Template")?;
@@ -115,7 +115,7 @@ fn wanted(fields: &Fields<'_>) -> Result<ServiceQuery, DecodeError> {
     })
 }
 
-/// Where else to ask. Newer clients name each data centre as a target.
+/// Returns the failover datacenters. Newer clients list them in `Targets`.
 fn datacenters(failover: &Fields<'_>) -> Result<Option<Vec<String>>, DecodeError> {
     let named = strings(failover, "Datacenters")?;
     let targets = match failover.get("Targets") {
@@ -128,7 +128,7 @@ fn datacenters(failover: &Fields<'_>) -> Result<Option<Vec<String>>, DecodeError
     Ok(if targets.is_empty() { named } else { Some(named.into_iter().flatten().chain(targets).collect()) })
 }
 
-/// A list, if there is one: what was empty stays so, and what was not there, too.
+/// Reads an optional list, preserving the difference between empty and missing.
 fn strings(fields: &Fields<'_>, name: &str) -> Result<Option<Vec<String>>, DecodeError> {
     fields.get(name).map(|_| fields.strings(name)).transpose()
 }
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_are_data_centres_in_their_order() {
+    fn failover_targets_become_datacenters_in_order() {
         let datacenters = |failover: Value| {
             let query = decode(&json!({"Service": {"Service": "web", "Failover": failover}}));
             query.map(|query| query.service.failover.datacenters).map_err(|error| error.http_text())

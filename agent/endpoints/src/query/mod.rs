@@ -32,7 +32,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(POST "/v1/internal/query" => for_another),
 ];
 
-/// What a query came to. The members stand in Consul's order.
+/// The result of executing a query. The fields are in Consul's order.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Found<'a> {
@@ -42,7 +42,7 @@ struct Found<'a> {
     dns: &'a Dns,
     datacenter: &'a str,
     failovers: usize,
-    // What Consul says here beside its headers.
+    // Consul includes these in the body as well as in the headers.
     index: u64,
     last_contact: u64,
     known_leader: bool,
@@ -53,13 +53,13 @@ fn not_found() -> ApiError {
     ApiError::not_found("Query not found")
 }
 
-/// Whether somebody may do something with a query. One without a name is everybody's who knows its id.
+/// Whether the request has `access` to a query. An unnamed query is open to any client that knows its ID.
 fn allows(request: &Request, access: Access, query: &Query) -> bool {
     let is_named = !query.name.is_empty() || query.is_template();
     !is_named || request.authorizer.allows(access, Resource::Query(&query.name))
 }
 
-/// The query without its token, which only those see who may change tokens.
+/// Returns the query with its token redacted, unless the request has `acl = "write"`.
 fn shown(request: &Request, query: &Query) -> Query {
     let hides = !query.token.is_empty() && !request.authorizer.allows(Access::Write, Resource::Acl);
     Query { token: if hides { HIDDEN.to_owned() } else { query.token.clone() }, ..query.clone() }
@@ -141,17 +141,17 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// The query that a client has written.
+/// Decodes the query in the request body.
 fn written(request: &Request) -> Result<Query, ApiError> {
     Ok(body::decode(&request_body(&request.body)?)?)
 }
 
-/// The query for an id or a name.
+/// Looks up a query by ID or name.
 fn asked_for(api: &ServerApi, asked: &str) -> Result<Query, ApiError> {
     api.store.read(|state| Query::find(state, asked)).map_err(ApiError::internal)?.ok_or_else(not_found)
 }
 
-/// The query that the path names, which the token may change.
+/// Returns the query named in the path, after checking write permission.
 fn known(api: &ServerApi, request: &Request) -> Result<Query, ApiError> {
     let id = request.rest();
     check_id(id).map_err(|why| ApiError::internal(format!("Prepared Query lookup failed: {why}")))?;
@@ -161,7 +161,7 @@ fn known(api: &ServerApi, request: &Request) -> Result<Query, ApiError> {
     if allows(request, Access::Write, &query) { Ok(query) } else { Err(ApiError::denied()) }
 }
 
-/// Writes a query if it is still what `cas` says.
+/// Writes a query, with a check-and-set on the index `cas`.
 async fn write(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> Result<(), ApiError> {
     if !allows(request, Access::Write, query) {
         return Err(ApiError::denied());
@@ -194,7 +194,7 @@ async fn write(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> R
     }
 }
 
-/// How many instances are wanted; zero for all.
+/// Returns the maximum number of instances to return; zero for all.
 fn limit(request: &Request) -> Result<usize, ApiError> {
     let Some(text) = request.parameter("limit").filter(|text| !text.is_empty()) else { return Ok(0) };
     let limit: i64 = text
@@ -203,7 +203,7 @@ fn limit(request: &Request) -> Result<usize, ApiError> {
     Ok(usize::try_from(limit).unwrap_or(0))
 }
 
-/// Carries a query out, here and then elsewhere until something is found.
+/// Executes a query locally, and then in its failover datacenters until one has results.
 async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Response, ApiError> {
     let mut query = asked_for(api, asked)?;
     if let Some(near) = request.parameter("near").filter(|near| !near.is_empty()) {
@@ -240,7 +240,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// The list of what a query finds in this data centre, as clients see it.
+/// Executes a query in this datacenter, and returns the instances as JSON.
 async fn here(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u8>, ApiError> {
     let mut instances = api.store.read(|state| query.instances(state));
     // The query's own token must not widen what a site connection allows.
@@ -264,7 +264,7 @@ async fn here(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u
     Ok(Response::json_body(request, false, &views))
 }
 
-/// Carries out a query of another data centre.
+/// Executes a query on behalf of another datacenter.
 async fn for_another(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let query = written(request)?;
     Ok(Response::encoded_json(here(api, request, &query).await?))

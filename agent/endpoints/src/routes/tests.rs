@@ -1,4 +1,4 @@
-//! What holds for every route: who may ask for it, and what it says where it does not answer.
+//! Invariants of all routes: which callers may use them, and how they reject requests.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::handle;
 use crate::tests::synced_api;
 
 #[test]
-fn what_is_tried_first_hides_nothing() {
+fn the_busiest_prefixes_shadow_no_other_pattern() {
     for busy in BUSIEST {
         let below: Vec<_> = names().iter().filter(|name| name.starts_with(busy)).collect();
         assert_eq!(below, [&busy], "a pattern that begins with another one");
@@ -18,7 +18,7 @@ fn what_is_tried_first_hides_nothing() {
 }
 
 #[tokio::test]
-async fn another_data_centre_is_asked_by_no_handler() {
+async fn a_request_for_an_unknown_datacenter_reaches_no_handler() {
     let api = synced_api().await;
     let routes = FAMILIES.iter().copied().flatten().filter(|route| route.reach != Reach::Here);
     for Route { method, pattern, .. } in routes {
@@ -31,7 +31,7 @@ async fn another_data_centre_is_asked_by_no_handler() {
 }
 
 #[tokio::test]
-async fn a_peer_may_ask_for_nothing_but_what_is_exported_to_it() {
+async fn a_peer_may_call_only_the_routes_for_exported_services() {
     let Api::Server(server) = &*synced_api().await else { panic!("it is a server's") };
     let mut open = Vec::new();
     for Route { method, pattern, reach, .. } in all() {
@@ -58,7 +58,7 @@ async fn a_peer_may_ask_for_nothing_but_what_is_exported_to_it() {
 }
 
 #[tokio::test]
-async fn what_is_never_about_a_peer_says_so() {
+async fn routes_without_peering_support_reject_the_peer_parameter() {
     let api = synced_api().await;
     for Route { method, pattern, .. } in all().filter(|route| route.reach != Reach::Peers) {
         let uri = format!("{pattern}?peer=east").parse().expect("patterns are paths");

@@ -15,23 +15,23 @@ use agent_runtime::env::Stream;
 use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, timeout_at};
 
-/// The most that is thrown away of one connection, in bytes.
+/// The maximum number of bytes to discard per connection.
 const BYTES_MAX: usize = 256 << 20;
 
-/// How long a client may go on sending.
+/// The maximum time for which a client may keep sending.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a client may be silent before the connection is closed all the same.
+/// The idle timeout, after which the connection is closed anyway.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// What is read at a time, in bytes.
+/// The size of each read, in bytes.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// Closes a connection so that the answer which was written to it arrives.
+/// Closes a connection without losing the last response written to it.
 pub async fn close(mut stream: Box<dyn Stream>) {
     let end = Instant::now() + TIME_MAX;
     let mut left = BYTES_MAX;
-    // A client that is gone can't be told.
+    // An error means that the client has already disconnected.
     let _ = timeout_at(end, stream.shutdown()).await;
     while left > 0 {
         let patience = end.min(Instant::now() + SILENCE_MAX);
@@ -42,7 +42,7 @@ pub async fn close(mut stream: Box<dyn Stream>) {
     }
 }
 
-/// Reads a piece and forgets it. Room for it is on the stack, and only while there is something to read.
+/// Reads and discards one chunk. The buffer is on the stack, so it takes no memory between polls.
 fn poll_discard(stream: &mut Box<dyn Stream>, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
     let mut room = [MaybeUninit::uninit(); PIECE_BYTES];
     let mut piece = ReadBuf::uninit(&mut room);
@@ -56,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    /// A client's side of a connection that is being closed, and how long that takes in the end.
+    /// Starts a lingering close. Returns the client's end, and a future for the time that the close took.
     fn closing() -> (DuplexStream, impl Future<Output = Duration>) {
         let (client, server) = duplex(PIECE_BYTES);
         let closed = tokio::spawn(async {
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_lasts_until_the_client_closes() {
+    async fn lingering_lasts_until_the_client_closes() {
         let (mut client, closed) = closing();
         for _ in 0..10 {
             client.write_all(&[0; 3 * PIECE_BYTES]).await.unwrap();
@@ -80,14 +80,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_neither_sends_nor_closes_is_left() {
+    async fn an_idle_client_times_out() {
         let (client, closed) = closing();
         assert_eq!(closed.await, SILENCE_MAX);
         drop(client);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_never_ends_is_cut_off() {
+    async fn a_client_that_keeps_sending_hits_the_time_or_byte_limit() {
         let (mut client, closed) = closing();
         while client.write_all(b"x").await.is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;

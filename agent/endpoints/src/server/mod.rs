@@ -35,16 +35,16 @@ use super::routes::{BodyLimit, OTHER_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route
 use super::snapshot::BUFFERED_BYTES_MAX;
 use super::{Api, respond, stream};
 
-/// How long connections may go on after the agent was told to stop.
+/// How long connections may drain at shutdown.
 const DRAIN: Duration = Duration::from_millis(500);
 
-/// How many connections that were turned away may be waited for at a time, so that their clients read why.
+/// The maximum number of rejected connections that linger at once so that their clients can read the error.
 const TURNED_AWAY_MAX: usize = 256;
 
-/// What Consul says to an address with too many connections.
+/// Consul's message for a client address with too many connections.
 const TOO_MANY: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
-/// Serves connections of `listener` until `stop` resolves, then lets running requests finish for a moment.
+/// Serves connections from `listener` until `stop` resolves, then briefly lets in-flight requests finish.
 pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future<Output = ()>) {
     let peers = Peers::default();
     let compressor = Arc::new(Compressor::new());
@@ -83,18 +83,18 @@ async fn connection(
     if let Err(error) = ended {
         tracing::debug!(error = %error, "HTTP connection ended with an error");
     }
-    // Whatever ended it, its last answer has to arrive. In a box, so that the connection carries no room for that.
+    // The last response must arrive however the connection ended. Boxed to keep the connection's future small.
     Box::pin(linger::close(stream)).await;
     drop(place);
 }
 
-/// Says why a connection is not served. Its client is waited for while there is `room` for that.
+/// Rejects a connection with 429. The close lingers only if `room` holds a permit.
 async fn turn_away(mut stream: Box<dyn Stream>, room: Option<OwnedSemaphorePermit>) {
     let head = format!(
         "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
         TOO_MANY.len()
     );
-    // Whoever opens too many connections may also be gone already.
+    // The client may have disconnected already.
     let _ = timeout(Duration::from_secs(1), stream.write_all(format!("{head}{TOO_MANY}").as_bytes())).await;
     if room.is_some() {
         linger::close(stream).await;
@@ -130,16 +130,16 @@ async fn answer(
     message
 }
 
-/// Answers a request; one that waits is let go of when memory runs out.
+/// Serves a request. A blocking query is shed if memory runs low.
 pub(super) async fn respond_within_memory(api: &Api, request: &mut Request) -> Response {
     match api.shedding.is_sheddable(request) {
-        // In a box, so that the many requests that never wait don't carry room for it.
+        // Boxed, so that the futures of the many non-blocking requests stay small.
         true => Box::pin(async { api.shedding.run_sheddable(pin!(respond(api, request))).await }).await,
         false => respond(api, request).await,
     }
 }
 
-/// Takes the body in. Returns its room among those of other requests, where memory is limited.
+/// Reads the request body. Returns the permits that reserve its memory, where limits apply.
 async fn read_body<'a>(
     api: &'a Api,
     request: &mut Request,
@@ -168,7 +168,7 @@ async fn read_body<'a>(
         false => None,
     };
     let room = [api.shedding.reserve_body(bytes)?, unverified];
-    // In a box, so that the many requests without a body don't carry room for reading one.
+    // Boxed, so that the futures of the many requests without a body stay small.
     let read = Box::pin(async {
         let body = Limited::new(body, max).collect();
         match room {
@@ -206,14 +206,14 @@ struct Peers {
     open: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
 }
 
-/// A connection's place among those of its client; given back when dropped.
+/// A connection's slot in its client's limit; released on drop.
 struct Place {
     peers: Peers,
     address: IpAddr,
 }
 
 impl Peers {
-    /// A place for a connection, or `None` when its address has `max` already. Unix sockets need none.
+    /// Reserves a slot, or returns `None` if the address already has `max` connections. Unix sockets need no slot.
     #[expect(clippy::option_option, reason = "outer: admitted, inner: counted")]
     fn admit(&self, peer: Option<SocketAddr>, max: usize) -> Option<Option<Place>> {
         let Some(peer) = peer else { return Some(None) };
@@ -239,7 +239,7 @@ impl Drop for Place {
     }
 }
 
-/// Decodes the key out of a KV path, as the router would: for the fuzzer.
+/// Decodes the key from a KV path as the router does. For the fuzzer.
 pub fn kv_key(raw_path: &str) -> Option<String> {
     unescape_path(raw_path)?.strip_prefix("/v1/kv/").map(str::to_owned)
 }

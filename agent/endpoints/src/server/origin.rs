@@ -8,17 +8,17 @@ use hyper::{Method, StatusCode};
 
 use crate::Limits;
 
-/// What a proxy says it was asked for. No page can send it without asking first.
+/// The original host, as reported by a proxy. A page cannot send this header without a CORS preflight.
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
-/// What a browser says of a page and the site that it asks.
+/// The browser's report of how the page's origin relates to the request's target.
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Refuses a request that may change something and comes from a page of another site. Those that may read answers, by
-/// `http_config.response_headers`, may do this too.
+/// Rejects a write request from a cross-origin page. Origins that `http_config.response_headers` allows to read
+/// responses may also write.
 ///
 /// # Errors
-/// 403.
+/// 403 for a rejected request.
 pub(super) fn check(method: &Method, headers: &HeaderMap, limits: &Limits) -> Result<(), ApiError> {
     let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let Some(origin) = headers.get(ORIGIN).filter(|_| !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS))
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_pages_of_this_site_and_named_ones_may_change_something() {
+    fn only_same_origin_and_allowed_origins_may_write() {
         let limits = |allowed: &str| {
             let mut limits = Limits::default();
             limits.response_headers.insert("access-control-allow-origin".to_owned(), allowed.to_owned());

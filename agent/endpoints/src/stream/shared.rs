@@ -13,18 +13,18 @@ use futures_util::FutureExt;
 use futures_util::future::{Shared, WeakShared};
 use tokio::task::JoinHandle;
 
-/// What streams are told.
+/// An event to send to streams.
 #[derive(Clone, Debug)]
 pub struct StreamEvent {
-    /// From where on they ask next.
+    /// The index for the next query.
     pub place: u64,
-    /// As it is sent.
+    /// The encoded event.
     pub event: Bytes,
-    /// Whether another follows.
+    /// Whether the stream continues.
     pub goes_on: bool,
 }
 
-/// A place, and the path and token by which streams ask from there on.
+/// The index, path and token that identify a pending event.
 pub type EventKey = (u64, Arc<(String, String)>);
 
 /// The events that streams wait for.
@@ -34,7 +34,8 @@ pub struct NextEvents {
 }
 
 impl NextEvents {
-    /// The event that is `asked` for; `ask` begins to look for it unless somebody waits for it already. `None` if that failed.
+    /// Returns the pending event for `asked`, calling `ask` to start fetching it if there is none. The future yields
+    /// `None` if the task fails.
     pub fn get_or_fetch(&self, asked: EventKey, ask: impl FnOnce() -> JoinHandle<StreamEvent>) -> Shared<NextEvent> {
         let mut awaited = self.lock();
         if let Some(event) = awaited.get(&asked).and_then(WeakShared::upgrade) {
@@ -45,13 +46,13 @@ impl NextEvents {
         event
     }
 
-    /// Every change of the map is complete in itself, so a panic elsewhere leaves it usable.
+    /// Ignores lock poisoning, because every update leaves the map consistent.
     fn lock(&self) -> MutexGuard<'_, BTreeMap<EventKey, WeakShared<NextEvent>>> {
         self.awaited.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// An event that somebody waits for.
+/// A pending event.
 pub struct NextEvent {
     task: JoinHandle<StreamEvent>,
     asked: EventKey,
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_task_tells_all_who_wait_and_ends_with_the_last() {
+    async fn subscribers_share_one_task_that_stops_with_the_last_of_them() {
         let events = NextEvents::default();
         let asked = |place| (place, Arc::new(("/v1/kv/a".to_owned(), String::new())));
         let (tell, news) = tokio::sync::oneshot::channel();

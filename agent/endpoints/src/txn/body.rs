@@ -1,7 +1,7 @@
 //! The body of `/v1/txn`: a list of operations, decoded into commands.
 //!
-//! Decides which transactions only read, by their verbs, as Consul does: an
-//! unknown key/value verb counts as reading, an unknown catalog verb as writing.
+//! As in Consul, the verbs determine whether a transaction is read-only: an unknown KV verb counts as a read, and an
+//! unknown catalog verb as a write.
 
 use std::sync::Arc;
 
@@ -17,21 +17,21 @@ use crate::catalog::body::{transacted_check, transacted_service};
 /// A decoded transaction.
 #[derive(Debug, Default)]
 pub struct Body {
-    /// What to do. Operations with unknown verbs are left out.
+    /// The operations, except those with unknown verbs.
     pub ops: Vec<TxnOp>,
-    /// What is wrong whatever the state; nothing is run unless it is empty.
+    /// Errors that do not depend on the state. The transaction runs only if there are none.
     pub failures: Vec<TxnFailure>,
-    /// Whether anything may be written.
+    /// Whether any operation may write.
     pub writes: bool,
 }
 
-/// An operation, or the text that refuses it; and whether it writes.
+/// An operation or its error message, and whether it writes.
 type Decoded = (Result<TxnOp, String>, bool);
 
 /// Decodes the operations of a body.
 ///
 /// # Errors
-/// What Go's decoder says.
+/// The body is malformed. The messages match those of Go's decoder.
 pub fn decode_ops(body: &Value) -> Result<Body, DecodeError> {
     let items = match body {
         Value::Null => &[],
@@ -59,7 +59,7 @@ fn mismatch(value: &Value, go_type: &str) -> DecodeError {
     DecodeError::Shape(json_type_error(value, go_type))
 }
 
-/// One operation; `None` for one that says nothing.
+/// Decodes one operation. Returns `None` for an empty one.
 fn decode_op(item: &Value) -> Result<Option<Decoded>, DecodeError> {
     let known = ["KV", "Node", "Service", "Check", "Session"];
     let fields = Fields::open(item, &known, Source::Http, "api.TxnOp")?.of("TxnOp");
@@ -109,7 +109,7 @@ fn decode_kv(value: &Value) -> Result<Decoded, DecodeError> {
     Ok((Ok(op), writes))
 }
 
-/// A value in base64.
+/// Decodes the base64 `Value` field.
 fn bytes(fields: &Fields<'_>) -> Result<Arc<[u8]>, DecodeError> {
     let text = match fields.get("Value") {
         None => return Ok(Arc::from([])),

@@ -23,10 +23,10 @@ use body::{Body, decode_ops};
 
 pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => txn, Txn)];
 
-/// How many operations a transaction may have.
+/// The maximum number of operations in a transaction.
 const OPS_MAX: usize = 128;
 
-/// What a transaction came to.
+/// The result of a transaction.
 struct Outcome {
     results: Vec<TxnResult>,
     failures: Vec<TxnFailure>,
@@ -38,7 +38,7 @@ async fn txn(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let Body { ops, failures, writes } = decode_ops(&value).map_err(|error| parse_failed(error.to_string()))?;
     check_size(api, &value, &ops)?;
     ops.iter().try_for_each(|op| check_plugin_keys(api, request, op))?;
-    // What is meant for reads is nothing to one that writes.
+    // Read options do not apply to a transaction that writes.
     let consistency = match writes {
         true => Consistency::Default,
         false => ReadOptions::parse(api, request)?.consistency,
@@ -89,7 +89,7 @@ fn write_of(op: &TxnOp) -> Option<&KvWrite> {
     }
 }
 
-/// The operations that the token may not perform. Results that it may not read are filtered instead.
+/// Returns the operations that the token may not perform. Unreadable results are filtered instead.
 async fn denied(api: &ServerApi, request: &Request, ops: &[TxnOp], writes: bool) -> Result<Vec<TxnFailure>, ApiError> {
     let Some(token) = request.limits()? else { return Ok(Vec::new()) };
     if writes {
@@ -101,7 +101,7 @@ async fn denied(api: &ServerApi, request: &Request, ops: &[TxnOp], writes: bool)
     Ok(denied.map(|(op_index, _)| TxnFailure { op_index, what: DENIED.to_owned() }).collect())
 }
 
-/// The outcome without results that the token may not see.
+/// Removes the results that the token may not read.
 fn seen(request: &Request, mut outcome: Outcome) -> Outcome {
     let sees = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
     outcome.results.retain(|result| match result {
@@ -114,7 +114,7 @@ fn seen(request: &Request, mut outcome: Outcome) -> Outcome {
     outcome
 }
 
-/// Runs a transaction that only reads, on a snapshot.
+/// Runs a read-only transaction on a snapshot.
 fn look(api: &ServerApi, ops: Vec<TxnOp>) -> Result<Outcome, ApiError> {
     let mut state = (*api.store.snapshot()).clone();
     let index = state.index;
@@ -140,7 +140,7 @@ struct AnswerView<'a> {
     read: Option<ReadView>,
 }
 
-/// What Consul adds to the answer of a transaction that only read. The values never differ.
+/// The fields that Consul adds to the response of a read-only transaction. Only `known_leader` varies.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ReadView {

@@ -12,25 +12,25 @@ use hyper::{Method, StatusCode};
 use super::{Ui, links};
 use crate::AgentApi;
 
-/// A file: its name and its compressed bytes.
+/// A file's name and compressed content.
 type File = (&'static str, &'static [u8]);
 
 include!(concat!(env!("OUT_DIR"), "/ui.rs"));
 
-/// What pages may do: nothing but show the agent's own files and ask the agent.
+/// The content security policy: pages may only load the agent's own files and call the agent.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// How the page says where the agent's paths begin, seen from where it is itself.
+/// The meta tag that holds the relative path from the page to the agent's root.
 const ROOT: &str = r#"name="agent" content="..""#;
 
-/// Answers a request for the web UI; `None` where it is not about that.
+/// Serves a web UI request. Returns `None` if the request is not for the UI.
 pub async fn answer(api: &AgentApi, request: &Request) -> Option<Response> {
     let ui = api.limits.ui.as_ref().filter(|_| matches!(request.method, Method::GET | Method::HEAD))?;
     found(ui, &request.path, &api.identity.datacenter).await
 }
 
-/// What is at a path.
+/// Returns the response for a path under the UI's path.
 async fn found(ui: &Ui, path: &str, datacenter: &str) -> Option<Response> {
     if let Some(above) = ui.path.strip_suffix('/').filter(|whole| *whole == path && !whole.is_empty()) {
         let last = above.rsplit('/').next().unwrap_or_default();
@@ -43,7 +43,7 @@ async fn found(ui: &Ui, path: &str, datacenter: &str) -> Option<Response> {
     })
 }
 
-/// Leads a browser to the pages.
+/// Returns a redirect to `location`.
 pub(crate) fn moved(location: &str) -> Response {
     let mut response = Response::empty(StatusCode::FOUND);
     response.set_header("location", location);
@@ -66,7 +66,7 @@ fn from_binary(ui: &Ui, name: &str, datacenter: &str) -> Response {
     response
 }
 
-/// A file of a folder. What is not there is the page's own affair, as in Consul's UI.
+/// Serves a file from a directory. As in Consul's UI, an unknown path gets the index page, which handles the routing.
 async fn from_folder(ui: &Ui, folder: &Path, name: &str) -> Response {
     let is_below = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
     let name = if name.is_empty() || !is_below { "index.html" } else { name };
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_find_the_agent_from_wherever_they_are() {
+    async fn the_page_links_to_the_agent_root_for_any_content_path() {
         for (path, above, root) in [("/ui/", "ui/", ".."), ("/a/b/", "b/", "../.."), ("/", "", ".")] {
             let ui = Ui { path: path.to_owned(), folder: None };
             let (status, _, page) = get(&ui, path).await;
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn files_are_kept_for_good_under_a_name_made_of_their_bytes() {
+    async fn assets_are_immutable_and_served_under_a_content_hash() {
         let ui = Ui { path: "/ui/".to_owned(), folder: None };
         let response = found(&ui, &format!("/ui/{MARK}/main.js"), "dc1").await.expect("it is there");
         let header = |name: &str| response.headers[name].to_str().expect("text").to_owned();
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_folder_has_another_one_and_nothing_beside_it() {
+    async fn a_custom_ui_directory_is_served_without_path_traversal() {
         let folder = tempfile::tempdir().unwrap();
         let ui = Ui { path: "/ui/".to_owned(), folder: Some(folder.path().join("ui")) };
         fs::write(folder.path().join("secret"), "secret").unwrap();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn vendored_libraries_are_those_that_lists_of_parts_name() {
+    fn vendored_libraries_match_the_digests_in_libraries_json() {
         let vendor = Path::new(env!("CARGO_MANIFEST_DIR")).join("ui/vendor");
         let libraries: Value = serde_json::from_slice(&fs::read(vendor.join("libraries.json")).unwrap()).unwrap();
         let files = libraries.as_array().unwrap().iter().flat_map(|library| library["files"].as_object().unwrap());

@@ -2,7 +2,7 @@
 
 use agent_compat::go::escape_path;
 
-/// Where the path of an old link leads, seen from there. `own` is this agent's data centre.
+/// Returns the relative redirect target for a Consul UI path. `own` is this agent's datacenter.
 pub(super) fn found(path: &str, own: &str) -> String {
     let up = "../".repeat(path.matches('/').count());
     let (datacenter, place) = path.split_once('/').unwrap_or((path, ""));
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_of_consul_lead_to_the_same_things() {
+    fn consul_ui_links_redirect_to_the_equivalent_pages() {
         for (path, expected) in [
             ("dc1", "./#/services"),
             ("dc1/services", "../#/services"),

@@ -13,14 +13,14 @@ use serde_json::json;
 use super::sessions::ENDED;
 use crate::{Api, respond};
 
-/// What a wrong token costs, so that nobody tries many.
+/// The delay after an invalid token, which slows down guessing.
 const WRONG_TOKEN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Who asks. Whoever may see nothing at all is told to sign in, and nothing else.
+/// Returns the caller's sign-in status. A caller without any permissions gets only a prompt to sign in.
 pub(super) async fn who(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let authorizer = &request.authorizer;
     if authorizer.token() == ENDED {
-        // The browser forgets it, and hears who asks without.
+        // The session has ended: clear the cookie, and respond as to a request without a token.
         let mut response = asked_by(api, request, "/v1/internal/ui/login", "").await?;
         response.set_header("set-cookie", &api.sessions.end(""));
         return Ok(response);
@@ -33,7 +33,7 @@ pub(super) async fn who(api: &Api, request: &Request) -> Result<Response, ApiErr
     Ok(Response::json(request, false, &view))
 }
 
-/// What this agent answers to whoever has a token.
+/// Sends an internal GET request to this agent with `token`.
 async fn asked_by(api: &Api, request: &Request, path: &'static str, token: &str) -> Result<Response, ApiError> {
     let uri = Uri::from_static(path);
     let asked = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.peer)?;
@@ -41,7 +41,7 @@ async fn asked_by(api: &Api, request: &Request, path: &'static str, token: &str)
     Ok(Box::pin(respond(api, &mut asked)).await)
 }
 
-/// Keeps the token and gives the browser a cookie for it.
+/// Stores the token in a new session, and sets the session cookie.
 pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let body = request_body(&request.body)?;
     let token = text_of(&body, "Token").trim();
@@ -64,7 +64,7 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
     Ok(response)
 }
 
-/// Ends the session of whoever asks.
+/// Ends the caller's session.
 pub(super) async fn sign_out(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let mut response = Response::json(request, false, &json!({}));
     if let Some(name) = &request.session {

@@ -27,16 +27,16 @@ use super::routes::{Route, route};
 
 pub(super) use files::{answer, moved};
 
-/// Where the web UI is.
+/// The location of the web UI.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ui {
-    /// The path that it is below, with a slash at both ends (`ui_config.content_path`).
+    /// The URL path, with a slash at both ends (`ui_config.content_path`).
     pub path: String,
-    /// The folder with the files of another one (`ui_config.dir`); `None` for that in the binary.
+    /// The directory of a custom UI (`ui_config.dir`); `None` for the built-in one.
     pub folder: Option<PathBuf>,
 }
 
-/// The summaries of a catalog with more instances and checks are computed on a blocking thread.
+/// Above this number of instances and checks, summaries are computed on a blocking thread.
 const INLINE_RECORDS_MAX: usize = 500;
 
 pub(super) const ROUTES: &[Route] = &[
@@ -48,7 +48,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/internal/ui/rights/" => rights).needs(Access::Read, Resource::Acl),
 ];
 
-/// Every service and node at a glance. Waits for a change where the page wants that.
+/// Returns a summary of all services and nodes. Supports blocking queries.
 async fn overview(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let pretty = request.has("pretty");
@@ -58,7 +58,7 @@ async fn overview(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     summary(api, request, &options, TOPICS.to_vec(), index, encode).await
 }
 
-/// One service with all that its checks say.
+/// Returns one service with the details of its checks.
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = named(request, "service name")?;
@@ -94,7 +94,7 @@ async fn summary(
     Ok(found.with_result(body).into_catalog_response())
 }
 
-/// The rules of a token, given its accessor.
+/// Returns the rules of the token with the given accessor ID.
 async fn rights(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let accessor = named(request, "accessor")?;
     let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, accessor));

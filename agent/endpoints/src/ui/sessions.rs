@@ -17,33 +17,33 @@ use tokio::time::Instant;
 
 use super::scope;
 
-/// How long one stays signed in.
+/// The lifetime of a session.
 const LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
-/// How many may be signed in at a time. One more ends the oldest.
+/// The maximum number of sessions. A new session beyond that evicts the oldest.
 const SESSIONS_MAX: usize = 64;
 
-/// Stands where the token of a session was that has ended: no token is called so.
+/// The placeholder token of an ended session. It matches no real token.
 pub(super) const ENDED: &str = "signed out";
 
-/// What a page says whose user has signed in: the browser may have forgotten that.
+/// The header value that a page sends after sign-in, because the browser may have dropped the cookie.
 const SIGNED_IN: &str = "signed-in";
 
-/// What only pages of this agent send.
+/// The header that only this agent's pages send.
 static OWN_PAGE: HeaderName = HeaderName::from_static("x-lictor-ui");
 
 /// The header with the page key.
 static PAGE_KEY: HeaderName = HeaderName::from_static("x-lictor-ui-key");
 
-/// Who has signed in.
+/// The active sessions.
 pub struct Sessions {
     env: Env,
-    /// The cookie's name. Cookies know no ports: two agents on one host have two.
+    /// The cookie name. It is unique per agent, because cookies are shared across the ports of a host.
     cookie: String,
     open: Mutex<Vec<Session>>,
 }
 
-/// Somebody who has signed in.
+/// A signed-in user's session.
 struct Session {
     name: String,
     token: Secret,
@@ -52,20 +52,20 @@ struct Session {
 }
 
 impl Sessions {
-    /// Nobody yet. `node_id` is this agent's.
+    /// Creates an empty session store for the agent with the ID `node_id`.
     pub fn new(env: Env, node_id: &str) -> Sessions {
         Sessions { env, cookie: format!("lictor-{node_id}"), open: Mutex::default() }
     }
 
     fn open(&self) -> MutexGuard<'_, Vec<Session>> {
-        // Every change of it is complete in itself, so a panic elsewhere leaves it usable.
+        // Every update leaves the list consistent, so lock poisoning can be ignored.
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         open.retain(|session| now < session.until);
         open
     }
 
-    /// Signs somebody in; returns the cookie to set. `is_encrypted` tells whether the browser may send it in the clear.
+    /// Starts a session, and returns the cookie to set. `is_encrypted` marks the cookie as `Secure`.
     pub fn begin(&self, token: &str, page_key: &str, is_encrypted: bool) -> String {
         let name = self.env.uuid();
         let (mut open, until) = (self.open(), Instant::now() + LIFETIME);
@@ -81,7 +81,7 @@ impl Sessions {
         self.cookie(&name, LIFETIME, is_encrypted)
     }
 
-    /// Signs somebody out; returns the cookie that takes theirs away.
+    /// Ends a session, and returns a cookie that clears the session cookie.
     pub fn end(&self, name: &str) -> String {
         self.open().retain(|session| session.name != name);
         self.cookie("", Duration::ZERO, false)
@@ -93,7 +93,7 @@ impl Sessions {
         format!("{}={name}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}", self.cookie)
     }
 
-    /// Gives a request without a token that of whoever has signed in, if it comes from one of the pages.
+    /// Attaches the session's token to a request that has no token and comes from a UI page.
     ///
     /// # Errors
     /// 403 for a request that a session may not make.
@@ -126,7 +126,7 @@ mod tests {
 
     use super::*;
 
-    /// The token of a request with these headers.
+    /// Returns the token that a request with these headers gets.
     fn token(sessions: &Sessions, headers: &[(&'static str, &str)]) -> String {
         let mut map = HeaderMap::new();
         for (name, value) in headers {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cookie_counts_beside_the_header_of_own_pages_and_for_a_time() {
+    async fn a_cookie_is_accepted_only_with_the_ui_header_and_until_it_expires() {
         let sessions = Sessions::new(Env::real(), "n1");
         let cookie = sessions.begin("secret", "key", true);
         assert!(cookie.contains("HttpOnly; SameSite=Strict; Secure") && !cookie.contains("secret"), "{cookie}");
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_some_and_the_newest_stay() {
+    fn the_oldest_session_is_evicted_at_the_limit() {
         let sessions = Sessions::new(Env::real(), "n1");
         let cookies: Vec<String> =
             (0..=SESSIONS_MAX).map(|number| sessions.begin(&number.to_string(), "key", false)).collect();

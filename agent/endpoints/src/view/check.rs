@@ -9,16 +9,17 @@ use serde::{Serialize, Serializer};
 
 use super::{is_false, some_tags};
 
-/// A check as the catalog prints it.
+/// A check in the catalog's format.
 pub type CheckView<'a> = GenericCheckView<'a, &'a [String], DefinitionView<'a>>;
 
-/// A check as `/v1/agent/health/service` prints it: without type and tags, with a definition that is spelled out and empty.
+/// A check in the format of `/v1/agent/health/service`: an empty type, `null` for no tags, and an empty definition with
+/// all fields present.
 pub type AgentCheckView<'a> = GenericCheckView<'a, Option<&'a [String]>, SpelledOutDefinition>;
 
-/// A check as the result of a transaction: with `null` instead of no tags.
+/// A check in a transaction result, with `null` for no tags.
 pub type TxnCheckView<'a> = GenericCheckView<'a, Option<&'a [String]>, DefinitionView<'a>>;
 
-/// A check, whatever its tags and its definition look like.
+/// A check, generic over the format of its tags and definition.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct GenericCheckView<'a, Tags, Definition> {
@@ -60,28 +61,28 @@ impl<'a, Tags, Definition> GenericCheckView<'a, Tags, Definition> {
 }
 
 impl<'a> CheckView<'a> {
-    /// A check of the catalog or of this agent.
+    /// Creates the view of a catalog check or a local check.
     pub fn new(check: &'a Check) -> Self {
         GenericCheckView::of(check, check.service_tags.as_slice(), DefinitionView::new(&check.definition))
     }
 }
 
 impl<'a> TxnCheckView<'a> {
-    /// A check of the catalog.
+    /// Creates the view of a catalog check.
     pub fn new(check: &'a Check) -> Self {
         GenericCheckView::of(check, some_tags(&check.service_tags), DefinitionView::new(&check.definition))
     }
 }
 
 impl<'a> AgentCheckView<'a> {
-    /// A check of this agent.
+    /// Creates the view of a local check.
     pub fn new(check: &'a Check) -> Self {
         let printed = GenericCheckView::of(check, some_tags(&check.service_tags), SpelledOutDefinition::EMPTY);
         GenericCheckView { r#type: "", create_index: 0, modify_index: 0, ..printed }
     }
 }
 
-/// A check with its schedule, as `/v1/agent/checks` prints it.
+/// A check with its interval and timeout, in the format of `/v1/agent/checks`.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct LocalCheckView<'a> {
@@ -94,14 +95,14 @@ pub struct LocalCheckView<'a> {
 }
 
 impl<'a> LocalCheckView<'a> {
-    /// A check of this agent.
+    /// Creates the view of a local check.
     pub fn new(LocalCheck { check, spec, .. }: &'a LocalCheck) -> Self {
         let (interval, timeout) = (GoDuration(spec.interval_ms), GoDuration(spec.timeout_ms));
         LocalCheckView { check: CheckView::new(check), interval, timeout }
     }
 }
 
-/// Milliseconds, printed as Go prints a duration.
+/// Milliseconds, serialized as a Go duration string.
 #[derive(Clone, Copy, Debug)]
 struct GoDuration(u64);
 
@@ -117,7 +118,7 @@ impl Serialize for GoDuration {
     }
 }
 
-/// The definition of a check, without what it leaves out.
+/// A check definition, with empty fields omitted.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DefinitionView<'a> {
@@ -160,7 +161,7 @@ impl<'a> DefinitionView<'a> {
     }
 }
 
-/// The definition of no check, with every field there.
+/// An empty check definition with all fields present.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SpelledOutDefinition {

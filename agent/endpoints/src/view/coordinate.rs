@@ -3,7 +3,7 @@
 use agent_core::coordinate::{Coordinate, DIMENSIONS};
 use serde::Serialize;
 
-/// A coordinate as `/v1/coordinate/nodes` prints it. All numbers are seconds, except `error`.
+/// A coordinate in the format of `/v1/coordinate/nodes`. All numbers are in seconds, except `error`.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CoordinateView {
@@ -14,7 +14,7 @@ pub struct CoordinateView {
 }
 
 impl CoordinateView {
-    /// This place.
+    /// Creates the view of a coordinate.
     pub fn new(place: &Coordinate) -> Self {
         let Coordinate { vector, error, adjustment, height } = *place;
         CoordinateView { vec: vector, error, adjustment, height }

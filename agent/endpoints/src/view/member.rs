@@ -8,7 +8,7 @@ use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
 use serde::Serialize;
 
-/// A member as `/v1/agent/members` prints it.
+/// A member in the format of `/v1/agent/members`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct MemberView {
@@ -26,7 +26,7 @@ pub struct MemberView {
 }
 
 impl MemberView {
-    /// A server of any data centre.
+    /// Creates the view of a server in any datacenter.
     pub fn of_wan_server(server: &Server, status: Status) -> Self {
         let status = match status {
             Status::Alive => gossip::Status::Alive,
@@ -36,14 +36,14 @@ impl MemberView {
         MemberView::with(&server.name, server.address, (*server.tags).clone(), status)
     }
 
-    /// A member.
+    /// Creates the view of a LAN member.
     pub fn new(member: &Member) -> Self {
         let profile = &member.profile;
         let tags = profile.tags.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         MemberView::with(&profile.name, profile.address, tags, member.status)
     }
 
-    /// The protocol versions are those that Consul's clients expect to see; nothing speaks them.
+    /// The protocol versions are those that Consul's clients expect; lictor does not implement them.
     fn with(name: &str, address: SocketAddr, tags: BTreeMap<String, String>, status: gossip::Status) -> Self {
         MemberView {
             name: name.to_owned(),

@@ -22,7 +22,7 @@ pub use member::MemberView;
 pub use node::NodeView;
 pub use service::{AgentServiceView, CatalogServiceView, HealthView, ServiceView};
 
-/// A map that is `null` when empty, as a Go map nobody made.
+/// A map that serializes as `null` when empty, like a nil map in Go.
 #[derive(Clone, Copy, Debug)]
 struct NullWhenEmpty<'a>(&'a BTreeMap<String, String>);
 
@@ -32,7 +32,7 @@ impl Serialize for NullWhenEmpty<'_> {
     }
 }
 
-/// Views by id, printed as an object in the order given.
+/// Views by ID, serialized as an object in the given order.
 #[derive(Debug)]
 pub struct ById<'a, V>(pub Vec<(&'a str, V)>);
 
@@ -42,12 +42,12 @@ impl<V: Serialize> Serialize for ById<'_, V> {
     }
 }
 
-/// A time as Consul writes it.
+/// Formats a time as Consul does.
 pub fn time(unix_ms: UnixMs) -> String {
     format_time(i64::try_from(unix_ms).unwrap_or(i64::MAX), "2006-01-02T15:04:05.999Z07:00")
 }
 
-/// Tags, unless there are none.
+/// Returns the tags, or `None` if there are none.
 fn some_tags(tags: &[String]) -> Option<&[String]> {
     Some(tags).filter(|tags| !tags.is_empty())
 }

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use super::NullWhenEmpty;
 
-/// A node as `/v1/catalog/nodes` prints it.
+/// A node in the format of `/v1/catalog/nodes`.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NodeView<'a> {
@@ -21,7 +21,7 @@ pub struct NodeView<'a> {
 }
 
 impl<'a> NodeView<'a> {
-    /// A node of the catalog of `datacenter`.
+    /// Creates the view of a node in the catalog of `datacenter`.
     pub fn new(node: &'a Node, datacenter: &'a str) -> Self {
         NodeView {
             id: &node.id,

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::{is_false, is_zero};
 
-/// `Connect` of a service.
+/// A service's `Connect` field.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ConnectView {
@@ -16,14 +16,14 @@ pub(super) struct ConnectView {
     pub native: bool,
 }
 
-/// Who prints a proxy.
+/// The endpoint family whose format to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Style {
     Catalog,
     Agent,
 }
 
-/// `Proxy` of a service.
+/// A service's `Proxy` field.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ProxyView {
@@ -44,7 +44,7 @@ pub(super) struct ProxyView {
 }
 
 impl ProxyView {
-    /// A proxy from the text the record keeps.
+    /// Creates the view from the JSON stored in the service record.
     pub(super) fn new(proxy_json: &str, style: Style) -> Self {
         let proxy = if proxy_json.is_empty() { Proxy::default() } else { Proxy::from_json(proxy_json) };
         ProxyView {

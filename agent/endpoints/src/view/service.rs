@@ -48,7 +48,7 @@ impl Serialize for AddressesView<'_> {
     }
 }
 
-/// An instance as it stands beside its node: in `/v1/health/service` and `/v1/catalog/node`.
+/// An instance in the format of `/v1/health/service` and `/v1/catalog/node`, where its node is a separate object.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceView<'a> {
@@ -76,7 +76,7 @@ pub struct ServiceView<'a> {
 }
 
 impl<'a> ServiceView<'a> {
-    /// An instance of the catalog.
+    /// Creates the view of a catalog instance.
     pub fn new(service: &'a Service) -> Self {
         let Listeners { ports, socket_path } = service.listeners();
         ServiceView {
@@ -99,13 +99,13 @@ impl<'a> ServiceView<'a> {
         }
     }
 
-    /// The result of a transaction: `null` instead of no tags.
+    /// Creates the view for a transaction result, with `null` for no tags.
     pub fn in_txn(service: &'a Service) -> Self {
         ServiceView { tags: some_tags(&service.tags), ..ServiceView::new(service) }
     }
 }
 
-/// An instance with its node in one object, as `/v1/catalog/service` prints it.
+/// An instance and its node in one object, in the format of `/v1/catalog/service`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CatalogServiceView<'a> {
@@ -139,7 +139,7 @@ pub struct CatalogServiceView<'a> {
 }
 
 impl<'a> CatalogServiceView<'a> {
-    /// An instance of the catalog of `datacenter`.
+    /// Creates the view of an instance in the catalog of `datacenter`.
     pub fn new(instance: &'a Instance, datacenter: &'a str) -> Self {
         let Instance { node, service } = instance;
         let Listeners { ports, socket_path } = service.listeners();
@@ -170,7 +170,7 @@ impl<'a> CatalogServiceView<'a> {
     }
 }
 
-/// An instance with its node and checks, as `/v1/health/service` prints it.
+/// An instance with its node and checks, in the format of `/v1/health/service`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct HealthView<'a> {
@@ -185,7 +185,7 @@ fn checks<S: Serializer>(checks: &[Arc<Check>], serializer: S) -> Result<S::Ok, 
 }
 
 impl<'a> HealthView<'a> {
-    /// An instance of the catalog of `datacenter`.
+    /// Creates the view of an instance in the catalog of `datacenter`.
     pub fn new(instance: &'a HealthInstance, datacenter: &'a str) -> Self {
         HealthView {
             node: NodeView::new(&instance.node, datacenter),
@@ -195,7 +195,7 @@ impl<'a> HealthView<'a> {
     }
 }
 
-/// An instance as its own agent prints it, under `/v1/agent/services` and `/v1/agent/service`.
+/// A local instance in the format of `/v1/agent/services` and `/v1/agent/service`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AgentServiceView<'a> {
@@ -227,7 +227,7 @@ pub struct AgentServiceView<'a> {
 }
 
 impl<'a> AgentServiceView<'a> {
-    /// An instance of this agent, with the hash of its definition where the endpoint gives one.
+    /// Creates the view of a local instance, with the hash of its definition if the endpoint returns one.
     pub fn new(service: &'a Service, content_hash: Option<&'a str>) -> Self {
         let Listeners { ports, socket_path } = service.listeners();
         AgentServiceView {

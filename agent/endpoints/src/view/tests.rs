@@ -1,4 +1,4 @@
-//! Records and the bytes the real Consul 1.8.7 printed for them.
+//! Compares the views with the JSON that Consul 1.8.7 returned for the same records.
 
 use std::sync::Arc;
 
@@ -11,33 +11,33 @@ use super::{
 };
 
 #[test]
-fn a_node() {
+fn a_node_matches_consuls_json() {
     let expected = r#"{"ID":"40e4a748-2192-161a-0510-9bf59fe950b9","Node":"e","Address":"192.168.10.10","Datacenter":"dc1","TaggedAddresses":{"lan":"192.168.10.10","wan":"10.0.10.10"},"Meta":{"somekey":"somevalue"},"CreateIndex":162,"ModifyIndex":162}"#;
     assert_eq!(json(NodeView::new(&full_node(), "dc1")), expected);
 }
 
 #[test]
-fn a_node_with_nothing_but_an_address() {
+fn a_minimal_node_matches_consuls_json() {
     let expected = r#"{"ID":"","Node":"x","Address":"1.1.1.1","Datacenter":"dc1","TaggedAddresses":null,"Meta":null,"CreateIndex":131,"ModifyIndex":158}"#;
     assert_eq!(json(NodeView::new(&bare_node(), "dc1")), expected);
 }
 
 #[test]
-fn an_instance_in_the_catalog() {
+fn a_catalog_instance_matches_consuls_json() {
     let instance = Instance { node: Arc::new(full_node()), service: Arc::new(full_service()) };
     let expected = r#"{"ID":"40e4a748-2192-161a-0510-9bf59fe950b9","Node":"e","Address":"192.168.10.10","Datacenter":"dc1","TaggedAddresses":{"lan":"192.168.10.10","wan":"10.0.10.10"},"NodeMeta":{"somekey":"somevalue"},"ServiceKind":"","ServiceID":"redis1","ServiceName":"redis","ServiceTags":["primary","v1"],"ServiceAddress":"127.0.0.1","ServiceTaggedAddresses":{"lan":{"Address":"127.0.0.1","Port":8000},"wan":{"Address":"198.18.0.1","Port":80}},"ServiceWeights":{"Passing":1,"Warning":1},"ServiceMeta":{"redis_version":"4.0"},"ServicePort":8000,"ServiceEnableTagOverride":false,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":162,"ModifyIndex":162}"#;
     assert_eq!(json(CatalogServiceView::new(&instance, "dc1")), expected);
 }
 
 #[test]
-fn a_bare_instance_in_the_catalog() {
+fn a_minimal_catalog_instance_matches_consuls_json() {
     let instance = Instance { node: Arc::new(bare_node()), service: Arc::new(bare_service()) };
     let expected = r#"{"ID":"","Node":"x","Address":"1.1.1.1","Datacenter":"dc1","TaggedAddresses":null,"NodeMeta":null,"ServiceKind":"","ServiceID":"s","ServiceName":"s","ServiceTags":[],"ServiceAddress":"","ServiceWeights":{"Passing":1,"Warning":1},"ServiceMeta":{},"ServicePort":80,"ServiceEnableTagOverride":true,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":133,"ModifyIndex":161}"#;
     assert_eq!(json(CatalogServiceView::new(&instance, "dc1")), expected);
 }
 
 #[test]
-fn an_instance_with_its_health() {
+fn a_health_entry_matches_consuls_json() {
     let check = Check {
         node: "e".to_owned(),
         id: "service:redis1".to_owned(),
@@ -67,7 +67,7 @@ fn an_instance_with_its_health() {
 }
 
 #[test]
-fn a_bare_instance_beside_its_node() {
+fn a_minimal_service_view_matches_consuls_json() {
     let expected = r#"{"ID":"s","Service":"s","Tags":[],"Address":"","Meta":null,"Port":80,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":true,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":133,"ModifyIndex":161}"#;
     assert_eq!(json(ServiceView::new(&bare_service())), expected);
     let in_txn = expected.replace("\"Tags\":[]", "\"Tags\":null");
@@ -76,7 +76,7 @@ fn a_bare_instance_beside_its_node() {
 }
 
 #[test]
-fn a_check_with_a_definition_for_others_to_run() {
+fn a_check_with_a_definition_matches_consuls_json() {
     let check = Check {
         node: "x".to_owned(),
         id: "c4".to_owned(),
@@ -104,7 +104,7 @@ fn a_check_with_a_definition_for_others_to_run() {
 }
 
 #[test]
-fn a_check_in_the_health_of_the_agents_own_service() {
+fn an_agent_health_check_matches_consuls_json() {
     let check = Check {
         node: "n1".to_owned(),
         id: "nodettl".to_owned(),
@@ -117,7 +117,7 @@ fn a_check_in_the_health_of_the_agents_own_service() {
 }
 
 #[test]
-fn a_native_service_of_this_agent() {
+fn a_local_connect_native_service_matches_consuls_json() {
     let service = Service {
         id: "m4".to_owned(),
         name: "m4".to_owned(),
@@ -139,7 +139,7 @@ fn a_native_service_of_this_agent() {
 }
 
 #[test]
-fn a_proxy_as_the_agent_and_as_the_catalog_prints_it() {
+fn agent_and_catalog_views_of_a_proxy_match_consuls_json() {
     let body = serde_json::json!({"Name": "m5", "Kind": "connect-proxy", "Port": 9, "Proxy": {
         "DestinationServiceName": "m4", "Config": {"a": 1},
         "Upstreams": [{"DestinationName": "x", "LocalBindPort": 1}]}});

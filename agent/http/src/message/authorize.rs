@@ -7,10 +7,10 @@ use agent_core::acl::ResolvedToken;
 pub use agent_core::acl::{Access, Resource};
 use agent_core::secret::Secret;
 
-/// What is said to who may not do something.
+/// The error message for a denied request.
 pub const DENIED: &str = "Permission denied";
 
-/// There is no such token, or it has expired.
+/// The token does not exist or has expired.
 ///
 /// The text is Consul's, because clients match on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,12 +27,12 @@ pub struct Authorizer {
     limits: Option<Limits>,
 }
 
-/// What a token may do, where that is not everything.
+/// The permissions of a restricted token.
 #[derive(Debug)]
 struct Limits {
-    /// Nothing where there is no such token.
+    /// `None` for an unknown token.
     resolved: Option<Arc<ResolvedToken>>,
-    /// Whether something was refused, so that a list may lack it.
+    /// Whether a permission check has failed, so that a list may have been filtered.
     refused: AtomicBool,
 }
 
@@ -43,12 +43,13 @@ impl agent_core::acl::Authorize for Authorizer {
 }
 
 impl Authorizer {
-    /// An unrestricted authorizer. An empty token is the anonymous token.
+    /// Creates an unrestricted authorizer. An empty token is the anonymous token.
     pub fn new(token: String) -> Self {
         Authorizer { token: Secret(token), limits: None }
     }
 
-    /// Restricts the request to the resolved permissions. If they are unchanged, [`Authorizer::has_refused`] is too.
+    /// Restricts the request to the resolved permissions. If they are unchanged, [`Authorizer::has_refused`] keeps its
+    /// value.
     pub fn limit(&mut self, found: Result<TokenPermissions, UnknownToken>) {
         let is_unchanged = matches!((&found, self.resolved()), (Ok(Some(new)), Some(old)) if new.mark == old.mark);
         let refused = AtomicBool::new(is_unchanged && self.has_refused());
@@ -60,7 +61,7 @@ impl Authorizer {
         };
     }
 
-    /// The secret of the token.
+    /// The token's secret.
     pub fn token(&self) -> &str {
         &self.token.0
     }
@@ -77,7 +78,7 @@ impl Authorizer {
         self.limits.as_ref()?.resolved.as_ref()
     }
 
-    /// Whether there is no such token.
+    /// Whether the token is unknown.
     pub fn is_unknown(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.resolved.is_none())
     }
@@ -97,12 +98,12 @@ impl Authorizer {
         self.limits.as_ref().is_some_and(|limits| limits.refused.load(Ordering::Relaxed))
     }
 
-    /// As [`Authorizer::has_refused`], and resets the flag.
+    /// Like [`Authorizer::has_refused`], but also resets the flag.
     pub fn take_refused(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.refused.swap(false, Ordering::Relaxed))
     }
 
-    /// An authorizer with the same permissions, without the token's secret and the record of failed checks.
+    /// Returns an authorizer with the same permissions, but without the token's secret or the record of failed checks.
     pub fn detached(&self) -> Authorizer {
         let copy = |limits: &Limits| Limits { resolved: limits.resolved.clone(), refused: AtomicBool::new(false) };
         Authorizer { token: Secret::default(), limits: self.limits.as_ref().map(copy) }

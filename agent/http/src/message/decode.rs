@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::ApiError;
 
-/// The JSON value of a request's body.
+/// Parses a request body as JSON.
 ///
 /// # Errors
 /// 400 `Request decode failed: ...`.
@@ -21,10 +21,10 @@ pub fn request_body(body: &[u8]) -> Result<Value, ApiError> {
     first_value(body).map_err(|reason| ApiError::bad_request(format!("Request decode failed: {reason}")))
 }
 
-/// The first JSON value of `body`.
+/// Parses the first JSON value in `body`.
 ///
 /// # Errors
-/// What Go's decoder says; for an encoding that is not read, its name.
+/// The JSON is invalid, with the message of Go's decoder, or the encoding is unsupported.
 pub fn first_value(body: &[u8]) -> Result<Value, String> {
     let (text, replaced) = decode(body)?;
     if let Some(why) = replaced {
@@ -40,7 +40,7 @@ pub fn first_value(body: &[u8]) -> Result<Value, String> {
     })
 }
 
-/// A field of an object, matched case-insensitively as in Go.
+/// Returns a field of an object, matched case-insensitively as in Go.
 pub fn member_of<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     let exact = object.get(name).filter(|value| !value.is_null());
     let folded =
@@ -48,16 +48,16 @@ pub fn member_of<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     exact.or_else(folded).filter(|value| !value.is_null())
 }
 
-/// A string field; empty if it is missing.
+/// Returns a string field; empty if it is missing.
 pub fn text_of<'a>(object: &'a Value, name: &str) -> &'a str {
     member_of(object, name).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The text of a body, and why letters of it are replaced if any are.
+/// Decodes a body as text. Also returns the reason if invalid characters were replaced.
 fn decode(body: &[u8]) -> Result<(Cow<'_, str>, Option<DecodeError>), String> {
     match text::decode(body) {
         Ok(text) => Ok((text, None)),
-        // Go replaces what is not UTF-8, so clients have come to send it.
+        // Go replaces invalid UTF-8, so some clients have come to send it.
         Err(error @ DecodeError::NotUtf8 { .. }) => {
             let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
             Ok((String::from_utf8_lossy(body), Some(error)))
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_named_as_in_go() {
+    fn decoding_errors_match_go() {
         let cases = [
             ("", "EOF"),
             ("  ", "EOF"),
@@ -85,12 +85,12 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_first_value_is_ignored() {
+    fn data_after_the_first_value_is_ignored() {
         assert_eq!(first_value(b"{} trailing"), Ok(Value::Object(serde_json::Map::new())));
     }
 
     #[test]
-    fn a_body_is_read_as_windows_saves_it() {
+    fn bodies_with_a_bom_or_in_utf16_are_accepted() {
         let text = "\u{feff}{\"Name\": \"café\"}\r\n";
         let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
         for body in [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_utf8_is_replaced_and_named() {
+    fn invalid_utf8_is_replaced_and_reported() {
         let (_, replaced) = decode(b"{\n\"Name\": \"K\xfcche\"}").unwrap();
         let said = replaced.unwrap().to_string();
         assert_eq!(said, "line 2, column 11: byte 0xFC is not UTF-8; save the text as UTF-8");

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use super::Response;
 use super::authorize::{DENIED, UnknownToken};
 
-/// An error with its status. `Display` is the text that the client gets.
+/// An error with its HTTP status. `Display` gives the response body.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct ApiError {
@@ -16,7 +16,7 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// An error with this status and text.
+    /// Creates an error with this status and message.
     pub fn new(status: StatusCode, text: impl Into<String>) -> Self {
         ApiError { status, text: text.into() }
     }
@@ -45,7 +45,7 @@ impl ApiError {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
     }
 
-    /// 500: Consul's status for most of what is refused.
+    /// 500: Consul's status for most rejected requests.
     pub fn internal(text: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     }
@@ -55,12 +55,12 @@ impl ApiError {
         self.status
     }
 
-    /// The error as a response.
+    /// Converts the error to a response.
     pub fn response(&self) -> Response {
         Response::text(self.status, self.text.clone())
     }
 
-    /// The error as a response that closes the connection, without reading the rest of the request.
+    /// Converts the error to a response that closes the connection, without reading the rest of the request.
     pub fn last_response(&self) -> Response {
         let mut response = self.response();
         response.set_header("connection", "close");

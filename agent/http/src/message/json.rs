@@ -9,10 +9,10 @@ use std::io;
 use serde::Serialize;
 use serde_json::ser::{CompactFormatter, Formatter, PrettyFormatter, Serializer};
 
-/// Serialises `value`; with indentation and a final newline when `pretty`.
+/// Serializes `value`. With `pretty`, the output is indented and ends with a newline.
 ///
 /// # Panics
-/// When a map has keys that are not strings: our views have none.
+/// If a map has non-string keys, which no view does.
 pub fn encode<T: Serialize + ?Sized>(value: &T, pretty: bool) -> Vec<u8> {
     let mut out = Vec::with_capacity(512);
     let result = match pretty {
@@ -54,9 +54,9 @@ pub fn push_number(number: u64, out: &mut String) {
     out.push_str(str::from_utf8(&digits[at..]).expect("digits are ASCII"));
 }
 
-/// Whether there is surely nothing to escape: no `<`, `>` or `&`, and no first byte of a line separator.
+/// Whether `text` certainly needs no Go-specific escaping: it has no `<`, `>`, `&` or first byte of a line separator.
 ///
-/// Looks at blocks without leaving them early, which the compiler turns into wide instructions.
+/// Scans each block without an early exit, so that the compiler can vectorize the loop.
 fn is_plain(text: &[u8]) -> bool {
     let special = |byte: &u8| matches!(byte, b'<' | b'>' | b'&' | 0xe2);
     let (blocks, rest) = text.as_chunks::<32>();
@@ -64,7 +64,7 @@ fn is_plain(text: &[u8]) -> bool {
         && !rest.iter().any(special)
 }
 
-/// A formatter with Go's escapes on top.
+/// Wraps a formatter to add Go's escapes.
 struct Go<F>(F);
 
 impl<F: Formatter> Formatter for Go<F> {
@@ -127,13 +127,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gos_escapes_are_written() {
+    fn special_characters_are_escaped_as_in_go() {
         let text = String::from_utf8(encode("a<b>&\u{2028}\"\u{1}ü", false)).expect("JSON is UTF-8");
         assert_eq!(text, r#""a\u003cb\u003e\u0026\u2028\"\u0001ü""#);
     }
 
     #[test]
-    fn gos_escapes_are_found_wherever_they_are() {
+    fn special_characters_are_escaped_at_any_offset() {
         for length in 0..70 {
             let plain = "x".repeat(length);
             for special in ["<", "\u{2029}", "\u{2020}"] {

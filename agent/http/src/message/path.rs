@@ -9,11 +9,11 @@ use hyper::{Method, StatusCode};
 
 use super::{Request, Response};
 
-/// Where keys begin: below it a path is taken as it is.
+/// The KV path prefix. The rest of such a path is not normalized.
 const KEYS: &str = "/v1/kv/";
 
-/// The path without `.`, `..` and empty segments; `None` when it is clean already. What follows `/v1/kv/` is a key and
-/// stays as it is.
+/// Returns the path without `.`, `..` and empty segments, or `None` if it is already clean. The key after `/v1/kv/` is
+/// left unchanged.
 pub fn cleaned(path: &str) -> Option<String> {
     if path.starts_with(KEYS) {
         return None;
@@ -22,8 +22,8 @@ pub fn cleaned(path: &str) -> Option<String> {
     (!is_clean).then(|| clean(path, KEYS))
 }
 
-/// The key that Consul's redirect leads to from one with `.`, `..` or empty segments; `None` when it has none of them, or
-/// leads out of the keys.
+/// Returns the key that Consul redirects to for a key with `.`, `..` or empty segments. Returns `None` if the key is
+/// already clean or resolves to a path outside `/v1/kv/`.
 pub fn cleaned_key(key: &str) -> Option<String> {
     if is_clean(key) {
         return None;
@@ -42,7 +42,7 @@ fn is_clean(path: &str) -> bool {
     true
 }
 
-/// The clean path. Nothing is changed any more once what is clean is `enough`.
+/// Normalizes a path. Once the normalized prefix equals `enough`, the rest is copied unchanged.
 fn clean(path: &str, enough: &str) -> String {
     let mut clean = String::from("/");
     let mut rest = path;
@@ -67,7 +67,7 @@ fn clean(path: &str, enough: &str) -> String {
     clean
 }
 
-/// 301 to `path` with the request's query.
+/// Returns a 301 redirect to `path`, with the request's query.
 pub fn moved(request: &Request, path: &str) -> Response {
     let mut location = escape_path(path);
     if let Some(query) = &request.raw_query {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn unclean_keys_lead_to_those_of_consul() {
+    fn keys_are_normalized_as_in_consul() {
         for (key, clean) in [
             ("a/b", None),
             ("a/", None),

@@ -19,31 +19,31 @@ use super::{ApiError, path};
 pub struct Request {
     /// The method.
     pub method: Method,
-    /// The decoded path; clean, unless the request only reads.
+    /// The decoded path; normalized, except for GET and HEAD.
     pub path: String,
-    /// Decoded query parameters in their order.
+    /// The decoded query parameters, in order.
     pub query: Vec<(String, String)>,
-    /// The query as it came, for redirects.
+    /// The raw query string, for redirects.
     pub raw_query: Option<String>,
     /// The body, within the route's limit.
     pub body: Bytes,
     /// The unread body of a large snapshot, instead of `body`.
     pub upload: Option<Box<Incoming>>,
-    /// Who sent it; `None` on a Unix socket.
+    /// The client's address; `None` on a Unix socket.
     pub peer: Option<SocketAddr>,
-    /// Where in the path the route's pattern ends.
+    /// The offset in `path` at which the route's pattern ends.
     pub rest_at: usize,
-    /// What its token may do.
+    /// The request's token and its permissions.
     pub authorizer: Authorizer,
-    /// The node of the agent that passed it on; `None` when it came in here.
+    /// The node name of the forwarding agent; `None` if this agent received the request directly.
     pub agent: Option<Box<str>>,
-    /// Whether another data centre has asked.
+    /// Whether the request comes from another datacenter.
     pub is_remote_origin: bool,
-    /// The peer that has asked: it sees what is exported to it, and nothing else.
+    /// The cluster peer that sent the request, if any. A peer sees only what is exported to it.
     pub of_peer: Option<Arc<str>>,
-    /// The session of whoever has signed in to the web UI, if one of its pages asks.
+    /// The web UI session, if the request comes from a signed-in UI page.
     pub session: Option<Box<String>>,
-    /// Where it goes on from, if every new answer is wanted and not the next one alone.
+    /// The position to resume from, if the client requested an event stream.
     pub follows: Option<Box<String>>,
     /// The `Cache-Control` header of a request with `?cached`.
     pub cache_control: Option<Box<CacheControl>>,
@@ -54,11 +54,11 @@ pub struct Request {
 }
 
 impl Request {
-    /// Takes a request apart. Nothing of `headers` is kept: they are slices of the connection's buffer, and a query
-    /// that waits would hold all of it.
+    /// Parses a request. It keeps no reference to `headers`, which are slices of the connection's buffer, because a
+    /// blocking query would pin the whole buffer.
     ///
     /// # Errors
-    /// 400 when the path is not properly encoded or holds a control character, 500 when the query is not.
+    /// 400 if the path is badly encoded or contains a control character; 500 if the query is badly encoded.
     pub fn new(
         method: Method,
         uri: &Uri,
@@ -67,7 +67,7 @@ impl Request {
         peer: Option<SocketAddr>,
     ) -> Result<Self, ApiError> {
         let path = go::unescape_path(uri.path()).ok_or_else(|| ApiError::bad_request("400 Bad Request"))?;
-        // Most paths are plain, and a look at the bytes is many times quicker than one at the characters.
+        // Most paths are printable ASCII, and scanning bytes is much faster than scanning characters.
         if !path.bytes().all(|byte| matches!(byte, b' '..=b'~')) && path.contains(char::is_control) {
             return Err(ApiError::bad_request(""));
         }
@@ -106,27 +106,28 @@ impl Request {
         self.parameter("format").map_or(self.accepts_prometheus, |format| format == "prometheus")
     }
 
-    /// The node of the agent that was asked: that is what `_agent` means, and the node of a session that names none. `own` is this agent's.
+    /// Returns the node name of the agent that first received the request, which is the meaning of `_agent` and a
+    /// session's default node. `own` is this agent's name.
     pub fn agent_name<'a>(&'a self, own: &'a str) -> &'a str {
         self.agent.as_deref().unwrap_or(own)
     }
 
-    /// What followed the route's pattern: a key, a service name, an id.
+    /// Returns the path after the route's pattern, such as a key, service name or ID.
     pub fn rest(&self) -> &str {
         self.path.get(self.rest_at..).unwrap_or_default()
     }
 
-    /// The first value of a query parameter; empty when it has none.
+    /// Returns the first value of a query parameter. A parameter without a value yields an empty string.
     pub fn parameter(&self, name: &str) -> Option<&str> {
         self.query.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// All values of a query parameter, in their order.
+    /// Returns all values of a query parameter, in order.
     pub fn parameters<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.query.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// Whether a query parameter is there, whatever its value.
+    /// Whether a query parameter is present, with any value.
     pub fn has(&self, name: &str) -> bool {
         self.parameter(name).is_some()
     }
@@ -136,15 +137,15 @@ impl Request {
         self.parameter(name).is_some_and(|value| go::parse_bool(value) != Some(false))
     }
 
-    /// Fails unless the request's token may do it.
+    /// Checks that the request's token has this permission.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if the permission is denied or the token is unknown.
     pub fn require(&self, access: Access, resource: Resource<'_>) -> Result<(), ApiError> {
         if self.authorizer.allows(access, resource) { Ok(()) } else { Err(self.refusal()) }
     }
 
-    /// The permissions that limit this request; `None` if nothing does.
+    /// Returns the permissions that restrict this request; `None` if it is unrestricted.
     ///
     /// # Errors
     /// 403 for an unknown token.
@@ -157,7 +158,7 @@ impl Request {
         if self.authorizer.is_unknown() { UnknownToken.into() } else { ApiError::denied() }
     }
 
-    /// The sender for the log.
+    /// Returns the client's address for logging.
     pub fn peer_label(&self) -> String {
         self.peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string())
     }
@@ -182,7 +183,7 @@ fn cache_control(headers: &HeaderMap, query: &[(String, String)]) -> Result<Opti
     Ok(Some(Box::new(parsed)))
 }
 
-/// The token of a request: header, bearer, query, in this order.
+/// Extracts the token from `X-Consul-Token`, the bearer token or the `token` parameter, in that order.
 fn token(headers: &HeaderMap, query: &[(String, String)]) -> String {
     static CONSUL_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
     let header = |name: &HeaderName| headers.get(name).and_then(|value| std::str::from_utf8(value.as_bytes()).ok());
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_and_queries_are_decoded_apart() {
+    fn the_path_and_query_are_decoded_separately() {
         let request = request("/v1/kv/a%20b+c%2Fd//e?flags=1&dc=x+y;recurse&&cas=%ff;", &[]);
         assert_eq!(request.path, "/v1/kv/a b+c/d//e");
         assert_eq!(request.parameter("dc"), Some("x y"));
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_goes_where_its_path_leads() {
+    fn the_path_of_a_write_is_normalized() {
         let request = |method| {
             let uri = "//v1//kv/a//b".parse().expect("a URI");
             Request::new(method, &uri, &HeaderMap::new(), Bytes::new(), None).expect("a good request").path
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_by_header_then_bearer_then_query() {
+    fn token_precedence_is_header_then_bearer_then_query() {
         let all = [("x-consul-token", "one"), ("authorization", "Bearer two")];
         assert_eq!(request("/?token=three", &all).authorizer.token(), "one");
         assert_eq!(request("/?token=three", &all[1..]).authorizer.token(), "two");

@@ -11,25 +11,25 @@ use agent_runtime::dial::{closed_port, is_local};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Where a host lists services with their ports.
+/// The file that maps service names to ports.
 const SERVICES: &str = "/etc/services";
 
-/// What is known of it where there is no such list, as in most containers.
+/// The fallback for that file, which most containers lack.
 const COMMON_SERVICES: &str = "ftp 21/tcp\nssh 22/tcp\ntelnet 23/tcp\nsmtp 25/tcp\ndomain 53/tcp\ndomain 53/udp\n\
     http 80/tcp\npop3 110/tcp\nimap 143/tcp\nhttps 443/tcp\nimaps 993/tcp\npop3s 995/tcp";
 
-/// The least time one of several addresses gets, as in Go.
+/// The minimum timeout for each of several addresses, as in Go.
 const ADDRESS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// Opens a connection to `host:port` before `deadline`.
 ///
 /// # Errors
-/// Go's text: `dial tcp 127.0.0.1:1: connect: connection refused`.
+/// Go's message, such as `dial tcp 127.0.0.1:1: connect: connection refused`.
 pub(super) async fn dial(host_port: &str, deadline: Instant) -> Result<TcpStream, String> {
     dial_unless_closed(host_port, &[], deadline).await
 }
 
-/// As [`dial`], but fails for the `closed_ports` of this host.
+/// Like [`dial`], but fails for the `closed_ports` of this host.
 pub(super) async fn dial_unless_closed(
     host_port: &str,
     closed_ports: &[u16],
@@ -54,10 +54,10 @@ pub(super) async fn dial_unless_closed(
     Err(first_error.unwrap_or_else(|| format!("dial tcp: lookup {host_port}: no such host")))
 }
 
-/// The addresses of `host:port`.
+/// Resolves `host:port` to addresses.
 ///
 /// # Errors
-/// Go's text for `network` (`tcp` or `udp`).
+/// Go's message for `network` (`tcp` or `udp`).
 pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -> Result<Vec<SocketAddr>, String> {
     let Some((host, port)) = split(host_port) else {
         return Err(format!("dial {network}: address {host_port}: missing port in address"));
@@ -80,7 +80,7 @@ pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -
     }
 }
 
-/// The port of a service in a list of the form of `/etc/services`: name, port with network, other names, remark.
+/// Looks up a service's port in `/etc/services` format: name, port/protocol, aliases, comment.
 fn port_of(service: &str, network: &str, list: &str) -> Option<u16> {
     list.lines().find_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
@@ -91,7 +91,7 @@ fn port_of(service: &str, network: &str, list: &str) -> Option<u16> {
     })
 }
 
-/// Splits `host:port`, with spaces around or not; an IPv6 host stands in brackets.
+/// Splits `host:port`, ignoring surrounding whitespace. An IPv6 host must be in brackets.
 fn split(host_port: &str) -> Option<(&str, &str)> {
     let (host, port) = host_port.trim().rsplit_once(':')?;
     let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
@@ -102,12 +102,12 @@ fn split(host_port: &str) -> Option<(&str, &str)> {
     (!port.is_empty()).then_some((if host.is_empty() { "localhost" } else { host }, port))
 }
 
-/// The host of `host:port`, without brackets; all of it when there is no port.
+/// Returns the host of `host:port` without brackets, or the whole string if there is no port.
 pub(super) fn host_of(host_port: &str) -> &str {
     split(host_port).map_or(host_port, |(host, _)| host)
 }
 
-/// What the system says, without the number and in lower case, as Go has it.
+/// Formats an OS error as Go does: in lowercase and without the error number.
 pub(super) fn os_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_and_ports_come_apart() {
+    fn host_and_port_are_split() {
         let cases = [
             ("127.0.0.1:80", Some(("127.0.0.1", "80"))),
             ("[::1]:80", Some(("::1", "80"))),
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn services_have_ports_by_name_and_network() {
+    fn service_ports_are_looked_up_by_name_and_protocol() {
         let list = "# services\nntp\t123/udp # time\nhttp 80/tcp www\nbroken\nntp 124/tcp";
         for (service, network, expected) in [
             ("http", "tcp", Some(80)),

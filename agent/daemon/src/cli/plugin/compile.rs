@@ -8,7 +8,7 @@ use agent_wasm::{COMPONENT_BYTES_MAX, Host};
 use super::only_word;
 use super::package::parse_target;
 
-/// Its flags.
+/// The flags of `plugin compile`.
 pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "target",
@@ -18,7 +18,7 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("out", "file", "The file to write. The default is FILE with the extension .TARGET.cwasm."),
 ];
 
-/// `plugin compile`.
+/// Runs `plugin compile`.
 pub fn compile(run: &mut Invocation) -> Result<(), Failure> {
     let path = only_word(run, "FILE")?;
     let wanted =

@@ -1,19 +1,20 @@
 //! The files of a new plugin project, with their destination and source paths. `build.rs` compresses them in this
 //! order.
 
-/// A file: its name in the new folder, and in the sources.
+/// A file's path in the new project, and its path in the repository.
 pub type File = (&'static str, &'static str);
 
 /// The files of every Rust project.
 pub const RUST: &[File] = &[
     ("Cargo.lock", "sdk/templates/rust/Cargo.lock"),
-    // Cargo reads every Cargo.toml of a repository that it installs from, and would complain about the name in this one.
+    // The template has another name because Cargo parses every Cargo.toml in a repository that it installs from, and
+    // would reject the placeholder package name.
     ("Cargo.toml", "sdk/templates/rust/manifest.toml"),
     ("README.md", "sdk/templates/rust/README.md"),
     (".gitignore", "sdk/templates/rust/gitignore"),
 ];
 
-/// What it is built with.
+/// The Rust SDK, which is copied into every Rust project.
 pub const RUST_SDK: &[File] = &[
     ("lictor-plugin/Cargo.toml", "sdk/rust/Cargo.toml"),
     ("lictor-plugin/src/bindings.rs", "sdk/rust/src/bindings.rs"),
@@ -67,7 +68,7 @@ pub const JS: &[File] = &[
     ("package.json", "sdk/templates/js/package.json"),
 ];
 
-/// What plugins and the agent agree on.
+/// The WIT interface definitions.
 pub const WIT: &[File] = &[
     ("wit/about.wit", "wit/about.wit"),
     ("wit/capabilities.wit", "wit/capabilities.wit"),
@@ -77,5 +78,5 @@ pub const WIT: &[File] = &[
     ("wit/render.wit", "wit/render.wit"),
 ];
 
-/// All of them.
+/// All file lists.
 pub const ALL: [&[File]; 6] = [RUST, RUST_SDK, EXAMPLES, PYTHON, JS, WIT];

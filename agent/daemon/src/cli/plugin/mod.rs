@@ -35,7 +35,7 @@ pub use rows::COMMANDS;
 
 use crate::plugin_updates::bundled;
 
-/// The only word of a command, which stands for `what`.
+/// Returns the command's only positional argument. `what` names it in errors.
 fn only_word(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [] => Err(Failure::new(format!("Missing {what} argument"))),
@@ -44,7 +44,7 @@ fn only_word(run: &Invocation, what: &str) -> Result<String, Failure> {
     }
 }
 
-/// A plugin's file.
+/// Reads a plugin file.
 fn read_plugin(path: &str) -> Result<Vec<u8>, Failure> {
     let bytes = read(path, FILE_BYTES_MAX)?;
     if bytes.is_empty() {
@@ -79,13 +79,13 @@ fn block_on<T>(future: impl Future<Output = Result<T, String>>) -> Result<T, Str
     runtime.map_err(|error| format!("could not start the async runtime: {error}"))?.block_on(future)
 }
 
-/// A `.sig` file.
+/// Reads a `.sig` file.
 fn read_signature(path: &str) -> Result<Signature, Failure> {
     let bytes = read(path, SIG_FILE_BYTES_MAX)?;
     parse_sig_file(&String::from_utf8_lossy(&bytes)).map_err(|reason| Failure::new(format!("{path}: {reason}")))
 }
 
-/// A file of at most `bytes_max` bytes.
+/// Reads a file of at most `bytes_max` bytes.
 fn read(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
     let failed = |error: std::io::Error| Failure::new(format!("open {path}: {}", go::io_error(&error)));
     let mut bytes = Vec::new();
@@ -96,7 +96,7 @@ fn read(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
     Ok(bytes)
 }
 
-/// Memory that a command gives to one run at most, in bytes.
+/// The memory limit for one plugin run, in bytes.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
 
 /// Loads a plugin in this process. Native code is trusted, so the caller must have checked the file's name.
@@ -112,7 +112,7 @@ async fn load(component: Vec<u8>) -> Result<Plugin, String> {
     host.load_trusted(component).await.map_err(|error| error.to_string())
 }
 
-/// Shows the lines of a plugin as they come.
+/// Prints a plugin's log lines to stderr.
 struct StandardError;
 
 impl PluginLog for StandardError {

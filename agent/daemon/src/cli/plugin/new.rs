@@ -16,7 +16,7 @@ use flate2::read::DeflateDecoder;
 use super::files::{ALL, EXAMPLES, File, JS, PYTHON, RUST, RUST_SDK, WIT};
 use super::only_word;
 
-/// Its flags.
+/// The flags of `plugin new`.
 pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("kind", "kind", "Kind of plugin: check, renderer, notifier or discoverer. (default \"check\")"),
     FlagSpec::value(
@@ -33,7 +33,7 @@ struct Kind {
     world: &'static str,
     /// The flags of `plugin run` for the example.
     flags: &'static str,
-    /// What must be running for that command.
+    /// The service that the example needs to be running.
     peer: &'static str,
 }
 
@@ -64,10 +64,10 @@ const KINDS: [Kind; 4] = [
     },
 ];
 
-/// The texts of [`ALL`] in its order, as `build.rs` has joined and compressed them.
+/// The contents of the files in [`ALL`], in order, concatenated and compressed by `build.rs`.
 const TEXTS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin.deflate"));
 
-/// `plugin new`.
+/// Runs `plugin new`.
 pub fn new(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_word(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
@@ -97,7 +97,7 @@ pub fn new(run: &mut Invocation) -> Result<(), Failure> {
     let mut texts = String::new();
     DeflateDecoder::new(TEXTS).read_to_string(&mut texts).expect("build.rs produces a valid compressed archive");
     let texts: Vec<(&File, &str)> = ALL.iter().copied().flatten().zip(texts.split('\0')).collect();
-    // What is there may be somebody's work.
+    // Fails if the directory exists, so that no existing work is overwritten.
     fs::create_dir(folder).map_err(|error| failed(folder, error))?;
     let wit = WIT.iter().map(|file| (folder.join(sdk).join(file.0), file));
     let files = parts.iter().copied().flatten().chain(example).map(|file| (folder.join(file.0), file));
@@ -112,7 +112,7 @@ pub fn new(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The kind with this name, and its source files in a language.
+/// Looks up a plugin kind by name, and returns it with its source files for `language`.
 fn example(language: &str, kind: &str) -> Result<(&'static Kind, Vec<&'static File>), Failure> {
     let unknown = || format!("-kind {kind:?} is not supported: use check, renderer, notifier or discoverer");
     let kind = KINDS.iter().find(|known| known.name == kind).ok_or_else(|| Failure::new(unknown()))?;
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_of_the_sdk_goes_along() {
+    fn every_sdk_file_is_embedded() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         for folder in ["sdk/rust/src", "sdk/templates/rust", "sdk/templates/python", "sdk/templates/js"] {
             let there = fs::read_dir(root.join(folder)).unwrap();

@@ -6,11 +6,11 @@ use agent_compat::goflag::FlagSpec;
 
 use super::{compile, new, oci, package, push, retry, run, show, sign};
 
-/// The rows of the table of commands.
+/// The command table rows.
 pub const COMMANDS: &[Command] =
     &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUBLISH, PULL, PUSH, REMOVE, RETRY, RUN, SHOW, SIGN, VERIFY];
 
-/// `plugin`, which groups the others.
+/// `plugin`, the parent command.
 const PLUGIN: Command = Command {
     name: "plugin",
     synopsis: "Build, run, publish and sign plugins",

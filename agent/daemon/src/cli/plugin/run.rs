@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 
 use super::only_word;
 
-/// Its flags.
+/// The flags of `plugin run`.
 pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "config",
@@ -57,10 +57,10 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("out", "directory", "Output directory for a renderer plugin. By default, the files are printed."),
 ];
 
-/// The largest config and the largest template, in bytes.
+/// The maximum size of a config or template file, in bytes.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
-/// `plugin run`.
+/// Runs `plugin run`.
 pub fn run(call: &mut Invocation) -> Result<(), Failure> {
     let path = only_word(call, "FILE")?;
     let settings = settings(call)?;
@@ -176,7 +176,7 @@ fn render(
         None => String::new(),
     };
     let ran = client.wait_for(async {
-        // A renderer that reads nothing must run without an agent.
+        // Errors are ignored so that a renderer that reads no catalog data can run without an agent.
         let info = client.api().agent().info().await.unwrap_or_default();
         let (node, datacenter) = (info.node_name, info.datacenter);
         let request = RenderRequest { config, template, node, datacenter };
@@ -204,7 +204,7 @@ fn render(
     Ok(())
 }
 
-/// Writes a file below `folder`; one without a path is called `out`.
+/// Writes a file under `folder`. An empty `path` defaults to `out`.
 fn write(folder: &Path, path: &str, content: &[u8]) -> Result<(), Failure> {
     let file = folder.join(if path.is_empty() { "out" } else { path });
     let parent = file.parent().unwrap_or(folder);
@@ -212,7 +212,7 @@ fn write(folder: &Path, path: &str, content: &[u8]) -> Result<(), Failure> {
     written.map_err(|error| Failure::new(format!("could not write {}: {}", file.display(), go::io_error(&error))))
 }
 
-/// What the plugin would like to be granted, where nothing of the kind is, on standard error.
+/// Warns on stderr about each kind of access that the plugin requests but has no grant for.
 fn wishes(call: &mut Invocation, plugin: &Plugin, settings: &PluginSettings) {
     let (wants, grants) = (&plugin.description().wants, &settings.grants);
     let kinds = [
@@ -229,7 +229,7 @@ fn wishes(call: &mut Invocation, plugin: &Plugin, settings: &PluginSettings) {
     }
 }
 
-/// What a run cost and what it was denied, on standard error.
+/// Prints a run's resource usage and denied operations to stderr.
 fn remarks<T>(call: &mut Invocation, ran: &RunReport<T>) {
     let Usage { cpu, wall, memory_bytes_peak, .. } = ran.usage;
     let (cpu, wall) = (cpu.as_secs_f64() * 1e3, wall.as_secs_f64() * 1e3);
@@ -242,7 +242,7 @@ fn remarks<T>(call: &mut Invocation, ran: &RunReport<T>) {
     }
 }
 
-/// The grants and limits that the flags say, read as a `plugin` block would be.
+/// Builds the grants and limits from the flags, using the parser for `plugin` blocks.
 fn settings(call: &Invocation) -> Result<PluginSettings, Failure> {
     let list = |flag: &str| Value::from(call.flags.all(flag).iter().map(|text| (*text).to_owned()).collect::<Vec<_>>());
     let allow = [

@@ -15,10 +15,10 @@ use serde::de::DeserializeOwned;
 
 use super::only_word;
 
-/// The digits of a digest that are shown in tables.
+/// The number of digest digits shown in tables.
 const SHORT_DIGITS: usize = 12;
 
-/// `plugin list`.
+/// Runs `plugin list`.
 pub fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let failed = |error| Failure::new(format!("Error listing plugins: {error}"));
@@ -38,7 +38,7 @@ pub fn list(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `plugin show`.
+/// Runs `plugin show`.
 pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     let name = name(run)?;
     let client = run.client()?;
@@ -131,7 +131,7 @@ fn node_row(NodeView { node, state, status }: &NodeView) -> Vec<String> {
     cells.map(or_dash).to_vec()
 }
 
-/// `plugin remove`.
+/// Runs `plugin remove`.
 pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
     let name = name(run)?;
     let client = run.client()?;

@@ -23,10 +23,10 @@ use super::{only_word, read, read_plugin, read_signature};
 /// The default output file of `keygen`.
 const KEY_FILE: &str = "plugin.key";
 
-/// The largest key file, in bytes.
+/// The maximum size of a key file, in bytes.
 const KEY_BYTES_MAX: u64 = 4096;
 
-/// `plugin keygen`.
+/// Runs `plugin keygen`.
 pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let path = run.flags.last("out").unwrap_or(KEY_FILE).to_owned();
@@ -45,7 +45,7 @@ pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `plugin sign`.
+/// Runs `plugin sign`.
 pub fn sign(run: &mut Invocation) -> Result<(), Failure> {
     let path = only_word(run, "FILE")?;
     let key_file =
@@ -65,7 +65,7 @@ pub fn sign(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes `PATH.release`. Variants for other engines stay if the file already has this version of the plugin.
+/// Writes `PATH.release`. If the file already holds this plugin version, its variants for other engines are preserved.
 fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &SigningKey) -> Result<(), Failure> {
     if Host::is_compiled(&plugin.bytes) {
         return Err(Failure::new(format!("-release requires a .wasm component, but {path} is precompiled")));
@@ -79,7 +79,7 @@ fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &Si
     Ok(())
 }
 
-/// `plugin verify`.
+/// Runs `plugin verify`.
 pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
     let path = only_word(run, "FILE")?;
     let keys: Result<Vec<_>, String> = run.flags.all("key").iter().map(|key| parse_key(key)).collect();

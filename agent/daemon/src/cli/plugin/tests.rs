@@ -1,11 +1,11 @@
-//! Keys and signatures as typed, without an agent.
+//! Tests of the key and signature commands, without an agent.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use agent_core::plugin::digest::Digest;
 
-/// Exit code, output, errors.
+/// Runs a command and returns its exit code, stdout and stderr.
 fn run(line: &[&str]) -> (u8, String, String) {
     let args: Vec<String> = line.iter().map(|&word| word.to_owned()).collect();
     let shell = crate::cli::Shell { program: "lictor", hints: false, variable: &|_| None };
@@ -18,7 +18,7 @@ fn path(folder: &Path, name: &str) -> String {
     folder.join(name).display().to_string()
 }
 
-/// A key in a folder; its file and its public key.
+/// Generates a key in `folder`, and returns the key file's path and the public key.
 fn key(folder: &Path, name: &str) -> (String, String) {
     let file = path(folder, name);
     let (code, public, err) = run(&["plugin", "keygen", "-out", &file]);
@@ -27,7 +27,7 @@ fn key(folder: &Path, name: &str) -> (String, String) {
 }
 
 #[test]
-fn what_was_signed_verifies_and_what_was_changed_does_not() {
+fn a_signed_plugin_verifies_and_a_modified_one_does_not() {
     let folder = tempfile::tempdir().unwrap();
     let (ours, public) = key(folder.path(), "ours.key");
     let (_, other) = key(folder.path(), "other.key");
@@ -53,7 +53,7 @@ fn what_was_signed_verifies_and_what_was_changed_does_not() {
 }
 
 #[test]
-fn a_key_is_secret_and_never_overwritten() {
+fn a_key_file_is_owner_only_and_never_overwritten() {
     let folder = tempfile::tempdir().unwrap();
     let (file, _) = key(folder.path(), "plugin.key");
     let before = std::fs::read(&file).unwrap();
@@ -66,7 +66,7 @@ fn a_key_is_secret_and_never_overwritten() {
 }
 
 #[test]
-fn mistakes_are_named_before_anything_is_sent() {
+fn invalid_arguments_are_reported_before_any_request() {
     let folder = tempfile::tempdir().unwrap();
     let (key, _) = key(folder.path(), "ours.key");
     let (plugin, empty, large) =
