@@ -1,27 +1,28 @@
-//! Loopback addresses that no other process has.
+//! Loopback addresses that no other process uses.
 //!
-//! They are taken 256 at a time, by a socket that this process keeps on the first of them: the system gives it to nobody
-//! else. All of them are equally long as text, because that sets the width of columns.
+//! Addresses are reserved in blocks, by keeping a socket bound to the first address of the block. All addresses have
+//! the same length as strings, because their length affects column widths.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, PoisonError};
 
-/// The second and the third number of an address; 127.0.x.x is left to everything else on the machine.
+/// The ranges of the second and third octets. 127.0.x.x is left to other processes on the machine.
 const SECOND: RangeInclusive<u8> = 100..=127;
 const THIRD: RangeInclusive<u8> = 100..=255;
 
-/// The port that an address is claimed by. No test listens there, and the system hands out higher ones.
+/// The port bound to reserve a block. No test listens on it, and ephemeral ports are higher.
 const PORT: u16 = 7099;
 
-/// The addresses that begin with the same three numbers.
+/// The addresses that share their first three octets.
 struct Block {
     claim: (Ipv4Addr, UdpSocket),
     next: u8,
 }
 
 impl Block {
-    /// Takes one that is free. Each process looks from another place on: what listened on those of the last one may still run.
+    /// Reserves a free block. The search starts at an offset based on the process ID, because listeners from an earlier
+    /// run may still be alive.
     fn claim() -> Block {
         let all: Vec<Ipv4Addr> =
             SECOND.flat_map(|second| THIRD.map(move |third| Ipv4Addr::new(127, second, third, 99))).collect();
@@ -34,10 +35,10 @@ impl Block {
     }
 }
 
-/// A loopback address that nobody else uses as long as this process lives.
+/// Returns a loopback address that is reserved for the lifetime of this process.
 ///
 /// # Panics
-/// When thousands of processes have taken theirs.
+/// If all blocks are reserved, which takes thousands of processes.
 pub fn own_address() -> Ipv4Addr {
     static BLOCKS: Mutex<Vec<Block>> = Mutex::new(Vec::new());
     let mut blocks = BLOCKS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -58,14 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_differ_and_are_equally_long() {
+    fn addresses_are_unique_and_have_equal_length() {
         let many: BTreeSet<Ipv4Addr> = (0..400).map(|_| own_address()).collect();
         assert_eq!(many.len(), 400);
         assert!(many.iter().all(|address| address.to_string().len() == 15), "{many:?}");
     }
 
     #[test]
-    fn what_one_has_taken_no_other_gets() {
+    fn a_block_cannot_be_claimed_twice() {
         let blocks = [Block::claim(), Block::claim()];
         assert_ne!(blocks[0].claim.0, blocks[1].claim.0);
     }

@@ -1,4 +1,4 @@
-//! One agent process: started, waited for, killed, started again.
+//! Starts, awaits, kills and restarts agent processes.
 
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
@@ -15,25 +15,25 @@ use crate::namespaces::Host;
 use crate::pool::until;
 use crate::tools::{peers_folder, programs_folder};
 
-/// The longest an agent may take to lead, to stop, or to say an expected line.
+/// The timeout for an agent to become leader, exit, or log an expected line.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Which agent to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Binary {
-    /// The one built from this tree, or the build that the variable `LICTOR` names (a program that runs it will do).
+    /// The binary built from this tree, or the one named by `LICTOR`, which may be a wrapper.
     Lictor,
-    /// The same, but for the build that `LICTOR_PEER` names: what a build of another architecture is tried with.
+    /// Like `Lictor`, but overridden by `LICTOR_PEER`. Used as the peer when testing a build for another architecture.
     Peer,
     /// The real Consul 1.8.7.
     Consul,
 }
 
 impl Binary {
-    /// Where the binary is.
+    /// Returns the path of the binary.
     ///
     /// # Panics
-    /// When it is not there, with the command that puts it there.
+    /// If the binary is missing. The message names the command that provides it.
     pub fn path(self) -> PathBuf {
         let path = match self {
             Binary::Lictor | Binary::Peer => {
@@ -50,7 +50,7 @@ impl Binary {
 
 /// A running agent. Dropping it kills the process.
 pub struct Agent {
-    /// Where it listens, on Consul's usual ports.
+    /// The address that the agent listens on, with Consul's default ports.
     pub address: Ipv4Addr,
     process: Child,
     lines: mpsc::Receiver<String>,
@@ -58,7 +58,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts `binary agent` on an address of its own with these arguments.
+    /// Starts `binary agent` on a unique address with these arguments.
     pub fn start(binary: Binary, arguments: &[&str]) -> Agent {
         Agent::start_at(own_address(), binary, arguments)
     }
@@ -68,7 +68,7 @@ impl Agent {
         Agent::spawn(Command::new(binary.path()), address, arguments)
     }
 
-    /// Starts `lictor agent` as a member of a cluster whose addresses are `seeds`, with a data directory below `folder`. Elections are quick.
+    /// Starts `lictor agent` with fast elections and a data directory under `folder`. The agent joins `seeds`.
     pub fn start_member(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr], more: &[&str]) -> Agent {
         let quick = config_file(folder, "quick.hcl", "performance { raft_multiplier = 1 }");
         let mut arguments =
@@ -80,7 +80,7 @@ impl Agent {
         Agent::start_at(address, Binary::Lictor, &arguments)
     }
 
-    /// The same with these environment variables.
+    /// Like `start`, with additional environment variables.
     pub fn start_with(binary: Binary, variables: &[(&str, String)], arguments: &[&str]) -> Agent {
         let mut command = Command::new(binary.path());
         command.envs(variables.iter().map(|(name, value)| (name, value)));
@@ -95,7 +95,7 @@ impl Agent {
         Agent::spawn(command, host.address, &arguments)
     }
 
-    /// The same, but no file of it may grow past `file_kib_max`: a disk that is full.
+    /// Starts `lictor agent` with a file size limit of `file_kib_max`, to simulate a full disk.
     pub fn start_with_full_disk(address: Ipv4Addr, file_kib_max: u32, arguments: &[&str]) -> Agent {
         // With the signal ignored, a write past the limit fails instead of ending the process.
         let script = format!("trap '' XFSZ; ulimit -f {file_kib_max}; exec \"$0\" \"$@\"");
@@ -104,7 +104,7 @@ impl Agent {
         Agent::spawn(command, address, arguments)
     }
 
-    /// The same on one processor, whatever the machine has.
+    /// Starts `lictor agent` pinned to one CPU.
     pub fn start_on_one_processor(arguments: &[&str]) -> Agent {
         let status = fs::read_to_string("/proc/self/status").expect("Linux tells a process about itself");
         let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).map(str::trim);
@@ -133,10 +133,10 @@ impl Agent {
         Agent { address, process, lines, said: Vec::new() }
     }
 
-    /// Reads its output until a line contains `text`, and returns that line.
+    /// Reads the agent's output until a line contains `text`, and returns that line.
     ///
     /// # Panics
-    /// When it exits or takes longer than [`PATIENCE`] first; prints all it said.
+    /// If the agent exits or is silent for [`PATIENCE`] first. The message includes all its output.
     pub fn wait_for_line(&mut self, text: &str) -> String {
         loop {
             match self.lines.recv_timeout(PATIENCE) {
@@ -152,8 +152,8 @@ impl Agent {
         }
     }
 
-    /// Waits until it leads, listens and heeds signals. Consul may elect itself before that; lictor does both before
-    /// anything else.
+    /// Waits until the agent is the leader, is listening and handles signals. Consul may win the election before the
+    /// last two; lictor sets them up first.
     pub fn wait_for_leadership(&mut self) {
         const RUNS: &str = "Consul agent running!";
         self.wait_for_line("cluster leadership acquired");
@@ -163,7 +163,7 @@ impl Agent {
         }
     }
 
-    /// `kill -9`, and waits until the process is gone.
+    /// Sends `SIGKILL` and waits for the process to exit.
     pub fn kill(mut self) {
         self.process.kill().expect("our own child can be killed");
         self.process.wait().expect("our own child can be waited for");
@@ -175,10 +175,10 @@ impl Agent {
         kill_process(pid, signal).expect("our own child can be signalled");
     }
 
-    /// Waits until it exits by itself, and returns its exit code and all it said.
+    /// Waits for the agent to exit, and returns its exit code and output.
     ///
     /// # Panics
-    /// When it ended by a signal, or not within [`PATIENCE`].
+    /// If the agent is killed by a signal or does not exit within [`PATIENCE`].
     pub fn wait(mut self) -> (i32, String) {
         let status =
             until(PATIENCE, "end of the agent", || self.process.try_wait().expect("our own child can be waited for"));
@@ -187,18 +187,18 @@ impl Agent {
         (code, self.said.join("\n"))
     }
 
-    /// Whether it has ended without being waited for.
+    /// Returns whether the process has exited, without blocking.
     pub fn has_ended(&mut self) -> bool {
         self.process.try_wait().expect("our own child can be waited for").is_some()
     }
 
-    /// All it has said so far.
+    /// Returns the agent's output so far.
     pub fn said(&mut self) -> &[String] {
         self.said.extend(self.lines.try_iter());
         &self.said
     }
 
-    /// Runs `lictor` with these words against this agent; returns whether it succeeded, and what it said.
+    /// Runs a `lictor` command against this agent. Returns whether it succeeded, and its output.
     pub fn command(&self, words: &[&str]) -> (bool, String) {
         let address = format!("http://{}:8500", self.address);
         let ran = Command::new(Binary::Lictor.path()).args(words).env("CONSUL_HTTP_ADDR", address).output();
@@ -215,7 +215,7 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

@@ -1,8 +1,7 @@
-//! Cases of command lines: files of what is typed and what comes back, told to an agent.
+//! CLI test cases: files of commands and their expected output, run against an agent.
 //!
-//! Owns the format that `tests/cases/cli/README.md` explains: reading it,
-//! running it, comparing, and writing a file again with what was answered. It
-//! knows no command and decides nothing about which agent is right.
+//! This module parses, runs, compares and re-records the format described in `tests/cases/cli/README.md`. It has no
+//! knowledge of specific commands, and does not decide which agent is right.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -15,7 +14,7 @@ use regex::Regex;
 use crate::agent::Binary;
 use crate::http::Connection;
 
-/// A line of a case file that does something, or a remark between them.
+/// A step in a case file, or a comment between steps.
 enum Step {
     Remark(String),
     File { name: String, text: Vec<String> },
@@ -23,29 +22,29 @@ enum Step {
     Run(Run),
 }
 
-/// A command line with what comes back.
+/// A command line and its expected output.
 struct Run {
     line: String,
-    /// Whether Consul is not asked.
+    /// Whether the command is skipped for Consul.
     ours_alone: bool,
-    /// From Consul, and from lictor too unless `ours` says otherwise.
+    /// The output expected from Consul, and from lictor unless `ours` is set.
     expected: Vec<String>,
-    /// Why lictor differs, and what comes back from it.
+    /// The reason that lictor differs, and its expected output.
     ours: Option<(String, Vec<String>)>,
 }
 
-/// Where cases run: a binary called `consul`, an agent, a folder of their own.
+/// The environment that cases run in: a binary named `consul`, an agent and a private directory.
 pub struct Bench {
     /// The agent that commands talk to.
     pub address: Ipv4Addr,
-    /// Where commands run, and where files of the cases are.
+    /// The working directory of commands, which also holds the files that cases create.
     pub folder: PathBuf,
     binary: Binary,
     variables: Vec<(String, String)>,
 }
 
 impl Bench {
-    /// A bench in `folder`, which is empty and may be written to.
+    /// Sets up the environment in `folder`, which must be empty and writable.
     pub fn new(binary: Binary, address: Ipv4Addr, folder: &Path) -> Bench {
         let tools = folder.join("bin");
         fs::create_dir(&tools).expect("the folder is empty and writable");
@@ -61,13 +60,13 @@ impl Bench {
         Bench { address, folder: folder.to_owned(), binary, variables }
     }
 
-    /// The same with another variable for the commands.
+    /// Adds an environment variable for the commands.
     pub fn with(mut self, name: &str, value: &str) -> Bench {
         self.variables.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Runs every case of a file; the differences as text, and the file as it should read for this agent.
+    /// Runs every case of a file. Returns the differences, and the file re-recorded with this agent's output.
     pub fn replay(&mut self, text: &str) -> (Vec<String>, String) {
         let (mut differences, mut recorded) = (Vec::new(), String::new());
         for mut step in read(text) {
@@ -103,7 +102,7 @@ impl Bench {
         }
     }
 
-    /// Runs a command line; when something else comes back, the difference, and `run` says from now on what came.
+    /// Runs a command line. On a mismatch, returns the difference and updates `run` with the actual output.
     fn check(&self, run: &mut Run) -> Option<String> {
         if run.ours_alone && self.binary == Binary::Consul {
             return None;
@@ -121,7 +120,7 @@ impl Bench {
         Some(format!("$ {}\n--- expected\n{wanted}\n--- got\n{shown}\n", run.line))
     }
 
-    /// Runs a line in a shell; its output in the notation of the case files.
+    /// Runs a line in a shell and returns its output in the case file notation.
     fn run(&self, line: &str) -> Vec<String> {
         let output = Command::new("sh")
             .args(["-c", line])
@@ -173,7 +172,7 @@ impl Bench {
         format!("{pattern}{}\n", regex::escape(rest))
     }
 
-    /// A line that came, with what differs from run to run replaced.
+    /// Replaces the parts of an output line that vary between runs with placeholders.
     fn generalized(&self, line: &str) -> String {
         let line = line.replace(&self.folder.display().to_string(), "«folder»");
         let line = line.replace(&self.address.to_string(), "«address»");
@@ -184,7 +183,7 @@ impl Bench {
     }
 }
 
-/// As Go prints one, or as JSON has it.
+/// Matches a timestamp in Go's default format or in JSON format.
 const TIME: &str = r"[0-9]{4}-[0-9]{2}-[0-9]{2}(?: [0-9:.]+ \+0000 UTC|T[0-9:.]+Z)";
 
 const UUID: &str = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}";
@@ -242,7 +241,7 @@ impl Step {
     }
 }
 
-/// A line of output, its end marked when a blank there could not be seen.
+/// Formats an output line, marking its end if it has trailing whitespace.
 fn visible(line: &str) -> String {
     format!("{line}{}\n", if line.ends_with([' ', '\t']) { "«»" } else { "" })
 }

@@ -1,4 +1,4 @@
-//! The components of `tests/guests`, built when a test needs them first, versions made of them, and what agents say of them.
+//! Helpers for the components in `tests/guests`: builds them on first use, derives variants, and queries their status.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -11,23 +11,23 @@ use serde_json::Value;
 use crate::http::{get, get_until};
 use crate::tools::target_folder;
 
-/// The component of a guest.
+/// Returns the bytes of a guest component.
 ///
 /// # Panics
-/// When the guests don't build.
+/// If the guests fail to build.
 pub fn guest(name: &str) -> Vec<u8> {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     let folder = BUILT.get_or_init(build);
     fs::read(folder.join(format!("{name}.wasm"))).expect("the guest was built")
 }
 
-/// Another version of a component, which does the same: its digest is another.
+/// Returns a component with the same behavior and a different digest.
 pub fn another_version(component: &[u8], mark: u8) -> Vec<u8> {
     // A custom section (id 0) of three bytes: the length of its name, the name, and nothing else.
     [component, &[0, 3, 1, b'v', mark]].concat()
 }
 
-/// A component made larger, to `bytes` in all, with bytes that are not all alike. It does the same.
+/// Pads a component to `bytes` in total with non-uniform data. Its behavior is unchanged.
 pub fn padded(component: &[u8], bytes: usize) -> Vec<u8> {
     // A custom section: its id, its size in four bytes of LEB128, the length of its name, the name, the padding.
     let size = bytes - component.len() - 5;
@@ -37,17 +37,17 @@ pub fn padded(component: &[u8], bytes: usize) -> Vec<u8> {
     component.iter().copied().chain(head).chain(padding).take(bytes).collect()
 }
 
-/// Writes a file into a folder, or over one that is there; returns its path as words of a command have it.
+/// Creates or overwrites a file in `folder`, and returns its path for use as a command argument.
 ///
 /// # Panics
-/// When the folder can't be written.
+/// If the directory is not writable.
 pub fn write(folder: &Path, name: &str, bytes: &[u8]) -> String {
     let path = folder.join(name);
     fs::write(&path, bytes).expect("the folder can be written");
     path.display().to_string()
 }
 
-/// The digest of a file, as coreutils sees it.
+/// Returns the digest of a file, as computed by `sha256sum`.
 ///
 /// # Panics
 /// When `sha256sum` can't read the file.
@@ -57,10 +57,10 @@ pub fn digest(file: &str) -> String {
     format!("sha256:{}", String::from_utf8_lossy(&ran.stdout[..64]))
 }
 
-/// What an agent shows of its only plugin.
+/// Returns the status of an agent's only plugin.
 ///
 /// # Panics
-/// When the agent does not answer.
+/// If the agent does not respond.
 pub fn plugin(address: Ipv4Addr) -> Value {
     get(address, "/v1/agent/plugins")[0].take()
 }
@@ -68,14 +68,14 @@ pub fn plugin(address: Ipv4Addr) -> Value {
 /// Waits until the only check of a service has this status; returns its output.
 ///
 /// # Panics
-/// When it does not come to that.
+/// If the check never reaches this status.
 pub fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> String {
     let path = format!("/v1/health/checks/{service}");
     let found = get_until(address, &path, |found| found[0]["Status"] == status);
     found[0]["Output"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Tests run as processes of their own at the same time: cargo's lock lets one of them build.
+/// Builds the guests. Tests run as concurrent processes; cargo's lock ensures that only one of them builds.
 fn build() -> PathBuf {
     let target = target_folder().join("guests");
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../guests/Cargo.toml");

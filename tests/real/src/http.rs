@@ -1,4 +1,4 @@
-//! A client of a few lines: one keep-alive connection, no library between the test and the wire.
+//! A minimal HTTP client: one keep-alive connection, with no library between the test and the wire.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -11,19 +11,19 @@ pub struct Connection {
     stream: BufReader<TcpStream>,
 }
 
-/// What came back.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     /// The status code.
     pub status: u16,
-    /// Header lines as they came.
+    /// The headers, as received.
     pub headers: Vec<(String, String)>,
     /// The body.
     pub body: Vec<u8>,
 }
 
 impl Response {
-    /// The value of a header, whatever its case.
+    /// Returns the value of a header. The name is case-insensitive.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
@@ -35,28 +35,28 @@ impl Response {
 }
 
 impl Connection {
-    /// Connects to the usual port of `address`.
+    /// Connects to the default HTTP port of `address`.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any I/O error.
     pub fn open(address: Ipv4Addr) -> io::Result<Connection> {
         Connection::over(TcpStream::connect((address, 8500))?)
     }
 
-    /// Speaks HTTP over a connection that is open.
+    /// Wraps an open TCP connection.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any I/O error.
     pub fn over(stream: TcpStream) -> io::Result<Connection> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
         Ok(Connection { stream: BufReader::new(stream) })
     }
 
-    /// Waits at most this long for each part of a response, instead of half a minute.
+    /// Sets the read timeout, which defaults to 30 seconds.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any I/O error.
     pub fn with_patience(self, patience: Duration) -> io::Result<Connection> {
         self.stream.get_ref().set_read_timeout(Some(patience))?;
         Ok(self)
@@ -65,7 +65,7 @@ impl Connection {
     /// Sends a request and reads the response.
     ///
     /// # Errors
-    /// The connection ended, or what came is not HTTP/1.1 with a length or chunks.
+    /// The connection closed, or the response is not HTTP/1.1 with a length or chunked encoding.
     pub fn request(&mut self, method: &str, path: &str, body: &[u8]) -> io::Result<Response> {
         let head = format!("{method} {path} HTTP/1.1\r\nHost: agent\r\nContent-Length: {}\r\n\r\n", body.len());
         let mut message = head.into_bytes();
@@ -74,10 +74,10 @@ impl Connection {
         self.response()
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     ///
     /// # Errors
-    /// The connection ended.
+    /// The connection closed.
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.get_mut().write_all(bytes)
     }
@@ -85,7 +85,7 @@ impl Connection {
     /// Reads the next response.
     ///
     /// # Errors
-    /// The connection ended, or what came is not HTTP/1.1 with a length or chunks.
+    /// The connection closed, or the response is not HTTP/1.1 with a length or chunked encoding.
     pub fn response(&mut self) -> io::Result<Response> {
         let mut response = self.head()?;
         response.body = match response.header("transfer-encoding") {
@@ -99,10 +99,10 @@ impl Connection {
         Ok(response)
     }
 
-    /// Reads the next response without its body, which [`Connection::chunk`] reads where it has no end.
+    /// Reads the head of the next response. Use [`Connection::chunk`] to read a streaming body.
     ///
     /// # Errors
-    /// The connection ended, or what came is not HTTP/1.1.
+    /// The connection closed, or the response is not HTTP/1.1.
     pub fn head(&mut self) -> io::Result<Response> {
         let first = self.line()?;
         let status = first.split(' ').nth(1).and_then(|code| code.parse().ok());
@@ -137,7 +137,7 @@ impl Connection {
     /// Reads the next chunk of a body; the last one is empty.
     ///
     /// # Errors
-    /// The connection ended, or what came is no chunk.
+    /// The connection closed, or the chunk is malformed.
     pub fn chunk(&mut self) -> io::Result<Vec<u8>> {
         let size = self.line()?;
         let length = usize::from_str_radix(&size, 16).map_err(io::Error::other)?;
@@ -161,29 +161,29 @@ impl Connection {
     }
 }
 
-/// One request over a connection of its own.
+/// Sends one request over a new connection.
 ///
 /// # Panics
-/// When the agent does not answer.
+/// If the agent does not respond.
 pub fn request(address: Ipv4Addr, method: &str, path: &str, body: &[u8]) -> Response {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     connection.request(method, path, body).expect("the agent answers")
 }
 
-/// What is there to be read.
+/// Sends a GET request and returns the JSON body.
 ///
 /// # Panics
-/// When the answer is not JSON with status 200; shows what it is.
+/// If the response is not JSON with status 200.
 pub fn get(address: Ipv4Addr, path: &str) -> Value {
     let answer = request(address, "GET", path, b"");
     assert_eq!(answer.status, 200, "{path}: {}", answer.text());
     serde_json::from_str(&answer.text()).expect("JSON")
 }
 
-/// Asks, by blocking queries, until the answer is as wanted.
+/// Repeats a blocking query until the response satisfies `is_wanted`.
 ///
 /// # Panics
-/// When nothing changes any more.
+/// If a query times out without a change.
 pub fn get_until(address: Ipv4Addr, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     let mut index = "0".to_owned();

@@ -1,8 +1,7 @@
-//! Real processes, real sockets, real files, real clients.
+//! A harness for end-to-end tests with real processes, sockets, files and clients.
 //!
-//! Every agent gets a loopback address of its own, or a host of a private network where the network goes wrong,
-//! so the usual ports are free and nothing needs to be chosen or retried. Nothing here knows how the agent
-//! is built inside; it starts the binary and talks to it.
+//! Every agent gets its own loopback address, or a host on a private network with fault injection, so the default ports
+//! are always free. The harness treats the agent as a black box: it starts the binary and talks to it.
 
 pub mod address;
 pub mod agent;

@@ -1,4 +1,4 @@
-//! Hosts of a private network, each a network namespace with one address, wired to a switch that can lose what it carries.
+//! A private network of hosts, each a network namespace with one address, connected by a switch that can drop packets.
 //!
 //! ```text
 //!   host one       host two       host three          each: eth0, 10.77.0.N, all of the usual ports free
@@ -6,10 +6,10 @@
 //!                   switch                            a bridge in a namespace of its own; nftables drops here
 //! ```
 //!
-//! Nothing is changed outside these namespaces, so networks of several tests don't meet although all use the same
-//! addresses. What is dropped is dropped between the hosts: like in a real network, the sender is not told. Their
-//! names hold the process id; what a killed test left behind is removed by the next one. Needs root, Debian's
-//! iproute2 and nftables.
+//! Nothing changes outside these namespaces, so concurrent tests are isolated although they use the same addresses.
+//! Packets are dropped between the hosts, so the sender gets no error, as in a real network. Namespace names include
+//! the process ID, and the next test removes those that a killed test left behind. Requires root, Debian's iproute2 and
+//! nftables.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -26,19 +26,19 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::http::Connection;
 use crate::tools::installed;
 
-/// How many of a hundred packets [`Network::lose`] loses in each direction.
+/// The percentage of packets that [`Network::lose`] drops in each direction.
 pub const LOSS_PERCENT: u8 = 20;
 
-/// The most hosts of one network.
+/// The maximum number of hosts in a network.
 pub const HOSTS_MAX: usize = 100;
 
-/// How every name begins.
+/// The prefix of every namespace and disk name.
 const PREFIX: &str = "lictor-";
 
-/// Where `ip netns` keeps its names.
+/// The directory where `ip netns` stores named namespaces.
 const NAMES: &str = "/run/netns";
 
-/// How long a connection to an agent on the same host may take.
+/// The timeout for connecting to an agent on the same host.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Hosts and their switch. Dropping it removes them.
@@ -51,15 +51,15 @@ pub struct Network {
 #[derive(Clone, Debug)]
 pub struct Host {
     namespace: String,
-    /// Its only address beside loopback.
+    /// The host's only non-loopback address.
     pub address: Ipv4Addr,
 }
 
 impl Network {
-    /// A network of `count` hosts that hear each other.
+    /// Creates a network of `count` fully connected hosts.
     ///
     /// # Panics
-    /// When the machine does not let us make one, with what it said.
+    /// If the namespaces cannot be created.
     pub fn of(count: usize) -> Network {
         assert!(count <= HOSTS_MAX, "at most {HOSTS_MAX} hosts, not {count}");
         remove_what_is_left_behind();
@@ -107,38 +107,38 @@ impl Network {
         format!("{}-switch", self.prefix)
     }
 
-    /// A host; the first is 0.
+    /// Returns the host at this zero-based index.
     pub fn host(&self, place: usize) -> &Host {
         &self.hosts[place]
     }
 
-    /// Cuts these hosts off from all others, in both directions. They go on hearing each other.
+    /// Partitions these hosts from all others, in both directions. They can still reach each other.
     pub fn cut_off(&self, side: &[usize]) {
         self.drop_between("cut", side, true, true);
     }
 
-    /// Nobody outside hears these hosts any more; they hear everybody.
+    /// Drops packets from these hosts to all others. Inbound packets still arrive.
     pub fn mute(&self, side: &[usize]) {
         self.drop_between("cut", side, true, false);
     }
 
-    /// These hosts hear nobody outside any more; everybody hears them.
+    /// Drops packets to these hosts from all others. Outbound packets still arrive.
     pub fn deafen(&self, side: &[usize]) {
         self.drop_between("cut", side, false, true);
     }
 
-    /// UDP from and to these hosts is dropped.
+    /// Drops UDP packets between these hosts and all others.
     pub fn block_udp(&self, side: &[usize]) {
         self.drop_between("no_udp", side, true, true);
     }
 
-    /// Every packet between two hosts is lost with a chance of [`LOSS_PERCENT`].
+    /// Drops each packet between two hosts with a probability of [`LOSS_PERCENT`].
     pub fn lose(&self) {
         let all: Vec<usize> = (0..self.hosts.len()).collect();
         all.iter().for_each(|place| self.drop_between("lossy", &[*place], true, false));
     }
 
-    /// Puts a host behind a router that lets in only what answers it.
+    /// Puts a host behind a stateful firewall that blocks inbound connections.
     pub fn let_nobody_in(&self, place: usize) {
         let rules = r#"table inet router {
             chain input {
@@ -150,8 +150,8 @@ impl Network {
         nft(&self.hosts[place].namespace, rules);
     }
 
-    /// Puts a host behind a router, which is 10.77.0.`number` to all others; again, and the router has another address. Whoever
-    /// knows only the one from before reaches nobody.
+    /// Puts a host behind NAT with the external address 10.77.0.`number`. Calling this again changes the external
+    /// address, and the previous one becomes unreachable.
     pub fn appear_as(&self, place: usize, number: u8) {
         assert!(usize::from(number) > HOSTS_MAX, "up to {HOSTS_MAX} hosts may have that address");
         let Host { namespace, address } = &self.hosts[place];
@@ -175,7 +175,7 @@ impl Network {
         nft(namespace, &rules);
     }
 
-    /// The switch carries everything again.
+    /// Removes all faults from the switch.
     pub fn heal(&self) {
         self.nft("flush set bridge faults cut; flush set bridge faults no_udp; flush set bridge faults lossy");
     }
@@ -221,19 +221,19 @@ impl Drop for Network {
 }
 
 impl Host {
-    /// The name of its namespace.
+    /// Returns the name of the host's namespace.
     pub fn namespace(&self) -> &str {
         &self.namespace
     }
 
-    /// A command that runs on this host; processes get the id that its child has.
+    /// Returns a command that runs on this host. The program keeps the PID of the spawned child.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = installed("ip");
         command.args(["netns", "exec", &self.namespace]).arg(program);
         command
     }
 
-    /// Moves the calling thread to this host: sockets it opens from now on are there.
+    /// Moves the calling thread into this host's namespace, so that its new sockets belong to the host.
     ///
     /// # Panics
     /// When the host was removed.
@@ -245,7 +245,7 @@ impl Host {
     /// Opens a connection to the HTTP API of the agent of this host, from this host.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any I/O error.
     pub fn connect(&self) -> io::Result<Connection> {
         Connection::over(self.reach(8500)?)
     }
@@ -253,7 +253,7 @@ impl Host {
     /// Opens a connection to a port of this host, from this host.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any I/O error.
     pub fn reach(&self, port: u16) -> io::Result<TcpStream> {
         self.on(|| TcpStream::connect_timeout(&SocketAddr::from((self.address, port)), CONNECT_PATIENCE))
     }
@@ -261,12 +261,12 @@ impl Host {
     /// Listens on a port of this host.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any I/O error.
     pub fn listen(&self, port: u16) -> io::Result<TcpListener> {
         self.on(|| TcpListener::bind((self.address, port)))
     }
 
-    /// Opens a socket there, which may then be used anywhere.
+    /// Opens a socket in this host's namespace. Any thread may then use it.
     fn on<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         let open = || {
             self.enter();
@@ -282,10 +282,10 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// A disk of so many MiB.
+    /// Mounts a disk of `mib` MiB.
     ///
     /// # Panics
-    /// When it can't be mounted, with what `mount` said.
+    /// If `mount` fails.
     pub fn of(mib: u32) -> SmallDisk {
         remove_what_is_left_behind();
         static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -297,12 +297,12 @@ impl SmallDisk {
         SmallDisk { path }
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Fills it to the last byte with a file that [`SmallDisk::make_room`] removes.
+    /// Fills the disk completely with a file that [`SmallDisk::make_room`] removes.
     pub fn fill(&self) {
         let mut filler = File::create(self.filler()).expect("a file can be made on it");
         let block = vec![0_u8; 64 * 1024];
@@ -310,12 +310,12 @@ impl SmallDisk {
         while filler.write_all(&[0]).is_ok() {}
     }
 
-    /// Takes back what [`SmallDisk::fill`] did.
+    /// Undoes [`SmallDisk::fill`].
     pub fn make_room(&self) {
         fs::remove_file(self.filler()).expect("the disk was filled");
     }
 
-    /// Mounts it again with these options, such as `ro`.
+    /// Remounts the disk with these options, such as `ro`.
     pub fn remount(&self, options: &str) {
         run(Command::new("mount").args(["-o", &format!("remount,{options}")]).arg(&self.path));
     }
@@ -332,25 +332,25 @@ impl Drop for SmallDisk {
 }
 
 fn unmount(path: &Path) {
-    // Lazily: a process of a test that failed may still have a file open.
+    // Unmount lazily, because a process from a failed test may still have a file open.
     let _ = Command::new("umount").arg("--lazy").arg(path).status();
     let _ = fs::remove_dir(path);
 }
 
-/// Removes a namespace, after whatever still runs in it.
+/// Kills the processes in a namespace and removes it.
 fn remove(namespace: &str) {
     let listed = installed("ip").args(["netns", "pids", namespace]).output();
     for process in listed.iter().flat_map(|output| output.stdout.split(|byte| *byte == b'\n')) {
         let number = std::str::from_utf8(process).ok().and_then(|text| text.trim().parse().ok());
         if let Some(process) = number.and_then(rustix::process::Pid::from_raw) {
-            // It may have ended meanwhile.
+            // The process may have exited already.
             let _ = rustix::process::kill_process(process, rustix::process::Signal::KILL);
         }
     }
     let _ = installed("ip").args(["netns", "delete", namespace]).stderr(Stdio::null()).status();
 }
 
-/// Removes what processes made that are no more.
+/// Removes the namespaces and disks of processes that no longer exist.
 fn remove_what_is_left_behind() {
     let is_orphan = |name: &str| {
         let process = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());

@@ -1,5 +1,5 @@
-//! The plugins of this repository on agents: built components, what they are granted, and what their checks say.
-//! `servers.rs` has what they are tried against.
+//! Runs this repository's plugins on agents: locates the components, grants capabilities and verifies check results.
+//! `servers.rs` provides the servers that they are tested against.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use crate::http::{Response, get, request};
 use crate::pool::until;
 use crate::tools::{succeeded, target_folder};
 
-/// Where `just plugins` put a component.
+/// Returns the path of a component built by `just plugins`.
 ///
 /// # Panics
-/// When it is not there, with the command that builds it.
+/// If the component is missing. The message names the command that builds it.
 pub fn component(name: &str) -> PathBuf {
     let folder = target_folder().join("plugins/wasm32-wasip2/release");
     let file = folder.join(format!("{}.wasm", name.replace('-', "_")));
@@ -24,13 +24,13 @@ pub fn component(name: &str) -> PathBuf {
     file
 }
 
-/// What a check is told, and the status and a part of the output that should come of it.
+/// A check's configuration, its expected status, and a substring of its expected output.
 pub type Case = (Value, &'static str, &'static str);
 
-/// Runs a check of `plugins/` on an agent, once for each case, with what `allow` (the inside of that block) grants.
+/// Runs a check plugin from `plugins/` once per case. `allow` is the body of the plugin's `allow` block.
 ///
 /// # Panics
-/// When a case does not come out as expected; shows what did.
+/// If a case has an unexpected result.
 pub fn expect(plugin: &str, allow: &str, cases: &[Case]) {
     let cases: Vec<_> = cases.iter().map(|case| (plugin, case.clone())).collect();
     PluginAgent::start(&[(plugin, &component(plugin), allow)]).expect(&cases);
@@ -44,11 +44,12 @@ pub struct PluginAgent {
 }
 
 impl PluginAgent {
-    /// Starts an agent with plugins: each a name, a file, and the inside of its `allow` block. Waits until all of them serve.
+    /// Starts an agent and waits until all plugins are active. Each plugin is a name, a file and the body of its
+    /// `allow` block.
     pub fn start(plugins: &[(&str, &Path, &str)]) -> PluginAgent {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let block = |(name, file, allow): &(&str, &Path, &str)| {
-            // The suite runs on few processors: the limit of CPU time is about loops here, not about speed.
+            // The suite runs on few CPUs, so the CPU limit only catches infinite loops.
             format!(
                 "plugin {name:?} {{ path = {file:?} allow {{ {allow} }} limits {{ cpu = \"2s\" wall = \"5s\" }} }}\n"
             )
@@ -60,10 +61,10 @@ impl PluginAgent {
         PluginAgent { agent, _folder: folder }
     }
 
-    /// Runs checks of its plugins, all at once.
+    /// Runs the cases concurrently, as checks on this agent.
     ///
     /// # Panics
-    /// When a case does not come out as expected; shows what did.
+    /// If a case has an unexpected result.
     pub fn expect(&self, cases: &[(&str, Case)]) {
         let name = |number: usize| format!("case-{number}");
         for (number, (plugin, (config, ..))) in cases.iter().enumerate() {
@@ -76,7 +77,7 @@ impl PluginAgent {
         }
     }
 
-    /// One request.
+    /// Sends one request to the agent.
     pub fn request(&self, method: &str, path: &str, body: &Value) -> Response {
         request(self.agent.address, method, path, body.to_string().as_bytes())
     }
@@ -84,17 +85,17 @@ impl PluginAgent {
     /// Registers a check.
     ///
     /// # Panics
-    /// When the agent refuses it.
+    /// If the agent rejects the check.
     pub fn register(&self, name: &str, plugin: &str, config: &Value) {
         let body = json!({"Name": name, "Plugin": plugin, "Config": config, "Interval": "1s"});
         let answer = self.request("PUT", "/v1/agent/check/register", &body);
         assert_eq!(answer.status, 200, "{body}: {}", answer.text());
     }
 
-    /// Waits until a check has this status, with this part in its output.
+    /// Waits until a check has this status and its output contains `part`.
     ///
     /// # Panics
-    /// When that does not come.
+    /// On timeout.
     pub fn wait_for(&self, name: &str, status: &str, part: &str) {
         until(PATIENCE, &format!("check {name} that is {status} and says {part:?}"), || {
             let (found, output) = self.outcome(name);
@@ -102,7 +103,7 @@ impl PluginAgent {
         });
     }
 
-    /// The status and output of a check once it ran.
+    /// Waits for a check to run, and returns its status and output.
     pub fn outcome(&self, name: &str) -> (String, String) {
         until(PATIENCE, "outcome of the check", || {
             let checks = get(self.agent.address, "/v1/agent/checks");
@@ -112,7 +113,7 @@ impl PluginAgent {
         })
     }
 
-    /// Runs a renderer of `plugins/` against this agent's catalog; the text it makes.
+    /// Runs a renderer from `plugins/` against this agent's catalog, and returns the rendered text.
     ///
     /// # Panics
     /// When rendering fails.
@@ -131,7 +132,7 @@ impl PluginAgent {
     }
 }
 
-/// The command `lictor` with these words.
+/// Returns a `lictor` command with these arguments.
 pub fn lictor(words: &[&str]) -> Command {
     let mut command = Command::new(Binary::Lictor.path());
     command.args(words);

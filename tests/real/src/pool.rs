@@ -1,7 +1,7 @@
-//! Servers and clients of one cluster, each agent on a host of its own that may be killed, paused, cut off or restarted.
+//! A cluster of servers and clients, each on its own host, that can be killed, paused, partitioned or restarted.
 //!
-//! Every agent keeps its data directory and arguments, so it comes back as what it was. Whoever talks to an agent does
-//! so from its host: what happens to the network between hosts does not come between an agent and its user.
+//! Every agent keeps its data directory and arguments across restarts. Requests to an agent come from its own host, so
+//! faults in the network between hosts do not affect them.
 
 use std::fs;
 use std::io;
@@ -19,12 +19,12 @@ use crate::http::Response;
 use crate::namespaces::{Host, Network, SmallDisk};
 use crate::tools::faketime_library;
 
-/// How long one answer may take before a test goes on without it.
+/// The timeout for one response.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
 
 /// A cluster. Dropping it kills its agents and removes its network.
 pub struct Pool {
-    // Dropped in this order: processes, then what they run on.
+    // Drop order matters: the processes go first, then their network and directories.
     agents: Vec<Option<Agent>>,
     members: Vec<Member>,
     network: Network,
@@ -33,16 +33,16 @@ pub struct Pool {
     servers: usize,
 }
 
-/// What a cluster consists of.
+/// The composition of a cluster.
 #[derive(Clone, Copy, Default)]
 pub struct Plan<'a> {
-    /// How many servers.
+    /// The number of servers.
     pub servers: usize,
-    /// How many clients.
+    /// The number of clients.
     pub clients: usize,
-    /// The configuration of all, in HCL.
+    /// The HCL configuration shared by all agents.
     pub config: &'a str,
-    /// The agent whose data is on a disk of its own.
+    /// The index of an agent that stores its data on a separate disk, and that disk.
     pub disk: Option<(usize, &'a SmallDisk)>,
     /// Whether the agents' wall clocks can be set, see [`Pool::set_clock`].
     pub clocks: bool,
@@ -51,21 +51,21 @@ pub struct Plan<'a> {
 /// The configuration file that all agents read.
 const CONFIG: &str = "all.hcl";
 
-/// Where libfaketime finds how far the clock is off.
+/// The environment variable that names libfaketime's clock offset file.
 const CLOCK: &str = "FAKETIME_TIMESTAMP_FILE";
 
-/// What an agent is started with every time.
+/// An agent's launch settings, reused on every restart.
 struct Member {
     name: String,
     arguments: Vec<String>,
     variables: Vec<(&'static str, String)>,
-    /// In its former lives.
+    /// The output of earlier runs.
     said: Vec<String>,
 }
 
 impl Pool {
-    /// Starts servers `s1`, `s2`… and then clients `c1`, `c2`…; their places are counted from 0, servers first. Returns
-    /// when all servers know each other and every agent a leader.
+    /// Starts servers `s1`, `s2`… and then clients `c1`, `c2`…, indexed from 0 in that order. Returns when all servers
+    /// know each other and every agent knows the leader.
     pub fn start(plan: &Plan) -> Pool {
         let Plan { servers, clients, .. } = *plan;
         let network = Network::of(servers + clients);
@@ -92,12 +92,12 @@ impl Pool {
         });
     }
 
-    /// The places of the servers.
+    /// Returns the indexes of the servers.
     pub fn servers(&self) -> std::ops::Range<usize> {
         0..self.servers
     }
 
-    /// The places of the clients.
+    /// Returns the indexes of the clients.
     pub fn clients(&self) -> std::ops::Range<usize> {
         self.servers..self.members.len()
     }
@@ -107,25 +107,25 @@ impl Pool {
         &self.network
     }
 
-    /// Where an agent runs.
+    /// Returns an agent's host.
     pub fn host(&self, place: usize) -> &Host {
         self.network.host(place)
     }
 
-    /// What an agent is called.
+    /// Returns an agent's node name.
     pub fn name(&self, place: usize) -> &str {
         &self.members[place].name
     }
 
-    /// An agent that runs.
+    /// Returns a running agent.
     ///
     /// # Panics
-    /// When it does not.
+    /// If the agent is not running.
     pub fn agent(&mut self, place: usize) -> &mut Agent {
         self.agents[place].as_mut().expect("the agent runs")
     }
 
-    /// Starts an agent that does not run.
+    /// Starts a stopped agent.
     pub fn begin(&mut self, place: usize) {
         assert!(self.agents[place].is_none(), "{} runs already", self.members[place].name);
         let Member { arguments, variables, .. } = &self.members[place];
@@ -135,13 +135,13 @@ impl Pool {
     /// Sets the wall clock of an agent, relative to the real one: `+1d`, `-30s`, `+0`.
     ///
     /// # Panics
-    /// When the pool was made without such clocks.
+    /// If the plan did not enable `clocks`.
     pub fn set_clock(&self, place: usize, offset: &str) {
         let clock = self.members[place].variables.iter().find(|(name, _)| *name == CLOCK);
         fs::write(&clock.expect("the plan has clocks").1, offset).expect("a temporary folder is writable");
     }
 
-    /// Whether an agent was started and not taken down since; it may have ended by itself.
+    /// Returns whether an agent was started and not stopped since. It may still have exited on its own.
     pub fn is_up(&self, place: usize) -> bool {
         self.agents[place].is_some()
     }
@@ -150,30 +150,30 @@ impl Pool {
         self.agents[place].take().expect("the agent runs")
     }
 
-    /// `kill -9`.
+    /// Kills an agent with `SIGKILL`.
     pub fn kill(&mut self, place: usize) {
         let mut agent = self.take(place);
         self.members[place].said.extend_from_slice(agent.said());
         agent.kill();
     }
 
-    /// SIGTERM; returns its exit code and all it said in this life.
+    /// Sends `SIGTERM`, and returns the agent's exit code and its output since the last start.
     pub fn terminate(&mut self, place: usize) -> (i32, String) {
         self.agent(place).signal(Signal::TERM);
         self.wait(place)
     }
 
-    /// Waits until an agent exits by itself; returns its exit code and all it said in this life.
+    /// Waits for an agent to exit, and returns its exit code and its output since the last start.
     pub fn wait(&mut self, place: usize) -> (i32, String) {
         let (code, said) = self.take(place).wait();
         self.members[place].said.extend(said.lines().map(str::to_owned));
         (code, said)
     }
 
-    /// Writes all that each agent said in all its lives into this folder, a file each.
+    /// Writes each agent's output across all restarts to a file in `folder`.
     ///
     /// # Panics
-    /// When the folder can't be written.
+    /// If the directory is not writable.
     pub fn write_logs(&mut self, folder: &Path) {
         fs::create_dir_all(folder).expect("the folder can be made");
         for (member, agent) in self.members.iter().zip(&mut self.agents) {
@@ -183,7 +183,8 @@ impl Pool {
         }
     }
 
-    /// Sends a signal to an agent. One that is stopped is so when this returns: a thread that still ran would answer.
+    /// Sends a signal to an agent. After `SIGSTOP`, waits until all threads have stopped, because a running thread
+    /// could still respond.
     pub fn signal(&mut self, place: usize, signal: Signal) {
         let agent = self.agent(place);
         agent.signal(signal);
@@ -193,40 +194,41 @@ impl Pool {
         }
     }
 
-    /// Asks an agent over a connection of its own.
+    /// Sends a request to an agent over a new connection.
     ///
     /// # Errors
-    /// It does not answer in time, or not at all.
+    /// The request fails or times out.
     pub fn request(&self, place: usize, method: &str, path: &str, body: &[u8]) -> io::Result<Response> {
         self.host(place).connect()?.with_patience(ANSWER_PATIENCE)?.request(method, path, body)
     }
 
-    /// The JSON that an agent answers with 200; anything else is `None`.
+    /// Returns the JSON body of a GET request, or `None` unless the status is 200.
     pub fn get(&self, place: usize, path: &str) -> Option<Value> {
         let answer = self.request(place, "GET", path, b"").ok().filter(|answer| answer.status == 200)?;
         serde_json::from_slice(&answer.body).ok()
     }
 
-    /// Writes a value through an agent; whether that was acknowledged.
+    /// Writes a value through an agent. Returns whether the write was acknowledged.
     pub fn put(&self, place: usize, key: &str, value: &str) -> bool {
         let answer = self.request(place, "PUT", &format!("/v1/kv/{key}"), value.as_bytes());
         answer.is_ok_and(|answer| answer.status == 200 && answer.text().trim() == "true")
     }
 
-    /// What an agent answers when asked for a value with these parameters (`&stale`, say); `None` without an answer.
+    /// Reads a value through an agent with additional query parameters, such as `&stale`. Returns `None` unless the
+    /// status is 200.
     pub fn value(&self, place: usize, key: &str, parameters: &str) -> Option<String> {
         let answer = self.request(place, "GET", &format!("/v1/kv/{key}?raw{parameters}"), b"").ok()?;
         (answer.status == 200).then(|| answer.text())
     }
 
-    /// Which server leads, as this agent sees it.
+    /// Returns the leader according to this agent.
     pub fn leader_seen_by(&self, place: usize) -> Option<usize> {
         let leader = self.get(place, "/v1/status/leader")?;
         let address: Ipv4Addr = leader.as_str()?.split(':').next()?.parse().ok()?;
         self.servers().find(|server| self.host(*server).address == address)
     }
 
-    /// Which server leads, once all running servers agree.
+    /// Waits until all running servers agree on the leader, and returns it.
     pub fn leader(&self) -> usize {
         until(PATIENCE, "servers that agree on a leader", || {
             let mut running = self.servers().filter(|place| self.agents[*place].is_some());
@@ -236,11 +238,11 @@ impl Pool {
         })
     }
 
-    /// How a member looks to an agent: `alive`, `failed`, `left`…; `None` when it is not known.
+    /// Returns a member's status (`alive`, `failed`, `left`…) as seen by an agent, or `None` if it is unknown.
     pub fn status_of(&self, member: usize, seen_by: usize) -> Option<&'static str> {
         let members = self.get(seen_by, "/v1/agent/members")?;
         let found = members.as_array()?.iter().find(|found| found["Name"] == self.name(member))?;
-        // serf's numbers.
+        // Indexed by Serf's status codes.
         const NAMES: [&str; 5] = ["none", "alive", "leaving", "left", "failed"];
         NAMES.get(usize::try_from(found["Status"].as_u64()?).ok()?).copied()
     }
@@ -270,10 +272,10 @@ fn member(plan: &Plan, place: usize, network: &Network, folder: &Path) -> Member
     Member { name, arguments, variables, said: Vec::new() }
 }
 
-/// Looks until there is something to see, and returns it.
+/// Polls `look` until it returns a value.
 ///
 /// # Panics
-/// When there is nothing within `patience`.
+/// If it returns none within `patience`.
 #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "processes run in real time")]
 pub fn until<T>(patience: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let began = std::time::Instant::now();
@@ -286,7 +288,8 @@ pub fn until<T>(patience: Duration, what: &str, mut look: impl FnMut() -> Option
     }
 }
 
-/// Whether every thread of a process is stopped (proc(5): the state behind the name, which may contain anything).
+/// Returns whether every thread of a process is stopped. In proc(5), the state follows the name, which may contain any
+/// character.
 fn is_stopped(id: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{id}/task")).expect("our own child has threads");
     threads.flatten().all(|thread| {
@@ -295,7 +298,7 @@ fn is_stopped(id: u32) -> bool {
     })
 }
 
-/// Does something over and over until this much time has passed.
+/// Calls `act` repeatedly for this duration.
 #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "processes run in real time")]
 pub fn throughout(time: Duration, mut act: impl FnMut()) {
     let began = std::time::Instant::now();

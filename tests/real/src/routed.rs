@@ -1,4 +1,4 @@
-//! Data centres behind routers that let nobody in, and a hub that all of them reach.
+//! Datacenters behind NAT that blocks inbound connections, and a hub that all of them can reach.
 
 use serde_json::Value;
 
@@ -6,22 +6,22 @@ use crate::agent::{Agent, PATIENCE};
 use crate::namespaces::Network;
 use crate::pool::until;
 
-/// A hub and two sites behind routers that let nobody in, each on a host of its own.
+/// A hub and two datacenters behind NAT, each on its own host.
 pub struct Routed {
-    /// The hosts, the hub's first.
+    /// The hosts. The first is the hub.
     pub network: Network,
-    /// What runs on them.
+    /// The agent on each host.
     pub agents: [Agent; 3],
 }
 
 impl Routed {
-    /// The data centres.
+    /// The datacenter names.
     pub const NAMES: [&str; 3] = ["hub", "east", "west"];
 
-    /// Starts them, and waits until all answer each other. They run the proxies of their services.
+    /// Starts the agents with sidecar proxies enabled, and waits until all datacenters can reach each other.
     ///
     /// # Panics
-    /// When one does not start.
+    /// If an agent fails to start.
     pub fn start() -> Routed {
         let network = Network::of(Self::NAMES.len());
         for place in [1, 2] {
@@ -51,16 +51,16 @@ impl Routed {
         sites
     }
 
-    /// Whether a site gets an answer of another one.
+    /// Returns whether one datacenter can read from another.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
         let name = Self::NAMES[to];
         ask(&self.network, from, "GET", &format!("/v1/kv/where?raw&dc={name}"), b"") == name
     }
 
-    /// Waits until all answer each other.
+    /// Waits until all datacenters can reach each other.
     ///
     /// # Panics
-    /// When they don't.
+    /// On timeout.
     pub fn until_all_answer(&self) {
         for (from, to) in (0..3).flat_map(|from| (0..3).map(move |to| (from, to))) {
             until(PATIENCE, Self::NAMES[to], || self.reaches(from, to).then_some(()));
@@ -68,10 +68,10 @@ impl Routed {
     }
 }
 
-/// What the agent of a host answers to a program on that host.
+/// Sends a request to a host's agent from that host, and returns the response body.
 ///
 /// # Panics
-/// When it does not.
+/// If the agent does not respond.
 pub fn ask(network: &Network, place: usize, method: &str, path: &str, body: &[u8]) -> String {
     let mut connection = network.host(place).connect().expect("the agent accepts connections");
     connection.request(method, path, body).expect("the agent answers").text()

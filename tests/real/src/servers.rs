@@ -1,5 +1,5 @@
-//! Servers that plugins are tried against: Debian's, each a process with a temporary folder and an address of its own,
-//! and some of ours. Dropping one kills its process, by its id.
+//! Servers that plugins are tested against: Debian's packages, each a process with its own temporary directory and
+//! address, and some in-process mocks. Dropping a server kills its process by PID.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -26,25 +26,26 @@ pub struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // One that ended by itself cannot be killed, and needs not.
+        // Killing fails if the process has exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// The port of every address that is asked for here. The system hands out higher ones.
+/// The port of every address allocated here. Ephemeral ports are higher.
 const PORT: u16 = 7100;
 
-/// An address that nobody has, and that nobody takes however long a server needs until it listens.
+/// Returns an unused address that stays reserved however long the server takes to start listening.
 pub fn free_address() -> SocketAddr {
     SocketAddr::from((own_address(), PORT))
 }
 
 impl Server {
-    /// Starts what `command` makes of a folder and an address, and waits until it accepts.
+    /// Starts the command that `command` builds from a directory and an address, and waits until it accepts
+    /// connections.
     ///
     /// # Panics
-    /// When the program is not installed, or ends or is silent instead.
+    /// If the program is not installed, exits, or does not start listening.
     pub fn start(command: impl FnOnce(&Path, SocketAddr) -> Command) -> Server {
         let folder = tempfile::tempdir().expect("a folder");
         let address = free_address();
@@ -56,7 +57,7 @@ impl Server {
         server
     }
 
-    /// Its temporary folder.
+    /// Returns the server's temporary directory.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
@@ -72,7 +73,7 @@ pub fn redis(password: &str) -> Server {
     })
 }
 
-/// A Mosquitto broker that lets in `edge` with the password `secret`.
+/// Starts a Mosquitto broker that accepts the user `edge` with the password `secret`.
 pub fn mosquitto() -> Server {
     Server::start(|folder, address| {
         let passwords = folder.join("passwords");
@@ -96,7 +97,7 @@ pub fn nginx_paths(directory: &Path) -> String {
     format!("access_log off; {}", temporary.join(" "))
 }
 
-/// `openssl s_server` with a certificate of its own for so many days, and these further arguments.
+/// Starts `openssl s_server` with these extra arguments and a self-signed certificate that is valid for `days`.
 pub fn tls(days: u32, arguments: &[&str]) -> Server {
     Server::start(|folder, address| {
         let (key, certificate) = (folder.join("key.pem"), folder.join("cert.pem"));
@@ -115,7 +116,7 @@ pub fn tls(days: u32, arguments: &[&str]) -> Server {
     })
 }
 
-/// A server of ours: what `answer` does with each connection.
+/// Starts an in-process server that handles each connection with `answer`.
 pub fn ours(answer: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("an address");
@@ -123,7 +124,7 @@ pub fn ours(answer: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     address
 }
 
-/// A server that sends noise without end to whoever connects.
+/// Starts a server that sends endless random bytes to each client.
 pub fn noise() -> SocketAddr {
     ours(|mut stream| {
         let mut random = StdRng::seed_from_u64(1);
@@ -137,7 +138,8 @@ pub fn noise() -> SocketAddr {
     })
 }
 
-/// A Modbus TCP device: holding registers 0.. hold `holding`, every input register 7; registers past them are refused as the standard says.
+/// Starts a Modbus TCP device. The holding registers contain `holding`, starting at 0, and every input register is 7.
+/// Reads past the holding registers fail as the standard specifies.
 pub fn modbus(holding: Vec<u16>) -> SocketAddr {
     ours(move |mut stream| {
         let mut request = [0; 12];
@@ -172,7 +174,7 @@ pub fn http(status: &'static str, body: &'static str) -> SocketAddr {
         let mut head = [0; 4096];
         if stream.read(&mut head).is_ok_and(|read| read > 0) {
             let length = body.len();
-            // A client that is gone is no failure of the server.
+            // Ignore clients that have disconnected.
             let _ = write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}");
         }
     })

@@ -1,4 +1,4 @@
-//! The same client program told to two agents: its transcripts must be equal.
+//! Runs the same client program against two agents, whose transcripts must be equal.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::agent::{Agent, Binary, config_file};
 use crate::tools::{installed, peers_folder, tools_folder};
 
-/// The secret of the token that may do everything, in stories about tokens.
+/// The secret of the management token in ACL stories.
 const SECRET: &str = "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10";
 
 /// A client program under `clients/`.
@@ -25,11 +25,11 @@ pub enum Story {
     PyConsulAccess,
     /// `access.mjs`: the npm client.
     NpmAccess,
-    /// `go/story.go`: Consul's own client for Go.
+    /// `go/story.go`: Consul's official Go client.
     Go,
 }
 
-/// Runs a program with the client's source that `get-consul --go` unpacks.
+/// Runs a Go program against the client source that `get-consul --go` unpacks.
 fn go(program: &Path) -> Command {
     let mut command = installed("go");
     command.arg("run").arg(program).env("GOPATH", peers_folder().join("go/usr/share/gocode"));
@@ -71,7 +71,7 @@ impl Story {
         command
     }
 
-    /// The configuration of the agent that it is told to.
+    /// Returns the agent configuration for this story.
     fn config(self) -> String {
         let mut config = json!({"node_name": "story", "ports": {"grpc": -1}});
         if self.is_about_tokens() {
@@ -82,10 +82,10 @@ impl Story {
         config.to_string()
     }
 
-    /// Tells the story to a fresh agent and returns the transcript.
+    /// Runs the story against a fresh agent and returns the transcript.
     ///
     /// # Panics
-    /// When the client fails; prints what it said.
+    /// If the client fails. The message includes its output.
     pub fn told_to(self, binary: Binary) -> String {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let agent = Agent::start(

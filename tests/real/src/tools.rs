@@ -1,16 +1,16 @@
-//! Where things are that tests use and did not make, and running them: what `tests/setup` installed, and what this tree is built into.
+//! Locates and runs the tools that `tests/setup` installs and the binaries built from this tree.
 
 use std::env;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-/// The cache folder that `tests/setup` fills.
+/// Returns the cache directory that `tests/setup` fills.
 pub fn tools_folder() -> PathBuf {
     let home = PathBuf::from(env::var_os("HOME").expect("HOME is set"));
     env::var_os("LICTOR_TOOLS").map_or(home.join(".cache/lictor/tools"), PathBuf::from)
 }
 
-/// The cache folder that `tests/real/get-consul` fills.
+/// Returns the cache directory that `tests/real/get-consul` fills.
 pub fn peers_folder() -> PathBuf {
     let home = PathBuf::from(env::var_os("HOME").expect("HOME is set"));
     env::var_os("PEERS_CACHE").map_or(home.join(".cache/lictor-peers"), PathBuf::from)
@@ -39,26 +39,26 @@ pub fn faketime_library() -> String {
     library.display().to_string()
 }
 
-/// What a program said that succeeded.
+/// Returns the stdout and stderr of a successful process.
 ///
 /// # Panics
-/// When it did not; shows what it said.
+/// If the process failed. The message includes its output.
 pub fn succeeded(done: Output) -> String {
     let said = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     assert!(done.status.success(), "{}: {said}", done.status);
     said
 }
 
-/// The folder of this build's programs, the agent among them: `<target>/<profile>`.
+/// Returns the directory of this build's binaries, including the agent: `<target>/<profile>`.
 pub fn programs_folder() -> PathBuf {
     let program = env::current_exe().expect("a running program has a path");
     let folder = program.parent().expect("a program lies in a folder");
-    // Test binaries lie in `deps` below it.
+    // Test binaries are in its `deps` subdirectory.
     let programs = if folder.ends_with("deps") { folder.parent() } else { Some(folder) };
     programs.expect("cargo builds into a target folder").to_owned()
 }
 
-/// The target folder of this build.
+/// Returns the target directory of this build.
 pub fn target_folder() -> PathBuf {
     programs_folder().parent().expect("cargo builds into a target folder").to_owned()
 }

@@ -1,4 +1,5 @@
-//! Access control, told to real processes: lictor must answer as recorded, and so must Consul, or the record is wrong.
+//! ACL tests against real processes. lictor must respond as recorded, and so must Consul, which validates the
+//! recordings.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -14,7 +15,7 @@ use real::pool::until;
 use real::tools::installed;
 use serde_json::{Value, json};
 
-/// The secret of the first token.
+/// The secret of the bootstrap token.
 const MASTER: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a01";
 
 fn send(address: Ipv4Addr, method: &str, path: &str, body: &str) -> Response {
@@ -27,7 +28,7 @@ fn by(token: &str, path: &str) -> String {
     if token.is_empty() { path.to_owned() } else { format!("{path}{separator}token={token}") }
 }
 
-/// The argument with a configuration that denies what no rule allows.
+/// Returns the argument for a configuration with a default ACL policy of `deny`.
 fn deny(folder: &Path) -> String {
     let config = json!({
         "ports": {"grpc": -1}, "primary_datacenter": "dc1",
@@ -36,7 +37,7 @@ fn deny(folder: &Path) -> String {
     format!("-config-file={}", config_file(folder, "acl.json", &config.to_string()))
 }
 
-/// An agent that denies what no rule allows, once its first token works and its node is in the catalog.
+/// Starts a default-deny agent, and waits until its bootstrap token works and its node is in the catalog.
 fn start(binary: Binary, more: &[&str]) -> Agent {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut agent = Agent::start(binary, &[&["-dev", "-node=n1", &deny(folder.path())], more].concat());
@@ -44,11 +45,11 @@ fn start(binary: Binary, more: &[&str]) -> Agent {
     until_known(agent)
 }
 
-/// The agent, once its node is in the catalog.
+/// Waits until the agent's node is in the catalog.
 fn until_known(agent: Agent) -> Agent {
     let mut index = "0".to_owned();
     loop {
-        // Until the token is there, the list shows nothing and the index says nothing.
+        // Until the token exists, the response is empty and its index is meaningless.
         let path = by(MASTER, &format!("/v1/catalog/node/n1?wait=1s&index={index}"));
         let response = send(agent.address, "GET", &path, "");
         if response.status == 200 && response.text().contains("consul-network-segment") {
@@ -71,7 +72,7 @@ fn stories(binary: Binary) {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Tells the command lines of a program to an agent.
+/// Runs the CLI cases with `program` against a `binary` agent.
 fn command_lines(program: Binary, binary: Binary) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let agent = start(binary, &[]);
@@ -81,7 +82,7 @@ fn command_lines(program: Binary, binary: Binary) {
         if binary == Binary::Consul && env::var_os("RECORD").is_some() {
             fs::write(&file, recorded).expect("the tree is writable");
         } else {
-            // What is wrong with a request is said by the agent, in its own words.
+            // Validation errors come from the agent, and their wording differs between implementations.
             let is_worded = |difference: &&String| {
                 program == binary || !difference.contains("Unexpected response code: 500 (Invalid")
             };
@@ -91,10 +92,10 @@ fn command_lines(program: Binary, binary: Binary) {
     }
 }
 
-/// Names of things in the world of the matrix.
+/// The names of the resources in the matrix fixture.
 const NAMES: [&str; 9] = ["a/x", "b/x", "web", "db", "n1", "n2", "policy", "true", "false"];
 
-/// What was answered, as the matrix has it.
+/// Formats a response in the matrix notation.
 fn outcome(response: &Response) -> String {
     let (status, text) = (response.status, response.text());
     if !(200..300).contains(&status) {
@@ -110,7 +111,7 @@ fn file(name: &str) -> PathBuf {
     cases::files("acl", "txt").into_iter().find(|file| file.ends_with(name)).expect("it is there")
 }
 
-/// The secrets of tokens with different rights, by what they are called.
+/// Creates tokens with different permissions, and returns their names and secrets.
 fn tokens(address: Ipv4Addr) -> Vec<(&'static str, String)> {
     let named = |names: [&str; 2], grant: &str| {
         let [key, name] = names;
@@ -137,26 +138,26 @@ fn tokens(address: Ipv4Addr) -> Vec<(&'static str, String)> {
     [("none", String::new())].into_iter().chain(made).collect()
 }
 
-/// Whom the requests of a matrix are for.
+/// The target of a matrix's requests.
 struct Asked {
     binary: Binary,
-    /// The agent that has their world.
+    /// The agent that holds the fixture.
     world: Ipv4Addr,
-    /// The one that is asked, and what is added to their paths.
+    /// The agent that receives the requests, and a query parameter added to their paths.
     by: (Ipv4Addr, &'static str),
-    /// The secrets that they are tried with, by what they are called.
+    /// The names and secrets of the tokens to try.
     tokens: Vec<(&'static str, String)>,
 }
 
 impl Asked {
-    /// One agent, with all tokens.
+    /// Targets a single agent, with all tokens.
     fn only(binary: Binary, agent: &Agent) -> Asked {
         Asked { binary, world: agent.address, by: (agent.address, ""), tokens: tokens(agent.address) }
     }
 }
 
-/// Tries every request of a matrix with every token. Returns the differences, how many answers there were, and the file as it
-/// should read for this agent.
+/// Sends every request of a matrix with every token. Returns the differences, the number of responses, and the file
+/// re-recorded with this agent's responses.
 fn matrix(name: &str, asked: &Asked) -> (Vec<String>, usize, String) {
     let Asked { binary, world, by: (address, parameter), tokens } = asked;
     let text = fs::read_to_string(file(name)).expect("the matrix is text");
@@ -186,7 +187,7 @@ fn matrix(name: &str, asked: &Asked) -> (Vec<String>, usize, String) {
         before.iter().for_each(|line| recorded.push_str(&format!("{line}\n")));
         let before: Vec<&str> = before.into_iter().filter_map(|line| line.strip_prefix("+ ")).collect();
         if !parameter.is_empty() && request.iter().any(|line| line.contains("/v1/agent/")) {
-            // An agent answers for itself.
+            // Agent endpoints are not forwarded.
             continue;
         }
         let Some(request) = request.first() else {
@@ -226,7 +227,7 @@ fn matrix(name: &str, asked: &Asked) -> (Vec<String>, usize, String) {
     (differences, count, format!("{}\n", recorded.trim_end()))
 }
 
-/// Asks what a file has; with `RECORD` set, the file is written anew from the answers.
+/// Runs a matrix file and compares the responses. With `RECORD` set, rewrites the file instead.
 fn compare(name: &str, asked: &Asked) {
     let (differences, _, recorded) = matrix(name, asked);
     if env::var_os("RECORD").is_some() {
@@ -236,7 +237,7 @@ fn compare(name: &str, asked: &Asked) {
 }
 
 #[test]
-fn lictor_controls_access_as_recorded() {
+fn lictor_enforces_acls_as_recorded() {
     let agent = start(Binary::Lictor, &[]);
     let (differences, count, _) = matrix("matrix.txt", &Asked::only(Binary::Lictor, &agent));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
@@ -246,16 +247,16 @@ fn lictor_controls_access_as_recorded() {
 }
 
 #[test]
-fn consul_controls_access_as_recorded() {
+fn consul_enforces_acls_as_recorded() {
     compare("matrix.txt", &Asked::only(Binary::Consul, &start(Binary::Consul, &[])));
 }
 
 #[test]
-fn lictor_controls_access_to_what_only_it_has() {
+fn lictor_enforces_acls_on_its_own_endpoints() {
     compare("own.txt", &Asked::only(Binary::Lictor, &start(Binary::Lictor, &[])));
 }
 
-/// A server and the client `n1`, which both deny what no rule allows.
+/// Starts a server and the client `n1`, both with a default ACL policy of `deny`.
 fn two(folder: &Path) -> (Agent, Agent) {
     let (deny, address) = (deny(folder), own_address());
     let data = |name: &str| format!("-data-dir={}", folder.join(name).display());
@@ -270,13 +271,13 @@ fn two(folder: &Path) -> (Agent, Agent) {
 }
 
 #[test]
-fn a_client_agent_controls_access_as_servers_do() {
+fn a_client_agent_enforces_acls_like_a_server() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_server, client) = two(folder.path());
     let asked = Asked::only(Binary::Lictor, &client);
     let mut differences = matrix("matrix.txt", &asked).0;
     differences.extend(matrix("own.txt", &asked).0);
-    // These name the servers, say whether this agent is one, or have what the first matrix has made.
+    // These responses name the servers, depend on whether the agent is a server, or include data from the first matrix.
     let of_servers = [
         "/v1/coordinate/datacenters",
         "/v1/agent/self",
@@ -292,7 +293,7 @@ fn a_client_agent_controls_access_as_servers_do() {
 }
 
 #[test]
-fn a_client_agent_knows_tokens_that_it_has_seen_while_no_server_answers() {
+fn a_client_agent_uses_cached_tokens_while_servers_are_down() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (server, client) = two(folder.path());
     let [seen, never_seen] = [(); 2].map(|()| {
@@ -319,7 +320,7 @@ fn a_client_agent_knows_tokens_that_it_has_seen_while_no_server_answers() {
 }
 
 #[test]
-fn who_has_no_token_learns_nothing_from_another_data_centre() {
+fn anonymous_requests_to_a_remote_datacenter_are_subject_to_acls() {
     let hub = start(Binary::Lictor, &[]);
     let (invited, line) = hub.command(&["invite", "-wan", &format!("-token={MASTER}")]);
     assert!(invited, "{line}");
@@ -333,13 +334,13 @@ fn who_has_no_token_learns_nothing_from_another_data_centre() {
     let asked = Asked { binary: Binary::Lictor, world: far.address, by: (hub.address, "dc=far"), tokens };
     let mut differences = matrix("matrix.txt", &asked).0;
     differences.extend(matrix("own.txt", &asked).0);
-    // Some can only be asked where they are.
+    // Some endpoints cannot be forwarded to another datacenter.
     differences.retain(|difference| !difference.contains("500 No path to datacenter"));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
 #[test]
-fn dns_answers_by_the_rights_of_the_agent_for_it() {
+fn dns_uses_the_permissions_of_the_dns_token() {
     let agent = start(Binary::Lictor, &[]);
     let ask = |[name, kind]: [&str; 2]| {
         let server = format!("@{}", agent.address);
@@ -354,7 +355,7 @@ fn dns_answers_by_the_rights_of_the_agent_for_it() {
     let token = json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}).to_string();
     let token: Value = serde_json::from_str(&send(agent.address, "PUT", &by(MASTER, "/v1/acl/token"), &token).text())
         .expect("a token");
-    // A query with a token of its own is answered by that one.
+    // A prepared query with its own token runs with that token.
     for (name, token, expected) in [("shown", &token["SecretID"], "10.0.0.7"), ("hidden", &json!(""), "")] {
         let query = json!({"Name": name, "Token": token, "Service": {"Service": "web"}}).to_string();
         assert_eq!(send(agent.address, "POST", &by(MASTER, "/v1/query"), &query).status, 200);
@@ -366,26 +367,26 @@ fn dns_answers_by_the_rights_of_the_agent_for_it() {
 }
 
 #[test]
-fn lictor_manages_access_as_recorded() {
+fn lictor_acl_api_responds_as_recorded() {
     stories(Binary::Lictor);
 }
 
 #[test]
-fn consul_manages_access_as_recorded() {
+fn consul_acl_api_responds_as_recorded() {
     stories(Binary::Consul);
 }
 
 #[test]
-fn acl_command_lines_hold_for_lictor() {
+fn acl_cli_cases_pass_for_lictor() {
     command_lines(Binary::Lictor, Binary::Lictor);
 }
 
 #[test]
-fn acl_command_lines_hold_for_consul() {
+fn acl_cli_cases_pass_for_consul() {
     command_lines(Binary::Consul, Binary::Consul);
 }
 
 #[test]
-fn consuls_acl_commands_manage_lictor() {
+fn consul_acl_commands_work_against_lictor() {
     command_lines(Binary::Consul, Binary::Lictor);
 }

@@ -1,4 +1,4 @@
-//! Templates in an agent's own configuration: rendered in the agent, in groups, and by plugins.
+//! Templates in the agent's configuration: single templates, template groups and renderer plugins.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -34,7 +34,7 @@ fn start(config: &str, more: &[&str]) -> Agent {
 }
 
 #[test]
-fn a_template_is_rendered_by_the_agent_and_its_state_is_shown() {
+fn the_agent_renders_a_template_and_reports_its_status() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let text = |more: &str| {
@@ -69,7 +69,7 @@ fn a_template_is_rendered_by_the_agent_and_its_state_is_shown() {
 }
 
 #[test]
-fn a_reload_reads_the_files_of_templates_again_and_one_that_is_wrong_stops_no_other() {
+fn reload_rereads_template_files_and_a_bad_template_does_not_block_others() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let shown = folder.display();
@@ -91,7 +91,7 @@ fn a_reload_reads_the_files_of_templates_again_and_one_that_is_wrong_stops_no_ot
     wait_for(&folder.join("b"), "two");
 }
 
-/// A group of three files with the same text, and what runs after they were replaced.
+/// Returns the configuration of a group of three files with the same contents and this reload command.
 fn group(folder: &Path, reload: &str) -> String {
     let shown = folder.display();
     let mut text = format!("template_group \"web\" {{\n  reload = \"{reload}\"\n}}\n");
@@ -112,7 +112,7 @@ fn all(text: &str) -> Vec<Option<String>> {
 }
 
 #[test]
-fn a_group_goes_back_when_its_reload_fails() {
+fn a_group_rolls_back_when_its_reload_fails() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let shown = folder.display();
@@ -131,7 +131,7 @@ fn a_group_goes_back_when_its_reload_fails() {
     put(&agent, "/v1/kv/release", b"broken;");
     until(PATIENCE, "the failed reload", || error().contains("restored the previous files").then_some(()));
     assert_eq!(files(folder), all("1;"));
-    // Reloaded with the new files, and again with the old ones.
+    // The reload command ran with the new files, and again after the rollback.
     wait_for(&folder.join("log"), "1;broken;1;");
     put(&agent, "/v1/kv/release", b"2;");
     until(PATIENCE, "the next release", || (files(folder) == all("2;")).then_some(()));
@@ -142,7 +142,7 @@ fn a_group_goes_back_when_its_reload_fails() {
 }
 
 #[test]
-fn a_group_is_whole_after_kills_at_any_moment() {
+fn a_group_is_consistent_after_kills_at_any_moment() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let config = config_file(folder, "agent.hcl", &group(folder, "sleep 0.01"));
@@ -154,13 +154,13 @@ fn a_group_is_whole_after_kills_at_any_moment() {
             &["-server", "-bootstrap", "-node=n1", &data, &format!("-config-file={config}")],
         );
         agent.wait_for_leadership();
-        // Each life ends at another place of a switch.
+        // Each round kills the agent at a different point of replacing the files.
         for _ in 0..=round {
             release += 1;
             put(&agent, "/v1/kv/release", format!("{release};").as_bytes());
         }
         agent.kill();
-        // As after a power cut, the template is not blamed.
+        // Simulate a power failure, so that the crash is not attributed to the template.
         let _ = fs::remove_file(folder.join("data/crash-guard"));
     }
     let mut agent =
@@ -174,7 +174,7 @@ fn a_group_is_whole_after_kills_at_any_moment() {
 }
 
 #[test]
-fn each_element_has_a_file_that_goes_with_it() {
+fn for_each_creates_and_removes_one_file_per_element() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let shown = folder.display();
@@ -212,7 +212,7 @@ fn each_element_has_a_file_that_goes_with_it() {
         assert_eq!(request(agent.address, "DELETE", "/v1/kv/sites/a", b"").status, 200);
         wait_for_names(&["b.conf"]);
         wait_for(&folder.join("log"), "a.conf\na.conf\nb.conf\nb.conf\n");
-        // What an element is called leads nowhere else.
+        // An element's name cannot escape the directory.
         put(&agent, "/v1/kv/sites/b", b"../outside");
         until(PATIENCE, "a refusal", || {
             let states = get(agent.address, "/v1/agent/templates");
@@ -223,15 +223,15 @@ fn each_element_has_a_file_that_goes_with_it() {
         });
         assert!(!folder.join("outside").exists());
     }
-    // The list of files outlives the agent, and this one knows only another site.
+    // The list of generated files survives a restart. The new agent has only a different site.
     let agent = start(&config, &[]);
     put(&agent, "/v1/kv/sites/c", b"3");
     wait_for_names(&["c.conf"]);
 }
 
 #[test]
-fn a_group_waits_until_fewer_agents_reload() {
-    /// Marks the key of a lock for Consul's clients.
+fn a_group_waits_while_its_reload_limit_is_reached() {
+    /// The flags that mark a key as a lock for Consul's clients.
     const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
@@ -246,7 +246,7 @@ fn a_group_waits_until_fewer_agents_reload() {
         }}"#
     );
     let agent = start(&config_file(folder, "agent.hcl", &text), &[]);
-    // Another agent that reloads.
+    // Simulate another agent that is reloading.
     let session = request(agent.address, "PUT", "/v1/session/create", br#"{"Name": "other"}"#).text();
     let session: Value = serde_json::from_str(&session).expect("an id");
     let id = session["ID"].as_str().expect("an id");
@@ -258,7 +258,7 @@ fn a_group_waits_until_fewer_agents_reload() {
         sessions.as_array()?.iter().any(|session| session["Name"] == "reload of group web").then_some(())
     });
     assert!(!folder.join("release").exists());
-    // The newest release counts, not the one that it waited with.
+    // The agent renders the newest release, not the one that was current when it started waiting.
     put(&agent, "/v1/kv/release", b"2");
     lock("release");
     wait_for(&folder.join("release"), "2");
@@ -268,14 +268,14 @@ fn a_group_waits_until_fewer_agents_reload() {
     });
 }
 
-/// Answers every HTTP request with its name, as long as the process lives.
+/// Serves `name` in response to every HTTP request, until the process exits.
 fn instance(address: Ipv4Addr, port: u16, name: &'static str) {
     let listener = TcpListener::bind((address, port)).expect("the address is ours");
     thread::spawn(move || {
         for stream in listener.incoming() {
             let Ok(mut stream) = stream else { continue };
             let mut request = [0; 4096];
-            // Who breaks off gets nothing.
+            // Ignore clients that disconnect.
             if stream.read(&mut request).is_ok_and(|length| length > 0) {
                 let length = name.len();
                 let _ =
@@ -285,12 +285,12 @@ fn instance(address: Ipv4Addr, port: u16, name: &'static str) {
     });
 }
 
-/// A server that is told to end when this is dropped: its workers end with it.
+/// A server that receives `SIGTERM` on drop, which also stops its workers.
 struct Proxy(Child);
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
         let _ = self.0.wait();
     }
@@ -302,13 +302,13 @@ struct Daemon(String);
 impl Drop for Daemon {
     fn drop(&mut self) {
         if let Some(pid) = fs::read_to_string(&self.0).ok().and_then(|text| Pid::from_raw(text.trim().parse().ok()?)) {
-            // It may have ended already.
+            // The process may have exited already.
             let _ = kill_process(pid, Signal::TERM);
         }
     }
 }
 
-/// Asks until exactly these instances have answered among twenty requests in a row.
+/// Polls until 20 consecutive requests are served by exactly these instances.
 fn wait_for_instances(address: SocketAddr, expected: &[&str]) {
     until(PATIENCE, &format!("{expected:?} behind {address}"), || {
         let mut answers: Vec<String> = (0..20)

@@ -1,4 +1,4 @@
-//! Agents that start with nothing but a data directory, as on a device that was just switched on.
+//! Agents that start with only a data directory, as on a device that has just booted.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -13,7 +13,7 @@ use real::pool::until;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// An agent that was told nothing of addresses. Dropping it kills the process.
+/// An agent with no configured addresses. Dropping it kills the process.
 struct Device<'a> {
     host: &'a Host,
     process: Child,
@@ -33,7 +33,7 @@ impl Device<'_> {
         Connection::over(connect(self.host, address.into())?)?.request(method, path, b"1")
     }
 
-    /// What it answers to its own programs; nothing while it does not listen.
+    /// Sends a GET request over loopback. Returns `None` while the agent is not listening.
     fn get(&self, path: &str) -> Option<Value> {
         serde_json::from_str(&self.ask((Ipv4Addr::LOCALHOST, 8500), "GET", path).ok()?.text()).ok()
     }
@@ -41,7 +41,7 @@ impl Device<'_> {
 
 impl Drop for Device<'_> {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -78,7 +78,7 @@ fn writes(device: &Device, address: impl Into<SocketAddr> + Copy) {
     });
 }
 
-/// Boots with the cable unplugged, writes, plugs it in, and finds what was written at the new address.
+/// Boots without a network, writes a key, connects the network, and verifies the new address and the key.
 fn boots_unplugged(arguments: &[&str]) {
     let network = Network::of(1);
     let host = network.host(0);
@@ -101,17 +101,17 @@ fn boots_unplugged(arguments: &[&str]) {
 }
 
 #[test]
-fn a_device_without_a_network_serves_its_own_programs_and_has_its_address_later() {
+fn an_offline_device_serves_loopback_and_picks_up_its_address_later() {
     boots_unplugged(&[]);
 }
 
 #[test]
-fn a_device_with_a_fixed_address_starts_before_it_has_that() {
+fn a_device_starts_before_its_static_address_is_assigned() {
     boots_unplugged(&["-bind=10.77.0.1", "-client=127.0.0.1 10.77.0.1"]);
 }
 
 #[test]
-fn a_device_whose_network_gave_it_no_address_joins_when_there_is_one() {
+fn a_device_with_a_link_local_address_joins_once_it_gets_a_real_one() {
     let network = Network::of(2);
     let (host, other) = (network.host(0), network.host(1));
     ip(host, "address flush dev eth0");
@@ -131,9 +131,9 @@ fn a_device_whose_network_gave_it_no_address_joins_when_there_is_one() {
     });
 }
 
-/// Whether DNS at `address` knows a server of the data centre.
+/// Returns whether the DNS server at `address` resolves the `consul` service.
 fn resolves(host: &Host, address: impl Into<SocketAddr>) -> io::Result<bool> {
-    // `consul.service.consul`, by stream.
+    // A query for `consul.service.consul`, framed for TCP.
     let question = b"\0\x27\0\x07\x01\0\0\x01\0\0\0\0\0\0\x06consul\x07service\x06consul\0\0\x01\0\x01";
     let mut stream = connect(host, address.into())?;
     stream.write_all(question)?;
@@ -144,7 +144,7 @@ fn resolves(host: &Host, address: impl Into<SocketAddr>) -> io::Result<bool> {
 }
 
 #[test]
-fn localhost_is_served_by_both_of_its_addresses() {
+fn localhost_is_served_over_ipv4_and_ipv6() {
     let network = Network::of(1);
     let device = Device::boot(network.host(0), &["-server", "-bootstrap"]);
     writes(&device, (Ipv4Addr::LOCALHOST, 8500));
@@ -155,7 +155,7 @@ fn localhost_is_served_by_both_of_its_addresses() {
 }
 
 #[test]
-fn a_host_without_ipv6_is_served_by_the_address_it_has() {
+fn a_host_without_ipv6_is_served_over_ipv4() {
     let network = Network::of(1);
     let host = network.host(0);
     let off = host.command(Path::new("sysctl")).args(["-qw", "net.ipv6.conf.all.disable_ipv6=1"]).status();

@@ -1,4 +1,5 @@
-//! Every recorded case, told to real processes: lictor must answer as recorded, and so must Consul, or the record is wrong.
+//! Replays every recorded case against real processes. lictor must respond as recorded, and so must Consul, which
+//! validates the recordings.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -25,13 +26,14 @@ fn lictor_answers_dns_as_recorded() {
     assert_same("dns", "txt", |file| told_dns(Binary::Lictor, file));
 }
 
-/// With `RECORD` set, the files are written anew from what Consul answers.
+/// With `RECORD` set, rewrites the files with Consul's answers.
 #[test]
 fn consul_answers_dns_as_recorded() {
     assert_same("dns", "txt", |file| told_dns(Binary::Consul, file));
 }
 
-/// Tells every file of a kind to an agent of its own. A few at a time: starting is mostly waiting.
+/// Replays each case file of a kind against its own agent. Several run concurrently, because startup is mostly idle
+/// time.
 fn assert_same(kind: &str, extension: &str, tell: impl Fn(&Path) -> String + Sync) {
     let files = cases::files(kind, extension);
     let mut differences = String::new();
@@ -57,7 +59,7 @@ fn told_http(binary: Binary, file: &Path) -> String {
     cases::at_once(cases::http::replay(file, tell)).join("\n")
 }
 
-/// Waits until the agent leads and its own node is in the catalog, which stories build upon.
+/// Waits until the agent is the leader and its node is in the catalog, as the stories require.
 fn wait_until_registered(agent: &mut Agent) {
     agent.wait_for_leadership();
     let mut index = "0".to_owned();
@@ -87,7 +89,7 @@ fn told_dns(binary: Binary, file: &Path) -> String {
     cases::dns::differences(&case, &answered)
 }
 
-/// An agent asked over its sockets.
+/// An agent queried over its sockets.
 struct Sockets {
     address: Ipv4Addr,
 }

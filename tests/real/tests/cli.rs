@@ -1,4 +1,4 @@
-//! Every command line of `tests/cases/cli`, told to lictor and to Consul: the same output, errors and exit codes.
+//! Runs every command in `tests/cases/cli` against lictor and Consul. Output, errors and exit codes must match.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ fn files() -> Vec<PathBuf> {
     files
 }
 
-/// Waits until the agent has put its node and itself into the catalog.
+/// Waits until the agent's node and its `consul` service are in the catalog.
 fn wait_for_registration(address: Ipv4Addr) {
     let mut connection = Connection::open(address).expect("the agent listens");
     let mut index = "0".to_owned();
@@ -64,17 +64,17 @@ fn replay(binary: Binary) {
 }
 
 #[test]
-fn cli_cases_hold_for_lictor() {
+fn cli_cases_pass_for_lictor() {
     replay(Binary::Lictor);
 }
 
 #[test]
-fn cli_cases_hold_for_consul() {
+fn cli_cases_pass_for_consul() {
     replay(Binary::Consul);
 }
 
 #[test]
-fn what_an_agent_does_is_recorded_without_secrets() {
+fn debug_captures_contain_no_secrets() {
     const SECRET: &str = "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10";
     let folder = tempfile::tempdir().expect("a temporary folder");
     let text = format!("acl {{ enabled = true\n tokens {{ initial_management = \"{SECRET}\" }} }}");

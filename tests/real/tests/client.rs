@@ -1,4 +1,4 @@
-//! A client agent: it knows its own services, and has servers answer the rest for as long as it can find one.
+//! Client agents, which manage their own services and forward other requests to any reachable server.
 
 use std::io::{BufRead, BufReader, Lines};
 use std::net::Ipv4Addr;
@@ -36,7 +36,7 @@ fn client_that_joins(flag: &str, folder: &Path, name: &str, seeds: &[Ipv4Addr]) 
     Agent::start_at(own_address(), Binary::Lictor, &arguments)
 }
 
-/// A server and a client that knows it.
+/// Starts a server and a client that has joined it.
 fn two(folder: &Path) -> (Agent, Agent) {
     let address = own_address();
     let mut server = server(folder, "s1", address, &[], 1);
@@ -53,7 +53,7 @@ fn put(agent: &Agent, path: &str, body: &str) -> String {
 }
 
 #[test]
-fn servers_answer_for_a_client_as_if_they_had_been_asked() {
+fn a_client_forwards_requests_to_servers_transparently() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (server, client) = two(folder.path());
 
@@ -73,7 +73,7 @@ fn servers_answer_for_a_client_as_if_they_had_been_asked() {
 }
 
 #[test]
-fn what_a_client_registers_is_in_the_catalog_under_its_own_node() {
+fn a_client_registers_services_in_the_catalog_under_its_own_node() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (server, client) = two(folder.path());
 
@@ -100,7 +100,7 @@ fn what_a_client_registers_is_in_the_catalog_under_its_own_node() {
     assert_eq!(put(&client, &format!("/v1/kv/lock?acquire={id}"), "x"), "true");
     put(&client, &format!("/v1/session/renew/{id}"), "");
 
-    // What others remove from the catalog is there again, with its health.
+    // Entries that are deregistered externally are restored, with their health checks.
     let created = |found: &Value| found[0]["Service"]["CreateIndex"].as_u64();
     let before = created(&get(server.address, "/v1/health/service/web")).expect("an index");
     for gone in [r#"{"Node": "c1", "ServiceID": "web"}"#, r#"{"Node": "c1"}"#] {
@@ -118,7 +118,7 @@ fn what_a_client_registers_is_in_the_catalog_under_its_own_node() {
 }
 
 #[test]
-fn without_servers_a_client_answers_stale_queries_with_what_it_saw() {
+fn without_servers_a_client_serves_stale_queries_from_its_cache() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (server, client) = two(folder.path());
     put(&client, "/v1/kv/a", "seen");
@@ -135,7 +135,7 @@ fn without_servers_a_client_answers_stale_queries_with_what_it_saw() {
     assert_eq!(fresh.status, 500, "{}", fresh.text());
     let write = request(client.address, "PUT", "/v1/kv/a", b"x");
     assert!(write.status == 500 && write.text().starts_with("rpc error"), "{}", write.text());
-    // The client itself goes on.
+    // The client's local endpoints still work.
     assert!(get(client.address, "/v1/agent/services").is_object());
 }
 
@@ -174,7 +174,7 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
         assert_eq!(server.wait().0, 1, "a server that is stopped is expected back");
         let mut again = start(place);
         again.wait_for_line("agent running!");
-        // It has caught up once it answers for itself what the others have.
+        // The server has caught up once it can serve the key itself.
         let read = request(again.address, "GET", "/v1/kv/count?raw", b"");
         assert_eq!(read.status, 200, "{}", read.text());
         restarted.push(again);
@@ -184,7 +184,7 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
     assert!(count > 10, "{count} while {} servers were restarted", restarted.len());
 }
 
-/// The service of this name on the node `c1`, as the server shows it, once it is `wanted`.
+/// Waits until the server's health response for a service satisfies `wanted`, and returns it.
 fn until_service(server: &Agent, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let path = format!("/v1/health/service/{name}?stale");
     until(PATIENCE, "service as it should be", || {
@@ -199,7 +199,7 @@ fn is_there(found: &Value) -> bool {
 }
 
 #[test]
-fn a_server_that_forgot_everything_learns_the_services_of_running_clients() {
+fn running_clients_resync_their_services_to_a_wiped_server() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (first, client) = two(folder.path());
     put(&client, "/v1/agent/service/register", r#"{"Name": "door", "Check": {"TTL": "1h", "Status": "passing"}}"#);
@@ -240,12 +240,12 @@ fn a_client_finds_its_only_server_at_another_address() {
 }
 
 #[test]
-fn so_does_one_that_was_to_join_once() {
+fn a_client_started_with_join_finds_its_only_server_at_another_address() {
     finds_its_only_server_at_another_address("join");
 }
 
 #[test]
-fn a_client_whose_host_was_replaced_leaves_nothing_behind() {
+fn replacing_a_client_host_leaves_no_stale_services() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (server, old) = two(folder.path());
     put(&old, "/v1/agent/service/register", r#"{"Name": "old", "Check": {"TTL": "1h", "Status": "passing"}}"#);
@@ -254,7 +254,7 @@ fn a_client_whose_host_was_replaced_leaves_nothing_behind() {
     until_service(&server, "door", is_there);
     old.kill();
 
-    // Another host of the same name, with an empty disk and another address.
+    // A replacement host with the same name, an empty disk and a different address.
     std::fs::remove_dir_all(folder.path().join("c1")).expect("nobody uses it");
     let new = client(folder.path(), "c1", &[server.address]);
     until(PATIENCE, "new client that answers", || Connection::open(new.address).ok());
@@ -270,7 +270,7 @@ fn a_client_whose_host_was_replaced_leaves_nothing_behind() {
 }
 
 #[test]
-fn what_is_followed_goes_on_when_the_server_restarts() {
+fn streams_survive_a_server_restart() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (server, client) = two(folder.path());
     put(&server, "/v1/kv/app/a", "1");

@@ -1,4 +1,4 @@
-//! Three servers that form a cluster, lose their leader, take it back, and let one leave.
+//! Three-server clusters: formation, leader failure and recovery, and graceful leave.
 
 mod request_tracing;
 
@@ -15,15 +15,15 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Elections that take no longer than they must.
+/// The setting for the fastest elections.
 const QUICK: &str = "raft_multiplier = 1";
 
-/// A server of a cluster of three that listens on `address` and looks for the others on `seeds`.
+/// Starts one of three servers, which listens on `address` and joins `seeds`.
 fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
     server_with(QUICK, folder, name, address, seeds)
 }
 
-/// The same with these settings under `performance`.
+/// Like `server`, with these settings in the `performance` block.
 fn server_with(performance: &str, folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
     let quick = config_file(folder, &format!("{name}.hcl"), &format!("performance {{ {performance} }}"));
     let data_dir = format!("-data-dir={}", folder.join(name).display());
@@ -34,7 +34,7 @@ fn server_with(performance: &str, folder: &Path, name: &str, address: Ipv4Addr, 
     Agent::start_at(address, Binary::Lictor, &arguments)
 }
 
-/// Three servers that each have seen a leader.
+/// Starts three servers and waits until each has seen a leader.
 fn three(folder: &Path) -> Vec<Agent> {
     three_with(QUICK, folder)
 }
@@ -58,7 +58,7 @@ fn value(address: Ipv4Addr, key: &str) -> String {
     request(address, "GET", &format!("/v1/kv/{key}?raw"), b"").text()
 }
 
-/// Waits, by blocking queries, until the health of the servers is as wanted: `(node, status)` by name.
+/// Waits with blocking queries until the servers' health equals `wanted`: `(node, status)` pairs sorted by name.
 fn wait_for_health(address: Ipv4Addr, wanted: &[(&str, &str)]) {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     let mut index = "0".to_owned();
@@ -91,7 +91,7 @@ fn leader(address: Ipv4Addr) -> Option<Ipv4Addr> {
     text(&leader).split(':').next()?.parse().ok()
 }
 
-/// Splits the agents into the one that leads and the others, once all agree who that is.
+/// Waits until all servers agree on the leader, and returns it and the followers.
 fn split(mut servers: Vec<Agent>) -> (Agent, Vec<Agent>) {
     let leading = until(PATIENCE, "servers that agree on a leader", || {
         let leading = leader(servers[0].address)?;
@@ -123,7 +123,7 @@ fn three_servers_form_a_cluster_and_any_of_them_answers() {
     }
     let mut peers = Command::new(Binary::Lictor.path());
     peers.args(["operator", "raft", "list-peers"]).env("CONSUL_HTTP_ADDR", format!("{}:8500", others[1].address));
-    // A server that has heard nobody for a second knows no leader.
+    // A server forgets the leader after a second without contact.
     until(PATIENCE, "list of a leader and two followers", || {
         let printed = String::from_utf8(peers.output().expect("the binary can be started").stdout).expect("text");
         (printed.lines().filter(|line| line.contains("follower")).count() == 2).then_some(())
@@ -131,7 +131,7 @@ fn three_servers_form_a_cluster_and_any_of_them_answers() {
 }
 
 #[test]
-fn a_session_renewed_through_a_follower_is_renewed() {
+fn a_session_can_be_renewed_through_a_follower() {
     let folder = folder();
     let (leading, others) = split(three(folder.path()));
     wait_for_health(others[0].address, &ALL_WELL);
@@ -146,7 +146,7 @@ fn a_session_renewed_through_a_follower_is_renewed() {
 }
 
 #[test]
-fn a_cluster_survives_its_leader_and_takes_it_back() {
+fn a_cluster_survives_losing_its_leader_which_can_rejoin() {
     let folder = folder();
     let (leading, others) = split(three(folder.path()));
     wait_for_health(others[0].address, &ALL_WELL);
@@ -156,7 +156,7 @@ fn a_cluster_survives_its_leader_and_takes_it_back() {
 
     leading.kill();
 
-    // A read is held until another server leads. A write that was on its way to the dead one would have no known outcome.
+    // A read blocks until a new leader is elected. A write in flight to the dead leader would have an unknown outcome.
     assert_eq!(value(others[0].address, "before"), "1");
     put(others[0].address, "after", "2");
     assert_eq!(value(others[1].address, "before"), "1");
@@ -187,7 +187,7 @@ fn a_server_that_leaves_is_no_longer_a_peer() {
 }
 
 #[test]
-fn a_server_that_leaves_answers_as_long_as_it_was_told() {
+fn a_leaving_server_serves_requests_during_leave_drain_time() {
     let folder = folder();
     let (leading, mut others) = split(three_with(&format!("{QUICK} leave_drain_time = \"1h\""), folder.path()));
     wait_for_health(others[0].address, &ALL_WELL);
@@ -213,7 +213,7 @@ fn a_server_that_leaves_answers_as_long_as_it_was_told() {
 }
 
 #[test]
-fn servers_of_two_clusters_leave_each_other_alone() {
+fn servers_of_two_clusters_do_not_merge_their_raft_state() {
     let start = |name: &str, more: &[String]| {
         let name = format!("-node={name}");
         let arguments: Vec<&str> = ["-dev", &name].into_iter().chain(more.iter().map(String::as_str)).collect();
@@ -231,7 +231,7 @@ fn servers_of_two_clusters_leave_each_other_alone() {
 }
 
 #[test]
-fn the_log_shows_the_way_of_a_write_and_of_a_check() {
+fn trace_logs_follow_a_write_and_a_check_across_servers() {
     let folder = folder();
     let addresses = [own_address(), own_address()];
     let traced = ["-server", "-bootstrap-expect=2", "-log-level=trace"];
@@ -267,7 +267,7 @@ fn trace_id(line: &str) -> String {
     id.split(' ').next().unwrap_or(id).to_owned()
 }
 
-/// The messages of an agent's lines with this id.
+/// Returns the messages of an agent's log lines that contain this trace ID.
 fn steps(agent: &mut Agent, id: &str) -> Vec<String> {
     let lines = agent.said().iter().filter(|line| line.contains(id));
     lines.filter_map(|line| Some(line.split("] ").nth(1)?.split(": ").nth(1)?.to_owned())).collect()

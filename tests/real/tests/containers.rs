@@ -1,4 +1,4 @@
-//! Services that come and go with their containers, with an engine that speaks Docker's API as documented.
+//! Registration of container services, against a mock engine that implements Docker's documented API.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,20 +15,20 @@ use real::http::{get, get_until, request};
 use real::pool::until;
 use serde_json::{Value, json};
 
-/// Within which time of an event others must see what it changed.
+/// The maximum delay from an event to its effect in the catalog.
 const SOON: Duration = Duration::from_secs(2);
 
-/// The containers of an engine, and who follows its events.
+/// An engine's containers and event subscribers.
 #[derive(Default)]
 struct State {
     containers: BTreeMap<String, Value>,
     followers: Vec<UnixStream>,
-    /// What each command in a container ends with, and what was run.
+    /// The exit code of every command run in a container.
     exit_code: i64,
     ran: Vec<Value>,
 }
 
-/// An engine on a Unix socket.
+/// A mock container engine on a Unix socket.
 struct Engine {
     socket: PathBuf,
     state: Arc<Mutex<State>>,
@@ -76,13 +76,13 @@ impl Engine {
         self.state().followers.retain_mut(|follower| follower.write_all(chunk.as_bytes()).is_ok());
     }
 
-    /// Every connection ends, as when the engine is started again.
+    /// Closes all event streams, as an engine restart does.
     fn restart(&self) {
         self.state().followers.clear();
     }
 }
 
-/// Answers the one request of a connection.
+/// Serves the single request on a connection.
 fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     let mut reader = BufReader::new(stream.try_clone().expect("it is open"));
     let (mut line, mut length) = (String::new(), 0);
@@ -116,7 +116,7 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
             ("201 Created", json!({"Id": "e1"}))
         }
         ["exec", "e1", "start"] => {
-            // Standard output, then standard error, each with its length in front.
+            // Standard output, then standard error, each prefixed with its length.
             let output = b"\x01\0\0\0\0\0\0\x03up \x02\0\0\0\0\0\0\x02ok";
             let head = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.raw-stream\r\n\r\n";
             stream.write_all(&[head.as_bytes(), output].concat()).expect("it reads");
@@ -128,11 +128,11 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     let answer = answer.to_string();
     let head =
         format!("HTTP/1.1 {status}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n", answer.len());
-    // Whoever asked may have gone.
+    // The client may have disconnected.
     let _ = stream.write_all(format!("{head}{answer}").as_bytes());
 }
 
-/// The ids of a service's instances.
+/// Returns the IDs of a service's instances.
 fn ids(found: &Value) -> Vec<&str> {
     found.as_array().expect("a list").iter().map(|one| one["ServiceID"].as_str().expect("an id")).collect()
 }
@@ -163,7 +163,7 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
     engine.end("bbbbbbbbbbbbbbbb");
     count(1);
 
-    // What clients registered is none of the engine's business.
+    // Services registered through the API are not affected by the engine.
     request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "web", "ID": "by-hand"}"#);
     agent.kill();
     engine.run("cccccccccccccccc", "three", &["SERVICE_NAME=web"], 8003);

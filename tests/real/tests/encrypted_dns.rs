@@ -1,4 +1,4 @@
-//! DNS over TLS, HTTPS and QUIC, asked by the programs of Debian's packages.
+//! DNS over TLS, HTTPS and QUIC, queried with Debian's DNS clients.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -11,10 +11,10 @@ use real::agent::{Agent, Binary, config_file};
 use real::tools::installed;
 use tempfile::TempDir;
 
-/// The options of `dig` for a server that proves its name by the authority in the folder where `dig` runs.
+/// The `dig` options that verify the server name against the CA in the working directory.
 const PROVEN: [&str; 2] = ["+tls-ca=consul-agent-ca.pem", "+tls-hostname=server.dc1.consul"];
 
-/// An agent with the service `web`, and the folder with its certificate and the authority's.
+/// Starts an agent with the service `web`. Also returns the directory with its certificate and the CA certificate.
 fn agent() -> (Agent, TempDir) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {
@@ -30,12 +30,12 @@ fn agent() -> (Agent, TempDir) {
     );
     let config = format!("-config-file={}", config_file(folder.path(), "agent.hcl", &config));
     let mut agent = Agent::start_at(own_address(), Binary::Lictor, &["-dev", &config]);
-    // The last of what it needs: it leads before.
+    // This is the last step of startup, after the election.
     agent.wait_for_line("Synced service");
     (agent, folder)
 }
 
-/// What `program` is told about `web` on this port.
+/// Resolves `web` with `program` on this port, and returns the output.
 fn ask(program: &str, folder: &Path, server: Ipv4Addr, port: u16, options: &[&str]) -> String {
     let (server, port) = (format!("@{server}"), port.to_string());
     let mut command = installed(program);
@@ -53,7 +53,7 @@ fn ask_by_each_protocol(agent: &Agent, folder: &Path) -> [String; 3] {
 }
 
 #[test]
-fn dig_and_kdig_are_answered_also_while_ten_thousand_connections_are_tried() {
+fn dig_and_kdig_get_answers_during_a_flood_of_10000_connections() {
     let (agent, folder) = agent();
     let answer = ["10.1.2.3\n"; 3];
     assert_eq!(ask_by_each_protocol(&agent, folder.path()), answer);
@@ -64,7 +64,7 @@ fn dig_and_kdig_are_answered_also_while_ten_thousand_connections_are_tried() {
         for number in 0..10_000 {
             let port = if number % 2 == 0 { 8853 } else { 8443 };
             open.push_back(TcpStream::connect((address, port)).expect("it listens"));
-            // More than the agent keeps, and fewer than a process may have.
+            // Above the agent's connection limit, and below the file descriptor limit.
             if open.len() > 700 {
                 open.pop_front();
             }
@@ -79,9 +79,9 @@ fn dig_and_kdig_are_answered_also_while_ten_thousand_connections_are_tried() {
 }
 
 #[test]
-fn a_client_that_goes_silent_in_the_handshake_keeps_nobody_waiting() {
+fn a_stalled_handshake_does_not_block_other_clients() {
     let (agent, folder) = agent();
-    // What a client says first, to a server that does not answer.
+    // Capture a client's initial packet with a server that never responds.
     let silent = UdpSocket::bind((own_address(), 0)).expect("a free port");
     let port = silent.local_addr().expect("it is bound").port().to_string();
     let server = format!("@{}", silent.local_addr().expect("it is bound").ip());
@@ -97,6 +97,6 @@ fn a_client_that_goes_silent_in_the_handshake_keeps_nobody_waiting() {
     silent.send_to(&first[..length], (agent.address, 8853)).expect("the agent listens");
     let (answered, from) = silent.recv_from(&mut first).expect("it goes on with the handshake");
     assert!(answered > 0 && from.port() == 8853);
-    // More than a second would mean that the handshake before had to be over.
+    // A timeout after 1 second would mean that the stalled handshake blocks this one.
     assert_eq!(ask("kdig", folder.path(), agent.address, 8853, &["+quic", "+retry=0", "+time=1"]), "10.1.2.3\n");
 }

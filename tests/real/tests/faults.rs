@@ -1,4 +1,4 @@
-//! What a cluster of real processes does when hosts, links and disks fail: one story a test, each with a promise.
+//! Host, network and disk failures in a cluster of real processes. Each test checks one guarantee in one scenario.
 
 #![expect(clippy::disallowed_types, reason = "processes run in real time")]
 
@@ -12,19 +12,19 @@ use real::pool::{Plan, Pool, throughout, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// How soon after the loss of its leader a cluster takes writes again, if the first election succeeds.
+/// The maximum time from losing the leader to accepting writes again, if the first election succeeds.
 const FAILOVER_MAX: Duration = Duration::from_secs(3);
 
 /// The longest election timeout at default timing. Each split vote costs one more.
 const ELECTION_MAX: Duration = Duration::from_millis(1200);
 
-/// How long anything else may take.
+/// The timeout for everything else.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Enough for each of the connections between three servers to lose some packets.
 const WRITES_UNDER_LOSS: usize = 30;
 
-/// Gossip that gives up a dead member within a few seconds.
+/// Gossip settings that mark a dead member as failed within a few seconds.
 const QUICK_GOSSIP: &str = r#"gossip_lan { probe_interval = "200ms", probe_timeout = "100ms", suspicion_mult = 3 }"#;
 
 /// Three servers at default timing.
@@ -32,13 +32,13 @@ fn three() -> Pool {
     Pool::start(&Plan { servers: 3, ..Plan::default() })
 }
 
-/// The servers but this one.
+/// Returns all servers except `one`.
 fn others(pool: &Pool, one: usize) -> Vec<usize> {
     pool.servers().filter(|place| *place != one).collect()
 }
 
 #[test]
-fn writes_go_on_within_three_seconds_of_the_leaders_death() {
+fn writes_resume_within_3_seconds_of_killing_the_leader() {
     let mut pool = three();
     let lost = pool.leader();
     let others = others(&pool, lost);
@@ -63,9 +63,9 @@ fn writes_go_on_within_three_seconds_of_the_leaders_death() {
     until(PATIENCE, "leader that caught up", || pool.value(lost, "after", "&stale").filter(|value| value == "2"));
 }
 
-/// A leader that was paused thinks for a moment that it still leads when it wakes.
+/// A paused leader briefly believes that it is still the leader when it resumes.
 #[test]
-fn a_leader_that_slept_answers_no_stale_default_read_when_it_wakes() {
+fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
     let mut pool = three();
     let sleeper = pool.leader();
     let others = others(&pool, sleeper);
@@ -74,7 +74,7 @@ fn a_leader_that_slept_answers_no_stale_default_read_when_it_wakes() {
     let mut asleep: Vec<Connection> = (0..20).map(|_| connect()).collect();
 
     pool.signal(sleeper, Signal::STOP);
-    // These wait for it to wake: they are the first thing it does.
+    // These requests are queued, so they are the first that it handles on resuming.
     for connection in &mut asleep {
         connection.send(b"GET /v1/kv/key?raw HTTP/1.1\r\nHost: agent\r\n\r\n").expect("the kernel takes it");
     }
@@ -88,12 +88,12 @@ fn a_leader_that_slept_answers_no_stale_default_read_when_it_wakes() {
         .collect();
     assert!(answers.iter().all(|(status, text)| *status != 200 || text == "new"), "{answers:?}");
     until(PATIENCE, "answer of the one that slept", || pool.value(sleeper, "key", "").filter(|value| value == "new"));
-    // Where the election took long, the others gave it up meanwhile: it objects once it hears that.
+    // If the election was slow, the others marked it as failed. It refutes that once it finds out.
     until(PATIENCE, "member that is alive", || pool.status_of(sleeper, others[0]).filter(|status| *status == "alive"));
 }
 
 #[test]
-fn a_follower_that_was_cut_off_fails_and_catches_up_when_it_is_back() {
+fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
     let pool = Pool::start(&Plan { servers: 3, config: QUICK_GOSSIP, ..Plan::default() });
     let leader = pool.leader();
     let others = others(&pool, leader);
@@ -114,7 +114,7 @@ fn a_follower_that_was_cut_off_fails_and_catches_up_when_it_is_back() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_neither_takes_writes_nor_answers_default_reads() {
+fn a_partitioned_leader_rejects_writes_and_default_reads() {
     let pool = three();
     let lost = pool.leader();
     let others = others(&pool, lost);
@@ -124,7 +124,7 @@ fn a_leader_that_is_cut_off_neither_takes_writes_nor_answers_default_reads() {
     let cut = Instant::now();
     let is_written = until(PATIENCE, "acknowledged write", || pool.put(others[0], "key", "new").then(|| cut.elapsed()));
     println!("writes were accepted again {} ms after the leader was cut off", is_written.as_millis());
-    // All at the same time, since each waits for a leader as long as a request is held.
+    // Send these concurrently, because each one waits for a leader until its hold timeout.
     let ask = |head: &str, body: &str| {
         let mut connection = pool.host(lost).connect().expect("the agent accepts connections");
         let message = format!("{head} HTTP/1.1\r\nHost: agent\r\nContent-Length: {}\r\n\r\n{body}", body.len());
@@ -144,9 +144,9 @@ fn a_leader_that_is_cut_off_neither_takes_writes_nor_answers_default_reads() {
     assert_eq!(pool.value(others[1], "key", "").as_deref(), Some("new"));
 }
 
-/// The followers hear a leader that hears nobody: it must not keep them from choosing another.
+/// A leader that can send but not receive must not prevent the followers from electing another.
 #[test]
-fn a_leader_that_hears_nobody_is_replaced() {
+fn a_leader_that_receives_no_packets_is_replaced() {
     let pool = three();
     let deaf = pool.leader();
     let others = others(&pool, deaf);
@@ -159,14 +159,14 @@ fn a_leader_that_hears_nobody_is_replaced() {
     until(PATIENCE, "leader that follows", || pool.value(deaf, "key", "&stale"));
 }
 
-/// Probes that get no answer over UDP are repeated over TCP, so a firewall costs nobody its health.
+/// Unanswered UDP probes are retried over TCP, so a firewall that blocks UDP does not make a member fail.
 #[test]
 fn a_member_without_udp_stays_alive() {
     let pool = Pool::start(&Plan { servers: 3, clients: 2, config: QUICK_GOSSIP, ..Plan::default() });
     let mute = 2;
 
     pool.network().block_udp(&[mute]);
-    // For as long as it takes to give up one that is dead, twice.
+    // Keep checking for as long as it takes to detect two dead members in turn.
     for dead in pool.clients() {
         pool.network().cut_off(&[dead]);
         until(PATIENCE, "failed member", || {
@@ -179,9 +179,9 @@ fn a_member_without_udp_stays_alive() {
     }
 }
 
-/// Whether lost packets cost anybody its health is the simulator's to say (`sim::gossip`), which loses the same ones again.
+/// The effect of packet loss on member health is tested in `sim::gossip`, where the losses are reproducible.
 #[test]
-fn writes_go_on_while_a_fifth_of_all_packets_is_lost() {
+fn writes_succeed_with_20_percent_packet_loss() {
     let pool = three();
     pool.network().lose();
 
@@ -195,15 +195,15 @@ fn writes_go_on_while_a_fifth_of_all_packets_is_lost() {
     println!("{WRITES_UNDER_LOSS} writes, the slowest in {} ms", slowest.as_millis());
 }
 
-/// Leases, elections, sessions and gossip follow the clock that only goes forward.
+/// Leases, elections, sessions and gossip use the monotonic clock.
 #[test]
-fn a_wall_clock_that_jumps_costs_nothing() {
+fn wall_clock_jumps_do_not_disrupt_the_cluster() {
     let pool = Pool::start(&Plan { servers: 3, clocks: true, ..Plan::default() });
     let leader = pool.leader();
     let other = others(&pool, leader)[0];
     let term = || pool.get(other, "/v1/agent/self").map(|about| about["Stats"]["raft"]["term"].clone());
     let before = term();
-    // A session needs its node in the catalog, where a new leader puts it after it is known to lead.
+    // A session needs its node in the catalog, and a new leader registers nodes only after it is known as the leader.
     let health = format!("/v1/health/node/{}", pool.name(other));
     until(PATIENCE, "node in the catalog", || pool.get(other, &health).filter(|it| it[0]["Status"] == "passing"));
     let created = pool.request(other, "PUT", "/v1/session/create", br#"{"TTL": "10s"}"#).expect("it answers").text();
@@ -224,7 +224,7 @@ fn a_wall_clock_that_jumps_costs_nothing() {
 }
 
 #[test]
-fn a_rolling_restart_of_all_servers_costs_no_request_through_a_client() {
+fn no_request_through_a_client_fails_during_a_rolling_restart() {
     let mut pool = Pool::start(&Plan { servers: 3, clients: 1, ..Plan::default() });
     let client = pool.clients().start;
     let mut connection = pool.host(client).connect().expect("the agent accepts connections");
@@ -240,7 +240,7 @@ fn a_rolling_restart_of_all_servers_costs_no_request_through_a_client() {
             pool.begin(place);
             until(PATIENCE, "server that caught up", || pool.value(place, &written, "&stale"));
             until(PATIENCE, "member that is alive", || pool.status_of(place, client).filter(|is| *is == "alive"));
-            // The next one may only go when this one counts again.
+            // Restart the next server only when this one is healthy again.
             until(PATIENCE, "healthy cluster", || pool.get(client, "/v1/operator/autopilot/health"));
         }
         drop(end);
@@ -250,7 +250,7 @@ fn a_rolling_restart_of_all_servers_costs_no_request_through_a_client() {
     });
 }
 
-/// Sends a user home when it is dropped, also by a test that fails.
+/// Stops the client thread on drop, even if the test fails.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {
@@ -259,7 +259,7 @@ impl Drop for End<'_> {
     }
 }
 
-/// Writes and reads without a pause; returns how many requests that were, and what failed.
+/// Writes and reads continuously. Returns the number of requests and the failures.
 fn use_until(is_over: &AtomicBool, connection: &mut Connection) -> (usize, Vec<String>) {
     let mut failed = Vec::new();
     let mut requests = 0;

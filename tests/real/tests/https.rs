@@ -1,4 +1,4 @@
-//! The HTTP API with TLS, for curl and for both command lines, with certificates of either `tls` command.
+//! The HTTPS API, used by curl and both CLIs, with certificates from either `tls` command.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,14 +8,14 @@ use real::agent::{Agent, Binary, config_file};
 use real::tools::tools_folder;
 use tempfile::TempDir;
 
-/// Runs a program in `folder`; whether it succeeded, and what it said.
+/// Runs a command in `folder`. Returns whether it succeeded, and its output.
 fn run(folder: &Path, program: &Path, words: &[&str]) -> (bool, String) {
     let ran = Command::new(program).args(words).current_dir(folder).output().expect("the program can be started");
     let said = [ran.stdout, ran.stderr].concat();
     (ran.status.success(), String::from_utf8_lossy(&said).into_owned())
 }
 
-/// A new authority with certificates for a server at `address` and for a client, in a folder of their own.
+/// Creates a directory with a new CA, a certificate for a server at `address`, and a client certificate.
 fn certificates(issuer: Binary, address: &str) -> TempDir {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let address = format!("-additional-ipaddress={address}");
@@ -30,7 +30,7 @@ fn certificates(issuer: Binary, address: &str) -> TempDir {
     folder
 }
 
-/// What curl gets of a path: the answer, or its error.
+/// Fetches a path with curl. Returns whether it succeeded, and the response or error.
 fn curl(agent: &Agent, folder: &Path, with_certificate: bool, path: &str) -> (bool, String) {
     let url = format!("https://{}:8501{path}", agent.address);
     let mut words = vec!["-sS", "--cacert", "consul-agent-ca.pem", &url];
@@ -60,7 +60,7 @@ fn client_libraries(address: &str) -> [(PathBuf, Vec<String>); 2] {
 }
 
 #[test]
-fn curl_and_both_command_lines_use_it_with_certificates_of_either() {
+fn curl_and_both_clis_use_https_with_certificates_from_either_cli() {
     for issuer in [Binary::Lictor, Binary::Consul] {
         let address = own_address();
         let files = certificates(issuer, &address.to_string());
@@ -99,7 +99,7 @@ fn curl_and_both_command_lines_use_it_with_certificates_of_either() {
 }
 
 #[test]
-fn a_reload_changes_certificates_and_bad_files_change_nothing() {
+fn reload_replaces_certificates_and_rejects_bad_files() {
     let address = own_address();
     let files = certificates(Binary::Lictor, &address.to_string());
     let folder = files.path().display();

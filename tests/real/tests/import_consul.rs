@@ -1,4 +1,4 @@
-//! A snapshot of the real Consul is brought over, and whoever asks notices no difference.
+//! Imports a snapshot from the real Consul, and checks that the API responses are the same.
 
 use std::process::Command;
 
@@ -20,9 +20,9 @@ fn ask(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> Resp
     connection.response().expect("the agent answers")
 }
 
-/// What everybody has written into Consul before the move.
+/// Populates Consul with the data to migrate.
 fn fill(agent: &Agent) {
-    // The leader makes the first token a moment after it was elected.
+    // The leader creates the bootstrap token shortly after its election.
     until(PATIENCE, "the first token", || {
         (ask(agent, ROOT, "GET", "/v1/acl/token/self", "").status == 200).then_some(())
     });
@@ -70,7 +70,7 @@ fn fill(agent: &Agent) {
     assert_eq!(ask(agent, ROOT, "POST", "/v1/query", &query.to_string()).status, 200);
 }
 
-/// An answer without what is another on every cluster.
+/// Removes the fields of a response that differ between clusters.
 fn comparable(mut answer: Value) -> Value {
     fn strip(value: &mut Value) {
         match value {
@@ -103,7 +103,7 @@ fn comparable(mut answer: Value) -> Value {
 }
 
 #[test]
-fn what_consul_kept_is_answered_the_same() {
+fn imported_data_yields_the_same_responses_as_consul() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let text = format!("acl {{ enabled = true\n default_policy = \"deny\"\n tokens {{ master = \"{ROOT}\" }} }}");
     let file = config_file(folder.path(), "acl.hcl", &text);
@@ -129,7 +129,7 @@ fn what_consul_kept_is_answered_the_same() {
     let dry = import(&["-dry-run"]);
     assert!(dry.contains("Nothing was written.") && dry.contains(&format!("{}", KEYS + 1)), "{dry}");
     assert_eq!(ask(&lictor, ROOT, "GET", "/v1/kv/app/large", "").status, 404);
-    // What was imported may be imported again.
+    // The import is idempotent.
     for _ in 0..2 {
         import(&[]);
     }

@@ -1,4 +1,4 @@
-//! A new machine becomes a member by one line, and a server that asks for certificates lets nobody else in.
+//! A new machine joins with a one-line invitation. A server that requires certificates rejects all other agents.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use real::pool::until;
 
 const KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 
-/// A server that asks every agent for a certificate of the data centre's own authority.
+/// Starts a server that requires a certificate from the datacenter's built-in CA from every agent.
 fn server(folder: &Path) -> Agent {
     let settings = format!(
         r#"encrypt = "{KEY}"
@@ -29,11 +29,11 @@ fn server(folder: &Path) -> Agent {
 fn invite(server: &Agent, words: &[&str]) -> String {
     let (succeeded, said) = server.command(&[&["invite"], words].concat());
     assert!(succeeded, "{said}");
-    // A remark follows, since these servers listen on loopback.
+    // A note follows the invitation, because these servers listen on loopback.
     said.lines().next().expect("it says something").to_owned()
 }
 
-/// A bare machine that was told one line.
+/// Starts an agent that is configured with only an invitation.
 fn join(folder: &Path, name: &str, invitation: &str) -> Agent {
     join_with(folder, name, invitation, "")
 }
@@ -45,7 +45,7 @@ fn join_with(folder: &Path, name: &str, invitation: &str, settings: &str) -> Age
 }
 
 #[test]
-fn one_line_makes_a_bare_machine_a_member() {
+fn an_unconfigured_machine_joins_with_an_invitation() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let server = server(folder.path());
     let invitation = invite(&server, &[]);
@@ -63,7 +63,7 @@ fn one_line_makes_a_bare_machine_a_member() {
         nodes.as_array().is_some_and(|nodes| nodes.iter().any(|node| node["Node"] == "second")).then_some(())
     });
 
-    // The invitation has done its work, and stays where a service manager has it.
+    // The used invitation stays in the arguments, as it would under a service manager.
     second.kill();
     let mut again = join(folder.path(), "second", &invitation);
     again.wait_for_line("agent running!");
@@ -93,7 +93,7 @@ fn invited_servers_and_clients_start_with_every_verification_on() {
 }
 
 #[test]
-fn invitations_that_do_not_fit_are_refused_by_name() {
+fn invalid_invitations_are_rejected_with_the_reason() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let server = server(folder.path());
     let for_a_server = invite(&server, &["-server", "-ttl=10m"]);
@@ -109,7 +109,7 @@ fn invitations_that_do_not_fit_are_refused_by_name() {
 }
 
 #[test]
-fn clients_that_trust_the_servers_are_given_a_certificate() {
+fn auto_encrypt_issues_certificates_to_clients() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().display();
     for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {

@@ -17,18 +17,18 @@ use serde_json::Value;
 const KILLS: usize = 100;
 const WRITERS: usize = 4;
 
-/// A write that was answered `true`.
+/// A write that returned `true`.
 #[derive(Debug)]
 struct Acknowledged {
     key: String,
     value: String,
 }
 
-/// Writes until the connection breaks and reports what was acknowledged.
+/// Writes until the connection breaks, and reports each acknowledged write.
 fn write_until_killed(address: std::net::Ipv4Addr, round: usize, writer: usize, report: &mpsc::Sender<Acknowledged>) {
     let Ok(mut connection) = Connection::open(address) else { return };
     for number in 0_u32.. {
-        // Keys are written over and over, so an old value coming back is noticed too.
+        // Keys are overwritten repeatedly, so that a reappearing old value is detected too.
         let key = format!("kill/{writer}/{}", number % 7);
         let value = format!("{round}-{number}");
         match connection.request("PUT", &format!("/v1/kv/{key}"), value.as_bytes()) {
@@ -70,7 +70,7 @@ fn acknowledged_writes_survive_a_hundred_kills() {
             })
             .collect();
         drop(report);
-        // The kill falls after a number of writes that differs from round to round, not after a time.
+        // Kill after a number of writes that varies by round, not after a delay.
         let writes = 1 + (round * 37) % 211;
         for _ in 0..writes {
             let write = acknowledged.recv_timeout(Duration::from_secs(30)).expect("writes go on until the kill");
@@ -90,7 +90,7 @@ fn acknowledged_writes_survive_a_hundred_kills() {
     println!("{KILLS} kills, {acknowledged_total} acknowledged writes, none lost");
 }
 
-/// Every key holds the newest acknowledged value, or one that was written after it and never answered.
+/// Asserts that every key has its newest acknowledged value, or a later unacknowledged one.
 fn verify(address: std::net::Ipv4Addr, newest: &std::collections::BTreeMap<String, String>) {
     let mut connection = Connection::open(address).expect("a leading agent accepts connections");
     for (key, value) in newest {
@@ -100,7 +100,7 @@ fn verify(address: std::net::Ipv4Addr, newest: &std::collections::BTreeMap<Strin
     }
 }
 
-/// Where a value stands in the order of writes of its writer.
+/// Returns the position of a value in its writer's sequence.
 fn position(value: &str) -> (usize, u32) {
     let (round, number) = value.split_once('-').expect("values are ROUND-NUMBER");
     (round.parse().expect("a number"), number.parse().expect("a number"))

@@ -1,4 +1,4 @@
-//! The life of an agent process: signals, restarts, reloads, and what it refuses to start on.
+//! The agent process lifecycle: signals, restarts, reloads and startup failures.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -25,7 +25,7 @@ fn get(agent: &Agent, path: &str) -> String {
     connection.request("GET", path, b"").expect("the agent answers").text()
 }
 
-/// Waits, by blocking queries, until the answer contains `text`.
+/// Waits with blocking queries until the response contains `text`.
 fn wait_until(agent: &Agent, path: &str, text: &str) {
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
     let mut index = 0;
@@ -58,7 +58,7 @@ fn interrupt_exits_as_consul_does() {
 }
 
 #[test]
-fn leaving_is_a_success() {
+fn leave_exits_with_code_0() {
     for binary in [Binary::Consul, Binary::Lictor] {
         let mut agent = Agent::start(binary, &["-dev"]);
         agent.wait_for_leadership();
@@ -85,7 +85,7 @@ fn services_and_ttl_states_survive_a_restart() {
 }
 
 #[test]
-fn a_hangup_reads_new_definitions_and_keeps_the_old_ones_when_they_are_wrong() {
+fn sighup_loads_new_definitions_and_a_failed_reload_keeps_the_old_ones() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data = folder.path().join("data");
     let config_dir = folder.path().join("config");
@@ -118,7 +118,7 @@ fn a_reload_changes_the_metadata_of_the_node() {
 }
 
 #[test]
-fn a_definition_that_cannot_be_registered_stops_the_start() {
+fn a_definition_that_cannot_be_registered_fails_startup() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for (name, definition, reason) in [
         (
@@ -136,7 +136,7 @@ fn a_definition_that_cannot_be_registered_stops_the_start() {
         let config = format!("-config-file={}", config_file(folder.path(), name, definition));
         for binary in [Binary::Consul, Binary::Lictor] {
             let (code, said) = Agent::start(binary, &["-dev", &config]).wait();
-            // The log writes quotes of a text with or without a backslash.
+            // The log may or may not escape quotes with a backslash.
             let said = said.replace('\\', "");
             assert!(code == 1 && said.contains(reason), "{binary:?} exits with {code} and says:\n{said}");
         }
@@ -159,7 +159,7 @@ fn the_api_answers_on_a_unix_socket() {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn a_port_in_use_fails_startup_with_the_address() {
     let mut first = Agent::start(Binary::Lictor, &["-dev"]);
     first.wait_for_leadership();
     let (code, said) = Agent::start_at(first.address, Binary::Lictor, &["-dev"]).wait();
@@ -190,7 +190,7 @@ fn a_data_dir_that_is_a_file_is_refused_and_left_alone() {
 }
 
 #[test]
-fn a_full_disk_acknowledges_nothing_that_it_loses() {
+fn a_full_disk_loses_no_acknowledged_writes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data_dir = format!("-data-dir={}", folder.path().display());
     let address = own_address();
@@ -223,7 +223,7 @@ fn an_idle_server_writes_nothing() {
     let agent = durable(folder.path(), &[]);
     wait_until(&agent, "/v1/catalog/node/life", "consul-network-segment");
     wait_until(&agent, "/v1/health/node/life", "serfHealth");
-    // The first leader writes the settings of autopilot as well, beside the rest. Until then they have no index.
+    // The first leader also writes the autopilot configuration, concurrently. Until then it has no index.
     until(PATIENCE, "settings of autopilot", || {
         let settings = get(&agent, "/v1/operator/autopilot/configuration");
         let settings: serde_json::Value = serde_json::from_str(&settings).expect("JSON");
@@ -234,18 +234,18 @@ fn an_idle_server_writes_nothing() {
         let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).expect("Linux counts written bytes");
         line.parse::<u64>().expect("a number")
     };
-    // A linearizable read answers only after everything before it has been dealt with.
+    // A linearizable read returns only after all earlier writes are applied.
     get(&agent, "/v1/kv/nothing?consistent");
     // The commit index of the last write is stored up to 2 seconds later (docs/storage.md).
     get(&agent, "/v1/kv/nothing?index=1&wait=4s&stale");
     let before = written();
-    // The agent's own clock says when two seconds have passed.
+    // Wait 2 seconds by the agent's own clock.
     get(&agent, "/v1/kv/nothing?index=1&wait=2s&stale");
     assert_eq!(written() - before, 0);
 }
 
 #[test]
-fn maintenance_mode_survives_the_move_from_consul() {
+fn maintenance_mode_survives_migration_from_consul() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let data_dir = format!("-data-dir={}", directory.path().display());
     let mut consul = Agent::start(Binary::Consul, &[&data_dir]);

@@ -1,4 +1,4 @@
-//! What the agent turns away at its sockets: bodies too large, too many connections, writes from elsewhere.
+//! Socket-level limits: oversized bodies, too many connections, and writes from disallowed networks.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -21,23 +21,23 @@ fn put(address: Ipv4Addr, path: &str, body: &[u8]) -> Response {
     connection.request("PUT", path, body).expect("the agent answers")
 }
 
-/// Sends a body in chunks, without saying how long it will be.
+/// Sends a chunked body, without a content length.
 fn put_chunks(address: Ipv4Addr, path: &str, chunk: &[u8], count: usize) -> Response {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     let head = format!("PUT {path} HTTP/1.1\r\nHost: agent\r\nTransfer-Encoding: chunked\r\n\r\n");
     connection.send(head.as_bytes()).expect("the agent reads");
     let head = format!("{:x}\r\n", chunk.len());
     let sent = (0..count).try_for_each(|_| connection.send(&[head.as_bytes(), chunk, b"\r\n"].concat()));
-    // An agent that has read enough may answer before the end.
+    // The agent may respond before it has read the whole body.
     let _ = sent.and_then(|()| connection.send(b"0\r\n\r\n"));
     connection.response().expect("the agent answers")
 }
 
-/// How much the clients below send on: far more than the system keeps for a program that does not read.
+/// The amount that clients keep sending after the response starts. It far exceeds the kernel's socket buffers.
 const SENT_ON_BYTES: usize = 16 << 20;
 
-/// Sends `head`, waits for the answer to begin, and reads it only after sending on: as programs do that send all they have
-/// to say first.
+/// Sends `head`, waits for the response to start, and sends more data before reading it. This mimics clients that write
+/// the whole request first.
 fn answer_after_sending_on(address: Ipv4Addr, head: &str) -> Response {
     let mut stream = TcpStream::connect((address, 8500)).expect("the agent accepts connections");
     stream.set_read_timeout(Some(PATIENCE)).expect("a good timeout");
@@ -55,7 +55,7 @@ fn head_of_put(path: &str, bytes: usize) -> String {
 }
 
 #[test]
-fn a_refusal_arrives_though_its_client_sends_on() {
+fn a_rejection_reaches_a_client_that_keeps_sending() {
     let agent = leading(Binary::Lictor, &[]);
     let refusals = [
         (head_of_put("/v1/kv/a", SENT_ON_BYTES), 413),
@@ -72,9 +72,9 @@ fn a_refusal_arrives_though_its_client_sends_on() {
 }
 
 #[test]
-fn a_refusal_for_want_of_memory_arrives_though_its_client_sends_on() {
+fn a_memory_limit_rejection_reaches_a_client_that_keeps_sending() {
     let agent = leading(Binary::Lictor, &["-hcl=limits { memory = \"1GiB\" kv_max_value_size = 200000000 }"]);
-    // Two such bodies are more than the quarter of the limit that all may take together.
+    // Two such bodies exceed the shared budget, which is 25% of the memory limit.
     let head = head_of_put("/v1/kv/a", 150_000_000);
     let mut first = TcpStream::connect((agent.address, 8500)).expect("the agent accepts connections");
     first.set_read_timeout(Some(PATIENCE)).expect("a good timeout");
@@ -88,7 +88,7 @@ fn a_refusal_for_want_of_memory_arrives_though_its_client_sends_on() {
 }
 
 #[test]
-fn a_client_with_too_many_connections_learns_it_though_it_sends_on() {
+fn a_connection_limit_rejection_reaches_a_client_that_keeps_sending() {
     let agent = leading(Binary::Lictor, &["-hcl=limits { http_max_conns_per_client = 1 }"]);
     let mut only = Connection::open(agent.address).expect("the agent accepts connections");
     assert_eq!(only.request("GET", "/v1/status/leader", b"").expect("within the limit").status, 200);
@@ -96,7 +96,7 @@ fn a_client_with_too_many_connections_learns_it_though_it_sends_on() {
 }
 
 #[test]
-fn a_body_that_is_announced_too_large_is_refused_in_consuls_words() {
+fn an_oversized_content_length_is_rejected_with_consuls_message() {
     let mut said = Vec::new();
     for binary in [Binary::Consul, Binary::Lictor] {
         let agent = leading(binary, &[]);
@@ -113,9 +113,9 @@ fn a_body_that_is_announced_too_large_is_refused_in_consuls_words() {
     assert_eq!(said[0], said[1]);
 }
 
-/// Consul stores such values whole, and reads other bodies until its memory ends.
+/// Consul stores such values in full, and reads other bodies until it runs out of memory.
 #[test]
-fn a_body_that_grows_too_large_is_refused() {
+fn an_oversized_chunked_body_is_rejected() {
     let agent = leading(Binary::Lictor, &[]);
     let chunk = vec![b'x'; 128 * 1024];
     for (path, fitting, setting) in [
@@ -132,7 +132,7 @@ fn a_body_that_grows_too_large_is_refused() {
 }
 
 #[test]
-fn too_many_connections_are_turned_away_and_the_others_kept() {
+fn excess_connections_are_rejected_and_existing_ones_stay_open() {
     for binary in [Binary::Consul, Binary::Lictor] {
         let agent = leading(binary, &["-hcl=limits { http_max_conns_per_client = 3 }"]);
         let mut open: Vec<_> = (0..3).map(|_| Connection::open(agent.address).expect("within the limit")).collect();
@@ -140,7 +140,7 @@ fn too_many_connections_are_turned_away_and_the_others_kept() {
             assert_eq!(connection.request("GET", "/v1/status/leader", b"").expect("within the limit").status, 200);
         }
         let refused = Connection::open(agent.address).expect("it is accepted first").response();
-        // Consul closes with the answer, which may reset the connection before it is read.
+        // Consul closes right after responding, which may reset the connection before the response is read.
         if let Ok(refused) = refused {
             assert_eq!(refused.status, 429, "{binary:?}");
         } else {
@@ -152,10 +152,10 @@ fn too_many_connections_are_turned_away_and_the_others_kept() {
 }
 
 #[test]
-fn a_closed_connection_makes_room() {
+fn closing_a_connection_frees_its_slot() {
     let agent = leading(Binary::Lictor, &["-hcl=limits { http_max_conns_per_client = 1 }"]);
     for _ in 0..20 {
-        // The agent learns of an end a moment after the client, and until then the next one is refused.
+        // The agent notices a close slightly after the client, and rejects new connections until then.
         loop {
             let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
             if connection.request("GET", "/v1/status/leader", b"").is_ok_and(|response| response.status == 200) {
@@ -166,7 +166,7 @@ fn a_closed_connection_makes_room() {
 }
 
 #[test]
-fn writes_from_elsewhere_are_refused_in_consuls_words() {
+fn writes_from_disallowed_networks_are_rejected_with_consuls_message() {
     let mut said = Vec::new();
     for binary in [Binary::Consul, Binary::Lictor] {
         let agent = leading(binary, &["-hcl=http_config { allow_write_http_from = [\"10.0.0.0/8\"] }"]);
@@ -182,14 +182,14 @@ fn writes_from_elsewhere_are_refused_in_consuls_words() {
 }
 
 #[test]
-fn writes_from_the_networks_named_are_taken() {
+fn writes_from_allowed_networks_are_accepted() {
     let agent =
         leading(Binary::Lictor, &["-hcl=http_config { allow_write_http_from = [\"10.0.0.0/8\", \"127.0.0.0/8\"] }"]);
     assert_eq!(put(agent.address, "/v1/kv/a", b"1").status, 200);
 }
 
 #[test]
-fn a_unix_socket_left_behind_is_replaced_and_gets_its_mode() {
+fn a_stale_unix_socket_is_replaced_with_the_configured_mode() {
     for binary in [Binary::Consul, Binary::Lictor] {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("http.sock");

@@ -1,4 +1,4 @@
-//! The command `lock`: one holder at a time, and a program whose lock is lost is ended with all that it has started.
+//! The `lock` command: mutual exclusion, and termination of the whole child process tree when the lock is lost.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::Ipv4Addr;
@@ -13,7 +13,7 @@ use serde_json::Value;
 fn started() -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
-    // A session needs its node in the catalog, where the leader puts it after it has said that it leads.
+    // A session needs its node in the catalog, and the leader registers it only after logging its leadership.
     get_until(agent.address, "/v1/health/service/consul", |found| found[0].is_object());
     agent
 }
@@ -32,11 +32,11 @@ fn request(address: Ipv4Addr, method: &str, path: &str) -> String {
     http::request(address, method, path, b"").text()
 }
 
-/// A program that holds what it was given until its input ends.
+/// A `lock` command that holds its lock until it reads a line of input.
 struct Holder(Child);
 
 impl Holder {
-    /// Starts it with these flags at this prefix; returns once it runs.
+    /// Starts the command with these flags and this prefix. Returns once its child is running.
     fn start(address: Ipv4Addr, flags: &[&str], prefix: &str) -> Holder {
         let words = [&["-pass-stdin"][..], flags, &[prefix, "echo held; read line; echo done"]].concat();
         let mut command = lock(address, &words);
@@ -49,7 +49,7 @@ impl Holder {
         Holder(child)
     }
 
-    /// Lets it end; returns what else it said.
+    /// Lets the child exit, and returns its remaining output.
     fn end(mut self) -> String {
         self.0.stdin.take().expect("it is piped").write_all(b"go\n").expect("the program reads");
         let ended = self.0.wait_with_output().expect("our own child can be waited for");
@@ -59,7 +59,7 @@ impl Holder {
 }
 
 #[test]
-fn one_holds_it_and_nothing_is_left_afterwards() {
+fn a_lock_is_exclusive_and_leaves_no_session_or_key_behind() {
     let agent = started();
     let holder = Holder::start(agent.address, &[], "jobs/backup");
     let late = output(agent.address, &["-timeout=100ms", "jobs/backup", "echo never"]);
@@ -74,7 +74,7 @@ fn one_holds_it_and_nothing_is_left_afterwards() {
 }
 
 #[test]
-fn a_key_of_another_use_is_left_alone() {
+fn an_existing_non_lock_key_is_not_modified() {
     let agent = started();
     http::request(agent.address, "PUT", "/v1/kv/jobs/.lock", b"precious");
     let cases: [(&[&str], &str); 2] = [(&[], "lock"), (&["-n=2"], "semaphore")];
@@ -90,7 +90,7 @@ fn a_key_of_another_use_is_left_alone() {
 }
 
 #[test]
-fn a_lock_and_a_semaphore_do_not_take_each_other_s_keys() {
+fn a_lock_and_a_semaphore_cannot_share_a_prefix() {
     let agent = started();
     let cases: [(&[&str], &[&str], &str); 2] = [(&["-n=2"], &[], "lock"), (&[], &["-n=2"], "semaphore")];
     for (flags, others, ours) in cases {
@@ -103,7 +103,7 @@ fn a_lock_and_a_semaphore_do_not_take_each_other_s_keys() {
     }
 }
 
-/// Takes a lock from whoever gets it, or has it already.
+/// Waits until the lock is held, then destroys the holder's session.
 fn take_away(address: Ipv4Addr, prefix: &str) {
     // The index of a missing key is at least one, so this waits for the lock to be taken.
     let held = request(address, "GET", &format!("/v1/kv/{prefix}/.lock?index=1&wait=30s"));
@@ -113,7 +113,7 @@ fn take_away(address: Ipv4Addr, prefix: &str) {
 }
 
 #[test]
-fn a_program_whose_lock_is_lost_is_ended() {
+fn the_child_is_terminated_when_the_lock_is_lost() {
     let agent = started();
     let mut command = lock(agent.address, &["-shell=false", "-child-exit-code", "jobs/backup", "sleep", "1000"]);
     let holder = command.stderr(Stdio::piped()).spawn().expect("the binary can be started");
@@ -124,7 +124,7 @@ fn a_program_whose_lock_is_lost_is_ended() {
 }
 
 #[test]
-fn a_program_that_fails_is_told_by_the_exit_code_where_that_is_wanted() {
+fn a_child_failure_sets_the_exit_code_only_with_child_exit_code() {
     let agent = started();
     for (words, code) in [(&["jobs", "exit 3"][..], 0), (&["-child-exit-code", "jobs", "exit 3"], 2)] {
         let failed = output(agent.address, words);
@@ -134,9 +134,9 @@ fn a_program_that_fails_is_told_by_the_exit_code_where_that_is_wanted() {
 }
 
 #[test]
-fn what_asks_it_to_end_is_passed_on_and_the_lock_given_back() {
-    // It waits in the background, because a shell hears signals only between its commands. What waits there gets the same
-    // signals, and ignores them: whether it or the shell ended first would be chance.
+fn termination_signals_are_forwarded_and_the_lock_is_released() {
+    // The script sleeps in the background, because a shell handles signals only between commands. The sleep receives
+    // the same signals and ignores them; otherwise it would race with the shell to exit.
     const SCRIPT: &str = r#"trap '' INT TERM
         sleep 1000 >/dev/null 2>&1 &
         trap 'echo interrupted' INT
@@ -164,13 +164,13 @@ fn what_asks_it_to_end_is_passed_on_and_the_lock_given_back() {
     }
 }
 
-/// Whether a process has ended. One that nobody collects stays a zombie.
+/// Returns whether a process has exited, including as an unreaped zombie.
 fn is_gone(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
     stat.map_or(true, |stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))
 }
 
-/// Starts a command whose program starts others; returns it with their process ids.
+/// Starts a command whose child spawns another process. Returns the command and both PIDs.
 fn start_with_children(command: &mut Command) -> (Child, Vec<String>) {
     let mut holder = command.stdout(Stdio::piped()).spawn().expect("it can be started");
     let mut line = String::new();
@@ -180,15 +180,15 @@ fn start_with_children(command: &mut Command) -> (Child, Vec<String>) {
     (holder, pids)
 }
 
-/// A shell and what it has started in the background. The first line that it prints is both their ids.
+/// A shell script with a background process. Its first line of output is both PIDs.
 const FAMILY: &str = "sleep 1000 & echo $$ $!; wait";
 
 #[test]
-fn what_a_program_has_started_ends_before_the_next_gets_the_lock() {
+fn the_whole_process_tree_exits_before_the_lock_command_does() {
     let agent = started();
     let asked = |holder: &Child| kill_process(Pid::from_child(holder), Signal::TERM).expect("our own child");
     let lost = |_: &Child| take_away(agent.address, "jobs");
-    // The second one is deaf to being asked, and is killed.
+    // This variant ignores `SIGTERM`, so it must be killed.
     let deaf = format!("(trap '' TERM; {FAMILY})");
     let cases: [(&str, &dyn Fn(&Child)); 3] = [(FAMILY, &asked), (FAMILY, &lost), (&deaf, &lost)];
     for (program, end) in cases {
@@ -202,7 +202,7 @@ fn what_a_program_has_started_ends_before_the_next_gets_the_lock() {
 }
 
 #[test]
-fn a_lock_that_is_killed_takes_its_program_along() {
+fn killing_the_lock_command_kills_its_child() {
     let agent = started();
     let (mut holder, pids) = start_with_children(&mut lock(agent.address, &["jobs", FAMILY]));
     holder.kill().expect("our own child can be killed");
@@ -210,7 +210,7 @@ fn a_lock_that_is_killed_takes_its_program_along() {
     until(PATIENCE, "the end of the program", || pids.iter().all(|pid| is_gone(pid)).then_some(()));
 }
 
-/// Runs `lock` in the foreground of a terminal, which `script` makes.
+/// Runs `lock` in the foreground of a pseudoterminal created by `script`.
 fn in_terminal(address: Ipv4Addr, words: &str) -> Command {
     let mut command = Command::new("script");
     command.args(["-qec", &format!("{} lock {words}", Binary::Lictor.path().display()), "/dev/null"]);
@@ -219,7 +219,7 @@ fn in_terminal(address: Ipv4Addr, words: &str) -> Command {
 }
 
 #[test]
-fn in_the_foreground_of_a_terminal_a_program_reads_what_is_typed() {
+fn a_foreground_child_reads_terminal_input() {
     let agent = started();
     for words in ["-pass-stdin jobs 'read line; echo heard $line'", "jobs 'read line </dev/tty; echo heard $line'"] {
         let mut command = in_terminal(agent.address, words);
@@ -232,7 +232,7 @@ fn in_the_foreground_of_a_terminal_a_program_reads_what_is_typed() {
 }
 
 #[test]
-fn in_the_foreground_of_a_terminal_a_lost_lock_ends_all_as_well() {
+fn losing_the_lock_terminates_a_foreground_process_tree() {
     let agent = started();
     let mut command = in_terminal(agent.address, &format!("jobs '{FAMILY}'"));
     let (mut terminal, pids) = start_with_children(command.stdin(Stdio::piped()));

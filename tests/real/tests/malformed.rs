@@ -1,4 +1,4 @@
-//! What no proper client sends: the agent refuses it in Consul's words, and goes on.
+//! Malformed requests: the agent rejects them with Consul's messages and keeps running.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -20,21 +20,21 @@ fn ask(address: Ipv4Addr, method: &str, path: &str, body: &[u8]) -> Response {
     connection.request(method, path, body).expect("the agent answers")
 }
 
-/// Sends bytes, ends the sending side, and returns all that came back.
+/// Sends bytes, shuts down the write side, and returns the whole response.
 fn exchange(address: Ipv4Addr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect((address, 8500)).expect("the agent accepts connections");
     stream.set_read_timeout(Some(PATIENCE)).expect("a good timeout");
     stream.write_all(bytes).expect("the agent reads");
-    // The agent may have refused and hung up already.
+    // The agent may have rejected the request and closed the connection already.
     let _ = stream.shutdown(Shutdown::Write);
     let mut answer = Vec::new();
-    // A reset after the answer is as good as an end.
+    // Treat a reset after the response as EOF.
     let _ = stream.read_to_end(&mut answer);
     String::from_utf8_lossy(&answer).into_owned()
 }
 
 #[test]
-fn odd_requests_are_refused_in_consuls_words() {
+fn invalid_requests_are_rejected_with_consuls_messages() {
     let odd: &[(&str, &str, &[u8])] = &[
         ("GET", "/v1/kv/x?index=-1", b""),
         ("GET", "/v1/kv/x?index=1e3", b""),
@@ -85,7 +85,7 @@ fn odd_requests_are_refused_in_consuls_words() {
 }
 
 #[test]
-fn garbage_in_place_of_requests_is_refused_and_forgotten() {
+fn malformed_http_is_rejected_and_stores_nothing() {
     let agent = leading(Binary::Lictor);
     let long = "x".repeat(64 * 1024);
     let garbage = [
@@ -113,7 +113,7 @@ fn garbage_in_place_of_requests_is_refused_and_forgotten() {
 }
 
 #[test]
-fn pipelined_requests_are_answered_in_their_order() {
+fn pipelined_requests_are_answered_in_order() {
     let agent = leading(Binary::Lictor);
     let write = |value: &str| format!("PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n{value}");
     let read = "GET /v1/kv/a?raw HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -125,13 +125,13 @@ fn pipelined_requests_are_answered_in_their_order() {
 }
 
 #[test]
-fn a_client_that_leaves_in_the_middle_costs_nothing_afterwards() {
+fn disconnecting_mid_request_leaks_no_file_descriptors() {
     let agent = leading(Binary::Lictor);
     let mut other = Connection::open(agent.address).expect("the agent accepts connections");
     let mut wait_until = |what: &str, done: &dyn Fn(usize) -> bool| {
         let files = format!("/proc/{}/fd", agent.id());
         let mut open = 0;
-        // Every look is a journey through the agent, which so gets to do its work.
+        // Each poll is a round trip through the agent, which lets it make progress.
         for _ in 0..20_000 {
             let answer = other.request("GET", "/v1/status/leader", b"").expect("others are served meanwhile");
             assert_eq!(answer.status, 200);
@@ -165,16 +165,17 @@ fn a_client_that_leaves_in_the_middle_costs_nothing_afterwards() {
     wait_until("they are closed", &|open| open <= before);
 }
 
-/// What was counted since the start, of the series whose line in the Prometheus format begins so.
+/// Returns the value of the Prometheus series whose line starts with `series`.
 fn counted(address: Ipv4Addr, series: &str) -> u64 {
     let metrics = ask(address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
     let value = |line: &str| line.strip_prefix(series)?.trim().parse::<f64>().ok();
     metrics.lines().find_map(value).unwrap_or(0.0) as u64
 }
 
-/// Garbage on the ports of gossip and rpc, every time from another port: all of it is counted, and said once for each.
+/// Sends garbage to the gossip and RPC ports from varying source ports. All of it is counted, and logged once per
+/// protocol.
 #[test]
-fn strangers_on_the_ports_between_agents_are_counted_and_logged_once() {
+fn garbage_on_gossip_and_rpc_ports_is_counted_and_logged_once() {
     let agent = leading(Binary::Lictor);
     let address = agent.address;
     for byte in 100..200 {
@@ -186,7 +187,7 @@ fn strangers_on_the_ports_between_agents_are_counted_and_logged_once() {
             let mut stream = TcpStream::connect((address, port)).expect("the agent accepts connections");
             stream.set_read_timeout(Some(PATIENCE)).expect("a good timeout");
             stream.write_all(garbage).expect("the agent reads");
-            // However it ends, it ends.
+            // Wait for the connection to close or reset.
             let _ = stream.read_to_end(&mut Vec::new());
         }
     }
@@ -196,7 +197,7 @@ fn strangers_on_the_ports_between_agents_are_counted_and_logged_once() {
             format!("consul_{}_memberlist_refused{{reason=\"malformed\"}}", host.trim().replace(['-', '.'], "_"));
         (counted(address, &gossip), counted(address, "consul_rpc_request_error"))
     };
-    // Every look is a journey through the agent, which so gets to do its work.
+    // Each poll is a round trip through the agent, which lets it make progress.
     assert!((0..20_000).any(|_| now() == (120, 10)), "{:?}", now());
 
     agent.signal(Signal::INT);

@@ -1,4 +1,4 @@
-//! The service mesh with real connections: our proxies, Consul's, and those that an agent runs itself.
+//! The service mesh with real connections, through lictor's standalone proxy, Consul's proxy and in-agent sidecars.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -16,13 +16,13 @@ use real::routed::{Routed, ask};
 use regex::bytes::Regex;
 use serde_json::{Value, json};
 
-/// Where the service `db` listens, and where `web` reaches it.
+/// The port of the `db` service, followed by the upstream port that `web` uses for it.
 const DB: u16 = 9000;
 const DB_OF_WEB: u16 = 9191;
-/// Where a service on a client agent reaches it.
+/// The upstream port for `db` on a client agent.
 const DB_OF_CLIENT: u16 = 9292;
 
-/// Answers in capitals, for as long as the test runs.
+/// Echoes input in uppercase until the test ends.
 fn shout(listener: TcpListener) {
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -39,13 +39,13 @@ fn shout(listener: TcpListener) {
     });
 }
 
-/// A connection of `web` to `db` that has carried something each way.
+/// Connects from `web` to `db` and verifies a round trip.
 fn connect(address: Ipv4Addr) -> Option<TcpStream> {
     let to = SocketAddr::from((address, DB_OF_WEB));
     greet(TcpStream::connect_timeout(&to, PATIENCE).ok()?)
 }
 
-/// The same connection once it has carried something each way.
+/// Verifies a round trip on `stream` and returns it.
 fn greet(mut stream: TcpStream) -> Option<TcpStream> {
     stream.set_read_timeout(Some(PATIENCE)).expect("it is not zero");
     stream.write_all(b"hello").ok()?;
@@ -60,7 +60,7 @@ fn write(address: Ipv4Addr, method: &str, path: &str, body: &Value) {
     assert_eq!(response.status, 200, "{path}: {}", response.text());
 }
 
-/// `db` and `web`, each with a proxy that counts as well from the start.
+/// Returns the definitions of `db` and `web`, each with a sidecar whose check starts as passing.
 fn services(address: Ipv4Addr, datacenter_of_db: &str) -> [Value; 2] {
     let local = address.to_string();
     let upstream = json!({"DestinationName": "db", "Datacenter": datacenter_of_db, "LocalBindAddress": local, "LocalBindPort": DB_OF_WEB});
@@ -78,7 +78,7 @@ fn register(address: Ipv4Addr) {
     }
 }
 
-/// A proxy as a program of its own; ends with this.
+/// A standalone proxy process. Dropping it kills the process.
 struct Proxy(Child);
 
 impl Proxy {
@@ -107,16 +107,16 @@ fn proxies_talk(db: Binary, web: Binary) {
 }
 
 #[test]
-fn a_proxy_of_consul_reaches_a_service_behind_ours() {
+fn a_consul_proxy_reaches_a_service_behind_a_lictor_proxy() {
     proxies_talk(Binary::Lictor, Binary::Consul);
 }
 
 #[test]
-fn our_proxy_reaches_a_service_behind_one_of_consul() {
+fn a_lictor_proxy_reaches_a_service_behind_a_consul_proxy() {
     proxies_talk(Binary::Consul, Binary::Lictor);
 }
 
-/// A root that somebody brings, with its key.
+/// Generates a user-provided root certificate and its key.
 pub(crate) fn another_root() -> Value {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let made = Command::new(Binary::Lictor.path()).args(["tls", "ca", "create"]).current_dir(folder.path()).output();
@@ -126,7 +126,7 @@ pub(crate) fn another_root() -> Value {
 }
 
 #[test]
-fn an_agent_runs_its_proxies_through_a_change_of_the_root_and_ends_what_is_denied() {
+fn sidecars_survive_root_rotation_and_close_denied_connections() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-hcl=connect { sidecars = true }"]);
     agent.wait_for_leadership();
     let address = agent.address;
@@ -209,7 +209,7 @@ fn proxies_enforce_connection_limits() {
 }
 
 #[test]
-fn an_intention_with_a_jwt_denies_and_config_write_says_so() {
+fn an_intention_with_a_jwt_denies_and_config_write_warns_about_it() {
     let (agent, _open) = agent_with_proxies();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let entry = r#"Kind = "service-intentions" Name = "DB" JWT { Providers = [{ Name = "idp" }] }
@@ -221,7 +221,7 @@ fn an_intention_with_a_jwt_denies_and_config_write_says_so() {
     until(PATIENCE, "a denied connection", || connect(agent.address).is_none().then_some(()));
 }
 
-/// Whether a process has these words in its memory.
+/// Returns whether a process's memory contains `wanted`.
 fn remembers(process: u32, wanted: &str) -> bool {
     const PAGE_BYTES: u64 = 4096;
     let searched = Regex::new(&regex::escape(wanted)).expect("it is escaped");
@@ -234,7 +234,7 @@ fn remembers(process: u32, wanted: &str) -> bool {
             [from, to].map(|address| u64::from_str_radix(address, 16).expect("the system writes it") / PAGE_BYTES);
         let mut marks = vec![0; 8 * usize::try_from(to - from).expect("it fits in memory")];
         let known = pages.read_at(&mut marks, from * 8).unwrap_or(0);
-        // The highest bit is for pages that are there. Most of what is reserved is not.
+        // The highest bit marks resident pages. Most reserved pages are not resident.
         let is_there: Vec<bool> = marks[..known].chunks(8).map(|mark| mark[7] & 0x80 != 0).collect();
         let mut at = from * PAGE_BYTES;
         is_there.chunk_by(|one, next| one == next).any(|run| {
@@ -247,7 +247,7 @@ fn remembers(process: u32, wanted: &str) -> bool {
 }
 
 #[test]
-fn services_of_two_sites_talk_through_a_hub_that_cannot_read_them() {
+fn a_hub_relays_traffic_between_two_datacenters_without_decrypting_it() {
     let sites = Routed::start();
     let [hub, east, west] = [0, 1, 2].map(|place| sites.network.host(place));
     shout(east.listen(DB).expect("the port is free"));

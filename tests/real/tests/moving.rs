@@ -1,4 +1,4 @@
-//! Servers that come back at another address, with an empty disk, or under another name.
+//! Servers that restart with a different address, an empty disk or a different name.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,14 +15,14 @@ use tempfile::TempDir;
 
 const NAMES: [&str; 3] = ["one", "two", "three"];
 
-/// Servers by name, and the folder that has their data directories.
+/// The servers by name, and the parent of their data directories.
 struct Cluster {
     servers: BTreeMap<String, Agent>,
     folder: TempDir,
 }
 
 impl Cluster {
-    /// Three servers that have a leader and a vote each. A new one gets its vote after a second.
+    /// Starts three voters with a leader. Autopilot promotes new servers after 1 second.
     fn start() -> Cluster {
         let mut cluster =
             Cluster { servers: BTreeMap::new(), folder: tempfile::tempdir().expect("a temporary folder") };
@@ -35,7 +35,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts all three, each on an address that nobody had before.
+    /// Starts all three servers on fresh addresses.
     fn begin_all(&mut self) {
         let addresses = NAMES.map(|_| own_address());
         for (name, address) in NAMES.iter().zip(addresses) {
@@ -48,7 +48,7 @@ impl Cluster {
         self.servers.insert(name.to_owned(), server);
     }
 
-    /// Kills a server and returns where it was.
+    /// Kills a server and returns its address.
     fn kill(&mut self, name: &str) -> Ipv4Addr {
         let server = self.servers.remove(name).expect("it runs");
         let address = server.address;
@@ -72,7 +72,7 @@ impl Cluster {
         self.servers.values().map(|server| server.address).collect()
     }
 
-    /// A server that runs and follows.
+    /// Returns the name of a running follower.
     fn follower(&self) -> String {
         until(PATIENCE, "server that follows", || {
             let leader = get(self.addresses()[0], "/v1/status/leader");
@@ -81,7 +81,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until each server that runs sees that exactly those that run have a vote, where they are.
+    /// Waits until every running server lists exactly the running servers as voters, at their current addresses.
     fn wait_for_votes(&self) {
         let running: Vec<(String, String, bool)> = self
             .servers
@@ -102,7 +102,7 @@ fn server(folder: &Path, disk: &str, name: &str, address: Ipv4Addr, seeds: &[Ipv
     server
 }
 
-/// Name, address and vote of each server, as one of them says; nothing without a leader.
+/// Returns each server's name, address and voter status as reported by `address`. Empty without a leader.
 fn peers(address: Ipv4Addr) -> Vec<(String, String, bool)> {
     peers_in(&request(address, "GET", "/v1/operator/raft/configuration", b"").text())
 }
@@ -125,7 +125,7 @@ fn value(address: Ipv4Addr, key: &str) -> String {
     request(address, "GET", &format!("/v1/kv/{key}?raw"), b"").text()
 }
 
-/// Name and address of each node in the catalog that is alive.
+/// Returns the name and address of each healthy server in the catalog.
 fn nodes(address: Ipv4Addr) -> Vec<(String, String)> {
     let found = get(address, "/v1/health/service/consul?passing");
     let text = |value: &Value| value.as_str().expect("text").to_owned();
@@ -140,7 +140,7 @@ fn nodes(address: Ipv4Addr) -> Vec<(String, String)> {
 }
 
 #[test]
-fn servers_whose_addresses_all_changed_have_a_leader_and_their_data() {
+fn a_cluster_recovers_with_its_data_after_all_addresses_change() {
     let mut cluster = Cluster::start();
     put(cluster.address("two"), "kept");
     for name in NAMES {
@@ -157,7 +157,7 @@ fn servers_whose_addresses_all_changed_have_a_leader_and_their_data() {
 }
 
 #[test]
-fn a_server_that_moved_follows_from_where_it_is() {
+fn a_follower_rejoins_as_a_voter_at_a_new_address() {
     let mut cluster = Cluster::start();
     let moving = cluster.follower();
     cluster.kill(&moving);
@@ -167,20 +167,20 @@ fn a_server_that_moved_follows_from_where_it_is() {
     cluster.wait_for_votes();
     let expected: Vec<_> = cluster.servers.iter().map(|(name, at)| (name.clone(), at.address.to_string())).collect();
     until(PATIENCE, "catalog that knows where it is", || (nodes(cluster.address(&moving)) == expected).then_some(()));
-    // It counts: the cluster can do without another one.
+    // The moved server counts toward the quorum, so the cluster survives losing another.
     let other = NAMES.iter().find(|name| **name != moving).expect("there are three");
     cluster.kill(other);
     put(cluster.address(&moving), "after");
 }
 
 #[test]
-fn a_server_that_lost_its_disk_is_taken_in_again_and_another_may_be_lost() {
+fn a_server_that_lost_its_disk_rejoins_as_a_voter() {
     is_taken_in_again_after(Cluster::lose_disk);
 }
 
-/// What remained of its data directory names it, but what it has voted for is forgotten.
+/// The rest of the data directory still identifies the server, but its votes are lost.
 #[test]
-fn so_is_one_that_lost_its_log_alone() {
+fn a_server_that_lost_only_its_raft_log_rejoins_as_a_voter() {
     is_taken_in_again_after(Cluster::lose_log);
 }
 
@@ -204,9 +204,9 @@ fn is_taken_in_again_after(misfortune: fn(&Cluster, &str)) {
     put(address, "after");
 }
 
-/// As containers are: each begins with nothing at a new address, under the name of the one it is for.
+/// As with containers, each replacement starts empty, at a new address, with its predecessor's name.
 #[test]
-fn two_of_three_servers_are_replaced_one_after_the_other() {
+fn two_of_three_servers_can_be_replaced_in_turn() {
     let mut cluster = Cluster::start();
     put(cluster.address("one"), "kept");
     for name in ["three", "two"] {
@@ -221,7 +221,7 @@ fn two_of_three_servers_are_replaced_one_after_the_other() {
 }
 
 #[test]
-fn a_server_with_another_name_is_the_same_server() {
+fn a_renamed_server_keeps_its_identity() {
     let mut cluster = Cluster::start();
     let old = cluster.follower();
     let address = cluster.kill(&old);
@@ -239,9 +239,9 @@ fn a_server_with_another_name_is_the_same_server() {
     });
 }
 
-/// As where a lease ends and the router gives out another one.
+/// Simulates a DHCP lease that expires and is replaced by another address.
 #[test]
-fn an_agent_whose_host_gets_another_address_tells_the_others_that_one() {
+fn an_agent_advertises_its_new_address_when_the_host_address_changes() {
     let (network, folder) = (Network::of(3), tempfile::tempdir().expect("a temporary folder"));
     let seeds: Vec<String> = (0..3).map(|place| format!("-retry-join={}", network.host(place).address)).collect();
     let begin = |place: usize| {
@@ -272,9 +272,9 @@ fn an_agent_whose_host_gets_another_address_tells_the_others_that_one() {
     }
 }
 
-/// Hosts that reach each other by IPv6 alone; only their own users come by IPv4.
+/// The hosts reach each other only over IPv6. Only local API clients use IPv4.
 #[test]
-fn servers_that_speak_ipv6_alone_find_each_other_after_all_have_moved() {
+fn ipv6_only_servers_reconnect_after_all_addresses_change() {
     let (network, folder) = (Network::of(3), tempfile::tempdir().expect("a temporary folder"));
     let begin = |place: usize, generation: usize| {
         let host = network.host(place);

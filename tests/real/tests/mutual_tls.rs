@@ -1,4 +1,4 @@
-//! A cluster that goes from plain connections to certificates and on to another authority while clients write.
+//! Migrates a cluster from plaintext to mTLS, and then to another CA, under write load.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -13,10 +13,10 @@ use real::http::{Connection, get, request};
 use real::pool::until;
 use rustix::process::Signal;
 
-/// Programs that write at the same time.
+/// The number of concurrent writers.
 const WRITERS: usize = 64;
 
-/// The agents: three servers and a client, each with a folder of certificates of its own.
+/// The agents: three servers and a client, each with its own certificate directory.
 const NAMES: [&str; 4] = ["one", "two", "three", "client"];
 
 struct Site {
@@ -50,7 +50,7 @@ impl Site {
         agent
     }
 
-    /// Gives every agent a certificate of the authority in `from`.
+    /// Issues every agent a certificate from the CA in `from`.
     fn certify(&self, from: &Path) {
         for name in NAMES {
             let role = if name == "client" { "client" } else { "server" };
@@ -64,7 +64,7 @@ impl Site {
         }
     }
 
-    /// Has every agent believe these authorities.
+    /// Makes every agent trust these CAs.
     fn trust(&self, authorities: &[&Path]) {
         let read = |folder: &&Path| fs::read_to_string(folder.join("consul-agent-ca.pem")).expect("it was made");
         let all: String = authorities.iter().map(read).collect();
@@ -88,7 +88,7 @@ fn authority() -> tempfile::TempDir {
     folder
 }
 
-/// Writes one key after the other through the agent at `address` until it is told to stop. Returns how many there are.
+/// Writes keys sequentially through the agent at `address` until `stop` is set. Returns the number written.
 fn write(address: Ipv4Addr, writer: usize, stop: &AtomicBool) -> usize {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     let mut written = 0;
@@ -100,7 +100,7 @@ fn write(address: Ipv4Addr, writer: usize, stop: &AtomicBool) -> usize {
     written
 }
 
-/// Waits until the cluster can do without any one of its servers.
+/// Waits until the cluster can tolerate the loss of one server.
 fn wait_until_healthy(address: Ipv4Addr) {
     until(PATIENCE, "cluster that can lose a server", || {
         let answer = request(address, "GET", "/v1/operator/autopilot/health", b"");
@@ -109,7 +109,7 @@ fn wait_until_healthy(address: Ipv4Addr) {
     });
 }
 
-/// What the client's configuration file says of TLS is read again, as are the certificates of all.
+/// Reloads all agents, which rereads their certificates and the client's changed TLS settings.
 fn reload(agents: &[Option<Agent>]) {
     for agent in agents.iter().flatten() {
         let (succeeded, said) = agent.command(&["reload"]);
@@ -118,7 +118,7 @@ fn reload(agents: &[Option<Agent>]) {
 }
 
 #[test]
-fn certificates_come_and_change_without_a_failed_request_or_a_lost_write() {
+fn enabling_mtls_and_rotating_the_ca_fails_no_request_and_loses_no_write() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let addresses: Vec<Ipv4Addr> = NAMES.iter().map(|_| own_address()).collect();
     let site = Site { folder: folder.path().to_owned(), addresses };

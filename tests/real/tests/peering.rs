@@ -1,4 +1,4 @@
-//! Two clusters that are both called `dc1`, and share some of their services.
+//! Peering between two clusters that are both named `dc1`.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -33,14 +33,14 @@ fn export(agent: &Agent, services: &[&str], peer: &str) {
     write(agent, "PUT", "/v1/config", &json!({"Kind": "exported-services", "Services": services}));
 }
 
-/// What a command says that succeeds.
+/// Runs a command that must succeed, and returns its output.
 fn run(agent: &Agent, words: &[&str]) -> String {
     let (succeeded, said) = agent.command(words);
     assert!(succeeded, "{words:?}: {said}");
     said.trim().to_owned()
 }
 
-/// The second cluster comes to the first one, which it calls `west`; that one calls it `east`.
+/// Establishes a peering in which `east` dials `west`, and returns the peering token.
 fn peer(west: &Agent, east: &Agent) -> String {
     let token = run(west, &["peering", "generate-token", "-name=east"]);
     run(east, &["peering", "establish", "-name=west", "-peering-token", &token]);
@@ -54,7 +54,7 @@ fn dig(agent: &Agent, words: &[&str]) -> String {
 }
 
 #[test]
-fn clusters_of_one_name_see_what_the_other_exports() {
+fn peers_with_the_same_datacenter_name_see_each_others_exported_services() {
     let [west, east, north] = ["w1", "e1", "n1"].map(cluster);
     register(&west, "web", "10.0.0.7");
     register(&west, "db", "10.0.0.8");
@@ -107,7 +107,7 @@ fn clusters_of_one_name_see_what_the_other_exports() {
     assert_eq!(dig(&east, &["db.service.west.peer.consul"]), "");
 }
 
-/// Answers each connection with what it sends.
+/// Runs an echo server.
 fn echo(listener: TcpListener) {
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
@@ -124,7 +124,7 @@ fn echo(listener: TcpListener) {
 }
 
 #[test]
-fn a_service_reaches_one_that_a_peer_exports() {
+fn a_service_reaches_an_upstream_exported_by_a_peer() {
     const PORT: u16 = 9191;
     let [west, east] = ["w1", "e1"].map(cluster);
     let [at_west, at_east] = [&west, &east].map(|agent| agent.address.to_string());

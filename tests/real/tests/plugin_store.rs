@@ -1,4 +1,4 @@
-//! Plugins in the care of servers: pushed through a client, kept through the death of a leader, fetched from anywhere.
+//! The servers' plugin store: pushing through a client, surviving the loss of the leader, and fetching from any agent.
 
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
@@ -12,7 +12,7 @@ use real::http::{get, request};
 use real::pool::until;
 use serde_json::Value;
 
-/// As `agent_core::state::plugin::CHUNK_BYTES`.
+/// Equal to `agent_core::state::plugin::CHUNK_BYTES`.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Three servers that agree on a leader, and a client that knows them.
@@ -42,7 +42,7 @@ fn plugin(address: Ipv4Addr, words: &[&str]) -> Command {
     command
 }
 
-/// What a command printed that must succeed.
+/// Runs a command that must succeed, and returns its stdout and stderr.
 fn printed(mut command: Command) -> (String, String) {
     let Output { status, stdout, stderr } = command.output().expect("the binary can be started");
     let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
@@ -50,17 +50,17 @@ fn printed(mut command: Command) -> (String, String) {
     (out.into_owned(), err.into_owned())
 }
 
-/// A plugin of three megabytes.
+/// A 3 MiB plugin.
 fn large() -> Vec<u8> {
     padded(&guest("trivial"), 3 << 20)
 }
 
-/// A plugin of some ten kilobytes.
+/// A plugin of a few tens of kilobytes.
 fn small() -> Vec<u8> {
     another_version(&guest("trivial"), 2)
 }
 
-/// The whole file, chunk by chunk.
+/// Downloads a whole file in chunks.
 fn download(address: Ipv4Addr, digest: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     loop {
@@ -75,11 +75,11 @@ fn download(address: Ipv4Addr, digest: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_push_through_a_client_survives_the_leader_and_is_fetched_from_the_others() {
+fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (mut servers, client) = cluster(folder.path());
     let file = write(folder.path(), "large.wasm", &large());
-    // Servers that have elected a leader may elect another one.
+    // The leader may change after the first election.
     let place = until(PATIENCE, "leader", || {
         let leader = get(client.address, "/v1/status/leader");
         servers.iter().position(|server| text(&leader).starts_with(&format!("{}:", server.address)))
@@ -110,7 +110,7 @@ fn a_push_through_a_client_survives_the_leader_and_is_fetched_from_the_others() 
 }
 
 #[test]
-fn plugins_outlive_a_restart_and_an_interrupted_push_goes_on() {
+fn plugins_survive_a_restart_and_an_interrupted_push_resumes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let address = own_address();
     let start = || Agent::start_member(folder.path(), "one", address, &[], &["-server", "-bootstrap"]);

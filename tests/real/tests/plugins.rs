@@ -1,4 +1,5 @@
-//! Plugins on agents: declared, run as checks, replaced while the agent runs, fetched from servers.
+//! Plugins on agents: declaring them, running them as checks, replacing them at runtime, and fetching them from
+//! servers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,14 +11,14 @@ use real::http::{get, get_until, request};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// Puts a file in place at once, as a careful operator does.
+/// Installs a file atomically.
 fn install(file: &Path, component: &[u8]) {
     let draft = file.with_extension("draft");
     fs::write(&draft, component).expect("the folder can be written");
     fs::rename(&draft, file).expect("the file can be renamed");
 }
 
-/// A development agent with the plugin `check` from a file, and a service that it checks.
+/// Starts a development agent with the plugin `check` loaded from a file, and a service that it checks.
 fn agent_with_file(folder: &Path, component: &[u8], config: &str) -> (Agent, PathBuf) {
     let file = folder.join("check.wasm");
     install(&file, component);
@@ -32,7 +33,7 @@ fn agent_with_file(folder: &Path, component: &[u8], config: &str) -> (Agent, Pat
 }
 
 #[test]
-fn a_plugin_runs_as_a_check_and_shows_what_it_measured() {
+fn a_plugin_runs_as_a_check_and_exports_its_measurements() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (agent, _) = agent_with_file(folder.path(), &guest("hostile"), "do = \"pass\" with = \"42\"");
     wait_for_status(agent.address, "web", "passing");
@@ -42,7 +43,7 @@ fn a_plugin_runs_as_a_check_and_shows_what_it_measured() {
 }
 
 #[test]
-fn a_check_is_registered_only_with_a_declared_plugin_and_a_config_that_fits() {
+fn registering_a_check_requires_a_declared_plugin_and_a_valid_config() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (agent, _) = agent_with_file(folder.path(), &guest("hostile"), "do = \"pass\"");
     let register = |plugin: &str, config: &str| {
@@ -61,7 +62,7 @@ fn a_check_is_registered_only_with_a_declared_plugin_and_a_config_that_fits() {
 }
 
 #[test]
-fn a_changed_file_takes_over_after_its_trials() {
+fn a_changed_file_is_activated_after_its_trial_runs() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let trivial = guest("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
@@ -77,14 +78,14 @@ fn a_changed_file_takes_over_after_its_trials() {
 }
 
 #[test]
-fn of_many_changes_in_a_row_the_last_one_serves() {
+fn the_last_of_many_rapid_changes_is_activated() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let trivial = guest("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
     let last = write(folder.path(), "last.wasm", &another_version(&trivial, 60));
 
-    // Trials of earlier ones end while later ones are read.
+    // Trial runs of earlier versions finish while later versions are being read.
     for version in 1..=60 {
         install(&file, &another_version(&trivial, version));
         std::thread::yield_now();
@@ -94,7 +95,7 @@ fn of_many_changes_in_a_row_the_last_one_serves() {
 }
 
 #[test]
-fn a_torn_or_worse_version_is_refused_and_the_old_one_goes_on() {
+fn a_truncated_or_failing_version_is_rejected_and_the_old_one_stays_active() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let trivial = guest("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
@@ -115,7 +116,7 @@ fn a_torn_or_worse_version_is_refused_and_the_old_one_goes_on() {
 }
 
 #[test]
-fn a_plugin_that_does_not_load_is_a_critical_check_that_says_why() {
+fn a_plugin_that_fails_to_load_makes_its_check_critical_with_the_reason() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join("absent.wasm");
     let text = format!(
@@ -137,7 +138,7 @@ fn a_plugin_that_does_not_load_is_a_critical_check_that_says_why() {
 }
 
 #[test]
-fn a_reload_changes_grants_and_takes_new_plugins_in() {
+fn reload_updates_grants_and_loads_new_plugins() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (mut agent, file) = agent_with_file(folder.path(), &guest("hostile"), "do = \"variable\" with = \"PATH\"");
     wait_for_status(agent.address, "web", "critical");
@@ -157,7 +158,7 @@ fn a_reload_changes_grants_and_takes_new_plugins_in() {
 }
 
 #[test]
-fn a_client_follows_what_the_cluster_publishes_and_rolls_back_with_a_key() {
+fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let addresses = [own_address(), own_address(), own_address()];
     let names = ["s1", "s2", "s3"];

@@ -1,4 +1,5 @@
-//! The checks of `plugins/` on an agent, against real servers and faithful ones: passing, over a limit, refused, wrong credentials, and noise.
+//! Runs the check plugins in `plugins/` against real and mock servers: success, exceeded thresholds, refused
+//! connections, wrong credentials and garbage responses.
 
 use std::net::SocketAddr;
 
@@ -10,7 +11,7 @@ fn network(address: SocketAddr) -> String {
     format!("network = [\"{address}\"]")
 }
 
-/// A config of several fields beside the server's address.
+/// Returns a config with the server's address and the fields of `more`.
 fn with(address: SocketAddr, more: Value) -> Value {
     let mut config = json!({"address": address.to_string()});
     let fields = more.as_object().expect("an object").clone();
@@ -18,7 +19,7 @@ fn with(address: SocketAddr, more: Value) -> Value {
     config
 }
 
-/// Every check that connects, told to connect there, is critical and says this.
+/// Asserts that every connecting check is critical for `address`, with `part` in its output.
 fn each_is_critical_at(address: SocketAddr, part: &'static str) {
     let connecting = [
         ("redis", json!({})),
@@ -36,7 +37,7 @@ fn each_is_critical_at(address: SocketAddr, part: &'static str) {
 }
 
 #[test]
-fn redis_is_asked_for_a_pong_and_a_field() {
+fn the_redis_check_pings_and_evaluates_an_info_field() {
     let server = servers::redis("secret");
     let ask = |more| with(server.address, more);
     let cases = [
@@ -51,7 +52,7 @@ fn redis_is_asked_for_a_pong_and_a_field() {
 }
 
 #[test]
-fn mqtt_sends_itself_a_message() {
+fn the_mqtt_check_round_trips_a_message() {
     let broker = servers::mosquitto();
     let ask = |more| with(broker.address, more);
     let cases = [
@@ -71,7 +72,7 @@ fn mqtt_sends_itself_a_message() {
 }
 
 #[test]
-fn modbus_registers_are_numbers_of_several_kinds() {
+fn the_modbus_check_decodes_several_register_types() {
     let device = servers::modbus(vec![258, 0xfffe, 0x4148, 0]);
     let ask = |more| with(device, more);
     let cases = [
@@ -85,7 +86,7 @@ fn modbus_registers_are_numbers_of_several_kinds() {
 }
 
 #[test]
-fn tls_certificates_are_dated_whichever_version_the_server_speaks() {
+fn the_tls_expiry_check_works_with_tls_1_2_and_1_3() {
     let servers = [(90, "-tls1_3", "passing"), (20, "-tls1_2", "warning"), (3, "-tls1_3", "critical")]
         .map(|(days, version, status)| (servers::tls(days, &[version]), status));
     let cases = servers
@@ -95,7 +96,7 @@ fn tls_certificates_are_dated_whichever_version_the_server_speaks() {
 }
 
 #[test]
-fn json_of_a_server_is_compared() {
+fn the_http_json_check_evaluates_status_and_json_fields() {
     let server = servers::http("200 OK", r#"{"queue": {"depth": 7}}"#);
     let url = format!("http://{server}/status");
     let cases = [
@@ -108,11 +109,11 @@ fn json_of_a_server_is_compared() {
 }
 
 #[test]
-fn a_server_that_is_not_there_is_critical() {
+fn an_unreachable_server_is_critical() {
     each_is_critical_at(free_address(), "could not connect");
 }
 
 #[test]
-fn a_server_that_sends_noise_without_end_is_critical_within_the_limits() {
+fn a_server_that_sends_endless_garbage_is_critical_within_the_limits() {
     each_is_critical_at(servers::noise(), "");
 }

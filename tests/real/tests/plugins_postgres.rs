@@ -1,4 +1,4 @@
-//! The check `postgres` against a real server, by each kind of password.
+//! Runs the `postgres` check against a real server, with each authentication method.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use real::servers::Server;
 use real::tools::{installed, succeeded};
 use serde_json::json;
 
-/// PostgreSQL refuses to run as root; this is the user `nobody` of Debian.
+/// The UID of Debian's `nobody` user. PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65_534;
 
 #[track_caller]
@@ -40,22 +40,22 @@ fn lets_in_by(method: &str) {
 }
 
 #[test]
-fn without_a_password() {
+fn authenticates_with_trust() {
     lets_in_by("trust");
 }
 
 #[test]
-fn by_a_password_in_clear() {
+fn authenticates_with_a_cleartext_password() {
     lets_in_by("password");
 }
 
 #[test]
-fn by_md5() {
+fn authenticates_with_md5() {
     lets_in_by("md5");
 }
 
 #[test]
-fn by_scram() {
+fn authenticates_with_scram() {
     lets_in_by("scram-sha-256");
 }
 
@@ -81,7 +81,7 @@ fn postgres(method: &str) -> Server {
         command.arg("-D").arg(data).args(at(address)).args(["-F", "-k", ""]);
         command
     });
-    // It listens before it has started, and turns everybody away until then.
+    // PostgreSQL listens before it is ready, and rejects all clients until then.
     until(PATIENCE, "PostgreSQL that lets clients in", || {
         let asked = installed("pg_isready").arg("-q").args(at(server.address)).status();
         asked.expect("pg_isready runs").success().then_some(())
@@ -89,7 +89,7 @@ fn postgres(method: &str) -> Server {
     server
 }
 
-/// A cluster of databases whose superuser `monitor` has the password `secret`, let in by this method.
+/// Creates a database cluster whose superuser `monitor` has the password `secret` and uses this authentication method.
 fn prepare(folder: &Path, method: &str) -> PathBuf {
     let (data, secret) = (folder.join("data"), folder.join("secret"));
     fs::write(&secret, "secret\n").expect("a file");
@@ -98,7 +98,7 @@ fn prepare(folder: &Path, method: &str) -> PathBuf {
         chown(&secret, Some(NOBODY), Some(NOBODY)).expect("a file of nobody's");
     }
     let mut make = as_user("initdb");
-    // The locale of whoever runs the tests may not exist here.
+    // The locale of the user running the tests may not be installed.
     make.env("LC_ALL", "C").env_remove("LANG").args(["-N", "-U", "monitor", "-A", method]);
     let made = make.arg("--pwfile").arg(secret).arg("-D").arg(&data).output().expect("initdb runs");
     succeeded(made);

@@ -1,4 +1,4 @@
-//! The renderers of `plugins/`: what they write is what nginx and HAProxy take, and their templates see the catalog.
+//! The renderers in `plugins/`: nginx and HAProxy accept their output, and their templates can read the catalog.
 
 use std::fs;
 use std::process::Command;
@@ -9,11 +9,11 @@ use real::servers::nginx_paths;
 use real::tools::installed;
 use serde_json::{Value, json};
 
-/// An agent that knows itself, a service `web` with two instances, and a key.
+/// Starts an agent with its own catalog entry, a service `web` with two instances, and a key.
 fn agent() -> PluginAgent {
     let mut agent = PluginAgent::start(&[]);
     agent.agent.wait_for_leadership();
-    // A leader puts itself into the catalog after it has said that it leads.
+    // The leader registers itself in the catalog only after logging its leadership.
     get_until(agent.agent.address, "/v1/catalog/service/consul", |found| found[0]["ServiceName"] == "consul");
     let instance = |node: &str, address: &str, zone: &str, weight: u32| {
         let service = json!({"Service": "web", "Port": 8080, "Meta": {"zone": zone}, "Weights": {"Passing": weight, "Warning": 1}});
@@ -32,7 +32,7 @@ fn put(agent: &PluginAgent, path: &str, body: &Value) {
 }
 
 #[test]
-fn nginx_takes_the_upstreams() {
+fn nginx_accepts_the_rendered_upstreams() {
     let text = agent().render(
         "nginx-upstreams",
         &json!({"services": [{"name": "web", "options": ["least_conn"]}, {"name": "none"}]}),
@@ -49,13 +49,13 @@ fn nginx_takes_the_upstreams() {
 }
 
 #[test]
-fn haproxy_takes_the_backends() {
+fn haproxy_accepts_the_rendered_backends() {
     let config = json!({"services": [{"name": "web", "options": ["balance leastconn"], "server_options": "check inter 2s"}, {"name": "none"}]});
     let text = agent().render("haproxy-backends", &config, "");
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("haproxy.cfg");
     let defaults = "defaults\n    mode http\n    timeout connect 1s\n    timeout client 1s\n    timeout server 1s\n";
-    // Without anything to listen on it calls every configuration useless.
+    // HAProxy rejects a configuration that has no listener.
     let frontend = "frontend all\n    bind 127.0.0.1:8080\n    default_backend web\n";
     fs::write(&file, format!("{defaults}{frontend}{text}")).expect("a file");
     accepted(installed("haproxy").args(["-c", "-f"]).arg(&file), &text);

@@ -1,4 +1,4 @@
-//! Agents that find each other by gossip, lose each other, and keep strangers out.
+//! Gossip pools: joining, failure detection, and rejection of foreign agents.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -12,7 +12,7 @@ use serde_json::Value;
 const KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 const OTHER_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 
-/// An agent with the quick gossip of `-dev`.
+/// Starts an agent with the fast gossip timing of `-dev`.
 fn start(node: &str, more: &[&str]) -> Agent {
     let node = format!("-node={node}");
     let mut agent = Agent::start(Binary::Lictor, &[&["-dev", &node], more].concat());
@@ -20,7 +20,7 @@ fn start(node: &str, more: &[&str]) -> Agent {
     agent
 }
 
-/// Three agents of one pool: the second joins by `-retry-join`, the third by command.
+/// Starts three agents in one pool. The second joins with `-retry-join`, the third with the `join` command.
 fn three(more: &[&str]) -> [Agent; 3] {
     let mut one = start("one", more);
     let seed = format!("-retry-join={}", one.address);
@@ -45,7 +45,7 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Name and status of every member, as `members` prints them.
+/// Returns the name and status of every member, as printed by `members`.
 fn members(address: Ipv4Addr) -> Vec<String> {
     let printed = text(&lictor(address, &["members"]));
     let columns = |line: &str| {
@@ -65,7 +65,7 @@ fn refused(address: Ipv4Addr, reason: &str) -> u64 {
 }
 
 #[test]
-fn a_killed_agent_fails_and_one_that_leaves_has_left() {
+fn a_killed_agent_is_marked_failed_and_a_leaving_agent_is_marked_left() {
     let [mut one, two, three] = three(&[]);
     assert_eq!(members(one.address), ["one alive", "three alive", "two alive"]);
 
@@ -89,7 +89,7 @@ fn an_event_reaches_every_agent() {
     let fired = lictor(agents[1].address, &["event", "-name=deploy", "1.2.3"]);
     assert!(text(&fired).starts_with("Event ID: "), "{fired:?}");
     for agent in &agents {
-        // Nothing was heard before, and that has index 1.
+        // An empty event list has index 1.
         let heard = get(agent.address, "/v1/event/list?name=deploy&index=1&wait=30s");
         assert_eq!((&heard[0]["Name"], &heard[0]["Payload"]), (&"deploy".into(), &"MS4yLjM=".into()));
     }
@@ -101,7 +101,7 @@ fn an_event_reaches_every_agent() {
 }
 
 #[test]
-fn a_key_is_rotated_in_every_agent() {
+fn gossip_key_rotation_reaches_every_agent() {
     let agents = three(&["-encrypt", KEY]);
     for (action, key) in [("-install", OTHER_KEY), ("-use", OTHER_KEY), ("-remove", KEY)] {
         let changed = lictor(agents[0].address, &["keyring", action, key]);
@@ -112,7 +112,7 @@ fn a_key_is_rotated_in_every_agent() {
 }
 
 #[test]
-fn a_stranger_with_another_key_is_refused_and_counted() {
+fn an_agent_with_a_different_key_is_rejected_and_counted() {
     let [mut one, _two, _three] = three(&["-encrypt", KEY]);
     let stranger = start("stranger", &["-encrypt", OTHER_KEY]);
     let joined = lictor(stranger.address, &["join", &one.address.to_string()]);
@@ -124,7 +124,7 @@ fn a_stranger_with_another_key_is_refused_and_counted() {
 }
 
 #[test]
-fn a_stranger_with_our_name_or_of_another_data_centre_is_refused_and_counted() {
+fn an_agent_with_a_duplicate_name_or_other_datacenter_is_rejected_and_counted() {
     let mut one = start("one", &[]);
     for (node, more, reason, said) in [
         ("one", [].as_slice(), "name", "two members claim the same node name"),
@@ -150,7 +150,7 @@ fn a_stranger_with_our_name_or_of_another_data_centre_is_refused_and_counted() {
 }
 
 #[test]
-fn peers_and_keys_are_known_after_a_restart() {
+fn peers_and_keys_survive_a_restart() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data_dir = format!("-data-dir={}", folder.path().display());
     let durable = ["-server", "-bootstrap", "-node=one", &data_dir, "-encrypt", KEY];
@@ -159,7 +159,7 @@ fn peers_and_keys_are_known_after_a_restart() {
     one.wait_for_line("agent running!");
     assert!(lictor(one.address, &["join", &two.address.to_string()]).status.success());
     two.wait_for_line("EventMemberJoin: one");
-    // Peers are gathered for half a second before they are written, and an agent that ends waits only so long for that.
+    // Peer writes are batched for 500 ms, and shutdown waits only a limited time for them.
     let kept = folder.path().join("serf/local.snapshot");
     until(PATIENCE, "peer on disk", || fs::read_to_string(&kept).ok().filter(|peers| peers.contains("two")));
     let address = one.address;
@@ -172,7 +172,7 @@ fn peers_and_keys_are_known_after_a_restart() {
 }
 
 #[test]
-fn an_agent_that_finds_nobody_in_time_exits() {
+fn an_agent_exits_when_its_join_retries_are_exhausted() {
     let nobody = real::address::own_address().to_string();
     let more = ["-retry-join", &nobody, "-retry-interval=10ms", "-retry-max=2", "-dev"];
     let (code, said) = Agent::start(Binary::Lictor, &more).wait();

@@ -1,4 +1,4 @@
-//! Two of three servers are lost for good: the third is recovered by one command, and new ones join it.
+//! Two of three servers are permanently lost. One command recovers the third, and new servers join it.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -11,9 +11,9 @@ use real::http::{Response, request};
 use real::pool::until;
 use serde_json::{Value, json};
 
-/// A server of a cluster of three that listens on `address` and looks for the others on `seeds`.
+/// Starts one of three servers, which listens on `address` and joins `seeds`.
 fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
-    // The time to a vote is not what is tested here.
+    // Shorten the promotion delay, which is not under test.
     let text = r#"performance { raft_multiplier = 1 } autopilot { server_stabilization_time = "1s" }"#;
     let quick = config_file(folder, "quick.hcl", text);
     let data_dir = format!("-data-dir={}", folder.join(name).display());
@@ -24,8 +24,8 @@ fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> A
     Agent::start_at(address, Binary::Lictor, &arguments)
 }
 
-/// Servers called `one`, `two` and `three` that agree on a leader and have the beginning of its log on their disks: who is
-/// killed with an empty log was never a member, and is one of another cluster later.
+/// Starts the servers `one`, `two` and `three`, and waits until they have a leader and non-empty logs. A server killed
+/// with an empty log was never a member, and would later belong to a different cluster.
 fn three(folder: &Path, addresses: [Ipv4Addr; 3]) -> [Agent; 3] {
     let [one, two, three] = addresses;
     let mut servers =
@@ -47,7 +47,7 @@ fn put(address: Ipv4Addr, key: &str) {
     assert_eq!((answer.status, answer.text().trim_end()), (200, "true"), "{key}");
 }
 
-/// Returns once somebody leads who is there: a write that meets a dead leader may end with an unknown outcome, a read does not.
+/// Waits for a live leader. It uses a read, because a write to a dead leader may have an unknown outcome.
 fn wait_for_leader(address: Ipv4Addr) {
     let read = request(address, "GET", "/v1/kv/nothing?consistent", b"");
     assert_eq!(read.status, 404, "{}", read.text());
@@ -62,13 +62,13 @@ fn recover(folder: &Path, name: &str, more: &[&str]) -> (Output, String) {
     (output, String::from_utf8(said).expect("text"))
 }
 
-/// How many voters a server's answer lists.
+/// Returns the number of voters listed in a response.
 fn voters(answer: &Response) -> usize {
     let found: Value = serde_json::from_str(&answer.text()).unwrap_or_default();
     found["Servers"].as_array().map_or(0, |servers| servers.iter().filter(|server| server["Voter"] == true).count())
 }
 
-/// Asks the leader how its servers are, until its answer is as wanted.
+/// Polls autopilot health until the response satisfies `is_wanted`.
 fn wait_for_health(address: Ipv4Addr, what: &str, is_wanted: impl Fn(&Response) -> bool) {
     let mut last = String::new();
     for _ in 0..30 {
@@ -77,13 +77,14 @@ fn wait_for_health(address: Ipv4Addr, what: &str, is_wanted: impl Fn(&Response) 
             return;
         }
         last = health.text();
-        // A query that nothing answers earlier: the time between two looks.
+        // This blocking query always times out, which provides the poll interval.
         request(address, "GET", "/v1/kv/nothing?wait=1s&index=1000000000", b"");
     }
     panic!("no {what}: {last}");
 }
 
-/// Waits until every server has its vote and is well, and all of them know: the first of them leads, and may die then.
+/// Waits until all servers are healthy voters and all of them know it, so that the first one, the leader, can be
+/// killed.
 fn wait_until_healthy(addresses: [Ipv4Addr; 3]) {
     let all = addresses.len();
     let knows = |address| voters(&request(address, "GET", "/v1/operator/raft/configuration", b"")) == all;
@@ -99,7 +100,7 @@ fn the_last_of_three_servers_is_recovered_and_new_ones_join_it() {
     let addresses = [own_address(), own_address(), own_address()];
     let [one, two, three] = three(folder, addresses);
     let keys: Vec<String> = (0..20).map(|number| format!("key/{number}")).collect();
-    // Two are left, so what is acknowledged now is on both their disks.
+    // Only two servers remain, so acknowledged writes are on both of their disks.
     two.kill();
     wait_for_leader(addresses[0]);
     keys.iter().for_each(|key| put(addresses[0], key));
@@ -144,12 +145,12 @@ fn the_last_of_three_servers_is_recovered_and_new_ones_join_it() {
 }
 
 #[test]
-fn a_lost_server_that_comes_back_is_not_let_in() {
+fn lost_servers_that_return_cannot_rejoin_the_recovered_cluster() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let addresses = [own_address(), own_address(), own_address()];
     let [one, two, three] = three(folder, addresses);
-    // Two are left, so what is acknowledged now is on both their disks.
+    // Only two servers remain, so acknowledged writes are on both of their disks.
     two.kill();
     wait_for_leader(addresses[0]);
     put(addresses[0], "before");
@@ -161,7 +162,7 @@ fn a_lost_server_that_comes_back_is_not_let_in() {
     one.wait_for_leadership();
     let _two = server(folder, "two", addresses[1], &addresses);
     let mut three = server(folder, "three", addresses[2], &addresses);
-    // The old servers are a quorum of the old cluster, and stay among themselves.
+    // The old servers form a quorum of the old cluster, and stay separate from the recovered one.
     three.wait_for_line("New leader elected");
     one.wait_for_line("EventMemberJoin: three");
 

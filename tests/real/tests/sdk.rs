@@ -1,4 +1,4 @@
-//! What a plugin author does: the steps of `sdk/README.md`, and the examples in each language, all on one agent.
+//! The plugin author's workflow: the steps in `sdk/README.md`, and the examples in each language on one agent.
 
 use std::collections::hash_map::DefaultHasher;
 use std::ffi::OsStr;
@@ -20,8 +20,8 @@ use real::servers::{free_address, http, ours};
 use real::tools::{programs_folder, succeeded, target_folder, tools_folder};
 use serde_json::{Value, json};
 
-/// A machine of one's own in front of the steps: a network with nothing but an empty loopback, processes that end with the shell,
-/// a `/tmp` that is $1, the agent already built ($2), and $3 for what cargo makes on its way.
+/// A prelude that isolates the steps: a loopback-only network, processes that exit with the shell, $1 as `/tmp`, the
+/// prebuilt agent in $2, and cargo's intermediate artifacts in $3.
 const OWN_MACHINE: &str = r#"
 ip link set dev lo up
 mkdir -p "$1/clone/target/release" "$1/build"
@@ -31,11 +31,11 @@ mount --rbind "$1" /tmp
 cd /tmp/clone
 "#;
 
-/// What the steps build that was built before the test.
+/// The step that is skipped because the agent is prebuilt.
 const AGENT_BUILD: &str = "cargo build --release\n";
 
 #[test]
-fn a_newcomer_follows_the_page_and_sees_a_service_turn_critical() {
+fn the_readme_steps_end_with_a_critical_service() {
     let page = include_str!("../../../sdk/README.md");
     let steps: Vec<String> = blocks(page).iter().map(typed).collect();
     assert!(steps[0].starts_with(AGENT_BUILD), "the first step builds the agent: {}", steps[0]);
@@ -54,7 +54,8 @@ fn a_newcomer_follows_the_page_and_sees_a_service_turn_critical() {
     assert!(critical.contains("could not connect to 127.0.0.1:9999"), "{said}");
 }
 
-/// What a reader types for a block: commands as they are; what is to be put into the agent's configuration, as a file.
+/// Converts a block to shell commands: `sh` blocks verbatim, and `hcl` blocks to a command that writes the agent's
+/// configuration.
 fn typed(block: &Block) -> String {
     match block.language.as_str() {
         "sh" => block.text.clone(),
@@ -63,13 +64,14 @@ fn typed(block: &Block) -> String {
     }
 }
 
-/// Builds use what earlier builds of this tree fetched and made.
+/// Configures a command to build offline, reusing this tree's downloads and artifacts.
 fn offline(command: &mut Command) -> &mut Command {
     command.env("CARGO_NET_OFFLINE", "true").env_remove("CARGO_TARGET_DIR");
     command.env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS")
 }
 
-/// Where cargo keeps what it makes on its way to an example: most of it is what the plugins of this tree are made of too.
+/// Returns cargo's build directory for the examples. It is shared with this tree's plugins, which have mostly the same
+/// dependencies.
 fn cargo_folder() -> PathBuf {
     let folder = target_folder().join("plugins");
     fs::create_dir_all(&folder).expect("the target folder can be written");
@@ -189,17 +191,17 @@ fn an_unsupported_kind_or_combination_creates_nothing() {
     }
 }
 
-/// A template of the SDK.
+/// An SDK project template.
 struct Example {
     kind: &'static str,
     language: &'static str,
-    /// What its page has readers install, which tests/setup did.
+    /// The README's install command, which `tests/setup` has already run.
     install: &'static str,
-    /// What they get of that, and where tests/setup put it.
+    /// The directory that the install command creates, and where `tests/setup` put it.
     installed: Option<(&'static str, &'static str)>,
-    /// The component that the page's commands make.
+    /// The component that the README's commands build.
     component: &'static str,
-    /// Whether compiling it takes so long that it is done once for many runs.
+    /// Whether compilation is slow enough to cache across runs.
     large: bool,
 }
 
@@ -266,7 +268,7 @@ impl Example {
                 lock.lock().expect("a file lock");
             }
             self.build(&written);
-            // What is there belongs to an older template, and need not be.
+            // Remove artifacts of older templates, if any.
             let _ = fs::remove_dir_all(&folder);
             fs::create_dir_all(&folder).expect("the target folder can be written");
             let draft = kept.with_extension("draft");
@@ -291,7 +293,7 @@ impl Example {
     }
 }
 
-/// The component compiled ahead, kept beside it while this agent takes it.
+/// Returns the precompiled component, which is cached next to it for as long as this agent accepts it.
 fn compiled(component: &Path) -> PathBuf {
     let kept = component.with_extension("cwasm");
     // The config is validated after the component is loaded, and no kind of plugin accepts this one.
@@ -305,7 +307,7 @@ fn compiled(component: &Path) -> PathBuf {
     kept
 }
 
-/// A number that changes with any file of a folder.
+/// Returns a hash of all files in a directory.
 fn fingerprint(folder: &Path) -> u64 {
     let mut hasher = DefaultHasher::new();
     let mut folders = vec![folder.to_owned()];

@@ -1,4 +1,4 @@
-//! Several data centres: a hub, and others that know nothing but the line by which the hub has invited them.
+//! WAN federation: a hub, and datacenters that are configured with only an invitation from it.
 
 use std::process::Command;
 use std::thread;
@@ -14,7 +14,7 @@ use real::routed::{Routed, ask};
 use real::tools::installed;
 use serde_json::Value;
 
-/// The only server of a data centre, with a key and a service that are called after it.
+/// Starts a single-server datacenter with a key and a service named after it.
 fn site(datacenter: &str, more: &[&str]) -> Agent {
     let (node, dc) = (format!("-node=n-{datacenter}"), format!("-datacenter={datacenter}"));
     let mut agent = Agent::start(Binary::Lictor, &[&["-dev", &node, &dc], more].concat());
@@ -25,7 +25,7 @@ fn site(datacenter: &str, more: &[&str]) -> Agent {
     agent
 }
 
-/// The invitation that a data centre gives out.
+/// Creates a WAN invitation.
 fn invite(agent: &Agent) -> String {
     let (succeeded, line) = agent.command(&["invite", "-wan"]);
     assert!(succeeded, "{line}");
@@ -55,7 +55,7 @@ fn dig(agent: &Agent, name: &str) -> String {
 }
 
 #[test]
-fn a_hub_and_its_spokes_ask_each_other_by_name() {
+fn a_hub_and_its_spokes_query_each_other_by_datacenter_name() {
     let hub = site("hub", &[]);
     assert_eq!(datacenters(&hub), ["hub"]);
     let spokes = ["east", "west"].map(|name| site(name, &["-retry-join-wan", &invite(&hub)]));
@@ -85,7 +85,7 @@ fn a_hub_and_its_spokes_ask_each_other_by_name() {
 }
 
 #[test]
-fn a_site_with_certificates_from_files_invites_others() {
+fn a_datacenter_with_certificate_files_can_invite_others() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server", "-dc=hub"]] {
         let made = Command::new(Binary::Lictor.path()).args(words).current_dir(folder.path()).output();
@@ -106,7 +106,7 @@ fn a_site_with_certificates_from_files_invites_others() {
 }
 
 #[test]
-fn a_blocking_query_waits_in_the_other_data_centre() {
+fn a_blocking_query_is_forwarded_to_a_remote_datacenter() {
     let hub = site("hub", &[]);
     let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
     until_known(&hub, &["hub", "spoke"]);
@@ -120,7 +120,7 @@ fn a_blocking_query_waits_in_the_other_data_centre() {
 }
 
 #[test]
-fn a_prepared_query_goes_on_to_the_next_data_centre() {
+fn a_prepared_query_fails_over_to_the_next_datacenter() {
     let hub = site("hub", &[]);
     let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
     until_known(&hub, &["hub", "spoke"]);
@@ -157,7 +157,7 @@ fn a_prepared_query_goes_on_to_the_next_data_centre() {
 }
 
 #[test]
-fn what_was_seen_last_answers_for_a_data_centre_that_is_gone() {
+fn stale_queries_for_an_unreachable_datacenter_are_served_from_the_cache() {
     let hub = site("hub", &[]);
     let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
     until_known(&hub, &["hub", "spoke"]);
@@ -178,7 +178,7 @@ fn what_was_seen_last_answers_for_a_data_centre_that_is_gone() {
 }
 
 #[test]
-fn the_servers_of_a_site_reach_others_through_the_one_that_is_linked() {
+fn servers_reach_remote_datacenters_through_the_one_with_a_wan_connection() {
     let hub = site("hub", &[]);
     let line = invite(&hub);
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -206,7 +206,7 @@ fn the_servers_of_a_site_reach_others_through_the_one_that_is_linked() {
 }
 
 #[test]
-fn sites_behind_routers_that_let_nobody_in_reach_each_other() {
+fn datacenters_behind_nat_reach_each_other() {
     let sites = Routed::start();
 
     sites.network.cut_off(&[1]);
@@ -217,9 +217,9 @@ fn sites_behind_routers_that_let_nobody_in_reach_each_other() {
 }
 
 #[test]
-fn a_site_whose_router_gets_another_address_answers_again_soon() {
+fn a_wan_connection_survives_a_change_of_the_nat_address() {
     let sites = Routed::start();
-    // For how long the hub has had its link with the site.
+    // The uptime of the hub's WAN connection to `east`.
     let up_seconds = || {
         let links: Value = serde_json::from_str(&ask(&sites.network, 0, "GET", "/v1/operator/links", b"")).ok()?;
         links.as_array()?.iter().find(|link| link["Datacenter"] == "east")?["UpSeconds"].as_u64()
@@ -228,7 +228,7 @@ fn a_site_whose_router_gets_another_address_answers_again_soon() {
 
     sites.network.appear_as(1, 211);
 
-    // A link that nobody uses speaks up every ten seconds.
+    // An idle WAN connection sends a keepalive every 10 seconds.
     until(Duration::from_secs(5), "answer from behind the new address", || {
         (sites.reaches(0, 1) && sites.reaches(2, 1)).then_some(())
     });
@@ -236,7 +236,7 @@ fn a_site_whose_router_gets_another_address_answers_again_soon() {
 }
 
 #[test]
-fn a_hub_that_restarts_is_linked_again_soon() {
+fn a_spoke_reconnects_quickly_after_the_hub_restarts() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data = format!("-data-dir={}", folder.path().display());
     let address = own_address();
@@ -252,7 +252,7 @@ fn a_hub_that_restarts_is_linked_again_soon() {
     hub.kill();
 
     let hub = start();
-    // A link that is merely silent would end after half a minute.
+    // A connection that is merely silent would time out after 30 seconds.
     until(Duration::from_secs(20), "link after the restart", || {
         (request(hub.address, "GET", "/v1/kv/where?dc=spoke&raw", b"").text() == "spoke").then_some(())
     });
@@ -260,7 +260,7 @@ fn a_hub_that_restarts_is_linked_again_soon() {
 }
 
 #[test]
-fn joining_says_whether_there_is_a_link() {
+fn join_wan_reports_whether_it_connected() {
     let (one, other) = (site("one", &[]), site("other", &[]));
     let nobody = format!("{}:9", own_address());
     let (succeeded, said) = one.command(&["join", "-wan", &nobody]);
@@ -275,7 +275,7 @@ fn joining_says_whether_there_is_a_link() {
 }
 
 #[test]
-fn an_invitation_names_the_address_that_others_reach() {
+fn an_invitation_contains_the_advertised_wan_address() {
     let hub = site("hub", &["-advertise-wan=203.0.113.7"]);
     let line = invite(&hub);
     let digits = line.strip_prefix("lictor-invitation:").expect("every invitation begins so");
@@ -285,7 +285,7 @@ fn an_invitation_names_the_address_that_others_reach() {
 }
 
 #[test]
-fn an_event_is_fired_in_the_data_centre_that_is_named() {
+fn an_event_fires_only_in_the_target_datacenter() {
     let hub = site("hub", &[]);
     let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
     until_known(&hub, &["hub", "spoke"]);
@@ -297,7 +297,7 @@ fn an_event_is_fired_in_the_data_centre_that_is_named() {
 }
 
 #[test]
-fn other_data_centres_are_named_by_the_addresses_that_reach_them() {
+fn translate_wan_addrs_returns_wan_addresses_for_remote_datacenters() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let config = config_file(folder.path(), "hub.hcl", "translate_wan_addrs = true");
     let hub = site("hub", &[&format!("-config-file={config}")]);
@@ -321,7 +321,7 @@ fn other_data_centres_are_named_by_the_addresses_that_reach_them() {
 }
 
 #[test]
-fn keys_of_another_data_centre_are_copied() {
+fn keys_are_replicated_from_a_remote_datacenter() {
     let hub = site("hub", &[]);
     let folder = tempfile::tempdir().expect("a temporary folder");
     let rule = r#"replicate { datacenter = "hub" source = "app/" destination = "hub/app/" exclude = ["app/own/"] }"#;
@@ -357,7 +357,7 @@ fn keys_of_another_data_centre_are_copied() {
 }
 
 #[test]
-fn tokens_of_the_primary_data_centre_count_in_others() {
+fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     const MASTER: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
     const READER: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d12";
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -407,7 +407,7 @@ fn tokens_of_the_primary_data_centre_count_in_others() {
 }
 
 #[test]
-fn the_primary_data_centre_says_who_may_talk_to_whom_in_all() {
+fn intentions_and_config_entries_replicate_from_the_primary_datacenter() {
     let hub = site("hub", &["-hcl=connect { enabled = true }"]);
     let intention = |agent: &Agent, method: &str, action: &str| {
         let path = "/v1/connect/intentions/exact?source=web&destination=db";
@@ -423,7 +423,7 @@ fn the_primary_data_centre_says_who_may_talk_to_whom_in_all() {
     let spoke = site("spoke", &["-retry-join-wan", &invite(&hub), config]);
     until(PATIENCE, "copy of the intention", || (!allowed(&spoke)).then_some(()));
 
-    // What is written there goes to where all have it from.
+    // Writes in the secondary datacenter are forwarded to the primary.
     intention(&spoke, "PUT", "allow");
     assert!(allowed(&hub));
     until(PATIENCE, "copy of the change", || allowed(&spoke).then_some(()));

@@ -1,11 +1,10 @@
-//! What the agent takes does not grow unnoticed: memory at rest, and the memory of a key.
+//! Regression limits on the agent's memory, when idle and with keys stored.
 //! `cross/check` limits the size of the shipped binary.
 //!
-//! Figures are recorded in `sizes.txt` beside this file, which says why a tenth: a test fails when one has grown by more. It
-//! measures the build the tests run with, because a release build takes minutes: what grows in one grows in the
-//! other. To keep it from failing by chance, memory is that of the process alone (`RssAnon`, so neither debug
-//! information nor the C library counts), the agent runs on one processor (each one more brings a thread and its
-//! stacks), and memory above the limit has time to be given back.
+//! The baselines are in `sizes.txt` next to this file, which also explains the 10% tolerance. The test measures the
+//! test build, because a release build takes minutes and grows along with it. To avoid flakiness, it counts only
+//! `RssAnon` (which excludes debug information and the C library), pins the agent to one CPU (each additional CPU adds
+//! a thread and its stacks), and allows time for excess memory to be released.
 
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a process of its own runs in real time")]
 
@@ -17,14 +16,14 @@ use std::time::{Duration, Instant};
 use real::agent::Agent;
 use real::http::Connection;
 
-/// How far a figure may be above the recorded one, in percent.
+/// The allowed growth over the baseline, in percent.
 const GROWTH_MAX: u64 = 10;
 
-/// How long memory may take to come down to the limit.
+/// The time allowed for memory usage to drop below the limit.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 const KEYS: u64 = 20_000;
-/// The most operations of one transaction.
+/// The maximum number of operations in a transaction.
 const TXN_OPS: u64 = 64;
 
 fn recorded(name: &str) -> u64 {
@@ -35,7 +34,7 @@ fn recorded(name: &str) -> u64 {
     figure.unwrap_or_else(|| panic!("sizes.txt has no line `{name}: NUMBER`"))
 }
 
-/// Takes `figure` until it is at most a tenth above the recorded one.
+/// Polls `figure` until it is at most 10% above the baseline.
 fn stays(name: &str, mut figure: impl FnMut() -> u64) {
     let limit = recorded(name) * (100 + GROWTH_MAX) / 100;
     let began = Instant::now();
@@ -64,7 +63,7 @@ fn value() -> String {
 }
 
 #[test]
-fn memory_does_not_grow_unnoticed() {
+fn memory_usage_stays_within_the_baseline() {
     let mut agent = Agent::start_on_one_processor(&["-dev", "-hcl=ports { grpc = -1 }"]);
     agent.wait_for_leadership();
     stays("memory of an idle agent, KiB", || anonymous_kib(&agent));

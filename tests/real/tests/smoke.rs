@@ -1,8 +1,9 @@
-//! What every build must do, on whatever it runs: start, register, check, answer DNS, keep its word after `kill -9`,
-//! run a plugin, and join others as a client.
+//! Smoke tests for every build and platform: startup, registration, checks, DNS, durability after `kill -9`, plugins,
+//! and joining as a client.
 //!
-//! Part of the test command like any other; `just cross` runs the same for each binary in `dist/`, by the variables
-//! `LICTOR` (the build to try), `LICTOR_PEER` (the one it joins) and `LICTOR_PLUGIN` (a plugin that it can load).
+//! These run with the normal test suite. `just cross` also runs them for each binary in `dist/`, using the variables
+//! `LICTOR` (the build under test), `LICTOR_PEER` (the build that it joins) and `LICTOR_PLUGIN` (a plugin that it can
+//! load).
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::{env, fs};
@@ -20,7 +21,7 @@ fn put(address: Ipv4Addr, path: &str, body: &Value) {
     assert_eq!(answer.status, 200, "{path}: {}", answer.text());
 }
 
-/// Asks for the checks of a service, by blocking queries, until the first one has this status.
+/// Waits with blocking queries until a service's first check has this status.
 fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> Value {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     let mut index = "0".to_owned();
@@ -37,7 +38,7 @@ fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> Value {
     }
 }
 
-/// What DNS says to a question of one type, a line for each record.
+/// Resolves `name` for one record type, and returns one line per record.
 fn dig(address: Ipv4Addr, name: &str, kind: &str) -> String {
     let arguments = ["+short", "+tries=1", "-p", "8600", &format!("@{address}"), name, kind];
     let output = installed("dig").args(arguments).output().expect("dig can be started: run tests/setup");
@@ -65,7 +66,7 @@ fn a_service_is_registered_checked_and_found_by_name() {
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_kill_9() {
+fn acknowledged_writes_survive_kill_9() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data_dir = format!("-data-dir={}", folder.path().display());
     let address = own_address();
@@ -87,7 +88,7 @@ fn what_was_acknowledged_is_there_after_kill_9() {
 }
 
 #[test]
-fn a_plugin_is_loaded_and_checks() {
+fn a_plugin_loads_and_runs_as_a_check() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let plugin = env::var_os("LICTOR_PLUGIN").map_or_else(
         || {
@@ -108,7 +109,7 @@ fn a_plugin_is_loaded_and_checks() {
 }
 
 #[test]
-fn a_client_joins_a_server_and_its_services_are_known_there() {
+fn a_client_joins_a_server_and_syncs_its_services() {
     let mut server = Agent::start(Binary::Peer, &["-dev", "-node=server"]);
     server.wait_for_leadership();
     let folder = tempfile::tempdir().expect("a temporary folder");

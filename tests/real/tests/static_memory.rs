@@ -1,4 +1,4 @@
-//! The static binaries copy and compare memory with functions of their own: they do what those of the system do.
+//! The static binaries have their own functions to copy and compare memory, which must behave like the system's.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::process::Command;
 use real::tools::succeeded;
 
 #[test]
-fn own_functions_do_what_the_systems_do() {
+fn custom_memory_functions_match_the_system_ones() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let program = folder.path().join("memory_test");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../cross/memory_test.c");

@@ -1,4 +1,4 @@
-//! What those around the process are told and what it gives up for them: a service manager, and a limit on memory.
+//! The agent under supervision: service manager notifications and the memory limit.
 
 use std::os::unix::net::UnixDatagram;
 
@@ -8,7 +8,7 @@ use real::pool::until;
 use rustix::process::Signal;
 use rustix::time::{ClockId, clock_gettime};
 
-/// What the manager hears next that is not a sign of life, and how many of those came first.
+/// Returns the next notification that is not a watchdog ping, and the number of pings before it.
 fn hear(manager: &UnixDatagram) -> (String, usize) {
     let mut beats = 0;
     loop {
@@ -21,19 +21,19 @@ fn hear(manager: &UnixDatagram) -> (String, usize) {
     }
 }
 
-/// The clock that a manager compares with, in microseconds.
+/// Returns the monotonic clock that the service manager uses, in microseconds.
 fn monotonic_us() -> i64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec * 1_000_000 + now.tv_nsec / 1_000
 }
 
 #[test]
-fn a_service_manager_hears_when_the_agent_is_ready_alive_reloading_and_stopping() {
+fn the_agent_sends_ready_watchdog_reloading_and_stopping_notifications() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let socket = folder.path().join("notify");
     let manager = UnixDatagram::bind(&socket).expect("a free name");
     manager.set_read_timeout(Some(PATIENCE)).expect("a time");
-    // Two signs of life a second: Linux keeps ten for a manager that does not listen, and what comes then is lost.
+    // Two pings per second. Linux queues only 10 unread datagrams, and later ones are lost.
     let variables = [("NOTIFY_SOCKET", socket.display().to_string()), ("WATCHDOG_USEC", "1000000".to_owned())];
     let mut agent = Agent::start_with(Binary::Lictor, &variables, &["-dev"]);
 
@@ -55,8 +55,8 @@ fn a_service_manager_hears_when_the_agent_is_ready_alive_reloading_and_stopping(
 }
 
 #[test]
-fn an_agent_at_its_limit_of_memory_answers_about_itself_alone() {
-    // Whatever an agent takes, it is more than this.
+fn an_agent_at_its_memory_limit_serves_only_status_endpoints() {
+    // Every agent uses more memory than this.
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl=limits { memory = \"16MiB\" }"]);
     agent.wait_for_line("memory usage is near limits.memory");
 
@@ -74,7 +74,7 @@ fn an_agent_at_its_limit_of_memory_answers_about_itself_alone() {
 }
 
 #[test]
-fn a_server_that_ran_out_of_memory_serves_again_when_what_took_it_is_deleted() {
+fn a_server_at_its_memory_limit_accepts_writes_again_after_data_is_deleted() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data = format!("-data-dir={}", folder.path().display());
     let limit = "-hcl=limits { memory = \"128MiB\" }";

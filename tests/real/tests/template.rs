@@ -1,4 +1,4 @@
-//! `lictor template` as users of consul-template run it: their configuration, their templates, their signals.
+//! `lictor template` with consul-template's configuration, templates and signals.
 
 mod certificates;
 mod connections;
@@ -33,7 +33,7 @@ fn started(binary: Binary) -> Agent {
     agent
 }
 
-/// `lictor template` in a folder, for an agent.
+/// Returns a `lictor template` command that runs in `folder` against the agent at `address`.
 fn template(folder: &Path, address: Ipv4Addr, words: &[&str]) -> Command {
     let mut command = Command::new(Binary::Lictor.path());
     command.arg("template").args(words).current_dir(folder).env("CONSUL_HTTP_ADDR", format!("{address}:8500"));
@@ -44,7 +44,7 @@ fn said(output: &Output) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// One that runs on, killed when dropped.
+/// A long-running command that is killed on drop.
 struct Running(Child);
 
 impl Running {
@@ -63,7 +63,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -76,7 +76,7 @@ fn wait_for(file: &Path, text: &str) {
 }
 
 #[test]
-fn a_file_follows_its_keys_and_a_command_hears_of_it() {
+fn a_key_change_rerenders_the_file_and_runs_the_command() {
     let (agent, folder) = (started(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     config_file(
@@ -107,7 +107,7 @@ fn a_file_follows_its_keys_and_a_command_hears_of_it() {
 }
 
 #[test]
-fn its_service_manager_hears_when_files_are_there_and_its_messages_stay_in_a_file() {
+fn ready_is_notified_after_rendering_and_logs_go_to_the_log_file() {
     let (agent, folder) = (started(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     let socket = UnixDatagram::bind(folder.join("manager")).expect("a socket");
@@ -132,7 +132,7 @@ fn its_service_manager_hears_when_files_are_there_and_its_messages_stay_in_a_fil
 }
 
 #[test]
-fn the_same_files_come_from_lictor_and_from_consul() {
+fn rendering_against_lictor_and_consul_gives_the_same_files() {
     let text = r#"{{ range service "web" }}server {{ .Name }} {{ .Address }}:{{ .Port }} {{ .Tags | join "," }} {{ .ServiceMeta.zone }}
 {{ else }}nobody
 {{ end }}{{ range services }}{{ .Name }} {{ .Tags }}
@@ -153,7 +153,7 @@ fn the_same_files_come_from_lictor_and_from_consul() {
             put(agent.address, "/v1/agent/service/register", &service);
         }
         config_file(folder.path(), "all.ctmpl", text);
-        // The catalog has the services a moment after the agent.
+        // The services reach the catalog shortly after they are registered with the agent.
         until(PATIENCE, "both instances and the server's own service", || {
             let done = template(folder.path(), agent.address, &["-template", "all.ctmpl:all", "-once"]).output();
             assert_eq!(said(&done.expect("the binary can be started")), (Some(0), String::new()));
@@ -167,7 +167,7 @@ fn the_same_files_come_from_lictor_and_from_consul() {
 }
 
 #[test]
-fn a_program_is_started_once_files_are_there_and_hears_of_changes() {
+fn exec_starts_the_child_after_rendering_and_signals_it_on_changes() {
     let (agent, folder) = (started(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     config_file(folder, "port.ctmpl", "{{ key \"port\" }}");
@@ -183,7 +183,7 @@ fn a_program_is_started_once_files_are_there_and_hears_of_changes() {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_file_and_line_and_the_others_go_on() {
+fn errors_name_the_file_and_line_and_other_templates_keep_rendering() {
     let (agent, folder) = (started(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     let run = |words: &[&str]| said(&template(folder, agent.address, words).output().expect("it can be started"));
@@ -240,10 +240,10 @@ fn what_is_wrong_is_said_with_file_and_line_and_the_others_go_on() {
 }
 
 #[test]
-fn a_command_that_hangs_is_killed_with_all_that_it_has_started() {
+fn a_hung_command_is_killed_with_its_child_processes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
-    // Whoever still lives keeps the pipe open.
+    // Any surviving process would keep the pipe open.
     let config = "template {\n  contents = \"x\"\n  destination = \"file\"\n  command = \"sleep 600 & sleep 600\"\n  command_timeout = \"100ms\"\n}\n";
     config_file(folder, "config.hcl", config);
     let done = template(folder, Ipv4Addr::LOCALHOST, &["-config", "config.hcl", "-once"]).output();
@@ -254,7 +254,7 @@ fn a_command_that_hangs_is_killed_with_all_that_it_has_started() {
 }
 
 #[test]
-fn a_link_named_consul_template_is_consul_template() {
+fn a_symlink_named_consul_template_runs_the_template_command() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let link = folder.path().join("consul-template");
     symlink(Binary::Lictor.path(), &link).expect("a new link");

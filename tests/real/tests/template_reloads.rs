@@ -1,4 +1,4 @@
-//! A real nginx is reloaded by templates as users of consul-template and confd have them.
+//! Reloads a real nginx with consul-template and confd configurations.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -13,7 +13,7 @@ use real::servers::nginx_paths;
 use real::tools::{installed, succeeded, tool};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// What nginx is to be told, with a place for the name that a template fills in.
+/// Returns the nginx site configuration. `name` may be a template expression.
 fn sites(address: Ipv4Addr, name: &str) -> String {
     format!(
         "upstream www.{name} {{ server {address}:8081; }}\n\
@@ -22,14 +22,14 @@ fn sites(address: Ipv4Addr, name: &str) -> String {
     )
 }
 
-/// nginx with the file `sites.conf` of a folder, and whoever renders that. Both end when this is dropped.
+/// An nginx that includes `sites.conf`, and the process that renders that file. Both stop on drop.
 struct Nginx {
     server: Child,
     renders: Child,
 }
 
 impl Nginx {
-    /// Starts it once there is a file to read.
+    /// Starts nginx once `sites.conf` exists.
     fn start(folder: &Path, renders: Child) -> Nginx {
         let main = folder.join("nginx.conf");
         let (shown, paths) = (folder.display(), nginx_paths(folder));
@@ -45,7 +45,7 @@ impl Nginx {
 
 impl Drop for Nginx {
     fn drop(&mut self) {
-        // They may have ended already. nginx ends its workers only when it is asked to end.
+        // They may have exited already. nginx needs `SIGTERM` to stop its workers.
         let _ = self.renders.kill();
         let _ = kill_process(Pid::from_child(&self.server), Signal::TERM);
         for child in [&mut self.renders, &mut self.server] {
@@ -67,7 +67,7 @@ fn wait_for_answer(address: Ipv4Addr, expected: &str) {
     });
 }
 
-/// The command that reloads the nginx of a folder. It fails until there is one.
+/// Returns the command that reloads the nginx in `folder`. The command fails until nginx is running.
 fn reload(folder: &Path) -> String {
     format!("'{}' -e stderr -c {}/nginx.conf -s reload", tool("nginx").display(), folder.display())
 }
@@ -76,13 +76,13 @@ fn started(folder: &Path) -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     put(&agent, "nginx/http/server/proxy", "first.example");
-    // nginx is there before the first change only if it has something to read.
+    // nginx can start before the first change only if it has a file to read.
     fs::create_dir_all(folder).expect("a new folder");
     agent
 }
 
 #[test]
-fn by_consul_templates_configuration() {
+fn a_consul_template_configuration_reloads_nginx() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (agent, address, folder) = (started(folder.path()), own_address(), folder.path());
     config_file(folder, "sites.ctmpl", &sites(address, "{{ key \"nginx/http/server/proxy\" }}"));
@@ -101,7 +101,7 @@ fn by_consul_templates_configuration() {
 }
 
 #[test]
-fn by_confds_folder() {
+fn a_confd_directory_reloads_nginx() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (agent, address, folder) = (started(folder.path()), own_address(), folder.path());
     for inner in ["conf.d", "templates"] {

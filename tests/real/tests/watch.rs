@@ -1,4 +1,4 @@
-//! Watches: the command, and handlers of the agent's configuration. And the other command that runs on, `monitor`.
+//! The `watch` command, watch handlers in the agent's configuration, and the `monitor` command.
 
 use std::io::{BufRead, BufReader, Lines, Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
@@ -33,11 +33,11 @@ fn started() -> Agent {
     agent
 }
 
-/// A command that runs on, killed when dropped.
+/// A long-running command that is killed on drop.
 struct Following(Child);
 
 impl Following {
-    /// Starts it; its output comes line by line.
+    /// Starts the command, and returns it with line readers for its stdout and stderr.
     fn start(mut command: Command) -> (Following, Lines<BufReader<ChildStdout>>, Lines<BufReader<ChildStderr>>) {
         let started = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = started.expect("the binary can be started");
@@ -50,7 +50,7 @@ impl Following {
         kill_process(Pid::from_child(&self.0), signal).expect("our own child can be signalled");
     }
 
-    /// Waits until it ends; its exit code, unless a signal ended it.
+    /// Waits for the command to exit. Returns its exit code, or `None` if a signal killed it.
     fn code(&mut self) -> Option<i32> {
         self.0.wait().expect("our own child can be waited for").code()
     }
@@ -62,14 +62,14 @@ fn next(lines: &mut Lines<impl BufRead>) -> String {
 
 impl Drop for Following {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 #[test]
-fn a_program_is_run_for_every_change() {
+fn the_handler_runs_for_every_change() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     let mut command = watch(agent.address, &["-type=key", "-key=colour", "cat"]);
@@ -129,7 +129,7 @@ fn watches_filter_records_and_read_mesh_certificates() {
 }
 
 #[test]
-fn a_program_gets_all_keys_of_a_prefix_from_any_server() {
+fn a_keyprefix_handler_gets_all_keys_from_lictor_and_consul() {
     for binary in [Binary::Lictor, Binary::Consul] {
         let mut agent = Agent::start(binary, &["-dev"]);
         agent.wait_for_leadership();
@@ -154,10 +154,10 @@ fn a_program_gets_all_keys_of_a_prefix_from_any_server() {
 }
 
 #[test]
-fn without_a_program_it_prints_what_is_there_and_a_failing_program_ends_it() {
+fn watch_prints_once_without_a_handler_and_exits_when_a_handler_fails() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
-    // The leader puts its service into the catalog after it has said that it leads.
+    // The leader registers its service in the catalog only after logging its leadership.
     get_until(agent.address, "/v1/health/service/consul", |found| found[0].is_object());
     let printed = watch(agent.address, &["-type=services"]).output().expect("the binary can be started");
     assert_eq!(String::from_utf8_lossy(&printed.stdout), "{\n    \"consul\": []\n}\n");
@@ -167,7 +167,7 @@ fn without_a_program_it_prints_what_is_there_and_a_failing_program_ends_it() {
 }
 
 #[test]
-fn a_program_is_run_again_when_the_agent_is_back() {
+fn the_handler_runs_again_after_the_agent_restarts() {
     let agent = started();
     let address = agent.address;
     let (_following, mut output, mut errors) = Following::start(watch(address, &["-type=key", "-key=colour", "cat"]));
@@ -187,7 +187,7 @@ fn index_of(connection: &mut Connection, path: &str) -> u64 {
 }
 
 #[test]
-fn who_waits_with_an_index_from_before_learns_that_the_data_is_lost() {
+fn a_blocking_query_with_an_index_from_before_data_loss_returns_at_once() {
     let agent = started();
     let address = agent.address;
     let mut connection = Connection::open(address).expect("the agent accepts connections");
@@ -209,7 +209,7 @@ fn who_waits_with_an_index_from_before_learns_that_the_data_is_lost() {
 }
 
 #[test]
-fn without_a_program_it_waits_until_it_is_answered() {
+fn watch_without_a_handler_retries_after_errors() {
     let agent = started();
     let words = ["-type=nodes", "-datacenter=dc9"];
     let (mut following, mut output, mut errors) = Following::start(watch(agent.address, &words));
@@ -222,7 +222,7 @@ fn without_a_program_it_waits_until_it_is_answered() {
 }
 
 #[test]
-fn it_ends_well_when_it_is_asked_to() {
+fn watch_exits_cleanly_on_sigint_and_sigterm() {
     let agent = started();
     for signal in [Signal::INT, Signal::TERM] {
         let words = ["-type=key", "-key=colour", "cat"];
@@ -235,8 +235,8 @@ fn it_ends_well_when_it_is_asked_to() {
 }
 
 #[test]
-fn a_program_that_runs_is_asked_to_end_too() {
-    // It waits in the background, because a shell hears signals only between its commands.
+fn sigterm_is_forwarded_to_a_running_handler() {
+    // The script sleeps in the background, because a shell handles signals only between commands.
     const SCRIPT: &str = r#"trap 'echo terminated; kill -KILL $!; exit' TERM
         sleep 1000 >/dev/null 2>&1 &
         echo ready
@@ -251,7 +251,7 @@ fn a_program_that_runs_is_asked_to_end_too() {
 }
 
 #[test]
-fn the_monitor_ends_well_when_it_is_asked_to() {
+fn monitor_exits_cleanly_on_sigint_and_sigterm() {
     let agent = started();
     for signal in [Signal::INT, Signal::TERM] {
         let command = lictor(agent.address, &["monitor", "-log-level=debug"]);
@@ -297,7 +297,7 @@ fn the_agent_runs_a_script_for_an_event_and_posts_a_change() {
 }
 
 #[test]
-fn a_watch_that_makes_no_sense_is_named_at_the_start() {
+fn validate_reports_an_invalid_watch() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = config_file(
         folder.path(),

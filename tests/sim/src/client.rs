@@ -1,4 +1,4 @@
-//! An HTTP client inside the simulation: one connection, opened again after it broke.
+//! An HTTP client for simulations. It uses one connection, and reconnects after a failure.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,26 +23,26 @@ pub struct Client {
     connection: Option<SendRequest<Full<Bytes>>>,
 }
 
-/// What came back.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     /// The status code.
     pub status: u16,
-    /// `X-Consul-Index`, if the answer has one.
+    /// The `X-Consul-Index` header, if present.
     pub index: Option<u64>,
     /// The body.
     pub body: Bytes,
 }
 
 impl Response {
-    /// The body as JSON; null when it is not.
+    /// Parses the body as JSON. Returns null if it is invalid.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
 }
 
 impl Client {
-    /// A client called `name` of the agent that listens at `to`.
+    /// Creates a client named `name` for the agent at `to`.
     pub fn new(name: &str, to: SocketAddr, network: Arc<dyn Network>, trace: &Trace) -> Self {
         Client { name: name.to_owned(), to, network, trace: trace.clone(), token: String::new(), connection: None }
     }
@@ -74,7 +74,7 @@ impl Client {
         answer
     }
 
-    /// Gives up on what is still to come.
+    /// Closes the connection, abandoning any pending response.
     pub fn hang_up(&mut self) {
         self.connection = None;
         self.trace.note(format_args!("{} hangs up", self.name));
@@ -97,7 +97,7 @@ impl Client {
     async fn open(&self) -> io::Result<SendRequest<Full<Bytes>>> {
         let stream = self.network.connect(self.to).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        // The connection ends with its sender; its error reaches us as that of the request.
+        // The connection closes when its sender is dropped. Its errors surface as request errors.
         tokio::spawn(async move { drop(connection.await) });
         Ok(sender)
     }

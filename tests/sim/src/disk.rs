@@ -1,9 +1,8 @@
-//! A disk that flushes late and crashes.
+//! A simulated disk with delayed flushes and crashes.
 //!
-//! Writes are visible at once and durable after a seeded delay, in order and
-//! in groups, as the real log thread does it. A crash keeps a random prefix of
-//! what was not flushed yet; an acknowledged write is never among what is lost,
-//! unless the test asked for a disk that lies. During an [`Outage`] it holds writes back, as the real one does.
+//! Writes are visible immediately and become durable after a seeded delay, in order and in batches, as with the real
+//! log thread. A crash keeps a random prefix of the unflushed writes. It never loses an acknowledged write, unless the
+//! test enabled early acknowledgments. During an [`Outage`], writes are held back, as on the real disk.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,7 +18,7 @@ use tokio::sync::Notify;
 
 use crate::outside::SimRandom;
 
-/// How a disk behaves.
+/// The range of a disk's flush latency.
 #[derive(Clone, Copy, Debug)]
 pub struct Speed {
     /// The shortest flush, in microseconds.
@@ -44,7 +43,7 @@ pub enum Outage {
     ReadOnly,
 }
 
-/// The disks of one server: what survives its crashes, and the one it has open. Cheap to clone.
+/// One server's storage: the data that survives crashes, and the currently open disk. Cheap to clone.
 #[derive(Clone)]
 pub struct SimDisks {
     random: SimRandom,
@@ -54,7 +53,7 @@ pub struct SimDisks {
 struct Inner {
     durable: Records,
     speed: Speed,
-    /// Acknowledges before it flushes: the planted bug that the durability check must find.
+    /// Whether writes are acknowledged before they are flushed. The durability check must detect this injected bug.
     lies: bool,
     outage: Option<Outage>,
     open: Option<Arc<SimDisk>>,
@@ -83,12 +82,12 @@ impl SimDisks {
         self.inner().outage = outage;
     }
 
-    /// Makes every write acknowledged before it is flushed.
+    /// Makes the disk acknowledge writes before it flushes them.
     pub fn lie(&self) {
         self.inner().lies = true;
     }
 
-    /// Cuts the power: keeps a random prefix of what is not flushed, and fails everything from now on.
+    /// Simulates a power failure: keeps a random prefix of the unflushed writes, and fails all later operations.
     pub fn crash(&self) {
         let Some(disk) = self.inner().open.take() else { return };
         let lost = {
@@ -100,7 +99,7 @@ impl SimDisks {
         let mut inner = self.inner();
         lost.iter().take(kept).for_each(|(op, _)| inner.durable.apply(op.clone()));
         drop(inner);
-        // Dropping what waits tells it that it failed.
+        // Dropping the pending writes fails their completions.
         drop(lost);
         disk.filled.notify_one();
     }
@@ -111,7 +110,7 @@ impl SimDisks {
 
     fn flush_time(&self) -> Duration {
         let inner = self.inner();
-        // Who lies takes its time.
+        // A disk that acknowledges early also flushes slowly.
         let Speed { flush_us_min, flush_us_max } = if inner.lies { Speed::SLOW } else { inner.speed };
         drop(inner);
         Duration::from_micros(flush_us_min + self.random.below(flush_us_max - flush_us_min + 1))
@@ -133,7 +132,7 @@ impl Disks for SimDisks {
     }
 }
 
-/// A disk between two crashes.
+/// An open disk, valid until the next crash.
 struct SimDisk {
     disks: SimDisks,
     queue: Mutex<Queue>,
@@ -142,7 +141,7 @@ struct SimDisk {
 }
 
 struct Queue {
-    /// What reads see.
+    /// The records visible to reads.
     live: Records,
     waiting: VecDeque<(Op, Completion)>,
     dead: bool,
@@ -153,7 +152,7 @@ impl SimDisk {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Flushes what waits, group after group, until the disk dies.
+    /// Flushes pending writes in batches until the disk crashes or closes.
     async fn flush(self: Arc<Self>) {
         loop {
             let group = {

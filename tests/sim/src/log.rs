@@ -1,4 +1,4 @@
-//! What agents say in their logs, with the world's time and the name of who says it. Silent unless `LOG` is set.
+//! Prints agent logs with the simulation time and the agent's name. Disabled unless `LOG` is set.
 
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};
@@ -11,16 +11,16 @@ thread_local! {
     static SPEAKER: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// From here on logs of all agents go to standard error, if `LOG` is set: to `debug` for all lines.
+/// Sends all agents' logs to standard error if `LOG` is set. `LOG=debug` includes debug lines.
 pub fn listen() {
     if let Ok(level) = std::env::var("LOG") {
         let least = if level == "debug" { Level::DEBUG } else { Level::INFO };
-        // Another test of this process may listen already.
+        // Another test in this process may have installed the subscriber already.
         let _ = tracing::subscriber::set_global_default(Listener { least });
     }
 }
 
-/// Says whose turn it is.
+/// Sets the agent name and time that prefix subsequent log lines.
 pub fn speaks(name: &str, us: u64) {
     if tracing::dispatcher::has_been_set() {
         SPEAKER.set(format!("{us:>12} µs  {name:<6}"));

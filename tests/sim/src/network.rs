@@ -1,8 +1,7 @@
-//! A network that carries bytes late, and sometimes cuts a connection.
+//! A simulated network that delays bytes and sometimes breaks connections.
 //!
-//! Every connection is two pipes with a relay between them; the relay waits a
-//! seeded delay before it passes a chunk on, and order within a connection is
-//! kept, as TCP does. A cut shows both ends the end of the stream.
+//! Each connection is two pipes joined by a relay, which forwards each chunk after a seeded delay. Order within a
+//! connection is preserved, as in TCP. When a connection is cut, both ends see EOF.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,28 +16,28 @@ use tokio::task::AbortHandle;
 
 use crate::outside::SimRandom;
 
-/// Bytes that fit into a connection before the writer waits.
+/// The number of bytes that a connection buffers before the writer blocks.
 const WINDOW_BYTES: usize = 64 * 1024;
 
-/// Connections waiting to be accepted.
+/// The length of a listener's accept queue.
 const BACKLOG: usize = 64;
 
-/// Where ports begin that the network chooses.
+/// The first port assigned when binding to port 0.
 const PORTS_FROM: u16 = 20_000;
 
-/// Datagrams a socket holds that nobody has read yet.
+/// The length of a socket's receive queue, in datagrams.
 const SOCKET_DATAGRAMS: usize = 1024;
 
-/// How the network treats what it carries.
+/// Network latency conditions.
 #[derive(Clone, Copy, Debug)]
 pub struct Weather {
-    /// The shortest delay of a chunk, in microseconds.
+    /// The minimum delay of a chunk, in microseconds.
     pub delay_us_min: u64,
-    /// The longest ordinary delay, in microseconds.
+    /// The maximum delay outside spikes, in microseconds.
     pub delay_us_max: u64,
-    /// How often, in a thousand, a chunk is held up ...
+    /// The probability of a delay spike, per 1,000 chunks.
     pub spike_per_mille: u64,
-    /// ... for this long, in microseconds.
+    /// The delay during a spike, in microseconds.
     pub spike_us: u64,
 }
 
@@ -61,13 +60,13 @@ struct Inner {
     weather: Weather,
     listeners: BTreeMap<SocketAddr, mpsc::Sender<(DuplexStream, SocketAddr)>>,
     sockets: BTreeMap<SocketAddr, mpsc::Sender<(Vec<u8>, SocketAddr)>>,
-    /// The relays of living connections, by the order in which they were opened.
+    /// The relay tasks of open connections, keyed by connection number.
     relays: BTreeMap<u64, [AbortHandle; 2]>,
     opened: u64,
 }
 
 impl Inner {
-    /// The address with a port that is free, where the port is left to the network.
+    /// Replaces port 0 in `address` with a free port.
     fn resolved(&self, address: SocketAddr) -> SocketAddr {
         let mut ports = (PORTS_FROM..).map(|port| SocketAddr::new(address.ip(), port));
         let is_free = |address: &SocketAddr| {
@@ -79,14 +78,14 @@ impl Inner {
 }
 
 impl SimNetwork {
-    /// A network with this weather.
+    /// Creates a network with these conditions.
     pub fn new(random: SimRandom, weather: Weather) -> Self {
         let inner =
             Inner { weather, listeners: BTreeMap::new(), sockets: BTreeMap::new(), relays: BTreeMap::new(), opened: 0 };
         SimNetwork { random, inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// Changes the weather for every chunk from now on.
+    /// Sets the conditions for all subsequent chunks.
     pub fn set_weather(&self, weather: Weather) {
         self.inner().weather = weather;
     }
@@ -94,7 +93,7 @@ impl SimNetwork {
     /// Opens a connection to a listener.
     ///
     /// # Errors
-    /// Refused when nobody listens there.
+    /// `ConnectionRefused` if there is no listener at `to`.
     pub fn connect(&self, to: SocketAddr) -> io::Result<DuplexStream> {
         let mut inner = self.inner();
         let listener = inner.listeners.get(&to).ok_or(io::ErrorKind::ConnectionRefused)?;
@@ -125,13 +124,13 @@ impl SimNetwork {
         Ok(SimDatagrams { network: self.clone(), address, arrivals: tokio::sync::Mutex::new(arrivals) })
     }
 
-    /// Cuts every living connection.
+    /// Cuts every open connection.
     pub fn cut_all(&self) {
         let relays = std::mem::take(&mut self.inner().relays);
         relays.into_values().flatten().for_each(|relay| relay.abort());
     }
 
-    /// Cuts one living connection, chosen by the seed.
+    /// Cuts one random open connection.
     pub fn cut_one(&self) {
         let mut inner = self.inner();
         inner.relays.retain(|_, relays| relays.iter().any(|relay| !relay.is_finished()));
@@ -152,7 +151,7 @@ impl SimNetwork {
                 break;
             }
         }
-        // The far end may be gone already; it sees the end of the stream either way.
+        // The remote end may be gone already. It sees EOF either way.
         let _ = to.shutdown().await;
     }
 
@@ -195,12 +194,12 @@ impl Network for SimNetwork {
     }
 
     fn look_up<'a>(&'a self, _: &'a str, _: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
-        // The only host has no name.
+        // This simulation has no host names.
         Box::pin(async { Err(io::ErrorKind::NotFound.into()) })
     }
 }
 
-/// A socket for datagrams: each arrives late, and out of order when another is later.
+/// A datagram socket. Each datagram has its own delay, so datagrams can be reordered.
 struct SimDatagrams {
     network: SimNetwork,
     address: SocketAddr,
@@ -224,7 +223,7 @@ impl Datagrams for SimDatagrams {
                 tokio::time::sleep(network.delay()).await;
                 let socket = network.inner().sockets.get(&to).cloned();
                 if let Some(socket) = socket {
-                    // A full socket drops what comes, as a kernel does.
+                    // A full socket drops the datagram, as a kernel does.
                     let _ = socket.try_send((bytes, from));
                 }
             });

@@ -1,4 +1,4 @@
-//! The outside world of a simulated agent: wall time that follows virtual time, randomness from a seed.
+//! The environment of a simulated agent: a wall clock that follows virtual time, and seeded randomness.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -23,19 +23,19 @@ impl Clock for SimClock {
     }
 }
 
-/// Randomness from a seed. Everything that draws from it must do so in a fixed order.
+/// A seeded random number generator. All users must draw from it in a deterministic order.
 #[derive(Clone)]
 pub struct SimRandom {
     rng: Arc<Mutex<StdRng>>,
 }
 
 impl SimRandom {
-    /// Randomness that repeats for the same seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         SimRandom { rng: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))) }
     }
 
-    /// A number below `end`.
+    /// Returns a random number below `end`.
     ///
     /// # Panics
     /// When `end` is zero.
@@ -43,12 +43,12 @@ impl SimRandom {
         self.u64() % end
     }
 
-    /// One of `choices`, which must not be empty.
+    /// Returns a random element of `choices`, which must not be empty.
     pub fn pick<T: Copy>(&self, choices: &[T]) -> T {
         choices[self.below(choices.len() as u64) as usize]
     }
 
-    /// Whether something that happens `per_mille` times in a thousand happens now.
+    /// Returns true with a probability of `per_mille` in 1,000.
     pub fn happens(&self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
@@ -60,7 +60,8 @@ impl Random for SimRandom {
     }
 }
 
-/// The outside world of one agent. `started` is when the simulation began, so that wall time survives the agent's restarts.
+/// Returns the environment of one agent. `started` is the start of the simulation, so that wall time continues across
+/// agent restarts.
 pub fn env(started: tokio::time::Instant, random: &SimRandom, network: &SimNetwork) -> Env {
     Env::new(Arc::new(SimClock { started }), Arc::new(random.clone()), Arc::new(network.clone()))
 }

@@ -1,11 +1,11 @@
-//! What happened, in order, as one number: two runs of a seed must agree on it.
+//! An ordered event trace and its hash. Two runs with the same seed must produce the same hash.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::agents::clock::Clock;
 
-/// Lines kept for the report of a failure.
+/// The number of lines retained for failure reports.
 const TAIL_LINES: usize = 200;
 
 /// The trace of one simulation. Cheap to clone.
@@ -15,7 +15,7 @@ pub struct Trace {
     inner: Arc<Mutex<Inner>>,
 }
 
-/// Whose time it shows.
+/// The source of a trace's timestamps.
 #[derive(Clone)]
 enum Time {
     Runtime(tokio::time::Instant),
@@ -30,12 +30,12 @@ struct Inner {
 }
 
 impl Trace {
-    /// An empty trace that counts time from now.
+    /// Creates an empty trace whose timestamps start now.
     pub fn new() -> Self {
         Self::with(Time::Runtime(tokio::time::Instant::now()))
     }
 
-    /// An empty trace of a world that has its own time.
+    /// Creates an empty trace that takes its timestamps from `clock`.
     pub fn of_world(clock: &Clock) -> Self {
         Self::with(Time::World(clock.clone()))
     }
@@ -45,7 +45,7 @@ impl Trace {
         Trace { time, inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// Adds what happened, with the virtual time.
+    /// Appends an event with its virtual time.
     pub fn note(&self, what: fmt::Arguments<'_>) {
         let us = match &self.time {
             Time::Runtime(started) => started.elapsed().as_micros(),
@@ -61,18 +61,18 @@ impl Trace {
         inner.tail.push_back(line);
     }
 
-    /// Adds something that happens too often for a line.
+    /// Hashes a value without adding a line, for high-frequency events.
     pub fn count(&self, what: u64) {
         self.inner().add(what.to_le_bytes());
     }
 
-    /// The trace as one number, and how many lines it has.
+    /// Returns the hash of the trace and its number of lines.
     pub fn digest(&self) -> (u64, u64) {
         let inner = self.inner();
         (inner.hash, inner.lines)
     }
 
-    /// The last lines, for the report of a failure.
+    /// Returns the last lines, for a failure report.
     pub fn tail(&self) -> String {
         self.inner().tail.iter().map(|line| format!("{line}\n")).collect()
     }
@@ -83,7 +83,7 @@ impl Trace {
 }
 
 impl Inner {
-    /// FNV-1a: small, and the same everywhere.
+    /// Hashes with FNV-1a, which is simple and platform-independent.
     fn add(&mut self, bytes: impl IntoIterator<Item = u8>) {
         for byte in bytes {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);

@@ -1,8 +1,7 @@
-//! One world: an agent, its disk and network, clients, and what goes wrong.
+//! A single-agent simulation: the agent, its disk and network, clients and faults.
 //!
-//! First chaos, then healing: everything works again, what was left alone must
-//! end, and every acknowledged write is looked for. The agent is a whole one,
-//! with everything but DNS; only the outside is simulated.
+//! A fault phase is followed by a healing phase, in which abandoned sessions must expire and every acknowledged write
+//! is verified. The agent is complete except for DNS; only its environment is simulated.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,23 +23,23 @@ use crate::network::{SimNetwork, Weather};
 use crate::outside::{self, SimRandom};
 use crate::trace::Trace;
 
-/// Where the agent listens.
+/// The agent's HTTP address.
 const ADDRESS: ([u8; 4], u16) = ([10, 0, 0, 1], 8500);
 
-/// Its node id.
+/// The agent's node ID.
 const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
 
-/// The longest time after healing until the agent takes a write.
+/// The timeout for the agent to accept a write after healing.
 const CONVERGE: Duration = Duration::from_secs(10);
 
-/// What a world is made of.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// How long things go wrong and clients write.
+    /// The duration of the fault phase, during which clients write.
     pub chaos: Duration,
-    /// How long things go right afterwards; long enough for sessions to expire.
+    /// The duration of the healing phase. It must be long for sessions to expire.
     pub healing: Duration,
-    /// Plants a bug: the disk acknowledges before it flushes.
+    /// Injects a bug: the disk acknowledges writes before it flushes them.
     pub disk_lies: bool,
 }
 
@@ -48,37 +47,37 @@ impl Plan {
     /// A few crashes.
     pub const SHORT: Plan = Plan { chaos: Duration::from_secs(5), healing: Duration::from_secs(2), disk_lies: false };
 
-    /// A few crashes, then long enough for every session to end.
+    /// A few crashes, then enough time for every session to expire.
     pub const LONG: Plan = Plan { chaos: Duration::from_secs(8), healing: Duration::from_secs(27), disk_lies: false };
 
-    /// The plan of a seed: every tenth is long.
+    /// Derives a plan from a seed. Every tenth seed gets the long plan.
     pub fn of(seed: u64) -> Plan {
         if seed.is_multiple_of(10) { Plan::LONG } else { Plan::SHORT }
     }
 }
 
-/// What came of a world.
+/// The result of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The trace as one number, and its length in lines.
+    /// The hash of the trace and its number of lines.
     pub digest: (u64, u64),
-    /// What was broken.
+    /// The invariant violations.
     pub broken: Vec<String>,
     /// The last lines of the trace.
     pub tail: String,
 }
 
 impl Report {
-    /// Requires that no invariant was broken.
+    /// Asserts that no invariant was violated.
     ///
     /// # Panics
-    /// An invariant was broken. The message has the end of the trace.
+    /// If an invariant was violated. The message includes the end of the trace.
     pub fn assert_passed(&self) {
         assert!(self.broken.is_empty(), "{}{:#?}", self.tail, self.broken);
     }
 }
 
-/// Runs the world that follows from `seed`. Call on a paused clock.
+/// Runs the simulation for `seed`. Call with a paused clock.
 ///
 /// # Panics
 /// When a client panics.
@@ -126,7 +125,7 @@ impl World {
         World { started, seed, disks, scene }
     }
 
-    /// Makes what nobody changes afterwards.
+    /// Creates the key and service that never change.
     async fn prepare(&self) {
         let mut client = self.scene.client("prepare");
         let service = r#"{"Node":"still","Address":"10.1.0.2","Service":{"Service":"quiet"}}"#;
@@ -154,7 +153,7 @@ impl World {
         clients
     }
 
-    /// Starts the agent on whatever its disk holds.
+    /// Starts the agent with the current contents of its disk.
     async fn boot(&self) -> Agent {
         let env = outside::env(self.started, &self.scene.random, &self.scene.network);
         let settings = Settings::alone("one", NODE_ID, self.scene.agent, self.seed);
@@ -171,7 +170,7 @@ impl World {
         agent
     }
 
-    /// Cuts the power of the agent's host.
+    /// Simulates a power failure of the agent's host.
     fn crash(&self, agent: Agent) {
         self.scene.trace.note(format_args!("world: crash"));
         self.scene.network.cut_all();
@@ -179,7 +178,7 @@ impl World {
         drop(agent);
     }
 
-    /// Lets things go wrong until the chaos is over; the agent is up when it returns.
+    /// Injects faults until the fault phase ends. Returns a running agent.
     async fn chaos(&self, mut agent: Agent, plan: Plan) -> Agent {
         let Scene { random, network, trace, .. } = &self.scene;
         let ends = self.started + plan.chaos;
@@ -212,7 +211,7 @@ impl World {
         self.disks.set_speed(Speed::FAST);
     }
 
-    /// The agent takes a write, agrees with itself, and has every record that was acknowledged.
+    /// Checks that the agent accepts a write, has a consistent state, and has every acknowledged record.
     async fn check_the_end(&self, agent: &Agent) {
         let Scene { oracle, .. } = &self.scene;
         let mut client = self.scene.client("end");
@@ -241,7 +240,7 @@ async fn start(settings: Settings, env: Env, parts: Parts) -> Agent {
     }
 }
 
-/// Every check passes: what they probe is not part of the world.
+/// A prober whose checks always pass, because their targets are not simulated.
 struct AlwaysPassing;
 
 impl Prober for AlwaysPassing {

@@ -9,7 +9,7 @@ fn world(seed: u64, plan: Plan) -> Report {
 }
 
 #[test]
-fn seeded_faults() {
+fn seeded_faults_violate_no_invariant() {
     Seeds { ci: 60, all: 500 }.check(|seed| world(seed, Plan::of(seed)));
 }
 
@@ -19,7 +19,7 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn a_disk_that_lies_is_found_out() {
+fn acknowledging_before_flushing_is_detected() {
     let lying = Plan { disk_lies: true, ..Plan::SHORT };
     let found = (0..20).flat_map(|seed| world(seed, lying).broken).any(|broken| broken.starts_with("durability: "));
     assert!(found, "no acknowledged write was missed");

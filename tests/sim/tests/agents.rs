@@ -1,4 +1,4 @@
-//! One datacenter of whole agents: seeded faults, upgrades, restores and planted bugs.
+//! One datacenter of complete agents: seeded faults, upgrades, restores and injected bugs.
 
 use sim::agents::{Bugs, Plan, access, alerts, mesh, outages, plugin_reports, run, snapshot, upgrade, views};
 use sim::first_sync::{self, ServiceToken};
@@ -30,12 +30,12 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn what_a_release_brings_waits_for_the_last_old_server() {
+fn new_features_wait_until_the_last_server_is_upgraded() {
     Seeds { ci: 2, all: 5 }.check(upgrade::run);
 }
 
 #[test]
-fn a_leader_that_dies_leaves_one_first_token() {
+fn killing_the_leader_during_acl_bootstrap_leaves_exactly_one_token() {
     Seeds { ci: 4, all: 10 }.check(access::bootstrap);
 }
 
@@ -45,12 +45,12 @@ fn the_first_sync_waits_for_the_initial_management_token() {
 }
 
 #[test]
-fn a_rejected_first_sync_is_found() {
+fn a_rejected_first_sync_is_detected() {
     assert_eq!(first_sync::run(0, ServiceToken::Unknown).broken, ["sync: ACLs rejected the registration"]);
 }
 
 #[test]
-fn a_snapshot_is_restored_whole_or_not_at_all() {
+fn a_snapshot_restore_is_atomic() {
     Seeds { ci: 2, all: 5 }.check(snapshot::restore);
 }
 
@@ -60,7 +60,7 @@ fn plugin_reports_reach_each_new_leader() {
 }
 
 #[test]
-fn access_control_waits_for_the_last_old_server() {
+fn acl_bootstrap_waits_until_the_last_server_is_upgraded() {
     Seeds { ci: 1, all: 3 }.check(access::upgrade);
 }
 
@@ -80,30 +80,30 @@ fn mesh_traffic_survives_server_outages_and_obeys_intentions() {
 }
 
 #[test]
-fn a_proxy_that_does_not_respond_is_found() {
+fn an_unresponsive_proxy_is_detected() {
     let failure = mesh::run(0, Some(mesh::Bug::FrozenProxy)).broken.concat();
     assert!(failure.contains("gets None instead of a rejection"), "{failure}");
 }
 
 #[test]
-fn a_denied_request_that_reaches_its_service_is_found() {
+fn a_denied_request_that_reaches_its_service_is_detected() {
     let failure = mesh::run(0, Some(mesh::Bug::ProxyBypass)).broken.concat();
     assert!(failure.contains("received the request of a denied caller"), "{failure}");
 }
 
 #[test]
-fn disks_that_lie_are_found_out() {
+fn acknowledging_before_flushing_is_detected() {
     first_failure(30, |seed| world(seed, Bugs { lying_disks: true, ..Bugs::default() }));
 }
 
 #[test]
-fn stale_leader_reads_are_found_out() {
+fn stale_leader_reads_are_detected() {
     let found = first_failure(4, |seed| world(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
     assert!(found.starts_with("linear: ") || found.starts_with("index: "), "{found}");
 }
 
 #[test]
-fn lost_wake_ups_are_found_out() {
+fn lost_wakeups_are_detected() {
     let found = first_failure(0, |seed| world(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
     assert!(found.starts_with("wake: "), "{found}");
 }

@@ -1,4 +1,4 @@
-//! Raft clusters of three to seven servers: seeded faults and planted bugs.
+//! Raft clusters of three to seven servers: seeded faults and injected bugs.
 
 use sim::cluster::{Bugs, Plan, run};
 use sim::runtime::on_virtual_time;
@@ -20,18 +20,18 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn disks_that_lie_are_found_out() {
+fn acknowledging_before_flushing_is_detected() {
     first_failure(0, |seed| cluster(seed, Bugs { lying_disks: true, ..Bugs::default() }));
 }
 
 #[test]
-fn stale_leader_reads_are_found_out() {
+fn stale_leader_reads_are_detected() {
     let found = first_failure(13, |seed| cluster(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
     assert!(found.starts_with("linear: ") || found.starts_with("index: "), "{found}");
 }
 
 #[test]
-fn lost_wake_ups_are_found_out() {
+fn lost_wakeups_are_detected() {
     let found = first_failure(0, |seed| cluster(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
     assert!(found.starts_with("wake: "), "{found}");
 }

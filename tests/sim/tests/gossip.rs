@@ -1,6 +1,6 @@
-//! Large pools: how soon a death and a change are noticed, and who is wrongly given up.
+//! Large gossip pools: failure detection time, propagation time and false positives.
 //!
-//! `GOSSIP_MEMBERS=5000` simulates that many instead of a thousand; `--nocapture` prints the figures.
+//! `GOSSIP_MEMBERS=5000` overrides the default of 1,000 members. `--nocapture` prints the measurements.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn show(what: &str, time: Option<Duration>) {
     println!("{:>6} members  {what:<52} {:>8.2} s", members(), time.map_or(f64::NAN, |time| time.as_secs_f64()));
 }
 
-/// A settled pool, some way into its life.
+/// Returns a converged pool that has run for 2 seconds.
 fn pool(weather: Weather) -> World {
     let mut world = World::settled(members(), weather);
     world.run(seconds(2));
@@ -29,7 +29,7 @@ fn pool(weather: Weather) -> World {
 }
 
 #[test]
-fn a_change_and_a_death_are_noticed() {
+fn a_tag_change_and_a_failure_propagate_in_time() {
     let mut world = pool(Weather::good(1));
     world.tell(7, Input::SetTags(tagged("2")));
     let name = world.member(7).me().profile.name.clone();
@@ -55,9 +55,9 @@ fn a_change_and_a_death_are_noticed() {
     assert!(world.falsely_failed(Instant::START).0.is_empty());
 }
 
-/// Small pools, where the published times are shortest and most hosts live.
+/// Small pools are the most common, and have the shortest published detection times.
 #[test]
-fn a_death_is_noticed_soon_in_small_pools() {
+fn failures_are_detected_quickly_in_small_pools() {
     for count in [3, 5, 10, 100] {
         let mut times: Vec<Duration> = (0..10).map(|seed| death_noticed_by_all(count, seed)).collect();
         times.sort();
@@ -81,7 +81,7 @@ fn death_noticed_by_all(count: usize, seed: u64) -> Duration {
 }
 
 #[test]
-fn two_halves_find_each_other_again() {
+fn a_partitioned_pool_merges_after_healing() {
     let mut world = World::settled(100, Weather { split: Some(50), ..Weather::good(7) });
     world.run(seconds(90));
     let living = |member: &Gossip| member.members().filter(|member| member.status == Status::Alive).count();
@@ -93,22 +93,23 @@ fn two_halves_find_each_other_again() {
 }
 
 #[test]
-fn nobody_is_given_up_for_lost_datagrams() {
+fn packet_loss_causes_no_false_failures() {
     let mut world = pool(Weather { loss: 0.05, ..Weather::good(2) });
     world.run(seconds(40));
     let sum =
         |count: fn(&Counters) -> u64| -> u64 { world.up().map(|number| count(world.member(number).counters())).sum() };
     let (failed, by_stream) = (sum(|counters| counters.probes_failed), sum(|counters| counters.probes_by_stream));
     println!("5 % loss: {failed} probes failed, {by_stream} were answered by stream alone");
-    // A lost datagram is made good by others; hardly ever does it take a stream, and never a warning.
+    // Indirect probes compensate for lost datagrams. The TCP fallback is rarely needed, and nothing is logged.
     assert!(by_stream * 1000 < sum(|counters| counters.probes), "{by_stream}");
     assert_eq!(world.notes().len(), 0, "{:?}", world.notes().first());
     assert_eq!(world.falsely_failed(Instant::START).0.len(), 0);
 }
 
-/// Small pools are hit harder: few others help, and a suspicion that nobody has to confirm is short.
+/// Loss affects small pools more: there are few members for indirect probes, and a suspicion that needs no
+/// confirmations is short.
 #[test]
-fn nobody_is_given_up_in_a_small_pool_on_a_lossy_network() {
+fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
     const POOLS: u64 = 200;
     for (count, percent) in [(2, 20), (3, 20), (5, 20), (3, 30)] {
         let (mut given_up, mut suspicions) = (0, 0);
@@ -126,7 +127,7 @@ fn nobody_is_given_up_in_a_small_pool_on_a_lossy_network() {
 }
 
 #[test]
-fn slow_members_do_not_take_others_down() {
+fn slow_members_do_not_mark_healthy_members_as_failed() {
     let mut weather = Weather::good(3);
     weather.slow = (0..members()).step_by(100).collect();
     let slow = weather.slow.clone();
@@ -141,10 +142,10 @@ fn slow_members_do_not_take_others_down() {
     assert_eq!(healthy, 0);
 }
 
-/// Hosts that stand still for longer than a suspicion lasts are given up, and rightly. What they missed meanwhile must not
-/// make them give up others.
+/// Hosts that stall for longer than the suspicion timeout are correctly marked as failed. The messages that they missed
+/// must not make them mark others as failed.
 #[test]
-fn hosts_that_stand_still_for_long_give_up_nobody() {
+fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
     let mut weather = Weather::good(8);
     weather.slow = (0..100).step_by(25).collect();
     weather.stall = seconds(12);
@@ -157,9 +158,10 @@ fn hosts_that_stand_still_for_long_give_up_nobody() {
     assert_eq!(accused, slow);
 }
 
-/// A member that hears every answer too late would suspect everybody it probes. Local health makes it patient instead.
+/// A member that receives every ack too late would suspect every member that it probes. Local health awareness
+/// lengthens its timeouts instead.
 #[test]
-fn members_that_hear_late_accuse_less_for_knowing_it() {
+fn local_health_awareness_reduces_false_suspicions_by_lagging_members() {
     let healthy_accused = |awareness_max| {
         let timing = Timing { awareness_max, ..Timing::LAN };
         let weather = Weather { late: (0..100).step_by(20).collect(), ..Weather::good(9) };
@@ -203,7 +205,7 @@ fn encrypted(count: usize, weather: Weather) -> World {
 }
 
 #[test]
-fn a_wrongly_keyed_member_is_refused() {
+fn a_member_with_the_wrong_key_is_rejected() {
     let mut world = encrypted(20, Weather::good(5));
     world.add(Config { keys: KeyRing::new([key(9)]), ..config(20) });
     world.tell(20, Input::Join { ticket: Ticket(0), addresses: vec![address(0), address(1)] });
@@ -218,7 +220,7 @@ fn a_wrongly_keyed_member_is_refused() {
 }
 
 #[test]
-fn a_key_is_rolled_under_loss() {
+fn key_rotation_succeeds_under_packet_loss() {
     let count = 50;
     let mut world = encrypted(count, Weather { loss: 0.05, ..Weather::good(6) });
     let steps = [KeyOperation::Install(key(2)), KeyOperation::Use(key(2)), KeyOperation::Remove(key(1))];

@@ -1,4 +1,4 @@
-//! The log alone under a seed: one server over a disk that crashes, without HTTP.
+//! Seeded tests of the Raft log: one server on a disk that crashes, without HTTP.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -19,13 +19,13 @@ use sim::runtime::on_virtual_time;
 use sim::seeds::Seeds;
 use sim::trace::Trace;
 
-/// Writers that write at the same time.
+/// The number of concurrent writers.
 const WRITERS: u64 = 4;
 
 /// How long a run writes and crashes, in virtual time.
 const CHAOS: Duration = Duration::from_secs(2);
 
-/// The server as it is at the moment, if it is up.
+/// The running server, if any.
 type Up = Arc<Mutex<Option<(Consensus, Arc<Store>)>>>;
 
 async fn start(disks: &SimDisks, random: &SimRandom) -> (Consensus, Arc<Store>) {
@@ -44,7 +44,7 @@ async fn start(disks: &SimDisks, random: &SimRandom) -> (Consensus, Arc<Store>) 
     (Consensus::start(config).await.expect("a crashed disk holds a log that can be read"), store)
 }
 
-/// Writes its own keys one after another; returns what was acknowledged.
+/// Writes this writer's keys sequentially, and returns those that were acknowledged.
 async fn write(writer: u64, up: Up, trace: Trace) -> Vec<String> {
     let mut acknowledged = Vec::new();
     let ends = tokio::time::Instant::now() + CHAOS;
@@ -69,7 +69,7 @@ async fn write(writer: u64, up: Up, trace: Trace) -> Vec<String> {
     acknowledged
 }
 
-/// Crashes and restarts until the chaos is over; the server is up when it returns.
+/// Crashes and restarts the server for the duration of `CHAOS`. The server is up when this returns.
 async fn crash(up: Up, disks: SimDisks, random: SimRandom, trace: Trace) {
     let ends = tokio::time::Instant::now() + CHAOS;
     while tokio::time::Instant::now() < ends {
@@ -92,7 +92,7 @@ async fn crash(up: Up, disks: SimDisks, random: SimRandom, trace: Trace) {
     *up.lock().unwrap() = Some(start(&disks, &random).await);
 }
 
-/// What a run came to: the digest of its trace, and the acknowledged keys that are missing.
+/// Runs one seed. Returns the trace digest and the acknowledged keys that are missing.
 async fn run(seed: u64, lies: bool) -> (u64, Vec<String>) {
     agent_raft::runtime::seed(seed);
     let random = SimRandom::new(seed);
@@ -134,6 +134,6 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn a_disk_that_lies_is_found_out() {
+fn acknowledging_before_flushing_is_detected() {
     assert!((0..10).any(|seed| !run_seed(seed, true).1.is_empty()));
 }

@@ -1,11 +1,11 @@
-//! The week of a small site. An ordinary run simulates only its first events; `just week` runs whole weeks.
+//! A simulated week at a small site. A normal run covers only the first events; `just week` runs whole weeks.
 
 use sim::seeds::{self, Seeds};
 use sim::week::{run, run_after_loss};
 
 const ONE: Seeds = Seeds { ci: 1, all: 1 };
 
-/// The number of events, which is larger for seeds that were requested.
+/// Returns the number of events, which is larger for explicitly requested seeds.
 fn events(ordinary: usize, requested: usize) -> usize {
     if seeds::requested().is_some() { requested } else { ordinary }
 }
@@ -16,7 +16,7 @@ fn seeded_faults() {
 }
 
 #[test]
-fn a_week_after_every_server_lost_its_disk() {
+fn the_cluster_recovers_after_every_server_loses_its_disk() {
     ONE.check(|seed| run_after_loss(seed, events(0, 4)));
 }
 

@@ -1,4 +1,4 @@
-//! DNS cases: a catalog, questions, and every record of their answers.
+//! DNS test cases: a catalog, questions, and all records of their answers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -6,21 +6,21 @@ use std::fmt::Write;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-/// Whoever is asked.
+/// The DNS server under test.
 pub trait World {
-    /// Takes a body for `PUT /v1/catalog/register`.
+    /// Registers a `PUT /v1/catalog/register` body.
     fn register(&mut self, json: &str);
 
-    /// Answers a packet, over UDP or TCP.
+    /// Sends a query over UDP or TCP and returns the reply.
     fn ask(&mut self, packet: &[u8], tcp: bool) -> Vec<u8>;
 }
 
-/// The `dns_config` a case asks for, as JSON.
+/// Returns the `dns_config` that a case requires, as JSON.
 pub fn config(case: &str) -> Option<&str> {
     case.lines().find_map(|line| line.strip_prefix("config "))
 }
 
-/// The case with the answers of `world` in place of the recorded ones.
+/// Returns the case with the recorded answers replaced by those of `world`.
 pub fn answered(case: &str, world: &mut impl World) -> String {
     let mut out = String::new();
     for line in case.lines().filter(|line| !line.starts_with("  ")) {
@@ -36,13 +36,13 @@ pub fn answered(case: &str, world: &mut impl World) -> String {
     out
 }
 
-/// The answer to one question, both in the notation of the case files.
+/// Returns the answer to one question. Both use the case file notation.
 pub fn ask(question: &str, world: &mut impl World) -> Vec<String> {
     let reply = world.ask(&packet(question), question.contains(" tcp"));
     describe(&reply, question.ends_with(" count"))
 }
 
-/// The questions whose answers differ, with both of them; empty when the texts are equal.
+/// Lists the questions whose answers differ, with both answers. The result is empty if the texts are equal.
 pub fn differences(recorded: &str, answered: &str) -> String {
     let split = |text: &str| text.split("\n? ").map(str::to_owned).collect::<Vec<_>>();
     let (recorded, answered) = (split(recorded), split(answered));
@@ -51,10 +51,10 @@ pub fn differences(recorded: &str, answered: &str) -> String {
     differing.map(|(recorded, answered)| format!("recorded ? {recorded}\nanswered ? {answered}\n")).collect()
 }
 
-/// A question such as `web.service.consul SRV edns=4096` as a packet.
+/// Encodes a question such as `web.service.consul SRV edns=4096` as a packet.
 ///
 /// # Panics
-/// When it is none.
+/// If the question is malformed.
 pub fn packet(question: &str) -> Vec<u8> {
     let mut words = question.split(' ');
     let name = words.next().expect("a name").trim_end_matches('.');
@@ -70,10 +70,10 @@ pub fn packet(question: &str) -> Vec<u8> {
     message.to_vec().expect("it fits")
 }
 
-/// A reply in the notation of the case files.
+/// Formats a reply in the case file notation.
 ///
 /// # Panics
-/// When it is no DNS message.
+/// If the reply is not a valid DNS message.
 pub fn describe(reply: &[u8], count: bool) -> Vec<String> {
     let message = Message::from_vec(reply).expect("the reply is a DNS message");
     let sections =
@@ -90,7 +90,7 @@ pub fn describe(reply: &[u8], count: bool) -> Vec<String> {
         }
     };
     if message.edns.is_some() {
-        // The payload size as sent: the library raises small ones.
+        // Read the payload size from the wire, because the library rounds small values up.
         let at = reply.len() - 8;
         lines.push(format!("edns {}", u16::from_be_bytes([reply[at], reply[at + 1]])));
     }

@@ -1,4 +1,4 @@
-//! HTTP stories: steps of a request and what must come back.
+//! HTTP stories: sequences of requests with their expected responses.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,10 +19,10 @@ pub struct Request {
     pub body: Vec<u8>,
 }
 
-/// Tells the story in `file` to whoever `send` asks, and returns what differs from the recorded answers.
+/// Replays the story in `file` through `send`, and returns the differences from the recorded responses.
 ///
 /// # Panics
-/// When the file is no story.
+/// If the file is not a valid story.
 pub async fn replay(file: &Path, mut send: impl AsyncFnMut(Request) -> Response) -> Vec<String> {
     let text = fs::read(file).expect("the story is readable");
     let story: Value = serde_json::from_slice(&text).expect("a story is JSON");
@@ -38,7 +38,7 @@ pub async fn replay(file: &Path, mut send: impl AsyncFnMut(Request) -> Response)
     differences
 }
 
-/// What earlier steps kept, by name.
+/// Values captured by earlier steps, by name.
 type Kept = BTreeMap<String, String>;
 
 fn fill(text: &str, kept: &Kept) -> String {
@@ -55,7 +55,7 @@ fn request(step: &Value, kept: &Kept) -> Request {
     Request { method: method.to_owned(), path: fill(path, kept), body: fill(&body, kept).into_bytes() }
 }
 
-/// Compares one answer, and keeps what later steps need of it.
+/// Compares one response, and captures the values that later steps need.
 fn compare(step: &Value, response: &Response, kept: &mut Kept) -> Result<(), String> {
     let text = response.text();
     if step["status"] != response.status {
@@ -103,7 +103,7 @@ fn canonical(message: &str) -> String {
     format!("{prefix}[{}]", members.join(" -> "))
 }
 
-/// The headers a step asks for, those that its other fields imply included.
+/// Returns the headers that a step expects, including those implied by its other fields.
 fn headers(step: &Value) -> BTreeMap<String, String> {
     let mut headers = BTreeMap::new();
     let mut expect = |name: &str, value: &str| drop(headers.insert(name.to_owned(), value.to_owned()));
@@ -123,8 +123,8 @@ fn headers(step: &Value) -> BTreeMap<String, String> {
     headers
 }
 
-/// Equal, but for `"*"`, which is anything, `${names}`, which stand for what was kept, and fields whose name ends in a
-/// question mark, which may be missing.
+/// Compares JSON values. `"*"` matches anything, `${names}` expand to captured values, and fields whose name ends in
+/// `?` are optional.
 fn matches(expected: &Value, got: &Value, kept: &Kept) -> bool {
     match (expected, got) {
         (Value::String(any), _) if any == "*" => true,

@@ -1,7 +1,7 @@
-//! The recorded cases under `tests/cases`, replayed to anything that answers.
+//! Replays the recorded cases under `tests/cases`.
 //!
-//! Knows the formats (each folder's README) and what counts as equal; never who
-//! is asked: a process over sockets, or the API without them.
+//! This module implements the formats (see each directory's README) and the comparison rules. It is independent of the
+//! target, which may be a process behind sockets or the in-process API.
 
 pub mod dns;
 pub mod http;
@@ -11,10 +11,10 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-/// The files of a kind of cases, by name.
+/// Returns the case files of one kind, sorted by name.
 ///
 /// # Panics
-/// When there are none: a moved folder must not pass for one without differences.
+/// If there are none, so that a moved directory does not pass as having no differences.
 pub fn files(kind: &str, extension: &str) -> Vec<PathBuf> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../cases").join(kind);
     let entries = fs::read_dir(&folder).expect("the cases are there");
@@ -25,10 +25,10 @@ pub fn files(kind: &str, extension: &str) -> Vec<PathBuf> {
     files
 }
 
-/// The value of a future that never waits, because whoever it asks blocks the thread.
+/// Polls a future once and returns its output. For futures that block the thread instead of yielding.
 ///
 /// # Panics
-/// When it waits.
+/// If the future is pending.
 pub fn at_once<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,

@@ -1,4 +1,4 @@
-//! The tree keeps its own promises: every file says what it is for, and none is named after nothing.
+//! Source tree conventions, such as a module comment in every file and no vague file names.
 
 mod layers;
 
@@ -31,7 +31,7 @@ fn all_files() -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_file_says_what_it_is_for() {
+fn every_file_has_a_module_comment() {
     let silent: Vec<_> = all_files()
         .into_iter()
         .filter(|path| !fs::read_to_string(path).expect("source is text").trim_start().starts_with("//!"))
@@ -41,7 +41,7 @@ fn every_file_says_what_it_is_for() {
 }
 
 #[test]
-fn no_file_is_named_after_nothing() {
+fn no_file_has_a_vague_name() {
     let vague: Vec<_> = all_files()
         .into_iter()
         .filter(|path| {
@@ -58,21 +58,21 @@ fn no_file_is_named_after_nothing() {
 fn cargo_can_read_every_manifest() {
     let mut manifests = Vec::new();
     files(&root(), "Cargo.toml", &mut manifests);
-    // It looks at all of them when it installs from a repository.
+    // Cargo parses all manifests when it installs from a repository.
     let is_template = |path: &PathBuf| fs::read_to_string(path).expect("a manifest is text").contains("{{");
     let templates: Vec<_> = manifests.into_iter().filter(is_template).collect();
     assert!(templates.is_empty(), "name these otherwise, see `plugin new`: {templates:#?}");
 }
 
 #[test]
-fn the_rules_do_no_input_or_output() {
+fn the_compat_render_and_core_crates_do_no_io() {
     let mut rules = Vec::new();
     for name in ["compat", "render", "core"] {
         files(&root().join("agent").join(name).join("src"), ".rs", &mut rules);
     }
     for path in rules {
         let text = fs::read_to_string(&path).expect("source is text");
-        // A generator that is handed in is fine; one that seeds itself is not.
+        // An injected random number generator is allowed; a self-seeding one is not.
         let seeded = ["rand::rng()", "SysRng", "ThreadRng"];
         let outside = ["std::fs", "std::net::Tcp", "std::net::Udp", "SystemTime::now", "std::time::Instant"];
         for banned in outside.into_iter().chain(seeded) {

@@ -1,4 +1,4 @@
-//! Access control in a cluster: the first token while the leader is killed, and an upgrade to the release that brings it.
+//! ACLs in a cluster: bootstrapping while the leader is killed, and upgrading to the release that introduces ACLs.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use super::life::Life;
 use super::{Plan, World};
 use crate::world::Report;
 
-/// The longest the cluster may take to do what is due.
+/// The timeout for the cluster to reach an expected state.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long nothing more may come.
+/// How long to watch for a second token.
 const QUIET: Duration = Duration::from_secs(2);
 
 fn world(seed: u64) -> World {
@@ -25,7 +25,7 @@ fn world(seed: u64) -> World {
     world
 }
 
-/// Kills the leader while somebody makes the first token and tries again until there is an answer. Call outside a runtime.
+/// Kills the leader while a client bootstraps ACLs, retrying until it gets a response. Call outside a runtime.
 ///
 /// # Panics
 /// When a client panics.
@@ -38,7 +38,7 @@ pub fn bootstrap(seed: u64) -> Report {
     world.report()
 }
 
-/// Upgrades a server that does not know access control. Call outside a runtime.
+/// Upgrades a server that does not support ACLs. Call outside a runtime.
 ///
 /// # Panics
 /// When a client panics.
@@ -52,7 +52,7 @@ pub fn upgrade(seed: u64) -> Report {
     world.report()
 }
 
-/// How many tokens may do everything, as a server has it.
+/// Returns the number of management tokens in a server's state.
 fn first_tokens(host: &Host) -> Option<usize> {
     let state = host.life.as_ref().and_then(Life::store)?.snapshot();
     let tokens = Record::all(&state, Collection::AclToken);
@@ -60,7 +60,7 @@ fn first_tokens(host: &Host) -> Option<usize> {
 }
 
 impl World {
-    /// What the servers answer to a request that anyone may make; the first answer that is one of these.
+    /// Repeats an anonymous request until its status is one of `statuses`, and returns that response.
     fn answer_of(
         &mut self,
         method: &'static str,

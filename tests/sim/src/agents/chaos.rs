@@ -1,4 +1,4 @@
-//! What goes wrong in a world of agents.
+//! Fault injection for simulated clusters of agents.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -7,17 +7,17 @@ use super::World;
 use super::net::Weather;
 use crate::disk::Speed;
 
-/// How far a wall clock may be wrong, in milliseconds.
+/// The maximum wall clock offset, in milliseconds.
 const WRONG_BY_MS: u64 = 120_000;
 
 impl World {
-    /// Lets things go wrong for as long as the plan says.
+    /// Injects faults for the duration in the plan.
     pub(super) fn chaos(&mut self) {
         let ends = self.ground.clock.after(self.plan.chaos);
         while self.ground.clock.us() < ends {
             let pause = Duration::from_millis(150 + self.random.below(1_200));
             self.run_for(pause);
-            // What was cut is cut for a second or two.
+            // Partitions last a second or two.
             if self.random.happens(450) {
                 self.ground.net.heal();
             }
@@ -34,7 +34,7 @@ impl World {
         usize::try_from(self.random.below(end as u64)).expect("a small number")
     }
 
-    /// Half the time whoever leads, else anybody.
+    /// Picks the leader 50% of the time, and otherwise a random host.
     pub(super) fn victim(&self) -> usize {
         let other = self.below(self.hosts.len());
         let leader = (0..self.hosts.len()).find(|place| self.scene.leads(*place));
@@ -78,7 +78,7 @@ impl World {
         }
     }
 
-    /// Takes a snapshot, in the agent's own time.
+    /// Spawns a Raft snapshot on the agent's runtime.
     pub(super) fn compact(&mut self, place: usize) {
         let life = self.hosts[place].life.as_ref();
         if let Some((life, consensus)) = life.and_then(|life| Some((life, life.consensus()?))) {

@@ -1,8 +1,8 @@
-//! Who uses a world of agents over HTTP: any agent that answers is as good as another.
+//! The HTTP clients of a simulated cluster. They treat all agents as interchangeable.
 //!
-//! Clients of keys and locks whose histories must be linearizable, keepers of
-//! ledgers whose acknowledged pages must survive, a registrar of one service,
-//! and watchers. Each tells the invariants what it asked and was told.
+//! There are KV and lock clients, whose histories must be linearizable; ledger writers, whose acknowledged pages must
+//! survive; a registrar for one service; and watchers. Each reports its requests and responses to the invariant
+//! checkers.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,25 +17,25 @@ use crate::client::{Client, Response};
 use crate::clients::kv::value;
 use linear::{Answered, Asked, Call, Key};
 
-/// The keys that everybody writes.
+/// The keys shared by all KV clients.
 const KEYS: [&str; 3] = ["x", "y", "z"];
 
-/// Sessions that never end.
+/// The number of sessions. They never expire.
 const SESSIONS: u8 = 3;
 
 /// The key that watchers watch.
 pub const WATCHED: &str = "watched";
 
-/// The record of the service's health.
+/// The name of the durability record for the service's health.
 pub const STATUS: &str = "status of web";
 
-/// How long a client waits for an answer.
+/// The request timeout of a client.
 pub const PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// How long a watcher waits for an answer.
+/// The request timeout of a watcher.
 const WATCHER_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Makes what the clients need: a node that nobody cares for, and the sessions, whose ids it returns.
+/// Creates an external node and the sessions that the clients need, and returns the session IDs.
 pub async fn prepare(scene: Scene) -> Vec<String> {
     let mut client = scene.client("prepare", 0);
     let node = json!({ "Node": "n", "Address": "10.1.0.1" }).to_string();
@@ -50,13 +50,13 @@ pub async fn prepare(scene: Scene) -> Vec<String> {
     sessions
 }
 
-/// The body of a 200 as JSON.
+/// Sends a PUT request, and returns the JSON body if the status is 200.
 async fn put(client: &mut Client, path: &str, body: &str) -> Option<Value> {
     let response = ask(client, "PUT", path, body.to_owned(), PATIENCE).await?;
     (response.status == 200).then(|| response.json())
 }
 
-/// An answer, if one comes before the client loses its patience.
+/// Sends a request. Returns `None` on an error or timeout.
 pub async fn ask(
     client: &mut Client,
     method: &str,
@@ -73,10 +73,10 @@ pub async fn ask(
     }
 }
 
-/// What is known after a write was sent.
+/// The outcome of a write, as known to the client.
 enum Outcome {
     Done(bool),
-    /// It certainly did not happen.
+    /// The write was definitely not applied.
     Refused,
     Unknown,
 }
@@ -94,7 +94,7 @@ async fn write(client: &mut Client, method: &str, path: &str, body: String) -> O
     }
 }
 
-/// Reads and writes the keys that everybody writes.
+/// Reads and writes the shared keys.
 pub async fn keys(scene: Scene, number: u64) {
     let mut seen = [(None, 0); KEYS.len()];
     while scene.is_writing() {
@@ -144,11 +144,11 @@ async fn change(scene: &Scene, client: &mut Client, call: &Call, asked: Asked, p
     }
 }
 
-/// A read that must be linearizable: what is there, and the index to compare with.
+/// Performs a read that must be linearizable. Returns the key's state and its modify index.
 async fn get(scene: &Scene, door: usize, client: &mut Client, key: &str) -> Option<(Key, u64)> {
     let believes_itself = scene.plan.bugs.stale_leader_reads && scene.leads(door);
     let mode = match (believes_itself, scene.plan.freezes_clocks, scene.below(10)) {
-        // The planted bug.
+        // The injected bug.
         (true, _, _) => "?stale",
         (false, true, _) | (false, false, 0..3) => "?consistent",
         (false, false, _) => "",
@@ -173,7 +173,7 @@ async fn get(scene: &Scene, door: usize, client: &mut Client, key: &str) -> Opti
     Some((Key { value, holder }, entry["ModifyIndex"].as_u64().unwrap_or(0)))
 }
 
-/// Writes pages of its own, each once, and remembers which were acknowledged.
+/// Writes each of its own pages once, and records which writes were acknowledged.
 pub async fn ledger(scene: Scene, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 250).await;
@@ -191,7 +191,7 @@ pub async fn ledger(scene: Scene, number: u64) {
     }
 }
 
-/// Registers an instance of `web` on the node that nobody cares for, again and again with another status.
+/// Repeatedly registers an instance of `web` on the external node, with a random status.
 pub async fn registrar(scene: Scene) {
     while scene.is_writing() {
         scene.pause(50, 600).await;
@@ -210,7 +210,7 @@ pub async fn registrar(scene: Scene) {
     }
 }
 
-/// Changes the watched key now and then.
+/// Changes the watched key at random intervals.
 pub async fn changer(scene: Scene) {
     while scene.is_writing() {
         scene.pause(20, 700).await;
@@ -232,15 +232,15 @@ pub async fn last_changes(scene: Scene) {
     tokio::time::sleep(Duration::from_millis(WAKES_WITHIN_MS * 11 / 10)).await;
 }
 
-/// Waits for changes of the watched key on an agent for a while, then on another.
+/// Watches the watched key with blocking queries, switching agents periodically.
 pub async fn watcher(scene: Scene, number: u64) {
     while scene.running.load(Ordering::Relaxed) {
-        // A client would ask whichever server it likes.
+        // Query only servers: a client agent would forward to an arbitrary one.
         let door = scene.below(scene.plan.servers);
         let mut client = scene.client(&format!("watcher{number}"), door);
         let mut seen = 0;
         for _ in 0..1 + scene.below(20) {
-            // What is asked for is what the agent itself has seen: whether that is the newest is another question.
+            // A stale query tests this agent's own state, whether or not it is the newest.
             let past = if scene.plan.bugs.late_subscriptions { seen + 2 } else { seen };
             let path = format!("/v1/kv/{WATCHED}?stale&wait=60s&index={past}");
             let asleep = scene.sleeps(door, seen);

@@ -1,7 +1,7 @@
-//! The time of a world of agents: what a perfect clock would show.
+//! The true time of a simulation.
 //!
-//! Each agent has a clock of its own (see [`super::hosts`]): one that is fast or
-//! slow, stands still with its process, and shows another wall time.
+//! Each agent also has its own clock (see [`super::hosts`]), which can run fast or slow, stop with its process, and
+//! show a different wall time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -12,38 +12,38 @@ use agent_core::state::tables::UnixMs;
 /// Wall time when every world starts: 2026-01-01T00:00:00Z.
 const EPOCH_MS: UnixMs = 1_767_225_600_000;
 
-/// The length of a step of the world, in microseconds: the resolution of tokio's timers.
+/// The length of a simulation step, in microseconds. It is the resolution of tokio's timers.
 pub const STEP_US: u64 = 1_000;
 
-/// The world's time. Cheap to clone.
+/// The simulation clock. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Clock {
     us: Arc<AtomicU64>,
 }
 
 impl Clock {
-    /// Microseconds since the world began.
+    /// Returns the microseconds since the simulation started.
     pub fn us(&self) -> u64 {
         self.us.load(Ordering::Relaxed)
     }
 
-    /// One step further.
+    /// Advances by one step.
     pub fn step(&self) {
         self.advance(1);
     }
 
-    /// So many milliseconds further.
+    /// Advances by `ms` milliseconds.
     pub fn advance(&self, ms: u64) {
         self.us.fetch_add(ms * STEP_US, Ordering::Relaxed);
     }
 
-    /// When so much time will have passed, in microseconds.
+    /// Returns the current time plus `time`, in microseconds.
     pub fn after(&self, time: Duration) -> u64 {
         self.us() + u64::try_from(time.as_micros()).expect("worlds last for seconds")
     }
 }
 
-/// What the clock on a host's wall shows. Cheap to clone.
+/// A host's wall clock. Cheap to clone.
 #[derive(Clone)]
 pub struct WallClock {
     world: Clock,
@@ -51,12 +51,12 @@ pub struct WallClock {
 }
 
 impl WallClock {
-    /// A clock that is wrong by so much.
+    /// Creates a clock with this offset from the true time.
     pub fn new(world: &Clock, wrong_by_ms: i64) -> Self {
         WallClock { world: world.clone(), wrong_by_ms: Arc::new(AtomicI64::new(wrong_by_ms)) }
     }
 
-    /// Sets it.
+    /// Sets the offset from the true time.
     pub fn set(&self, wrong_by_ms: i64) {
         self.wrong_by_ms.store(wrong_by_ms, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! How a world ends: everybody agrees, nothing acknowledged is missing, and a loss is noticed.
+//! The final checks of a run: all agents converge, no acknowledged write is lost, and a lost agent is detected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use super::clients::STATUS;
 use super::hosts::Host;
 use super::life::Life;
 
-/// The longest a healed world may take until all servers vote and agree.
+/// The timeout after healing for all servers to become voters and converge.
 const CONVERGE: Duration = Duration::from_secs(60);
 
-/// The longest until the catalog says that an agent is gone.
+/// The timeout for the catalog to show that an agent is gone.
 const NOTICE: Duration = Duration::from_secs(30);
 
 impl World {
-    /// Everybody votes, agrees with everybody else, and has what was acknowledged.
+    /// Checks that all servers are voters, have converged, and have all acknowledged writes.
     pub(super) fn converge(&mut self) {
         let mut why = String::new();
         let agrees = self.run_until(CONVERGE, |world| match world.disagreement() {
@@ -44,7 +44,7 @@ impl World {
         }
     }
 
-    /// An acknowledged record that a state has not.
+    /// Describes an acknowledged record that is missing from `state`, if any.
     fn missing(&self, state: &State) -> Option<String> {
         let checks = self.scene.checks();
         let pages = checks.durability.below("ledger/");
@@ -54,7 +54,7 @@ impl World {
         page.or_else(|| checks.durability.read(STATUS, status.as_deref()).err())
     }
 
-    /// What is not as it should be after a while, if anything.
+    /// Returns the reason that the cluster has not converged, if any.
     fn disagreement(&self) -> Option<String> {
         let mut states = Vec::new();
         for host in self.servers() {
@@ -82,8 +82,8 @@ impl World {
         wrong.map(|host| format!("serfHealth of {} is {:?}", host.name, healths.get(&host.name)))
     }
 
-    /// Whom an agent does not know as a living member of its pool. Those who forgot others in a crash may hear of them only at
-    /// the next exchange.
+    /// Describes a host that this agent does not see as an alive member. An agent that lost its member list in a crash
+    /// may relearn it only at the next state exchange.
     fn unknown_to(&self, host: &Host) -> Option<String> {
         let roster = host.life.as_ref()?.look(|agent| agent.gossip().roster())?;
         let lives = |name: &str| {
@@ -93,7 +93,7 @@ impl World {
         Some(format!("{} does not see {} in its pool", host.name, unknown.name))
     }
 
-    /// One agent is gone for good: the catalog says so, and nothing else.
+    /// Permanently crashes one agent, and checks that the catalog marks only that agent as failed.
     pub(super) fn lose_one(&mut self) {
         let place = usize::try_from(self.random.below(self.hosts.len() as u64)).expect("a small number");
         let power_failed = self.random.happens(500);
@@ -102,7 +102,7 @@ impl World {
         let is_noticed = self.run_until(NOTICE, |world| {
             world.hosts.iter().filter_map(|host| host.life.as_ref()?.store()).all(|store| {
                 let healths = statuses(&store.snapshot(), SERF_HEALTH);
-                // Whoever is cleaned up is not listed any more.
+                // A node that was cleaned up is no longer listed.
                 healths.get(&name).is_none_or(|status| *status == Status::Critical)
             })
         });
@@ -121,7 +121,7 @@ impl World {
     }
 }
 
-/// The status of a check on every node that has it.
+/// Returns the status of a check on every node that has it.
 fn statuses(state: &State, id: &str) -> BTreeMap<String, Status> {
     let of_id = state.checks.iter().filter(|check| check.id.eq_ignore_ascii_case(id));
     of_id.map(|check| (check.node.to_ascii_lowercase(), check.status)).collect()

@@ -1,8 +1,7 @@
-//! The hosts of a world: each with an agent, a disk, and clocks of its own.
+//! Simulated hosts, each with its own agent, disk and clocks.
 //!
-//! The clock of an agent's [`Life`] can be fast, slow or stand still.
-//! A process that is stopped finds its clock far ahead when it goes on, as
-//! after SIGSTOP, or where it was, as after a suspended machine.
+//! The clock of an agent's [`Life`] can run fast, run slow or stop. When a paused process resumes, its clock has either
+//! jumped ahead, as after SIGSTOP, or not advanced, as after a machine suspend.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -29,21 +28,21 @@ use crate::disk::SimDisks;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
-/// What a host is made of.
+/// A simulated host.
 pub struct Host {
     /// The node's name.
     pub name: String,
-    /// Whether it has a server; a client otherwise.
+    /// Whether the agent is a server or a client.
     pub is_server: bool,
-    /// Its address.
+    /// The host's IP address.
     pub ip: IpAddr,
-    /// What survives its crashes.
+    /// The storage that survives crashes.
     pub disks: SimDisks,
-    /// What its clock shows.
+    /// The host's wall clock.
     pub wall: WallClock,
-    /// How many microseconds its clock counts while a millisecond passes.
+    /// The clock rate, in local microseconds per true millisecond.
     pub rate: u64,
-    /// The life of its process, while it has one.
+    /// The running agent process, if any.
     pub life: Option<Life>,
     settings: Settings,
     notification_sender: Option<Arc<dyn NotificationSender>>,
@@ -51,7 +50,7 @@ pub struct Host {
     peers: Vec<String>,
     stopped: Option<Stopped>,
     stopped_until: u64,
-    /// Microseconds of its clock that its process has not run yet.
+    /// Microseconds of local time that the process has yet to run.
     owed_us: u64,
 }
 
@@ -61,18 +60,18 @@ struct Stopped {
     clock_goes_on: bool,
 }
 
-/// What all hosts of a world share.
+/// The environment shared by all hosts.
 pub struct Ground {
-    /// The world's time.
+    /// The simulation clock.
     pub clock: Clock,
     /// The network.
     pub net: Net,
-    /// What happened.
+    /// The event trace.
     pub trace: Trace,
 }
 
 impl Host {
-    /// Host `number`, down, with an empty disk. The first `servers` have servers.
+    /// Creates host `number`, stopped and with an empty disk. The first `servers` hosts are servers.
     pub fn new(seed: u64, number: usize, servers: usize, ground: &Ground) -> Host {
         let random = SimRandom::new(seed.wrapping_mul(1_000).wrapping_add(number as u64));
         let ip = address(number);
@@ -98,17 +97,17 @@ impl Host {
         }
     }
 
-    /// Where its HTTP API listens.
+    /// Returns the address of the HTTP API.
     pub fn http(&self) -> SocketAddr {
         SocketAddr::new(self.ip, 8500)
     }
 
-    /// Has its agent say from its next life on that it understands no more than this.
+    /// Sets the feature level that the agent advertises from the next start.
     pub fn set_level(&mut self, level: Level) {
         self.settings.gossip.identity.level = level;
     }
 
-    /// Has its agent control access from its next life on, and deny what no rule allows.
+    /// Enables ACLs with a default policy of `deny` from the next start.
     pub fn control_access(&mut self) {
         (self.settings.access.enabled, self.settings.access.default) = (true, ByDefault::Deny);
     }
@@ -127,7 +126,7 @@ impl Host {
         (self.settings.notifiers, self.notification_sender) = (declared, Some(sender));
     }
 
-    /// Starts its agent on whatever its disk holds.
+    /// Starts the agent with the current contents of the disk.
     pub fn boot(&mut self, ground: &Ground, number: u64) {
         ground.trace.note(format_args!("{} boots", self.name));
         ground.net.boot(self.ip);
@@ -144,7 +143,7 @@ impl Host {
         self.life = Some(Life::start(number, self.settings.clone(), outside, peers));
     }
 
-    /// Ends its process, or cuts its power.
+    /// Kills the process, or simulates a power failure.
     pub fn crash(&mut self, ground: &Ground, power_failed: bool) {
         let Some(life) = self.life.take() else { return };
         ground.trace.note(format_args!("{} crashes, power failed: {power_failed}", self.name));
@@ -153,7 +152,7 @@ impl Host {
         life.end();
     }
 
-    /// Stops its process for a while. `clock_goes_on` tells whether it will find its clock ahead.
+    /// Pauses the process for `time`. If `clock_goes_on` is set, its clock keeps advancing meanwhile.
     pub fn stop(&mut self, ground: &Ground, time: Duration, clock_goes_on: bool) {
         if self.life.is_none() {
             return;
@@ -163,12 +162,12 @@ impl Host {
         self.stopped_until = ground.clock.after(time);
     }
 
-    /// Lets a process go on that stands still.
+    /// Resumes a paused process.
     pub fn go_on(&mut self) {
         self.stopped_until = 0;
     }
 
-    /// Lets its process run for one step of the world.
+    /// Runs the process for one simulation step.
     pub fn step(&mut self, clock: &Clock) {
         let (now, rate) = (clock.us(), self.rate);
         let Some(life) = &mut self.life else { return };
@@ -190,7 +189,7 @@ fn address(number: usize) -> IpAddr {
     IpAddr::from([10, 0, 0, u8::try_from(number + 1).expect("few hosts")])
 }
 
-/// A server that expects so many of its kind, or a client.
+/// Returns the settings of a server with this `bootstrap_expect`, or of a client if `expect` is `None`.
 fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Settings {
     let ip = address(number);
     let id = format!("7a1a6d5e-0000-4000-8000-{:012}", number + 1);
@@ -209,7 +208,7 @@ fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Sett
     settings
 }
 
-/// Every check passes: what they probe is not part of the world.
+/// A prober whose checks always pass, because their targets are not simulated.
 pub(crate) struct AlwaysPassing;
 
 impl Prober for AlwaysPassing {

@@ -1,7 +1,7 @@
-//! One life of an agent's process: from its start until it ends by itself, or is ended.
+//! One run of an agent process, from its start until it exits or is killed.
 //!
-//! Each has a runtime of its own, so that an end takes all its tasks at once, and so that its clock is its own. What it
-//! finds when it starts (disk, addresses, wall time) belongs to its host.
+//! Each run has its own runtime, which gives it its own clock and lets a kill drop all its tasks at once. The disk,
+//! addresses and wall time belong to the host.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,46 +27,46 @@ use crate::disk::SimDisks;
 use crate::outside::SimRandom;
 use crate::runtime;
 
-/// What an agent finds outside of itself.
+/// An agent's external dependencies.
 pub struct Outside {
-    /// What its host's clock shows.
+    /// The host's wall clock.
     pub wall: WallClock,
-    /// Its randomness.
+    /// The random number generator.
     pub random: SimRandom,
-    /// The network as its host sees it.
+    /// The host's view of the network.
     pub network: HostNetwork,
-    /// Its host's disk.
+    /// The host's disk.
     pub disks: SimDisks,
-    /// What runs its checks.
+    /// Runs the agent's health checks.
     pub prober: Arc<dyn Prober>,
     /// Delivers the messages of its notifiers.
     pub notification_sender: Option<Arc<dyn NotificationSender>>,
 }
 
-/// One life of an agent's process.
+/// One run of an agent process.
 pub struct Life {
     /// Declared first, so that it is dropped before the runtime.
     gate: BlockingGate,
     runtime: Runtime,
     seat: Seat,
-    /// Which life of the world it is.
+    /// The sequence number of this run within the simulation.
     pub number: u64,
-    /// How many milliseconds it has run.
+    /// The time that the process has run, in milliseconds.
     pub ran_ms: u64,
 }
 
-/// Where an agent is put when it has started.
+/// The shared slot that holds the agent once it has started.
 type Seat = Arc<Mutex<Started>>;
 
 #[derive(Default)]
 enum Started {
     #[default]
     NotYet,
-    /// The agent, and a server's desk for DNS.
+    /// The running agent, and its DNS responder if it is a server.
     Runs(Box<(Agent, Option<DnsResponder>)>),
-    /// Why it ended by itself, or did not start.
+    /// The reason that the agent exited or failed to start.
     Failed(String),
-    /// It ends because it was told to.
+    /// The agent is shutting down on request.
     Stopping,
 }
 
@@ -106,13 +106,13 @@ impl Life {
         Life { gate, runtime, seat, number, ran_ms: 0 }
     }
 
-    /// Lets the process run for so many milliseconds.
+    /// Runs the process for `ms` milliseconds.
     pub fn run_for_ms(&mut self, ms: u64) {
         self.ran_ms += ms;
         self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(ms)).await });
     }
 
-    /// The process finds its clock ahead: it stood still for so long.
+    /// Advances the process's clock by the time that it was paused.
     pub fn oversleep(&self, time: Duration) {
         self.runtime.block_on(async { tokio::time::advance(time).await });
     }
@@ -121,7 +121,7 @@ impl Life {
         self.seat.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks at the agent, if it has started.
+    /// Calls `look` with the agent, if it is running.
     pub fn look<T>(&self, look: impl FnOnce(&Agent) -> T) -> Option<T> {
         match &*self.seat() {
             Started::Runs(running) => Some(look(&running.0)),
@@ -129,17 +129,17 @@ impl Life {
         }
     }
 
-    /// The replicated state it holds, if it has started and is a server.
+    /// Returns the replicated store, if the agent is a running server.
     pub fn store(&self) -> Option<Arc<Store>> {
         self.look(|agent| agent.server().map(|server| server.store.clone()))?
     }
 
-    /// Its consensus handle, if it has started and is a server.
+    /// Returns the consensus handle, if the agent is a running server.
     pub fn consensus(&self) -> Option<Consensus> {
         self.look(|agent| agent.server().map(|server| server.consensus.clone()))?
     }
 
-    /// What it answers to a client agent's DNS packet over UDP, if it is a server whose state is usable.
+    /// Answers a UDP DNS query forwarded by a client agent, if the agent is a server whose state is ready.
     pub fn ask_dns(&self, packet: &[u8]) -> Option<Vec<u8>> {
         let Started::Runs(running) = &*self.seat() else { return None };
         let head = DnsHead { tcp: false, policy: policy::encode(&DnsConfig::default()), resolved: None };
@@ -148,13 +148,13 @@ impl Life {
         Some(reply.ok()?.packet.to_vec())
     }
 
-    /// Runs something beside the agent, in its time and with its end.
+    /// Spawns a task on the agent's runtime. The task ends with the process.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        // Nobody waits for it.
+        // The task is detached.
         drop(self.runtime.spawn(work));
     }
 
-    /// Why it ended by itself, or did not start.
+    /// Returns the reason that the agent exited or failed to start.
     pub fn failure(&self) -> Option<String> {
         match &*self.seat() {
             Started::Failed(why) => Some(why.clone()),
@@ -162,7 +162,7 @@ impl Life {
         }
     }
 
-    /// Tells the agent to end in good order, which takes its time: [`Life::failure`] says when it has.
+    /// Starts a graceful shutdown. [`Life::failure`] returns a value once it is complete.
     pub fn stop(&self) {
         let running = std::mem::replace(&mut *self.seat(), Started::Stopping);
         let seat = self.seat.clone();
@@ -176,11 +176,11 @@ impl Life {
         });
     }
 
-    /// Ends the process with everything it was doing.
+    /// Kills the process and all its tasks.
     pub fn end(self) {
         let Life { gate, runtime, seat, .. } = self;
         drop(gate);
-        // The runtime goes first: its tasks hold the seat, too.
+        // Drop the runtime first, because its tasks also hold `seat`.
         drop(runtime);
         drop(seat);
     }

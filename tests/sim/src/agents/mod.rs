@@ -1,9 +1,8 @@
 //! Simulated clusters of whole agents: gossip, Raft, RPC, HTTP, the catalog and DNS together.
 //!
-//! Owns the course of a run: boot, form a cluster by gossip, let things go wrong
-//! while clients work, heal, converge, lose one agent for good, check. The
-//! agents are started as the process starts them; network, disks, clocks and
-//! randomness are simulated.
+//! This module drives a run: boot, form a cluster by gossip, inject faults under client load, heal, converge, lose one
+//! agent permanently, and check. Agents start as they do in the real process; the network, disks, clocks and randomness
+//! are simulated.
 
 pub mod access;
 pub mod alerts;
@@ -44,37 +43,37 @@ use crate::outside::SimRandom;
 use crate::trace::Trace;
 use crate::world::Report;
 
-/// Things that are wrong on purpose: each must be found.
+/// Deliberately injected bugs, each of which the simulation must detect.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Bugs {
     /// Disks acknowledge before they flush.
     pub lying_disks: bool,
-    /// Who believes that it leads answers reads without asking anybody.
+    /// A server that believes it is the leader serves reads without confirming its leadership.
     pub stale_leader_reads: bool,
-    /// Blocking queries miss the change that comes next.
+    /// Blocking queries miss the next change.
     pub late_subscriptions: bool,
 }
 
-/// How a run goes.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// How many servers there are.
+    /// The number of servers.
     pub servers: usize,
-    /// How many clients there are.
+    /// The number of client agents.
     pub clients: usize,
-    /// Whether clocks stand still with their processes, as those of suspended machines do. Then leases mean nothing, and
-    /// only consistent reads need be linearizable.
+    /// Whether clocks stop with their processes, as on suspended machines. Leases are then unreliable, so only
+    /// consistent reads must be linearizable.
     pub freezes_clocks: bool,
-    /// How long things go wrong.
+    /// The duration of fault injection.
     pub chaos: Duration,
-    /// Whether one agent is lost for good in the end.
+    /// Whether one agent is permanently lost at the end.
     pub loses_one: bool,
-    /// What is wrong on purpose.
+    /// The injected bugs.
     pub bugs: Bugs,
 }
 
 impl Plan {
-    /// The plan of a seed: most have three servers, few have seven.
+    /// Derives a plan from a seed. Most plans have three servers; a few have up to seven.
     pub fn of(seed: u64) -> Plan {
         let servers = [3, 3, 5, 3, 3, 4, 3, 3, 5, 3, 3, 7][usize::try_from(seed % 12).expect("below 12")];
         Plan {
@@ -88,13 +87,13 @@ impl Plan {
     }
 }
 
-/// The longest a cluster may take to form.
+/// The timeout for a cluster to form.
 const FORM: Duration = Duration::from_secs(30);
 
-/// The longest a request takes that was sent before the clients were told to stop.
+/// The timeout for in-flight requests to finish after the clients are stopped.
 const FINISH: Duration = Duration::from_secs(15);
 
-/// The agents, the clients, and everything between them.
+/// A simulation: the agents, their clients and the network.
 pub struct World {
     plan: Plan,
     ground: Ground,
@@ -103,11 +102,11 @@ pub struct World {
     people: Runtime,
     scene: Scene,
     lives: u64,
-    /// Whether an agent may exit by itself, to be restarted.
+    /// Whether an agent may exit on its own and be restarted.
     may_exit: bool,
 }
 
-/// Runs the world that follows from `seed`. Call outside a runtime.
+/// Runs the simulation for `seed`. Call outside a runtime.
 ///
 /// # Panics
 /// When a client panics.
@@ -145,7 +144,7 @@ impl World {
         World { plan, ground, random, hosts, people, scene, lives: 0, may_exit: true }
     }
 
-    /// Lets a millisecond pass.
+    /// Advances the simulation by 1 ms.
     fn step(&mut self) {
         self.ground.clock.step();
         self.ground.net.deliver();
@@ -158,7 +157,7 @@ impl World {
         }
     }
 
-    /// Lets time pass until `is_done`, which is asked ten times a second, or until `limit` is over. Says whether it is done.
+    /// Runs until `is_done`, which is polled every 100 ms, or until `limit` elapses. Returns whether it is done.
     fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut World) -> bool) -> bool {
         let ends = self.ground.clock.after(limit);
         while self.ground.clock.us() < ends {
@@ -197,7 +196,7 @@ impl World {
         self.hosts[place].crash(&self.ground, power_failed);
     }
 
-    /// Starts everybody at about the same time, and waits for a cluster.
+    /// Starts all agents at about the same time, and waits for a cluster to form.
     fn gather(&mut self) -> bool {
         for place in 0..self.hosts.len() {
             self.boot(place);
@@ -216,7 +215,7 @@ impl World {
         is_formed
     }
 
-    /// Forms a cluster that has what the clients need.
+    /// Forms a cluster and creates the node and sessions that the clients need.
     fn form(&mut self) -> bool {
         if !self.gather() {
             return false;
@@ -244,7 +243,7 @@ impl World {
         clients
     }
 
-    /// Everything works again, and everybody is there.
+    /// Removes all faults and starts all stopped agents.
     fn heal(&mut self) {
         self.note("healed");
         self.ground.net.heal();
@@ -256,7 +255,7 @@ impl World {
         }
     }
 
-    /// Lets the clients end.
+    /// Stops the clients and waits for them to exit.
     fn finish(&mut self, clients: &mut JoinSet<()>) {
         self.run_for(Duration::from_millis(1_000));
         self.scene.writing.store(false, Ordering::Relaxed);

@@ -1,7 +1,7 @@
-//! Hosts that get other addresses, and the names by which they are found all the same.
+//! Host address changes, and the host names that keep resolving to them.
 //!
-//! What listens on every address of a host goes with it. Its connections stay behind: nothing gets through them any more,
-//! unless the address comes back.
+//! Wildcard listeners move with the host. Existing connections keep the old address and stall unless that address comes
+//! back.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,7 @@ use super::net::Net;
 use super::sockets::HostAddress;
 
 impl Net {
-    /// Gives hosts other addresses, all at once, so that they may swap them.
+    /// Changes the addresses of hosts atomically, so that they can be swapped.
     pub fn relocate(&self, moves: &[(HostAddress, IpAddr)]) {
         let targets: BTreeMap<IpAddr, IpAddr> = moves.iter().map(|(host, to)| (host.ip(), *to)).collect();
         let target = |ip: IpAddr| targets.get(&ip).copied().unwrap_or(ip);
@@ -25,17 +25,17 @@ impl Net {
         moves.iter().for_each(|(host, to)| host.set(*to));
     }
 
-    /// When the next thing that is on its way arrives, in the world's time.
+    /// Returns the simulation time of the next in-flight event.
     pub fn next_due(&self) -> Option<u64> {
         self.inner().events.first_key_value().map(|((us, _), _)| *us)
     }
 
-    /// From now on the host of this name is found at this address.
+    /// Makes `name` resolve to `ip`.
     pub fn name(&self, name: &str, ip: IpAddr) {
         self.inner().names.insert(name.to_owned(), ip);
     }
 
-    /// How long streams wait for a way that is cut before they break, in microseconds: from, to.
+    /// Sets the range of times that a stream survives a partition before it breaks, in microseconds.
     pub fn set_patience(&self, least_us: u64, most_us: u64) {
         self.inner().patience_us = (least_us, most_us);
     }

@@ -1,9 +1,8 @@
-//! The network of a world of agents: who is there, which ways are cut, and what is on its way.
+//! The simulated network: hosts, partitions and in-flight traffic.
 //!
-//! One network carries everything, so that a cut hits gossip, Raft and requests
-//! alike: datagrams are late, lost, repeated and overtake each other; bytes of
-//! streams ([`super::streams`]) are late and in order, stand still on a cut way,
-//! and break when that lasts. Owns no rule of what is carried.
+//! One network carries all traffic, so a partition affects gossip, Raft and requests alike. Datagrams can be delayed,
+//! lost, duplicated and reordered. Stream bytes ([`super::streams`]) are delayed but ordered; they stall during a
+//! partition, and the stream breaks if it lasts. The network does not interpret payloads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,50 +18,50 @@ use super::streams::{Connection, SimStream};
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
-/// How long a connection attempt that nobody answers goes on, in microseconds.
+/// The timeout for an unanswered connection attempt, in microseconds.
 const DIAL_US_MAX: u64 = 3_000_000;
 
-/// How often what is held up by a cut way is tried again, in microseconds.
+/// The retry interval for traffic blocked by a partition, in microseconds.
 const RETRY_US: u64 = 100_000;
 
-/// How much longer a piece of a stream takes that was lost and sent again, in microseconds.
+/// The extra delay of a lost and retransmitted stream segment, in microseconds.
 const SENT_AGAIN_US: u64 = 200_000;
 
-/// Where ports of clients begin.
+/// The first ephemeral port.
 const PORTS_FROM: u16 = 20_000;
 
-/// How long a stream waits for a way that is cut before it breaks, in microseconds: from, to.
+/// The range of times that a stream survives a partition before it breaks, in microseconds.
 const PATIENCE_US: (u64, u64) = (1_000_000, 5_000_000);
 
-/// How the network treats what it carries.
+/// Network conditions: latency, loss and duplication.
 #[derive(Clone, Copy, Debug)]
 pub struct Weather {
-    /// The shortest delay one way, in microseconds.
+    /// The minimum one-way delay, in microseconds.
     pub delay_us_min: u64,
-    /// The longest ordinary delay one way, in microseconds.
+    /// The maximum one-way delay outside spikes, in microseconds.
     pub delay_us_max: u64,
-    /// How often, in a thousand, something takes 20 to 80 milliseconds instead.
+    /// The probability of a delay spike of 20 to 80 ms, per 1,000.
     pub spikes: u64,
-    /// How often, in a thousand, a datagram or a piece of a stream is lost.
+    /// The probability that a datagram or stream segment is lost, per 1,000.
     pub lost: u64,
-    /// How often, in a thousand, a datagram arrives twice.
+    /// The probability that a datagram is duplicated, per 1,000.
     pub twice: u64,
 }
 
 impl Weather {
-    /// One rack.
+    /// A reliable network within one rack.
     pub const CALM: Weather = Weather { delay_us_min: 100, delay_us_max: 1_000, spikes: 0, lost: 0, twice: 0 };
-    /// A bad day.
+    /// A slow and lossy network.
     pub const ROUGH: Weather = Weather { delay_us_min: 300, delay_us_max: 8_000, spikes: 20, lost: 20, twice: 20 };
 }
 
-/// What arrives at a listener.
+/// An incoming connection and its peer address.
 pub(super) type Arriving = (SimStream, SocketAddr);
 
-/// A datagram and who sent it.
+/// A datagram and its source address.
 pub(super) type Letter = (Vec<u8>, SocketAddr);
 
-/// Something that happens at its time.
+/// A scheduled network event.
 pub(super) enum Event {
     Letter {
         from: SocketAddr,
@@ -70,12 +69,12 @@ pub(super) enum Event {
         bytes: Vec<u8>,
     },
     Dial(Dial),
-    /// The next piece of a stream towards this end.
+    /// The next segment of a stream arrives at the end `to`.
     Piece {
         connection: u64,
         to: usize,
     },
-    /// What is left of a process says that a connection is no more.
+    /// The kernel of a dead process resets its connection.
     Reset {
         connection: u64,
         to: usize,
@@ -89,7 +88,7 @@ pub(super) struct Dial {
     answer: oneshot::Sender<io::Result<SimStream>>,
 }
 
-/// What is to be done once the lock is free: each may wake or drop something that comes back here.
+/// Actions deferred until the lock is released, because each may wake or drop something that reenters the network.
 #[derive(Default)]
 pub(super) struct Effects {
     pub wake: Vec<Waker>,
@@ -103,15 +102,15 @@ impl Effects {
     pub(super) fn perform(self) {
         let Effects { wake, accept, answer, letter, over } = self;
         if let Some((listener, stream)) = accept {
-            // A full listener forgets who wants in, as a kernel does.
+            // A listener with a full backlog drops the connection, as a kernel does.
             let _ = listener.try_send(stream);
         }
         if let Some((answer, stream)) = answer {
-            // Who has given up drops the stream.
+            // If the dialer has given up, the stream is dropped.
             let _ = answer.send(stream);
         }
         if let Some((socket, letter)) = letter {
-            // A full socket drops what comes.
+            // A full socket drops the datagram.
             let _ = socket.try_send(letter);
         }
         wake.into_iter().for_each(Waker::wake);
@@ -119,7 +118,7 @@ impl Effects {
     }
 }
 
-/// The network of one world. Cheap to clone.
+/// The simulated network. Cheap to clone.
 #[derive(Clone)]
 pub struct Net {
     pub(super) clock: Clock,
@@ -133,12 +132,12 @@ pub(super) struct Inner {
     pub(super) patience_us: (u64, u64),
     /// See [`Net::forbid_reconnects`].
     pub(super) forbids_reconnects: bool,
-    /// Ways that are cut, as (from, to).
+    /// The blocked directions, as (from, to).
     cut: BTreeSet<(IpAddr, IpAddr)>,
     pub(super) nats: Nats,
-    /// Who is up, in which life.
+    /// The hosts that are up, each with the number of its current boot.
     pub(super) up: BTreeMap<IpAddr, u64>,
-    /// What hosts are called.
+    /// The addresses of host names.
     pub(super) names: BTreeMap<String, IpAddr>,
     pub(super) events: BTreeMap<(u64, u64), Event>,
     numbers: u64,
@@ -168,7 +167,7 @@ impl Inner {
 }
 
 impl Net {
-    /// A calm network with nobody on it.
+    /// Creates a reliable network with no hosts.
     pub fn new(clock: &Clock, random: &SimRandom, trace: &Trace) -> Self {
         let inner = Inner {
             weather: Weather::CALM,
@@ -192,33 +191,33 @@ impl Net {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the weather for everything that is sent from now on.
+    /// Sets the network conditions for all subsequent traffic.
     pub fn set_weather(&self, weather: Weather) {
         self.inner().weather = weather;
     }
 
-    /// Cuts the ways for which `is_cut` says so, and no others.
+    /// Blocks exactly those directions for which `is_cut` returns true.
     pub fn cut(&self, hosts: &[IpAddr], is_cut: impl Fn(IpAddr, IpAddr) -> bool) {
         let pairs = hosts.iter().flat_map(|from| hosts.iter().map(move |to| (*from, *to)));
         self.inner().cut = pairs.filter(|(from, to)| from != to && is_cut(*from, *to)).collect();
     }
 
-    /// Nothing is cut any more, and the weather is fine.
+    /// Removes all partitions and restores reliable conditions.
     pub fn heal(&self) {
         let mut inner = self.inner();
         inner.cut.clear();
         inner.weather = Weather::CALM;
     }
 
-    /// A host is up.
+    /// Marks a host as up.
     pub fn boot(&self, host: IpAddr) {
         let mut inner = self.inner();
         let life = inner.number();
         inner.up.insert(host, life);
     }
 
-    /// A host is down. Its kernel resets its connections when only the process died; when the power failed, nobody
-    /// says anything until the host is up again.
+    /// Marks a host as down. If only the process died, its kernel resets its connections. After a power failure, peers
+    /// get no reset until the host is up again.
     pub fn crash(&self, host: IpAddr, power_failed: bool) {
         let late = self.delay();
         let mut inner = self.inner();
@@ -248,7 +247,7 @@ impl Net {
         }
     }
 
-    /// Does everything that is due.
+    /// Processes all events that are due.
     pub fn deliver(&self) {
         loop {
             let (event, number) = {
@@ -286,7 +285,7 @@ impl Net {
         self.post_untraced(from, to, bytes);
     }
 
-    /// Sends a datagram whose length does not depend on the seed alone.
+    /// Sends a datagram without tracing its length, which is not determined by the seed.
     pub(super) fn post_untraced(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         let weather = self.inner().weather;
         let copies = match (self.random.happens(weather.lost), self.random.happens(weather.twice)) {
@@ -354,7 +353,7 @@ impl Net {
         Effects { accept, answer: Some((dial.answer, Ok(stream(0)))), ..Effects::default() }.perform();
     }
 
-    /// When a piece that is sent now arrives, unless one before it is later.
+    /// Returns the arrival time of a segment sent now, unless an earlier segment delays it.
     pub(super) fn piece_due(&self) -> u64 {
         let lost = self.inner().weather.lost;
         let again = if self.random.happens(lost) { SENT_AGAIN_US } else { 0 };
@@ -372,7 +371,7 @@ impl Net {
             let Some(open) = inner.connections.get(&connection) else { return };
             let (sender, receiver) = (&open.ends[1 - to], &open.ends[to]);
             let is_up = inner.life(receiver.host);
-            // Whoever has another address now sends nothing from the old one.
+            // A host that has changed its address sends nothing from the old one.
             let has_moved = !sender.is_gone && inner.life(sender.host) != Some(sender.life);
             if inner.is_cut(sender.host, receiver.host) || has_moved || open.is_unmapped || is_up.is_none() {
                 let open = inner.connections.get_mut(&connection).expect("it was there");
@@ -397,7 +396,7 @@ impl Net {
     }
 }
 
-/// Breaks a connection: both ends learn of it, and it is forgotten when both are gone.
+/// Breaks a connection and wakes both ends. The connection is removed once both ends are gone.
 pub(super) fn end(inner: &mut Inner, connection: u64) -> Effects {
     let Some(open) = inner.connections.get_mut(&connection) else { return Effects::default() };
     let wake = open.break_off();

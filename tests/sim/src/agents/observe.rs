@@ -1,4 +1,4 @@
-//! What is looked at all the time: leaders, states, sleepers, DNS, agents that end.
+//! Continuous invariant checks: leaders, states, blocking queries, DNS and agent exits.
 
 use agent_core::state::State;
 use agent_core::state::tables::Status;
@@ -9,11 +9,12 @@ use super::hosts::Host;
 use super::life::Life;
 use crate::invariants::prefix::digest;
 
-/// How long after the agent itself knows of a change a blocking query may go on, in milliseconds of the agent's.
+/// The maximum time that a blocking query may stay blocked after its agent applies a change, in the agent's
+/// milliseconds.
 pub(super) const WAKES_WITHIN_MS: u64 = 2_000;
 
 impl World {
-    /// Looks at every agent.
+    /// Checks every agent.
     pub(super) fn observe(&mut self) {
         self.bury();
         let mut leading = Vec::new();
@@ -36,7 +37,8 @@ impl World {
         self.look_at_sleepers();
     }
 
-    /// An agent that ended by itself is started again by whoever supervises it; one that does not start is broken.
+    /// Cleans up agents that exited on their own, so that they can restart as under a supervisor. A failure to start is
+    /// a violation.
     fn bury(&mut self) {
         for place in 0..self.hosts.len() {
             let Some(why) = self.hosts[place].life.as_ref().and_then(Life::failure) else { continue };
@@ -48,7 +50,7 @@ impl World {
         }
     }
 
-    /// Compares an agent's state with what others had at that index, and its DNS with its state.
+    /// Compares an agent's state with other agents' at the same index, and its DNS answers with its state.
     pub(super) fn look_at(&self, host: &Host) {
         let Some(store) = host.life.as_ref().and_then(Life::store) else { return };
         let state = store.snapshot();
@@ -60,7 +62,7 @@ impl World {
         self.scene.judge(lists_no_critical_instance(host, &state));
     }
 
-    /// A blocking query must be answered soon after its own agent knows of the change.
+    /// Checks that blocking queries return soon after their agent applies a change.
     fn look_at_sleepers(&self) {
         let mut checks = self.scene.checks();
         let mut overslept = None;
@@ -68,7 +70,7 @@ impl World {
             let host = &self.hosts[asleep.door];
             let Some((life, store)) = host.life.as_ref().and_then(|life| Some((life, life.store()?))) else { continue };
             let index = store.snapshot().kv.get(WATCHED).map_or(0, |entry| entry.modify_index);
-            // A host that lost its power tells nobody that it has forgotten their questions.
+            // A host that lost power does not notify clients that their queries are gone.
             // A restarted server must not respond before it has caught up, because it may have returned newer data.
             if index <= asleep.seen || life.number != asleep.life || store.is_behind() {
                 continue;
@@ -86,11 +88,11 @@ impl World {
     }
 }
 
-/// A question for the addresses of `web.service.consul`.
+/// A DNS query for the A records of `web.service.consul`.
 const QUESTION: &[u8] =
     b"\x00\x01\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03web\x07service\x06consul\x00\x00\x01\x00\x01";
 
-/// DNS never lists a critical instance, and always one that is not. There is one instance of `web`, with one check.
+/// Checks that DNS lists the instance exactly when it is not critical. `web` has one instance, with one check.
 fn lists_no_critical_instance(host: &Host, state: &State) -> Result<(), String> {
     let Some(answer) = host.life.as_ref().and_then(|life| life.ask_dns(QUESTION)) else { return Ok(()) };
     let check = state.checks.iter().find(|check| check.id == "web1").map(|check| check.status);

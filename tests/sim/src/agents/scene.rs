@@ -1,4 +1,4 @@
-//! What the clients of a world share: the doors of the agents, randomness, and the invariants.
+//! The state shared by simulated clients: agent addresses, randomness and invariant checkers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,19 +17,19 @@ use crate::outside::SimRandom;
 use crate::trace::Trace;
 use linear::Histories;
 
-/// Where all clients live.
+/// The IP address of all clients.
 pub const CLIENTS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 9, 0, 1));
 
-/// What everybody shares. Cheap to clone.
+/// The state shared by all clients. Cheap to clone.
 #[derive(Clone)]
 pub struct Scene {
-    /// How the run goes.
+    /// The parameters of the run.
     pub plan: Plan,
-    /// What happened.
+    /// The event trace.
     pub trace: Trace,
-    /// Whether clients write.
+    /// Whether clients should keep writing.
     pub writing: Arc<AtomicBool>,
-    /// Whether clients do anything.
+    /// Whether clients should keep running.
     pub running: Arc<AtomicBool>,
     network: Arc<HostNetwork>,
     random: SimRandom,
@@ -38,7 +38,7 @@ pub struct Scene {
     checks: Arc<Mutex<Checks>>,
 }
 
-/// The invariants.
+/// The invariant checkers.
 #[derive(Default)]
 pub struct Checks {
     /// One leader per term.
@@ -47,36 +47,36 @@ pub struct Checks {
     pub prefixes: Prefixes,
     /// Acknowledged writes survive.
     pub durability: Durability,
-    /// An index never goes back on one agent.
+    /// Indexes never decrease on one agent.
     pub index: IndexOrder,
     /// Histories of keys are linearizable.
     pub histories: Histories,
-    /// A blocking query never sleeps past a change.
+    /// The pending blocking queries, which must not miss a change.
     pub asleep: Vec<(u64, Asleep)>,
-    /// Which agents believe that they lead.
+    /// Whether each agent believes that it is the leader.
     pub leading: Vec<bool>,
-    /// Which life each agent lives; zero while it has none.
+    /// The run number of each agent's process, or zero while it is down.
     pub lives: Vec<u64>,
-    /// What was broken.
+    /// The violations found.
     pub broken: Vec<String>,
     values: u64,
 }
 
-/// A blocking query that has no answer yet.
+/// A pending blocking query.
 #[derive(Clone, Copy, Debug)]
 pub struct Asleep {
-    /// Which agent was asked.
+    /// The index of the agent that received the query.
     pub door: usize,
-    /// The index it knows.
+    /// The index that the query is blocking on.
     pub seen: u64,
-    /// In which of its lives.
+    /// The run number of that agent's process.
     pub life: u64,
-    /// How long the agent had run when its own state was first found to be past the index.
+    /// The agent's uptime when its state was first found to be past that index.
     pub overdue_since_ms: Option<u64>,
 }
 
 impl Scene {
-    /// The scene of a world whose agents listen at `doors`.
+    /// Creates the shared state for agents that listen on `doors`.
     pub fn new(seed: u64, plan: Plan, net: &Net, trace: &Trace, doors: Vec<SocketAddr>) -> Self {
         Scene {
             plan,
@@ -91,12 +91,12 @@ impl Scene {
         }
     }
 
-    /// The invariants.
+    /// Locks the invariant checkers.
     pub fn checks(&self) -> MutexGuard<'_, Checks> {
         self.checks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers what is broken.
+    /// Records a violation if `verdict` is an error.
     pub fn judge(&self, verdict: Result<(), String>) {
         if let Err(broken) = verdict {
             self.trace.note(format_args!("BROKEN {broken}"));
@@ -104,12 +104,12 @@ impl Scene {
         }
     }
 
-    /// Whether clients still write.
+    /// Returns whether clients should keep writing.
     pub fn is_writing(&self) -> bool {
         self.writing.load(Ordering::Relaxed)
     }
 
-    /// A number below `end`.
+    /// Returns a random number below `end`.
     pub fn below(&self, end: usize) -> usize {
         usize::try_from(self.random.below(end as u64)).expect("a small number")
     }
@@ -119,23 +119,23 @@ impl Scene {
         tokio::time::sleep(Duration::from_millis(ms_min + self.random.below(ms_max - ms_min + 1))).await;
     }
 
-    /// A client of one agent.
+    /// Returns a client for the agent at index `door`.
     pub fn client(&self, name: &str, door: usize) -> Client {
         self.client_of(&format!("{name}@{door}"), self.doors[door])
     }
 
-    /// An HTTP client of any address.
+    /// Returns an HTTP client for an arbitrary address.
     pub fn client_of(&self, name: &str, address: SocketAddr) -> Client {
         Client::new(name, address, self.network.clone(), &self.trace)
     }
 
-    /// A client of any agent, which may be down.
+    /// Returns the index of a random agent, which may be down, and a client for it.
     pub fn any(&self, name: &str) -> (usize, Client) {
         let door = self.below(self.doors.len());
         (door, self.client(name, door))
     }
 
-    /// A value that nobody has written.
+    /// Returns a unique value to write.
     pub fn next_value(&self) -> u64 {
         let mut checks = self.checks();
         checks.values += 1;
@@ -147,18 +147,18 @@ impl Scene {
         self.sessions.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Says once which they are.
+    /// Sets the session IDs. Only the first call has an effect.
     pub fn set_sessions(&self, sessions: Vec<String>) {
-        // A world prepares once.
+        // Sessions are created only once per run.
         let _ = self.sessions.set(sessions);
     }
 
-    /// Whether an agent believes that it leads.
+    /// Returns whether an agent believes that it is the leader.
     pub fn leads(&self, door: usize) -> bool {
         self.checks().leading.get(door).copied().unwrap_or(false)
     }
 
-    /// A watcher asks an agent for what comes after `seen`, and goes to sleep.
+    /// Registers a blocking query for changes after index `seen`, and returns its ID.
     pub fn sleeps(&self, door: usize, seen: u64) -> u64 {
         let number = self.next_value();
         let mut checks = self.checks();
@@ -167,7 +167,7 @@ impl Scene {
         number
     }
 
-    /// It was answered, or gave up.
+    /// Unregisters a blocking query that has returned or was abandoned.
     pub fn wakes(&self, number: u64) {
         self.checks().asleep.retain(|(known, _)| *known != number);
     }

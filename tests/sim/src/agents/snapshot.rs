@@ -1,4 +1,4 @@
-//! A snapshot is restored while the leader is killed: all of it is there in the end, or nothing, and the same on every server.
+//! Kills the leader during a snapshot restore. The restore must be atomic and identical on every server.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::life::Life;
 use super::{Plan, World};
 use crate::world::Report;
 
-/// The longest the cluster may take to do what is due.
+/// The timeout for the cluster to reach an expected state.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Keys large enough for a snapshot of several pieces.
+/// Enough keys, with `VALUE_BYTES` each, for a snapshot of several chunks.
 const KEYS: usize = 50;
 const VALUE_BYTES: usize = 20_000;
 
@@ -32,7 +32,7 @@ pub fn restore(seed: u64) -> Report {
     world.report()
 }
 
-/// The first letters of the values on a server, each once.
+/// Returns the first letters of a server's values, with consecutive duplicates removed.
 fn values(host: &Host) -> Option<String> {
     let state = host.life.as_ref().and_then(Life::store)?.snapshot();
     let value = |number| state.kv.get(&key(number)).and_then(|entry| entry.value.first().copied().map(char::from));
@@ -46,7 +46,7 @@ fn key(number: usize) -> String {
 }
 
 impl World {
-    /// The answer to a request that is repeated until it is done.
+    /// Retries a request until it succeeds, and returns the response body.
     pub(super) fn done(&mut self, method: &'static str, path: String, body: Bytes) -> Result<Bytes, String> {
         let (scene, what) = (self.scene.clone(), path.clone());
         let asked = self.people.spawn(async move {
@@ -103,7 +103,7 @@ impl World {
         }
         let status = self.people.block_on(asked).expect("clients do not panic");
 
-        // A write after it is on every server once all have what came before.
+        // Once a later write is on every server, so is everything before it.
         self.done("PUT", "/v1/kv/last".to_owned(), "1".into())?;
         let has_last = |host: &Host| {
             host.life

@@ -1,6 +1,6 @@
-//! The network as one host sees it: what its processes listen on, open and look up.
+//! One host's view of the network: listening, connecting and name resolution.
 //!
-//! Owns a host's address, which may change while they run: what listens on every address goes with it.
+//! A host's address may change while its processes run. Wildcard listeners move with it.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,13 +11,13 @@ use tokio::sync::{Mutex, mpsc};
 
 use super::net::{Arriving, Letter, Net};
 
-/// Connections that wait to be accepted.
+/// The length of a listener's accept queue.
 const BACKLOG: usize = 64;
 
-/// Datagrams a socket holds that nobody has read yet.
+/// The length of a socket's receive queue, in datagrams.
 const SOCKET_LETTERS: usize = 1024;
 
-/// The address a host has at the moment. Cheap to clone.
+/// A host's current address. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct HostAddress(Arc<RwLock<IpAddr>>);
 
@@ -31,7 +31,7 @@ impl HostAddress {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = ip;
     }
 
-    /// Where others reach what listens at `address`, if that is an address of this host.
+    /// Returns the address at which peers reach a socket bound to `address`. Fails if `address` is not local.
     fn reached_at(&self, address: SocketAddr) -> io::Result<SocketAddr> {
         let ip = self.ip();
         match address.ip().is_unspecified() || address.ip() == ip {
@@ -47,7 +47,7 @@ impl From<IpAddr> for HostAddress {
     }
 }
 
-/// The network as one host sees it.
+/// One host's view of the network.
 pub struct HostNetwork {
     /// The network.
     pub net: Net,
@@ -145,7 +145,7 @@ impl Datagrams for SimSocket {
     }
 
     fn send<'a>(&'a self, bytes: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<()>> {
-        // A socket of an address that the host has no more sends nothing.
+        // A socket bound to an address that the host no longer has cannot send.
         let from = self.host.reached_at(self.address);
         Box::pin(async move {
             self.net.post(from?, to, bytes);
@@ -158,5 +158,5 @@ impl Datagrams for SimSocket {
     }
 }
 
-/// The address that stands for all of a host's.
+/// The wildcard address.
 pub const EVERYWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);

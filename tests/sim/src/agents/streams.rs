@@ -1,6 +1,6 @@
-//! Streams, and what a connection is between its ends.
+//! Simulated TCP streams and their connection state.
 //!
-//! Owns order, windows and ends of streams. When bytes arrive is decided by [`super::net`].
+//! This module implements ordering, flow control and closing. [`super::net`] decides when bytes arrive.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,38 +13,38 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::net::{Effects, Net, end};
 
-/// Bytes that are on their way or unread before the writer waits.
+/// The number of in-flight or unread bytes at which the writer blocks.
 const WINDOW_BYTES: usize = 64 << 10;
 
-/// The longest piece that is carried at once.
+/// The maximum segment size.
 const PIECE_BYTES: usize = 16 << 10;
 
 /// One end of a connection.
 pub(super) struct End {
     pub host: IpAddr,
-    /// The life of the host it was opened in.
+    /// The boot number of the host when the connection was opened.
     pub life: u64,
-    /// Nobody holds it any more.
+    /// Whether this end was dropped or its host crashed.
     pub is_gone: bool,
 }
 
-/// What is between two ends. Index 0 is who opened it; a way has the index of the end it leads to.
+/// The state of a connection. Index 0 is the dialer; each direction has the index of its receiving end.
 pub(super) struct Connection {
     pub ends: [End; 2],
     ways: [Way; 2],
     is_broken: bool,
-    /// Whether a NAT has forgotten the connection, and drops its packets.
+    /// Whether a NAT has lost the connection's mapping, and drops its packets.
     pub is_unmapped: bool,
-    /// How long a way may be stuck, in microseconds.
+    /// The time that a direction may stall before the connection breaks, in microseconds.
     breaks_after: u64,
 }
 
-/// Everything on the way to one end. An empty piece closes it.
+/// One direction of a connection. An empty segment closes it.
 #[derive(Default)]
 struct Way {
     coming: VecDeque<(u64, Bytes)>,
     arrived: BytesMut,
-    /// Bytes that are coming or have arrived and were not read.
+    /// The bytes that are in flight or unread.
     unread: usize,
     last_due: u64,
     is_closed: bool,
@@ -60,17 +60,17 @@ impl Connection {
         Connection { ends, ways: Default::default(), is_broken: false, is_unmapped: false, breaks_after }
     }
 
-    /// Whether a way has been stuck for too long.
+    /// Returns whether a direction has stalled for too long.
     pub fn is_stuck(&mut self, to: usize, now: u64) -> bool {
         now - *self.ways[to].stuck_since.get_or_insert(now) > self.breaks_after
     }
 
-    /// Whether what comes next only closes the way.
+    /// Returns whether the next segment, if any, only closes the direction.
     pub fn is_closing(&self, to: usize) -> bool {
         self.ways[to].coming.front().is_none_or(|(_, piece)| piece.is_empty())
     }
 
-    /// Lets everything arrive that is due. Returns who waits for it, and when the next piece is due.
+    /// Delivers all segments that are due. Returns the reader's waker and the due time of the next segment.
     pub fn arrive(&mut self, to: usize, now: u64) -> (Option<Waker>, Option<u64>) {
         let way = &mut self.ways[to];
         way.stuck_since = None;
@@ -81,7 +81,7 @@ impl Connection {
         (way.reader.take(), way.coming.front().map(|(due, _)| *due))
     }
 
-    /// Nothing gets through any more. Returns who waits.
+    /// Breaks the connection, and returns the wakers of its readers and writers.
     pub fn break_off(&mut self) -> Vec<Waker> {
         self.is_broken = true;
         self.ways.iter_mut().for_each(|way| way.coming.clear());
@@ -89,7 +89,7 @@ impl Connection {
     }
 }
 
-/// An end of a stream.
+/// One end of a simulated stream.
 pub struct SimStream {
     net: Net,
     connection: u64,
@@ -101,7 +101,7 @@ impl SimStream {
         SimStream { net, connection, side }
     }
 
-    /// Sends a piece; an empty one closes the way.
+    /// Sends a segment. An empty one closes this direction.
     fn send(&self, piece: Bytes) {
         let due = self.net.piece_due();
         let mut inner = self.net.inner();
@@ -194,7 +194,7 @@ impl Drop for SimStream {
         let (is_open, effects) = {
             let mut inner = self.net.inner();
             let Some(open) = inner.connections.get_mut(&self.connection) else { return };
-            // What is left of a crashed host says nothing.
+            // A crashed host sends nothing.
             let was_gone = std::mem::replace(&mut open.ends[self.side].is_gone, true);
             let is_open = !was_gone && !open.is_broken && !open.ways[1 - self.side].is_closed;
             let is_over = open.is_broken || open.ways.iter().all(|way| way.has_ended);

@@ -1,4 +1,4 @@
-//! A rolling upgrade: one server is of the first release when the others want to use what the next one brought.
+//! A rolling upgrade: one server still runs the first release while the others try to use a newer feature.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,13 +12,13 @@ use super::life::Life;
 use super::{Plan, World};
 use crate::world::Report;
 
-/// The longest a server may take to answer, or the cluster to do what is due.
+/// The timeout for a server to respond, or for the cluster to reach an expected state.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long a server that must not be let in is given to get in.
+/// How long to verify that an outdated server is not added.
 const WAIT: Duration = Duration::from_secs(20);
 
-/// Runs the upgrade that follows from `seed`. Call outside a runtime.
+/// Runs the upgrade for `seed`. Call outside a runtime.
 ///
 /// # Panics
 /// When a client panics.
@@ -58,7 +58,7 @@ impl World {
             self.ask(place, document(&format!("late{place}")))??;
         }
 
-        // A server that comes too late is not let in before it is upgraded.
+        // An outdated server that joins later is not added until it is upgraded.
         let mut old = Host::new(seed, 4, 5, &self.ground);
         old.set_level(0);
         self.hosts.push(old);
@@ -76,7 +76,7 @@ impl World {
         if self.run_until(PATIENCE, is_in) { Ok(()) } else { Err("level: an upgraded server is not added".to_owned()) }
     }
 
-    /// What a server answers to a command.
+    /// Submits a command to a server and returns the result.
     fn ask(&mut self, place: usize, command: Command) -> Result<Result<(), String>, String> {
         let answer = Arc::<Mutex<Option<Result<(), String>>>>::default();
         let life = self.hosts[place].life.as_ref().ok_or("it is down")?;

@@ -5,10 +5,10 @@ use tokio::time::Instant;
 
 use super::Scene;
 
-/// The record of the instance: its status, or nothing when it is not registered.
+/// The name of the durability record that holds the instance's status. It has no value while deregistered.
 const RECORD: &str = "catalog web";
 
-/// Lives until the writers' end. Only one of them may run, for each record has one writer.
+/// Runs until `writes_end`. Only one instance may run, because each record has a single writer.
 pub async fn run(scene: Scene) {
     let mut client = scene.client("catalog");
     while Instant::now() < scene.writes_end {
@@ -34,7 +34,7 @@ pub async fn run(scene: Scene) {
         if scene.write(&mut client, path, &body.to_string()).await.is_some() {
             let mut checks = scene.oracle.checks();
             checks.durability.acknowledged(RECORD, next);
-            // Saying what was said already changes nothing.
+            // Rewriting the same status is not a change.
             if known.is_some_and(|before| before.as_deref() != next) {
                 checks.wake.changed("service", sent_at, Instant::now());
             }
@@ -44,7 +44,7 @@ pub async fn run(scene: Scene) {
     }
 }
 
-/// Reads the instance back and compares.
+/// Reads the instance's status and checks it against the acknowledged writes.
 pub async fn read(scene: &Scene, client: &mut crate::client::Client) {
     let response = scene.read(client, "/v1/health/service/web", "").await;
     let Some(response) = response.ok().filter(|response| response.status == 200) else { return };

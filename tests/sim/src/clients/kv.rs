@@ -1,7 +1,7 @@
-//! Writes, compares, deletes and reads its own keys, and knows what each may hold.
+//! A client that writes, check-and-sets, deletes and reads its own keys, and tracks their possible values.
 //!
-//! After a write with an unknown outcome it goes on below a new prefix: the old
-//! keys are never written again, so what they may hold stays known.
+//! After a write with an unknown outcome, it switches to a new prefix. The old keys are never written again, so their
+//! possible values stay known.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,10 +10,10 @@ use serde_json::Value;
 use super::Scene;
 use crate::client::{Client, Response};
 
-/// Keys below one prefix.
+/// The number of keys under one prefix.
 const KEYS: u64 = 5;
 
-/// Lives until the writers' end.
+/// Runs until `writes_end`.
 pub async fn run(scene: Scene, number: u64) {
     let mut user = User { client: scene.client(&format!("kv{number}")), scene, number, generation: 0, values: 0 };
     while tokio::time::Instant::now() < user.scene.writes_end {
@@ -54,7 +54,7 @@ impl User {
         format!("{}-{}", self.number, self.values)
     }
 
-    /// Sends a write of a key; `None` when its outcome is unknown.
+    /// Writes a key. Returns `None` if the outcome is unknown.
     async fn write(&mut self, key: &str, parameters: &str, value: &str) -> Option<bool> {
         self.scene.oracle.checks().durability.began(key, Some(value));
         let answer = self.scene.write(&mut self.client, &format!("/v1/kv/{key}{parameters}"), value).await?;
@@ -74,7 +74,7 @@ impl User {
         Some(())
     }
 
-    /// Compares with the index it has just read, or with one that cannot be right.
+    /// Performs a check-and-set with either the current index or a deliberately wrong one.
     async fn cas(&mut self) -> Option<()> {
         let (key, value) = (self.key(), self.value());
         let Some(index) = self.modify_index(&key).await else { return Some(()) };
@@ -124,7 +124,7 @@ impl User {
         Some(())
     }
 
-    /// Lists its prefix: every key is there that must be, and no other.
+    /// Lists the current prefix and checks the value of every tracked key.
     async fn list(&mut self) -> Option<()> {
         let prefix = self.prefix();
         if let Some(response) = self.read(&format!("/v1/kv/{prefix}"), "?recurse").await {
@@ -146,7 +146,7 @@ impl User {
     }
 }
 
-/// The decoded value of an entry; `None` when there is no entry.
+/// Returns the decoded value of an entry, or `None` if there is no entry.
 pub(crate) fn value(entry: &Value) -> Option<String> {
     let decoded = STANDARD.decode(entry["Value"].as_str()?).ok()?;
     String::from_utf8(decoded).ok()

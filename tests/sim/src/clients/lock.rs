@@ -7,10 +7,10 @@ use super::session::{TTL, create, renew};
 use crate::client::Client;
 use crate::invariants::ttl::Left;
 
-/// The lock they compete for.
+/// The key of the contended lock.
 const LOCK: &str = "lock/one";
 
-/// Tries to hold the lock until the end.
+/// Competes for the lock until the run ends.
 pub async fn run(scene: Scene, number: u64) {
     let mut client = scene.client(&format!("lock{number}"));
     while Instant::now() < scene.ends {
@@ -21,7 +21,7 @@ pub async fn run(scene: Scene, number: u64) {
     }
 }
 
-/// Tries a few times with one session, then gives the session up.
+/// Makes up to 10 attempts with one session, then destroys the session.
 async fn compete(scene: &Scene, client: &mut Client, left: &mut Left) {
     for _ in 0..10 {
         if Instant::now() > scene.ends {
@@ -40,7 +40,8 @@ async fn compete(scene: &Scene, client: &mut Client, left: &mut Left) {
                 }
             }
             Some(_) => renew_certainly(scene, client, left).await,
-            // Refused, unknown, or the session is gone: whoever cannot tell must not believe to hold it.
+            // The request failed, its outcome is unknown, or the session is gone. The client must not assume that it
+            // holds the lock.
             None => break,
         }
         scene.pause(100, 800).await;
@@ -48,14 +49,14 @@ async fn compete(scene: &Scene, client: &mut Client, left: &mut Left) {
     end(scene, client, left).await;
 }
 
-/// Holds the lock for a while; returns whether the session is still good.
+/// Holds the lock for a while. Returns whether the session is still usable.
 async fn hold(scene: &Scene, client: &mut Client, left: &mut Left) -> bool {
     for _ in 0..scene.random.below(4) {
         scene.pause(100, 2_000).await;
         renew_certainly(scene, client, left).await;
     }
     match scene.random.below(4) {
-        // It dies: the lock stays taken until the session expires.
+        // Simulate a client crash: the lock stays held until the session expires.
         0 => false,
         1 => {
             end(scene, client, left).await;
@@ -77,6 +78,6 @@ async fn renew_certainly(scene: &Scene, client: &mut Client, left: &mut Left) {
 
 async fn end(scene: &Scene, client: &mut Client, left: &Left) {
     scene.oracle.checks().lock.ends(&left.session);
-    // When the outcome is unknown the session expires by itself.
+    // If the request fails, the session expires on its own.
     let _ = scene.write(client, &format!("/v1/session/destroy/{}", left.session), "").await;
 }

@@ -1,4 +1,4 @@
-//! Clients of the agent, one file for each habit. They run until the world says that it is enough.
+//! Simulated clients of the agent, one module per workload. They run until the simulation's deadline.
 
 pub mod catalog;
 pub mod kv;
@@ -19,27 +19,27 @@ use crate::network::SimNetwork;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
-/// What every client is given.
+/// The context shared by all clients.
 #[derive(Clone)]
 pub struct Scene {
-    /// Choices.
+    /// The random number generator.
     pub random: SimRandom,
-    /// The way to the agent.
+    /// The network to the agent.
     pub network: SimNetwork,
-    /// Where the agent listens.
+    /// The agent's address.
     pub agent: SocketAddr,
-    /// What happened.
+    /// The event trace.
     pub trace: Trace,
-    /// What must hold.
+    /// The invariant checkers.
     pub oracle: Oracle,
-    /// When writers stop.
+    /// The time at which writers stop.
     pub writes_end: Instant,
-    /// When everyone stops.
+    /// The time at which all clients stop.
     pub ends: Instant,
 }
 
 impl Scene {
-    /// A new connection to the agent.
+    /// Returns a new client for the agent.
     pub fn client(&self, name: &str) -> Client {
         Client::new(name, self.agent, Arc::new(self.network.clone()), &self.trace)
     }
@@ -49,7 +49,7 @@ impl Scene {
         tokio::time::sleep(Duration::from_millis(from_ms + self.random.below(to_ms - from_ms + 1))).await;
     }
 
-    /// A read of `query` that must not see an older index than an earlier one did.
+    /// Reads `query`, and checks that its index is not lower than that of an earlier read.
     ///
     /// # Errors
     /// The connection was refused or broke.
@@ -63,7 +63,7 @@ impl Scene {
         Ok(response)
     }
 
-    /// A write: the body of a 200, or `None` when nobody knows whether it happened.
+    /// Sends a write. Returns the body of a 200 response, or `None` if the outcome is unknown.
     pub async fn write(&self, client: &mut Client, path: &str, body: &str) -> Option<String> {
         let response = client.request("PUT", path, body.to_owned()).await.ok()?;
         (response.status == 200).then(|| String::from_utf8_lossy(&response.body).into_owned())

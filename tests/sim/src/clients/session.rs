@@ -1,4 +1,4 @@
-//! Sessions that are left alone: they live as long as promised, then end and give up their locks.
+//! Abandoned sessions: they must live for their TTL, then expire and release their locks.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::invariants::ttl::Left;
 /// The shortest TTL Consul allows.
 pub const TTL: Duration = Duration::from_secs(10);
 
-/// Creates a session, takes a key, renews a few times, then only looks.
+/// Creates a session, acquires a key, renews a few times, then watches the session expire.
 pub async fn run(scene: Scene, number: u64) {
     let mut client = scene.client(&format!("session{number}"));
     let key = format!("session/{number}");
@@ -31,7 +31,7 @@ pub async fn run(scene: Scene, number: u64) {
     }
 }
 
-/// A new session, when it is certain that there is one.
+/// Creates a session. Returns `None` unless the creation is acknowledged.
 pub(super) async fn create(scene: &Scene, client: &mut Client) -> Option<Left> {
     let renewed_from = Instant::now();
     let body = json!({ "TTL": "10s", "LockDelay": "1s" }).to_string();
@@ -40,7 +40,7 @@ pub(super) async fn create(scene: &Scene, client: &mut Client) -> Option<Left> {
     Some(Left { session: answer["ID"].as_str()?.to_owned(), ttl: TTL, renewed_from, renewed_by: Instant::now() })
 }
 
-/// Renews; an unknown outcome may have renewed it, too.
+/// Renews the session. Returns whether that was acknowledged; an unacknowledged renewal may still have applied.
 pub(super) async fn renew(scene: &Scene, client: &mut Client, left: &mut Left) -> bool {
     let sent_at = Instant::now();
     let renewed = scene.write(client, &format!("/v1/session/renew/{}", left.session), "").await.is_some();

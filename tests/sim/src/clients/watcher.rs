@@ -1,4 +1,4 @@
-//! Blocking queries: one writer that changes things, and those who wait for them.
+//! Blocking queries: one writer, and the watchers that wait for its changes.
 
 use std::time::Duration;
 
@@ -7,31 +7,31 @@ use tokio::time::Instant;
 use super::Scene;
 use crate::invariants::wake::Slept;
 
-/// What a watcher asks about.
+/// The target of a watcher's queries.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject {
-    /// Its name for the invariant.
+    /// The name used by the invariant checker.
     pub name: &'static str,
     /// The query.
     pub query: &'static str,
-    /// More parameters of it, beginning with `&` if there are any.
+    /// Additional query parameters, each prefixed with `&`.
     pub parameters: &'static str,
 }
 
 /// One key, changed by [`write()`].
 pub const KEY: Subject = Subject { name: "key", query: "/v1/kv/watch/key", parameters: "" };
-/// All keys below a prefix, changed by [`write()`].
+/// All keys under a prefix, changed by [`write()`].
 pub const PREFIX: Subject = Subject { name: "key", query: "/v1/kv/watch/", parameters: "&recurse" };
 /// A service, changed by [`super::catalog::run`].
 pub const SERVICE: Subject = Subject { name: "service", query: "/v1/health/service/web", parameters: "" };
-/// Things nobody changes.
+/// Targets that never change.
 pub const QUIET: [Subject; 3] = [
     Subject { name: "quiet key", query: "/v1/kv/quiet/key", parameters: "" },
     Subject { name: "absent key", query: "/v1/kv/quiet/absent", parameters: "" },
     Subject { name: "quiet service", query: "/v1/health/service/quiet", parameters: "" },
 ];
 
-/// Changes the watched key now and then.
+/// Changes the watched key at random intervals.
 pub async fn write(scene: Scene) {
     let mut client = scene.client("changer");
     let mut number = 0;
@@ -45,7 +45,7 @@ pub async fn write(scene: Scene) {
     }
 }
 
-/// Waits for `subject` again and again. `quiet` says that nobody changes it.
+/// Repeats blocking queries on `subject`. `quiet` means that it never changes.
 pub async fn watch(scene: Scene, number: u64, subject: Subject, quiet: bool) {
     let mut client = scene.client(&format!("watch{number}"));
     let mut known: Option<(u64, Instant)> = None;
@@ -67,7 +67,7 @@ pub async fn watch(scene: Scene, number: u64, subject: Subject, quiet: bool) {
                 }
                 known = response.index.map(|index| (index, now));
             }
-            // The index stays good: what happened meanwhile is answered at once.
+            // The index remains valid, and the retry returns any missed changes immediately.
             Ok(_) | Err(_) => scene.pause(20, 200).await,
         }
     }
@@ -80,12 +80,12 @@ fn judge(scene: &Scene, query: &Slept<'_>, now: Instant, quiet: bool) {
     scene.oracle.judge(verdict);
 }
 
-/// Begins blocking queries and goes away in the middle of them.
+/// Starts blocking queries and disconnects while they are pending.
 pub async fn leave(scene: Scene) {
     while Instant::now() < scene.ends {
         let mut client = scene.client("leaver");
         let patience = Duration::from_millis(scene.random.below(1_500));
-        // Whether it was answered in time does not matter: the client is dropped with its connection.
+        // The result is irrelevant: the client and its connection are dropped either way.
         let _ = tokio::time::timeout(patience, client.request("GET", "/v1/kv/watch/?recurse&index=99999999", "")).await;
         scene.pause(10, 500).await;
     }

@@ -1,7 +1,7 @@
-//! Who uses a simulated cluster: clients of keys and locks, watchers, an operator.
+//! The clients of a simulated Raft cluster: KV and lock clients, watchers and an operator.
 //!
-//! Each talks to any server that is up, and tells the invariants what it asked
-//! and what it was told. None of them knows who leads.
+//! Each talks to a random running server without knowing the leader, and reports its requests and responses to the
+//! invariant checkers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,16 +16,16 @@ use tokio::time::{Instant, timeout};
 use super::Scene;
 use super::servers::Life;
 
-/// The keys that everybody writes.
+/// The keys shared by all KV clients.
 pub const KEYS: [&str; 3] = ["x", "y", "z"];
 
-/// Sessions that never end.
+/// The number of sessions. They never expire.
 pub const SESSIONS: u8 = 3;
 
-/// How long a client waits for an answer.
+/// The client request timeout.
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// The id of a session.
+/// Returns the ID of a session.
 pub fn session(number: u8) -> String {
     format!("00000000-0000-0000-0000-{number:012}")
 }
@@ -34,7 +34,7 @@ fn session_number(id: &str) -> Option<u8> {
     (!id.is_empty()).then(|| id[24..].parse().expect("only our sessions lock"))
 }
 
-/// What a state holds under a key, and the index to compare with.
+/// Returns a key's state and its modify index.
 fn look(state: &State, key: &str) -> (Key, u64) {
     match state.kv.get(key) {
         Some(entry) => {
@@ -49,7 +49,7 @@ fn write_of(key: &str, value: u64) -> KvWrite {
     KvWrite { key: key.to_owned(), value: value.to_string().into_bytes().into(), flags: 0 }
 }
 
-/// Reads and writes the keys that everybody writes.
+/// Reads and writes the shared keys.
 pub async fn keys(scene: Scene, number: u64) {
     let mut seen = [(None, 0); KEYS.len()];
     while Instant::now() < scene.writes_end {
@@ -114,7 +114,7 @@ async fn put(scene: &Scene, life: &Life, op: KvOp, call: &Call, number: u64) {
     }
 }
 
-/// Writes records of its own, each once, and remembers which were acknowledged.
+/// Writes each of its own records once, and tracks which writes were acknowledged.
 pub async fn ledger(scene: Scene, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 200).await;
@@ -135,7 +135,7 @@ pub async fn ledger(scene: Scene, number: u64) {
     }
 }
 
-/// Waits for changes of a key on whatever server it finds, as a blocking query does, until that server is gone.
+/// Watches a key on a random server, as a blocking query does, and switches servers on a crash or timeout.
 pub async fn watcher(scene: Scene, key: &'static str) {
     while Instant::now() < scene.ends {
         let Some((id, life)) = scene.servers.any() else {
@@ -153,7 +153,7 @@ async fn watch(scene: &Scene, life: &Life, key: &'static str) {
     let mut seen = 0;
     loop {
         let (index, watch) = if scene.plan.bugs.late_subscriptions {
-            // The planted bug: what happens between the look and the subscription is lost.
+            // The injected bug: a change between the read and the subscription is lost.
             let index = look(&life.store.snapshot(), key).1;
             tokio::time::sleep(Duration::from_millis(3)).await;
             (index, life.store.watch(&topics))
@@ -171,24 +171,24 @@ async fn watch(scene: &Scene, life: &Life, key: &'static str) {
     }
 }
 
-/// Somebody who sleeps because the key has not changed.
+/// A watcher that is blocked until its key changes.
 pub struct Asleep {
-    /// Which sleep.
+    /// The ID of this wait.
     pub number: u64,
-    /// On which server, as an id of its life.
+    /// The ID of the server.
     pub server: String,
-    /// For which key.
+    /// The watched key.
     pub key: &'static str,
-    /// The index it knows.
+    /// The last index that the watcher saw.
     pub seen: u64,
-    /// Where it looks.
+    /// The store that it watches.
     pub store: Arc<agent_core::store::Store>,
-    /// Since when the store has been past it.
+    /// The time at which the store was first found to be past that index.
     pub overdue_since: Option<Instant>,
 }
 
 impl Asleep {
-    /// Whether it has slept past a change for longer than a wake-up can take.
+    /// Returns whether the watcher has missed a change for longer than a wake-up can take.
     pub fn oversleeps(&mut self) -> bool {
         if look(&self.store.snapshot(), self.key).1 == self.seen {
             self.overdue_since = None;
@@ -199,7 +199,7 @@ impl Asleep {
     }
 }
 
-/// Moves the lead and the votes around.
+/// Transfers leadership and changes the membership at random.
 pub async fn operator(scene: Scene) {
     let ids = scene.servers.ids();
     while Instant::now() < scene.writes_end {

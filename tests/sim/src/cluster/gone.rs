@@ -1,11 +1,11 @@
-//! The end of one life of a server, for everyone who waits inside it.
+//! A signal that a server has crashed, which cancels all operations waiting on it.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::Notify;
 
-/// Says once that a server is gone. Wakes in the order of waiting, so that a seed repeats.
+/// A one-shot crash signal. It wakes waiters in order, so that runs are reproducible.
 #[derive(Default)]
 pub struct Gone {
     said: AtomicBool,
@@ -13,13 +13,13 @@ pub struct Gone {
 }
 
 impl Gone {
-    /// The server is gone.
+    /// Signals that the server has crashed.
     pub fn say(&self) {
         self.said.store(true, Ordering::Release);
         self.notify.notify_waiters();
     }
 
-    /// Runs `work` inside the server's life: `None` when that ended first.
+    /// Runs `work`. Returns `None` if the server crashes first.
     pub async fn unless<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut notified = std::pin::pin!(self.notify.notified());
         notified.as_mut().enable();

@@ -1,8 +1,7 @@
-//! Simulated clusters: three to seven servers that share a log under faults from a seed.
+//! Simulated Raft clusters: three to seven servers that replicate a log under seeded faults.
 //!
-//! Owns the course of a run: form the cluster, let things go wrong while
-//! clients work, heal, converge, check. The servers are [`agent_raft`]'s with
-//! its real log and state; network, disks, clocks and randomness are simulated.
+//! This module drives a run: form the cluster, inject faults under client load, heal, converge, and check. The servers
+//! use [`agent_raft`] with its real log and state; the network, disks, clocks and randomness are simulated.
 
 pub mod clients;
 pub mod gone;
@@ -33,60 +32,60 @@ use crate::outside::SimRandom;
 use crate::trace::Trace;
 use crate::world::Report;
 
-/// Things that are wrong on purpose: each must be found.
+/// Deliberately injected bugs, each of which the simulation must detect.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Bugs {
     /// Disks acknowledge before they flush.
     pub lying_disks: bool,
-    /// Who believes that it leads reads without asking anybody.
+    /// A server that believes it is the leader serves reads without confirming its leadership.
     pub stale_leader_reads: bool,
-    /// Watchers look first and subscribe afterwards.
+    /// Watchers read before they subscribe.
     pub late_subscriptions: bool,
 }
 
-/// How a run goes.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// How many servers there are.
+    /// The number of servers.
     pub servers: usize,
-    /// How long things go wrong.
+    /// The duration of fault injection.
     pub chaos: Duration,
-    /// What is wrong on purpose.
+    /// The injected bugs.
     pub bugs: Bugs,
 }
 
 impl Plan {
-    /// The plan of a seed: half of them have three servers, few have seven.
+    /// Derives a plan from a seed. Half of the plans have three servers; a few have up to seven.
     pub fn of(seed: u64) -> Plan {
         let servers = [3, 5, 3, 4, 3, 5, 3, 7][usize::try_from(seed % 8).expect("below 8")];
         Plan { servers, chaos: Duration::from_secs(8), bugs: Bugs::default() }
     }
 }
 
-/// The longest a healed cluster may take to accept a write, and then again until all servers are equal.
+/// The timeout for a healed cluster to accept a write, and again for all servers to converge.
 const CONVERGE: Duration = Duration::from_secs(15);
 
-/// What everybody in a run shares. Cheap to clone.
+/// The state shared by all tasks of a run. Cheap to clone.
 #[derive(Clone)]
 pub struct Scene {
-    /// How the run goes.
+    /// The parameters of the run.
     pub plan: Plan,
-    /// The seed's randomness.
+    /// The seeded random number generator.
     pub random: SimRandom,
-    /// What happened.
+    /// The event trace.
     pub trace: Trace,
     /// The network.
     pub wires: Wires,
     /// The servers.
     pub servers: Servers,
-    /// When clients stop to write.
+    /// The time at which clients stop writing.
     pub writes_end: Instant,
-    /// When everything ends.
+    /// The time at which all clients stop.
     pub ends: Instant,
     checks: Arc<Mutex<Checks>>,
 }
 
-/// The invariants.
+/// The invariant checkers.
 #[derive(Default)]
 pub struct Checks {
     /// One leader per term.
@@ -95,13 +94,13 @@ pub struct Checks {
     pub prefixes: Prefixes,
     /// Acknowledged writes survive.
     pub durability: Durability,
-    /// An index never goes back on one agent.
+    /// Indexes never decrease on one agent.
     pub index: IndexOrder,
     /// Histories of keys are linearizable.
     pub histories: Histories,
-    /// A blocking query never sleeps past a change.
+    /// The pending blocking queries, which must not miss a change.
     pub asleep: Vec<Asleep>,
-    /// What was broken.
+    /// The violations found.
     pub broken: Vec<String>,
     values: u64,
 }
@@ -117,12 +116,12 @@ impl Scene {
         Scene { plan, random, trace, wires, servers, writes_end: now, ends: now, checks }
     }
 
-    /// The invariants.
+    /// Locks the invariant checkers.
     pub fn checks(&self) -> MutexGuard<'_, Checks> {
         self.checks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers what is broken.
+    /// Records a violation if `verdict` is an error.
     pub fn judge(&self, verdict: Result<(), String>) {
         if let Err(broken) = verdict {
             self.trace.note(format_args!("BROKEN {broken}"));
@@ -135,14 +134,14 @@ impl Scene {
         tokio::time::sleep(Duration::from_millis(ms_min + self.random.below(ms_max - ms_min + 1))).await;
     }
 
-    /// A value that nobody has written.
+    /// Returns a unique value to write.
     pub fn next_value(&self) -> u64 {
         let mut checks = self.checks();
         checks.values += 1;
         checks.values
     }
 
-    /// A watcher goes to sleep.
+    /// Registers a blocked watcher, and returns the ID of its wait.
     pub fn sleeps(&self, life: &Life, key: &'static str, seen: u64) -> u64 {
         let number = self.next_value();
         let server = life.id.clone();
@@ -151,16 +150,16 @@ impl Scene {
         number
     }
 
-    /// It woke up.
+    /// Unregisters a watcher that has woken up.
     pub fn wakes(&self, number: u64) {
         self.checks().asleep.retain(|asleep| asleep.number != number);
     }
 }
 
-/// Runs the cluster that follows from `seed`. Call on a paused clock.
+/// Runs the cluster for `seed`. Call with a paused clock.
 ///
 /// # Panics
-/// When a client panics, and when a cluster does not form before anything goes wrong.
+/// If a client panics, or if the cluster fails to form before any fault is injected.
 pub async fn run(seed: u64, plan: Plan) -> Report {
     agent_raft::runtime::seed(seed);
     let mut scene = Scene::new(seed, plan);
@@ -192,7 +191,7 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     Report { digest: scene.trace.digest(), broken, tail: scene.trace.tail() }
 }
 
-/// Starts everybody, forms the cluster, and writes what the clients need.
+/// Starts all servers, forms the cluster, and creates the node and sessions that the clients need.
 async fn form(scene: &Scene) {
     let ids = scene.servers.ids();
     for id in &ids {
@@ -219,14 +218,14 @@ async fn form(scene: &Scene) {
     scene.trace.note(format_args!("the cluster is formed"));
 }
 
-/// Lets things go wrong for as long as the plan says.
+/// Injects faults for the duration in the plan.
 async fn chaos(scene: &Scene) {
     let Scene { random, wires, servers, .. } = scene;
     let ids = servers.ids();
     let any = || ids[usize::try_from(random.below(ids.len() as u64)).expect("a small number")].clone();
     while Instant::now() < scene.writes_end {
         scene.pause(200, 1_700).await;
-        // What was cut is cut for a second or two.
+        // Partitions last a second or two.
         if random.happens(450) {
             wires.heal();
         }
@@ -263,14 +262,14 @@ async fn chaos(scene: &Scene) {
     }
 }
 
-/// Half the time whoever leads, else `other`.
+/// Returns the leader 50% of the time, and otherwise `other`.
 fn leader_or(scene: &Scene, other: String) -> String {
     let up = scene.servers.up();
     let leader = up.into_iter().find(|(_, life)| life.consensus.leadership().is_self);
     leader.filter(|_| scene.random.happens(500)).map_or(other, |(id, _)| id)
 }
 
-/// Everything works again, and everybody is there.
+/// Removes all faults and starts all stopped servers.
 async fn heal(scene: &Scene) {
     scene.trace.note(format_args!("healed"));
     scene.wires.heal();
@@ -280,7 +279,7 @@ async fn heal(scene: &Scene) {
     }
 }
 
-/// Looks at everybody again and again.
+/// Periodically checks the invariants on all running servers.
 async fn observe(scene: Scene) {
     while Instant::now() < scene.ends {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -310,7 +309,7 @@ fn look_at(scene: &Scene, id: &str, state: &State) {
     scene.judge(verdict);
 }
 
-/// Everybody is a voter again, takes a write, and ends with the same state that holds all that was acknowledged.
+/// Makes every server a voter again, and checks that all converge on a state that has every acknowledged write.
 async fn converge(scene: &Scene) {
     for id in scene.servers.ids() {
         for change in [Change::Add(Servers::server(&id)), Change::Promote(id.clone())] {

@@ -1,7 +1,7 @@
-//! The servers of a simulated cluster: their disks, clocks and lives.
+//! The servers of a simulated cluster: their disks, clocks and processes.
 //!
-//! Owns who is up. A crash ends a life at once: its disk keeps a random part of
-//! what was not flushed, its messages and those who wait inside it are gone.
+//! This module tracks which servers are up. A crash is immediate: the disk keeps a random part of the unflushed writes,
+//! and the server's messages and pending operations are lost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,16 +22,16 @@ use crate::trace::Trace;
 /// How long a request waits for a leader.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
-/// One life of a server.
+/// A server process, from its start until it crashes.
 #[derive(Clone)]
 pub struct Life {
-    /// Whose it is.
+    /// The server's ID.
     pub id: String,
-    /// The handle.
+    /// The consensus handle.
     pub consensus: Consensus,
-    /// What it has applied.
+    /// The applied state.
     pub store: Arc<Store>,
-    /// When it ends.
+    /// Signals when the process crashes.
     pub gone: Arc<Gone>,
 }
 
@@ -58,7 +58,7 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// `count` hosts with empty disks. Their clocks differ in speed by up to a tenth.
+    /// Creates `count` hosts with empty disks. Their clock speeds deviate by up to 10%.
     pub fn new(count: usize, random: &SimRandom, wires: &Wires, trace: &Trace, disks_lie: bool) -> Self {
         let hosts = (0..count).map(|number| {
             let disks = SimDisks::new(random.clone());
@@ -82,23 +82,23 @@ impl Servers {
         self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What servers found that did not start. A crash must leave a disk that can be read.
+    /// Returns the errors of servers that failed to start. A crash must leave a readable disk.
     pub fn unreadable(&self) -> MutexGuard<'_, Vec<String>> {
         self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Every server's id.
+    /// Returns the IDs of all servers.
     pub fn ids(&self) -> Vec<String> {
         self.hosts().keys().cloned().collect()
     }
 
-    /// A server as others name it.
+    /// Returns the Raft membership entry of a server.
     pub fn server(id: &str) -> Server {
         let number: u8 = id.trim_start_matches('s').parse().expect("ids are numbered");
         Server { id: id.to_owned(), node: id.to_owned(), address: ([10, 0, 0, number + 1], 8300).into(), voter: true }
     }
 
-    /// Those that are up, in order.
+    /// Returns the running servers, sorted by ID.
     pub fn up(&self) -> Vec<(String, Life)> {
         let hosts = self.hosts();
         let lives = hosts.iter().filter_map(|(id, host)| match &host.standing {
@@ -108,13 +108,13 @@ impl Servers {
         lives.collect()
     }
 
-    /// Those that are down, in order.
+    /// Returns the IDs of the stopped servers, sorted.
     pub fn down(&self) -> Vec<String> {
         let hosts = self.hosts();
         hosts.iter().filter(|(_, host)| matches!(host.standing, Standing::Down)).map(|(id, _)| id.clone()).collect()
     }
 
-    /// One that is up, chosen by the seed.
+    /// Returns a random running server.
     pub fn any(&self) -> Option<(String, Life)> {
         let up = self.up();
         if up.is_empty() {
@@ -131,7 +131,7 @@ impl Servers {
         }
     }
 
-    /// Starts a server that is down on whatever its disk holds. One that does not start is told of in [`Servers::unreadable`].
+    /// Starts a stopped server with the current contents of its disk. A failure is reported in [`Servers::unreadable`].
     ///
     /// # Panics
     /// When a simulated disk does not open.
@@ -176,7 +176,7 @@ impl Servers {
         let life = {
             let mut hosts = self.hosts();
             let Some(host) = hosts.get_mut(id) else { return };
-            // Who boots cannot crash in this world.
+            // This simulation does not crash servers while they boot.
             let Standing::Up(life) = &host.standing else { return };
             let life = life.clone();
             host.standing = Standing::Down;
@@ -192,7 +192,7 @@ impl Servers {
     }
 }
 
-/// An agent whose Raft stops by itself exits, and is started again by whoever supervises it.
+/// Crashes a server whose Raft stops on its own, so that it restarts as under a supervisor.
 async fn watch_for_the_end(servers: Servers, id: String, consensus: Consensus, gone: Arc<Gone>) {
     if let Some(why) = gone.unless(consensus.stopped()).await {
         servers.trace.note(format_args!("{id} stopped: {why}"));
@@ -201,7 +201,7 @@ async fn watch_for_the_end(servers: Servers, id: String, consensus: Consensus, g
     }
 }
 
-/// Default timing on a clock that counts `percent` hundredths of a second each second.
+/// Returns the default timing scaled to `percent`, to simulate a fast or slow clock.
 fn timing(percent: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
     let scaled = |time: Duration| Duration::from_millis(u64::from((time * percent / 100).subsec_millis()));

@@ -1,8 +1,7 @@
-//! Messages between servers: late, lost, twice, or held up on one way only.
+//! Messages between servers, which may be delayed, lost, duplicated or blocked in one direction.
 //!
-//! Owns the faults of the network and the register of who is up. A message is
-//! handled in a task of its own, so a caller that gives up does not undo it,
-//! and an answer can be lost after the deed was done.
+//! This module implements network faults and tracks which servers are up. Each message is handled in its own task, so a
+//! caller's timeout does not cancel it, and a response can be lost after the request took effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,25 +14,25 @@ use super::gone::Gone;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
-/// How the network treats messages.
+/// Network conditions: latency, loss and duplication.
 #[derive(Clone, Copy, Debug)]
 pub struct Weather {
-    /// The shortest delay one way, in microseconds.
+    /// The minimum one-way delay, in microseconds.
     pub delay_us_min: u64,
-    /// The longest ordinary delay one way, in microseconds.
+    /// The maximum one-way delay outside spikes, in microseconds.
     pub delay_us_max: u64,
-    /// How often, in a thousand, a message takes 20 to 80 milliseconds instead.
+    /// The probability of a delay spike of 20 to 80 ms, per 1,000.
     pub spikes: u64,
-    /// How often, in a thousand, a message is lost.
+    /// The probability that a message is lost, per 1,000.
     pub lost: u64,
-    /// How often, in a thousand, a message arrives twice.
+    /// The probability that a message is duplicated, per 1,000.
     pub twice: u64,
 }
 
 impl Weather {
-    /// One rack.
+    /// A reliable network within one rack.
     pub const CALM: Weather = Weather { delay_us_min: 100, delay_us_max: 1_000, spikes: 0, lost: 0, twice: 0 };
-    /// A bad day.
+    /// A slow and lossy network.
     pub const ROUGH: Weather = Weather { delay_us_min: 300, delay_us_max: 8_000, spikes: 20, lost: 20, twice: 10 };
 }
 
@@ -47,17 +46,17 @@ pub struct Wires {
 
 struct Inner {
     weather: Weather,
-    /// Ways that are cut, as (from, to).
+    /// The blocked directions, as (from, to).
     cut: BTreeSet<(String, String)>,
-    /// Whether who sends over a cut way learns so at once, or never.
+    /// Whether sending in a blocked direction fails immediately instead of hanging.
     refuses: bool,
-    /// Servers that neither hear nor speak until then: their process is stopped.
+    /// The paused servers, which neither send nor receive until the given time.
     paused: BTreeMap<String, Instant>,
     up: BTreeMap<String, Consensus>,
 }
 
 impl Wires {
-    /// A calm network with nobody on it.
+    /// Creates a reliable network with no servers.
     pub fn new(random: SimRandom, trace: Trace) -> Self {
         let inner = Inner {
             weather: Weather::CALM,
@@ -73,12 +72,12 @@ impl Wires {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the weather for every message from now on.
+    /// Sets the network conditions for all subsequent messages.
     pub fn set_weather(&self, weather: Weather) {
         self.inner().weather = weather;
     }
 
-    /// Cuts the ways for which `is_cut` says so, and no others.
+    /// Blocks exactly those directions for which `is_cut` returns true.
     pub fn cut(&self, ids: &[String], is_cut: impl Fn(&str, &str) -> bool) {
         let pairs = ids.iter().flat_map(|from| ids.iter().map(move |to| (from.clone(), to.clone())));
         let cut = pairs.filter(|(from, to)| from != to && is_cut(from, to)).collect();
@@ -88,12 +87,12 @@ impl Wires {
         inner.refuses = refuses;
     }
 
-    /// Stops a process for a while.
+    /// Pauses a server's process for `time`.
     pub fn pause(&self, id: &str, time: Duration) {
         self.inner().paused.insert(id.to_owned(), Instant::now() + time);
     }
 
-    /// Nothing is cut or paused any more.
+    /// Removes all partitions and pauses, and restores reliable conditions.
     pub fn heal(&self) {
         let mut inner = self.inner();
         inner.weather = Weather::CALM;
@@ -101,19 +100,19 @@ impl Wires {
         inner.paused.clear();
     }
 
-    /// A server hears from now on.
+    /// Connects a server to the network.
     pub fn plug(&self, id: &str, consensus: Consensus) {
         self.inner().up.insert(id.to_owned(), consensus);
     }
 
-    /// A server hears nothing any more.
+    /// Disconnects a server from the network.
     pub fn unplug(&self, id: &str) {
         let unplugged = self.inner().up.remove(id);
-        // Its drop may send something: not under the lock.
+        // Drop it outside the lock, because dropping may send a message.
         drop(unplugged);
     }
 
-    /// What happens to a message on one way: how long it takes, or `None` when it does not arrive.
+    /// Returns the one-way delay of a message, or `None` if it is lost.
     fn passage(&self, from: &str, to: &str) -> Option<Duration> {
         let (weather, is_cut, until) = {
             let inner = self.inner();
@@ -146,7 +145,7 @@ impl Wires {
         let Some(after) = there else { return self.lost(from, to).await };
         let is_raft = !matches!(rpc, Rpc::Forward | Rpc::Change);
         let weather = self.inner().weather;
-        // What asks for a deed travels over TCP, which delivers once; Raft's own messages may be sent again.
+        // Forwarded writes and membership changes use TCP, which delivers once. Raft's own messages may be duplicated.
         if is_raft && self.random.happens(weather.twice) {
             let late = after + Duration::from_micros(self.random.below(50_000));
             tokio::spawn(self.clone().deliver(to.to_owned(), late, rpc, body.clone()));
@@ -175,18 +174,18 @@ impl Wires {
         self.broken().await
     }
 
-    /// A connection that breaks some time after it fell silent.
+    /// Simulates a connection that goes silent and breaks after a while.
     async fn broken(&self) -> Result<Vec<u8>, TransportError> {
         tokio::time::sleep(Duration::from_millis(self.random.below(1_500))).await;
         Err(TransportError::Broken("the connection fell silent".to_owned()))
     }
 }
 
-/// The network as one life of a server sees it.
+/// The transport of one server process.
 pub struct Wire {
-    /// The server.
+    /// The server's ID.
     pub from: String,
-    /// Ends this life.
+    /// Signals when the process crashes.
     pub gone: Arc<Gone>,
     /// The network.
     pub wires: Wires,
@@ -195,7 +194,7 @@ pub struct Wire {
 impl Transport for Wire {
     fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move {
-            // What is left of a server that crashed says nothing any more.
+            // A crashed server sends nothing.
             self.gone
                 .unless(self.wires.send(&self.from, &target.id, rpc, body))
                 .await

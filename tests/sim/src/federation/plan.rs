@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::host::Address;
 use crate::outside::SimRandom;
 
-/// Faults in a seeded run.
+/// The number of faults in a seeded run.
 const FAULTS: usize = 3;
 
 /// A day, in seconds.
@@ -99,7 +99,7 @@ pub enum Fault {
     Restore(Datacenter),
     /// All servers of a datacenter are destroyed. New ones restore the backup.
     Rebuild(Datacenter),
-    /// The same without WAN connectivity, which returns once the new Raft index has passed the old one.
+    /// Like `Rebuild`, but without WAN connectivity until the new Raft index has passed the old one.
     RebuildOffline(Datacenter),
 }
 
@@ -114,7 +114,7 @@ pub enum Bug {
     NoReplicationFailover,
 }
 
-/// One run.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// All agents.

@@ -1,9 +1,8 @@
-//! A pool of many members: gossip alone, as a discrete-event simulation.
+//! A discrete-event simulation of a large gossip pool.
 //!
-//! No runtime, no tasks: one queue of events ordered by virtual microseconds,
-//! and `agent_core::gossip::Gossip` stepped by it. [`weather`] decides what the
-//! network and slow hosts do to a message, [`world`] carries it. The same seed
-//! gives the same digest.
+//! There is no runtime and there are no tasks. One event queue, ordered by virtual time, steps
+//! `agent_core::gossip::Gossip`. [`weather`] models the network and slow hosts, and [`world`] delivers the messages.
+//! The same seed gives the same digest.
 
 pub mod weather;
 pub mod world;

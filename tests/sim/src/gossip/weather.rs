@@ -1,4 +1,4 @@
-//! What happens to messages on their way, and to hosts that are slow.
+//! A model of packet loss, latency, partitions and slow hosts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,38 +7,38 @@ use agent_core::Instant;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Longer than any stream of a pool may take.
+/// The limit on TCP retransmissions. It exceeds every gossip stream timeout.
 const TCP_GIVES_UP: Duration = Duration::from_secs(60);
 
-/// How a network and its hosts behave. The default is a good one.
+/// The conditions of a network and its hosts.
 #[derive(Debug)]
 pub struct Weather {
-    /// What decides.
+    /// The random number generator.
     pub rng: StdRng,
-    /// The share of packets that are lost: datagrams for good, those of streams until they are sent again.
+    /// The packet loss rate. Lost datagrams are gone; lost stream packets are retransmitted.
     pub loss: f64,
-    /// The time a message takes at least.
+    /// The minimum latency.
     pub latency_min: Duration,
-    /// The time a message takes at most.
+    /// The maximum latency.
     pub latency_max: Duration,
-    /// Members whose datagrams are lost, both ways.
+    /// Members whose datagrams are dropped in both directions.
     pub blocked: BTreeSet<usize>,
-    /// Members below this number and those from it on cannot reach each other at all.
+    /// A partition between the members below this index and all others.
     pub split: Option<usize>,
-    /// Members that hear everything late, while their own timers run on time.
+    /// Members that receive all messages late, while their timers run on time.
     pub late: BTreeSet<usize>,
-    /// How late.
+    /// The extra delay for `late` members.
     pub lag: Duration,
-    /// Members on hosts that stand still most of the time.
+    /// Members on hosts that are stalled most of the time.
     pub slow: BTreeSet<usize>,
-    /// How long a slow host stands still, again and again.
+    /// The duration of each stall of a slow host.
     pub stall: Duration,
-    /// How long it runs in between.
+    /// The time that a slow host runs between stalls.
     pub run: Duration,
 }
 
 impl Weather {
-    /// Good weather: 0.2 to 1 ms, nothing lost, nobody slow.
+    /// Returns good conditions: 0.2 to 1 ms latency, no loss and no slow hosts.
     pub fn good(seed: u64) -> Weather {
         Weather {
             rng: StdRng::seed_from_u64(seed),
@@ -55,24 +55,24 @@ impl Weather {
         }
     }
 
-    /// Whether a datagram from one member to another is lost.
+    /// Decides whether a datagram from one member to another is lost.
     pub fn loses(&mut self, from: usize, to: usize) -> bool {
         let is_unlucky = self.loss > 0.0 && self.rng.random::<f64>() < self.loss;
         is_unlucky || !self.connects(from, to) || self.blocked.contains(&from) || self.blocked.contains(&to)
     }
 
-    /// How much longer a stream takes to carry a message because packets are lost; with `connects`, to be opened first.
+    /// Returns the retransmission delay of a stream message, including the handshake if `connects` is set.
     ///
-    /// TCP's way: a lost SYN is sent again after one second, data after 200 ms, each time after twice as long.
+    /// As in TCP, a lost SYN is retransmitted after 1 second and lost data after 200 ms, with exponential backoff.
     pub fn resent(&mut self, connects: bool) -> Duration {
         const SYN: Duration = Duration::from_secs(1);
         const DATA: Duration = Duration::from_millis(200);
-        // There and back again to connect; that data arrived is not waited for.
+        // The handshake needs a round trip. Data does not wait for its acknowledgment.
         let opened = if connects { self.tries(SYN, 2) } else { Duration::ZERO };
         opened + self.tries(DATA, 1)
     }
 
-    /// How long it takes until as many packets in a row as are needed come through.
+    /// Returns the time spent on retransmissions until `packets` consecutive packets get through.
     fn tries(&mut self, first: Duration, packets: i32) -> Duration {
         let (mut waited, mut wait) = (Duration::ZERO, first);
         while self.loss > 0.0 && waited < TCP_GIVES_UP && self.rng.random::<f64>() >= (1.0 - self.loss).powi(packets) {
@@ -82,24 +82,24 @@ impl Weather {
         waited
     }
 
-    /// Whether one member can reach another at all.
+    /// Returns whether two members are on the same side of the partition.
     pub fn connects(&self, from: usize, to: usize) -> bool {
         self.split.is_none_or(|at| (from < at) == (to < at))
     }
 
-    /// How long a message to this member takes.
+    /// Returns the latency of a message to this member.
     pub fn latency(&mut self, to: usize) -> Duration {
         let (min, max) = (self.latency_min.as_nanos() as u64, self.latency_max.as_nanos() as u64);
         let lag = if self.late.contains(&to) { self.lag } else { Duration::ZERO };
         lag + Duration::from_nanos(self.rng.random_range(min..=max))
     }
 
-    /// When a member is next able to do something: now, or when its host runs again.
+    /// Returns the next time that a member can run: now, or when its host's stall ends.
     pub fn awake(&self, member: usize, now: Instant) -> Instant {
         if !self.slow.contains(&member) {
             return now;
         }
-        // Slow hosts do not stand still together.
+        // Stagger the stalls of slow hosts.
         let phase = Duration::from_millis(137 * member as u64);
         let cycle = self.stall + self.run;
         let into = (now.since_start() + phase).as_nanos() % cycle.as_nanos();

@@ -1,4 +1,4 @@
-//! Members, what is under way between them, and what came of it.
+//! The simulated pool: its members, in-flight messages and recorded events.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 
 use super::Weather;
 
-/// What arrives, or is due, at one member.
+/// A message or timer event for one member.
 #[derive(Debug)]
 enum Arrival {
     Wake,
@@ -32,15 +32,15 @@ pub struct World {
     down: BTreeSet<usize>,
     /// Virtual time.
     pub now: Instant,
-    /// What the network does.
+    /// The network conditions.
     pub weather: Weather,
     queue: BinaryHeap<Reverse<(Instant, u64, usize)>>,
     arrivals: BTreeMap<u64, Arrival>,
     next: u64,
-    /// When each member's next wake-up is queued for.
+    /// The time of each member's next scheduled wake-up.
     wakes: Vec<Option<Instant>>,
     requests: BTreeMap<RequestId, (usize, StreamId)>,
-    /// Streams that were opened, by whom, and until when an answer is waited for.
+    /// The response deadline of each open stream, keyed by its opener and ID.
     streams: BTreeMap<(usize, StreamId), Instant>,
     events: Vec<(Instant, usize, Event)>,
     notes: Vec<(usize, Note)>,
@@ -61,7 +61,7 @@ pub fn config(number: usize) -> Config {
 }
 
 impl World {
-    /// Nobody yet.
+    /// Creates an empty pool.
     pub fn new(weather: Weather) -> World {
         World {
             members: Vec::new(),
@@ -81,12 +81,12 @@ impl World {
         }
     }
 
-    /// A pool of `count` that know each other already.
+    /// Creates a pool of `count` members that already know each other.
     pub fn settled(count: usize, weather: Weather) -> World {
         World::settled_as(count, weather, config)
     }
 
-    /// The same with other configurations.
+    /// Like `settled`, with a custom configuration for each member.
     pub fn settled_as(count: usize, weather: Weather, config: impl Fn(usize) -> Config) -> World {
         let mut world = World::new(weather);
         (0..count).for_each(|number| world.add(config(number)));
@@ -98,34 +98,34 @@ impl World {
         world
     }
 
-    /// Adds a member that knows nobody.
+    /// Adds a member that has not joined the pool.
     pub fn add(&mut self, config: Config) {
         let rng = StdRng::seed_from_u64(0x5eed ^ self.members.len() as u64);
         self.members.push(Gossip::new(self.now, config, rng));
         self.wakes.push(None);
     }
 
-    /// A member's view.
+    /// Returns a member's gossip state.
     pub fn member(&self, number: usize) -> &Gossip {
         &self.members[number]
     }
 
-    /// Members that were not killed.
+    /// Returns the members that were not killed.
     pub fn up(&self) -> impl Iterator<Item = usize> {
         (0..self.members.len()).filter(|number| !self.down.contains(number))
     }
 
-    /// Ends a member without a word.
+    /// Kills a member without a graceful leave.
     pub fn kill(&mut self, number: usize) {
         self.down.insert(number);
     }
 
-    /// Gives a member an input now.
+    /// Feeds an input to a member at the current time.
     pub fn tell(&mut self, number: usize, input: Input) {
         self.step(number, input);
     }
 
-    /// Lets time pass.
+    /// Runs the simulation for `time`.
     pub fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some(Reverse((at, _, _))) = self.queue.peek()
@@ -136,7 +136,7 @@ impl World {
         self.now = end;
     }
 
-    /// Lets time pass until the share of members for which `holds` is at least `share`; how long that took.
+    /// Runs until `holds` is true for at least `share` of the members. Returns the elapsed time, or `None` on timeout.
     pub fn run_until(&mut self, share: f64, time_max: Duration, holds: impl Fn(&Gossip) -> bool) -> Option<Duration> {
         const LOOK_EVERY: Duration = Duration::from_millis(20);
         let start = self.now;
@@ -151,7 +151,7 @@ impl World {
         None
     }
 
-    /// Living members that somebody gave up since `since`, and how many gave up any.
+    /// Returns the live members that were marked as failed since `since`, and the number of such events.
     pub fn falsely_failed(&self, since: Instant) -> (BTreeSet<usize>, usize) {
         let mut accused = BTreeSet::new();
         let mut opinions = 0;
@@ -169,23 +169,23 @@ impl World {
         (accused, opinions)
     }
 
-    /// What one member takes another for.
+    /// Returns the status of member `of` as seen by member `at`.
     pub fn status(&self, of: usize, at: usize) -> Option<Status> {
         let profile = self.members[of].me().profile;
         self.members[at].member(&profile.name).map(|member| member.status)
     }
 
-    /// What a member said since the start.
+    /// Returns the events that a member has emitted.
     pub fn events_of(&self, number: usize) -> impl Iterator<Item = &Event> {
         self.events.iter().filter(move |(_, at, _)| *at == number).map(|(_, _, event)| event)
     }
 
-    /// What members had to say to their operators.
+    /// Returns the members' log notes.
     pub fn notes(&self) -> &[(usize, Note)] {
         &self.notes
     }
 
-    /// Everything that happened, as one number, and how many inputs that were.
+    /// Returns a digest of the run, and the number of inputs processed.
     pub fn digest(&self) -> (u64, u64) {
         (self.digest, self.steps)
     }
@@ -278,7 +278,7 @@ impl World {
         self.push(at, to, arrival);
     }
 
-    /// Sends what a stream carries, unless whoever opened it has given it up by then.
+    /// Sends a stream message, unless the stream would time out before it arrives.
     fn send_by_stream(&mut self, opened: (usize, StreamId), to: usize, arrival: Arrival, connects: bool) {
         let Some(deadline) = self.streams.get(&opened).copied() else { return };
         let at = self.now + self.weather.resent(connects) + self.weather.latency(to);
@@ -316,7 +316,7 @@ impl World {
         (number < self.members.len()).then_some(number)
     }
 
-    /// FNV-1a.
+    /// Adds an event to the FNV-1a digest.
     fn note(&mut self, kind: u64, what: u64) {
         for word in [kind, what] {
             self.digest = (self.digest ^ word).wrapping_mul(0x0100_0000_01b3);
@@ -324,12 +324,12 @@ impl World {
     }
 }
 
-/// A tag that tells one version of a member from another.
+/// Returns tags that distinguish one version of a member from another.
 pub fn tagged(value: &str) -> Tags {
     Tags::new([("build".to_owned(), value.to_owned())].into()).expect("a short tag is within bounds")
 }
 
-/// What a loop reads of a frame.
+/// Returns the body of a frame, as the I/O loop would read it.
 fn body_of(frame: &[u8]) -> Vec<u8> {
     let (header, body) = frame.split_first_chunk::<FRAME_HEADER_BYTES>().expect("every frame has a header");
     assert_eq!(frame_length(*header, ANSWER_BYTES_MAX), Ok(body.len()));

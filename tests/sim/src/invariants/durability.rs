@@ -1,36 +1,36 @@
-//! Acknowledged writes survive: crashes, restarts, cut connections, slow disks.
+//! Acknowledged writes survive crashes, restarts, broken connections and slow disks.
 //!
-//! Each record has one writer, so what a read may find is known: the last
-//! acknowledged value, or that of a write whose outcome the writer never learned.
+//! Each record has one writer, so a read must return either the last acknowledged value or that of a write with an
+//! unknown outcome.
 
 use std::collections::BTreeMap;
 
-/// What every record may hold.
+/// The possible values of each record.
 #[derive(Default)]
 pub struct Durability {
     records: BTreeMap<String, Vec<Option<String>>>,
 }
 
 impl Durability {
-    /// A write of `value` (`None` deletes) is on its way: from now on a read may find it.
+    /// Records that a write of `value` (`None` deletes) is in flight, so reads may return it.
     pub fn began(&mut self, record: &str, value: Option<&str>) {
         let possible = self.records.entry(record.to_owned()).or_insert_with(|| vec![None]);
         possible.push(value.map(str::to_owned));
     }
 
-    /// The write was acknowledged: a read finds exactly this.
+    /// Records an acknowledged write, so reads must return exactly this value.
     pub fn acknowledged(&mut self, record: &str, value: Option<&str>) {
         self.records.insert(record.to_owned(), vec![value.map(str::to_owned)]);
     }
 
-    /// The write was refused: a read finds what it found before.
+    /// Records that the last write was rejected, so reads must not return it.
     pub fn refused(&mut self, record: &str) {
         if let Some(possible) = self.records.get_mut(record) {
             possible.pop();
         }
     }
 
-    /// The value, if only one is possible.
+    /// Returns the value, if only one is possible.
     pub fn known(&self, record: &str) -> Option<Option<&str>> {
         match self.records.get(record).map(Vec::as_slice) {
             None => Some(None),
@@ -39,16 +39,16 @@ impl Durability {
         }
     }
 
-    /// The records whose name starts with `prefix`.
+    /// Returns the records whose names start with `prefix`.
     pub fn below(&self, prefix: &str) -> Vec<String> {
         let from_prefix = self.records.range(prefix.to_owned()..).map(|(record, _)| record);
         from_prefix.take_while(|record| record.starts_with(prefix)).cloned().collect()
     }
 
-    /// A read that began after every acknowledgement so far found `found`.
+    /// Checks the result of a read that started after all acknowledgments so far.
     ///
     /// # Errors
-    /// When it cannot have found that.
+    /// `found` is not a possible value.
     pub fn read(&self, record: &str, found: Option<&str>) -> Result<(), String> {
         let never = [None];
         let possible = self.records.get(record).map_or(never.as_slice(), Vec::as_slice);
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_acknowledged_value_is_the_only_one() {
+    fn only_the_acknowledged_value_is_valid() {
         let mut durability = Durability::default();
         durability.began("k", Some("1"));
         assert!(durability.read("k", None).is_ok() && durability.read("k", Some("1")).is_ok());

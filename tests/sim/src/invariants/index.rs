@@ -1,23 +1,23 @@
-//! An index never goes back: for one query of one agent `X-Consul-Index` only grows, across restarts too, and is never 0.
+//! For one query on one agent, `X-Consul-Index` never decreases, even across restarts, and is never 0.
 
 use std::collections::BTreeMap;
 
-/// The highest index each query has answered with.
+/// The highest index returned by each query.
 #[derive(Default)]
 pub struct IndexOrder {
     highest: BTreeMap<String, u64>,
 }
 
 impl IndexOrder {
-    /// The index that an answer to a request sent now must reach.
+    /// Returns the minimum valid index for a request sent now.
     pub fn floor(&self, query: &str) -> u64 {
         self.highest.get(query).copied().unwrap_or(1)
     }
 
-    /// An answer has come to a request that was sent when [`IndexOrder::floor`] was `floor`.
+    /// Checks the response to a request that was sent when [`IndexOrder::floor`] was `floor`.
     ///
     /// # Errors
-    /// When its index is missing, zero or lower.
+    /// The index is missing, zero or below `floor`.
     pub fn answered(&mut self, query: &str, floor: u64, index: Option<u64>) -> Result<(), String> {
         let Some(index) = index else { return Err(format!("index: {query} answered without an index")) };
         let highest = self.highest.entry(query.to_owned()).or_insert(index);
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_that_goes_back_or_is_missing_is_noticed() {
+    fn a_decreasing_or_missing_index_is_detected() {
         let mut order = IndexOrder::default();
         let answers = [(Some(5), true), (Some(5), true), (Some(4), false), (Some(7), true), (None, false)];
         for (index, fine) in answers {
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_may_overtake_each_other() {
+    fn concurrent_responses_may_arrive_out_of_order() {
         let mut order = IndexOrder::default();
         let (first, second) = (order.floor("q"), order.floor("q"));
 

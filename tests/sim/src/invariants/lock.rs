@@ -1,13 +1,13 @@
 //! A lock has at most one live holder.
 //!
-//! A holder is certain from the acknowledgement of its acquire until it begins
-//! to give the lock up, or until its session may have expired.
+//! A session definitely holds a lock from the acknowledgment of its acquire until it starts to release the lock or may
+//! have expired.
 
 use std::collections::BTreeMap;
 
 use tokio::time::Instant;
 
-/// Who holds which lock for certain.
+/// The definite holder of each lock.
 #[derive(Default)]
 pub struct Locks {
     holders: BTreeMap<String, Holder>,
@@ -16,15 +16,15 @@ pub struct Locks {
 struct Holder {
     session: String,
     since: Instant,
-    /// No server may end the session before this.
+    /// The earliest time at which the session may expire.
     alive_until: Instant,
 }
 
 impl Locks {
-    /// An acquire that was sent at `sent_at` was granted now. The session lives at least until `alive_until`.
+    /// Records that an acquire sent at `sent_at` was granted at `now`. The session lives at least until `alive_until`.
     ///
     /// # Errors
-    /// When another session held the lock for certain all that time.
+    /// Another session definitely held the lock for that whole interval.
     pub fn granted(
         &mut self,
         lock: &str,
@@ -45,13 +45,13 @@ impl Locks {
         verdict
     }
 
-    /// The session was renewed and lives at least until `alive_until`.
+    /// Records that the session was renewed and lives at least until `alive_until`.
     pub fn renewed(&mut self, session: &str, alive_until: Instant) {
         let held = self.holders.values_mut().filter(|holder| holder.session == session);
         held.for_each(|holder| holder.alive_until = holder.alive_until.max(alive_until));
     }
 
-    /// The session begins to give up what it holds.
+    /// Records that the session has started to release its locks.
     pub fn ends(&mut self, session: &str) {
         self.holders.retain(|_, holder| holder.session != session);
     }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_holder_is_noticed_unless_the_first_may_be_gone() {
+    fn a_second_holder_is_detected_unless_the_first_may_have_lost_the_lock() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let held = || {

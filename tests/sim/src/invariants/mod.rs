@@ -1,4 +1,4 @@
-//! What must hold, one file each. Clients tell the [`Oracle`] what they did and saw.
+//! The invariants, one per module. Clients report their requests and responses to the [`Oracle`].
 
 pub mod durability;
 pub mod index;
@@ -21,25 +21,25 @@ pub struct Oracle {
     inner: Arc<Mutex<Checks>>,
 }
 
-/// The invariants and what they found.
+/// The invariant checkers and the violations found.
 pub struct Checks {
     /// Acknowledged writes survive.
     pub durability: durability::Durability,
-    /// An index never goes back.
+    /// Indexes never decrease.
     pub index: index::IndexOrder,
-    /// Blocking queries wake for what they asked about, and for nothing else.
+    /// Blocking queries wake for relevant changes only, and miss none.
     pub wake: wake::Wake,
     /// A lock has one holder.
     pub lock: lock::Locks,
-    /// Sessions live as long as promised, and not much longer.
+    /// Sessions live for their TTL, and not much longer.
     pub ttl: ttl::Ttl,
-    /// When the agent last came up.
+    /// The time of the agent's last start.
     pub booted: Instant,
     broken: Vec<String>,
 }
 
 impl Oracle {
-    /// Nothing has happened yet.
+    /// Creates an oracle with no history.
     pub fn new(trace: &Trace) -> Self {
         let checks = Checks {
             durability: durability::Durability::default(),
@@ -53,12 +53,12 @@ impl Oracle {
         Oracle { trace: trace.clone(), inner: Arc::new(Mutex::new(checks)) }
     }
 
-    /// The invariants, to tell them something.
+    /// Locks the invariant checkers.
     pub fn checks(&self) -> MutexGuard<'_, Checks> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a verdict.
+    /// Records a violation if `verdict` is an error.
     pub fn judge(&self, verdict: Result<(), String>) {
         if let Err(what) = verdict {
             self.trace.note(format_args!("BROKEN {what}"));
@@ -66,7 +66,7 @@ impl Oracle {
         }
     }
 
-    /// What was broken, in order.
+    /// Returns the violations, in order.
     pub fn broken(&self) -> Vec<String> {
         self.checks().broken.clone()
     }

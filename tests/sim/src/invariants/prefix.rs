@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use agent_core::state::State;
 use agent_core::state::snapshot::encode;
 
-/// A state as one number.
+/// Returns a hash of the state.
 pub fn digest(state: &State) -> u64 {
     let fnv = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     encode(state).iter().fold(0xcbf2_9ce4_8422_2325, fnv)
 }
 
-/// The digest of the state at each index, as the first server to reach it showed it.
+/// The first state digest observed at each index, and the server that it came from.
 #[derive(Default)]
 pub struct Prefixes {
     states: BTreeMap<u64, (String, u64)>,
 }
 
 impl Prefixes {
-    /// A server's state at `index` has this digest.
+    /// Records the digest of a server's state at `index`.
     ///
     /// # Errors
-    /// When it was another one on another server, or on this one before.
+    /// A different digest was recorded for that index, on this or another server.
     pub fn saw(&mut self, server: &str, index: u64, digest: u64) -> Result<(), String> {
         let (first, known) = self.states.entry(index).or_insert_with(|| (server.to_owned(), digest));
         if *known == digest {
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_states_at_one_index_are_noticed() {
+    fn different_states_at_one_index_are_detected() {
         let mut prefixes = Prefixes::default();
         assert!(prefixes.saw("a", 5, 1).is_ok() && prefixes.saw("b", 5, 1).is_ok() && prefixes.saw("b", 6, 2).is_ok());
 

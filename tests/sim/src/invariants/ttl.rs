@@ -1,33 +1,33 @@
-//! A session lives at least its TTL after a renewal, and ends by twice the TTL and a little.
+//! A session lives for at least its TTL after a renewal, and expires within twice the TTL plus some slack.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// What may come on top of twice the TTL: two attempts to destroy it, a slow disk, the network.
+/// The slack beyond twice the TTL, which covers two destroy attempts, a slow disk and the network.
 const SLACK: Duration = Duration::from_secs(4);
 
-/// The rule; it needs no memory.
+/// The TTL checker, which is stateless.
 pub struct Ttl;
 
-/// A session nobody renews any more.
+/// A session that is left to expire.
 #[derive(Clone, Debug)]
 pub struct Left {
-    /// Its id.
+    /// The session ID.
     pub session: String,
-    /// Its TTL.
+    /// The session's TTL.
     pub ttl: Duration,
-    /// When the last renewal was sent.
+    /// The time at which the last renewal was sent.
     pub renewed_from: Instant,
-    /// When it was acknowledged.
+    /// The time at which that renewal was acknowledged.
     pub renewed_by: Instant,
 }
 
 impl Ttl {
-    /// A look that was sent at `sent_at` has found the session or not. A start of the agent at `booted` gave it a new period.
+    /// Checks the result of a session lookup sent at `sent_at`. The agent's start at `booted` restarted the TTL.
     ///
     /// # Errors
-    /// When it ended too early or lives too long.
+    /// The session expired too early or lived too long.
     pub fn looked(
         &self,
         left: &Left,
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_lives_between_one_ttl_and_two() {
+    fn a_session_expires_between_one_and_two_ttls() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let ttl = Duration::from_secs(10);

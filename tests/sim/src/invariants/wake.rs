@@ -1,14 +1,14 @@
-//! A blocking query never sleeps past a change it asked about, and nothing else wakes it.
+//! A blocking query never misses a relevant change, and nothing else wakes it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The longest time between the acknowledgement of a change and the answer of a query that waited for it.
+/// The maximum delay from the acknowledgment of a change to the response of a query waiting for it.
 const LATE: Duration = Duration::from_secs(3);
 
-/// Changes as their writers saw them.
+/// The send and acknowledgment times of the changes to each subject.
 #[derive(Default)]
 pub struct Wake {
     changes: BTreeMap<String, Vec<(Instant, Instant)>>,
@@ -16,26 +16,26 @@ pub struct Wake {
 
 /// One blocking query.
 pub struct Slept<'a> {
-    /// What it asked about.
+    /// The subject of the query.
     pub subject: &'a str,
-    /// When the answer that gave it its index had come.
+    /// The time of the response that provided the query's index.
     pub known_at: Instant,
-    /// When it was sent.
+    /// The time at which the query was sent.
     pub sent_at: Instant,
-    /// How long it asked to wait.
+    /// The requested wait time.
     pub wait: Duration,
 }
 
 impl Wake {
-    /// A write that changed `subject` was sent and acknowledged.
+    /// Records an acknowledged write that changed `subject`.
     pub fn changed(&mut self, subject: &str, sent_at: Instant, acknowledged_at: Instant) {
         self.changes.entry(subject.to_owned()).or_default().push((sent_at, acknowledged_at));
     }
 
-    /// A query has come back.
+    /// Checks a query that has returned.
     ///
     /// # Errors
-    /// When a change that it had to see was acknowledged long before, or nobody could have woken it.
+    /// The query returned too long after a change that should have woken it.
     pub fn returned(&self, query: &Slept<'_>, now: Instant) -> Result<(), String> {
         let changes = self.changes.get(query.subject).map_or(&[][..], Vec::as_slice);
         for (sent_at, acknowledged_at) in changes {
@@ -49,10 +49,10 @@ impl Wake {
         Ok(())
     }
 
-    /// A query of something nobody touches has come back.
+    /// Checks a returned query whose subject never changes.
     ///
     /// # Errors
-    /// When it came back before its wait was over.
+    /// The query returned before its wait time elapsed.
     pub fn returned_untouched(&self, query: &Slept<'_>, now: Instant) -> Result<(), String> {
         let slept = now - query.sent_at;
         if slept >= query.wait {
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_slept_past_is_noticed() {
+    fn a_missed_wakeup_is_detected() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut wake = Wake::default();
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn being_woken_for_nothing_is_noticed() {
+    fn a_spurious_wakeup_is_detected() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
 

@@ -1,4 +1,4 @@
-//! What the agents answer about the site: over HTTP all of them, over DNS the servers.
+//! Verifies service lookups, over HTTP on all agents and over DNS on the servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,17 +12,17 @@ use super::host::{HTTP, Host};
 use super::ledger::{Users, ask};
 use super::services::port;
 
-/// The longest until everybody has answered, or was given up.
+/// The timeout for all queries to complete or fail.
 const ANSWERS: Duration = Duration::from_secs(100);
 
-/// Where the working instances of a service are.
+/// The addresses of a service's healthy instances.
 type Instances = BTreeSet<SocketAddr>;
 
 impl Week {
-    /// Asks every agent that is there for every service, and has one of them write something.
+    /// Queries every reachable agent for every service, and writes a key through one of them.
     ///
     /// # Errors
-    /// Somebody does not answer, or with something else than is true.
+    /// An agent does not respond, or its response is wrong.
     pub(super) fn ask_everybody(&mut self) -> Result<(), String> {
         let services = self.working();
         let there: Vec<&Host> = self.hosts.iter().filter(|host| host.is_there()).collect();
@@ -44,7 +44,7 @@ impl Week {
         self.people.block_on(asking).expect("users do not panic")
     }
 
-    /// Where each service works.
+    /// Returns the healthy instances of each service.
     fn working(&self) -> BTreeMap<&'static str, Instances> {
         let mut services: BTreeMap<_, Instances> = BTreeMap::new();
         for host in &self.hosts {
@@ -90,7 +90,7 @@ fn instances(answer: &Value) -> Instances {
     entries.iter().filter_map(address).collect()
 }
 
-/// A question for the addresses of a service.
+/// Builds a DNS query for a service's A records.
 fn question(service: &str) -> Vec<u8> {
     let mut packet = b"\x00\x01\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00".to_vec();
     for label in [service, "service", "consul", ""] {
@@ -101,14 +101,14 @@ fn question(service: &str) -> Vec<u8> {
     packet
 }
 
-/// The addresses an answer holds.
+/// Returns the addresses in a DNS answer.
 fn addresses(answer: &[u8]) -> BTreeSet<IpAddr> {
     let records = answer.get(6..8).map_or(0, |count| usize::from(u16::from_be_bytes([count[0], count[1]])));
-    // The question: a name, its type and class.
+    // Skip the question: name, type and class.
     let mut rest = after_name(answer.get(12..).unwrap_or_default()).get(4..).unwrap_or_default();
     let mut found = BTreeSet::new();
     for _ in 0..records {
-        // Type, class and time to live, then the length of what follows.
+        // Type, class, TTL and data length.
         let Some((head, data)) = after_name(rest).split_at_checked(10) else { break };
         let (data, after) = data.split_at(data.len().min(usize::from(u16::from_be_bytes([head[8], head[9]]))));
         found.extend(<[u8; 4]>::try_from(data).map(IpAddr::from));
@@ -117,7 +117,7 @@ fn addresses(answer: &[u8]) -> BTreeSet<IpAddr> {
     found
 }
 
-/// What follows a name, which ends with an empty label or a pointer.
+/// Skips a DNS name, which ends with an empty label or a pointer.
 fn after_name(bytes: &[u8]) -> &[u8] {
     match bytes {
         [] | [0] => &[],

@@ -1,97 +1,97 @@
-//! What can happen in a week, and who chooses it: the seed.
+//! The events of a simulated week, and their seeded generator.
 
 use std::time::Duration;
 
 use super::host::SERVERS;
 use crate::outside::SimRandom;
 
-/// Something that happens. Hosts are named by their place.
+/// An event. Hosts are identified by index.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Hosts get other addresses and start their agents again: one that moved, or all, as after a new router.
+    /// Hosts reboot with new addresses: either one host that moved, or all hosts, as after replacing the router.
     Moves(Vec<usize>),
-    /// The same while their agents run, which notice it and begin again.
+    /// Hosts get new addresses while their agents run. The agents detect the change and restart.
     MovesRunning(Vec<usize>),
-    /// Disks are replaced by empty ones; names and addresses stay.
+    /// Disks are replaced by empty ones. Names and addresses are unchanged.
     DisksLost {
-        /// Whose.
+        /// The affected hosts.
         hosts: Vec<usize>,
         /// How long the hosts are off.
         off: Duration,
     },
-    /// A container without a volume is replaced by another of its name.
+    /// A container without a volume is replaced by a new one with the same name.
     Replaced {
-        /// Which.
+        /// The affected host.
         host: usize,
-        /// How long there is none.
+        /// The time until the replacement starts.
         off: Duration,
     },
-    /// Cables are pulled, and put back.
+    /// Network cables are unplugged and later plugged back in.
     CablesPulled {
-        /// Whose.
+        /// The affected hosts.
         hosts: Vec<usize>,
-        /// How long they are out.
+        /// How long the cables are unplugged.
         out: Duration,
     },
     /// The power fails.
     PowerCut(PowerCut),
-    /// A clock is wrong from one moment to the next, and right again later.
+    /// A wall clock jumps to a wrong time, and is corrected later.
     ClockJumps {
-        /// Whose.
+        /// The affected host.
         host: usize,
-        /// What it shows.
+        /// The wrong time.
         shows: Wrong,
-        /// For how long.
+        /// How long the clock stays wrong.
         wrong: Duration,
     },
-    /// A host's agent gets another name.
+    /// A host's agent is renamed.
     Renamed(usize),
-    /// What a host serves breaks, or works again.
+    /// A host's services fail or recover.
     ServiceTurns(usize),
 }
 
-/// The power fails.
+/// A power failure.
 #[derive(Clone, Debug)]
 pub struct PowerCut {
-    /// Whose.
+    /// The affected hosts.
     pub hosts: Vec<usize>,
-    /// For how long.
+    /// The duration of the outage.
     pub off: Duration,
-    /// Whether clocks begin in 1970 until somebody tells them the time.
+    /// Whether the clocks start in 1970 until they are synchronized.
     pub clocks_forget: bool,
-    /// Whether the hosts are given other addresses when they are back.
+    /// Whether the hosts come back with different addresses.
     pub addresses_change: bool,
-    /// Whose disk does not survive it.
+    /// The host that loses its disk, if any.
     pub disk_lost: Option<usize>,
 }
 
-/// What a clock shows that is wrong.
+/// The error of a wall clock.
 #[derive(Clone, Copy, Debug)]
 pub enum Wrong {
-    /// The first of January 1970.
+    /// The clock is reset to January 1, 1970.
     Epoch,
-    /// Another hour.
+    /// The clock is off by this many hours.
     ByHours(i64),
 }
 
-/// Chooses events.
+/// A seeded event generator.
 pub struct Fate {
     random: SimRandom,
     hosts: usize,
 }
 
 impl Fate {
-    /// The fate of so many hosts.
+    /// Creates a generator for this number of hosts.
     pub fn new(random: SimRandom, hosts: usize) -> Fate {
         Fate { random, hosts }
     }
 
-    /// A number below `end`.
+    /// Returns a random number below `end`.
     pub fn below(&self, end: usize) -> usize {
         usize::try_from(self.random.below(end as u64)).expect("a small number")
     }
 
-    /// A time between these, mostly a short one.
+    /// Returns a random duration in this range, biased toward short ones.
     pub fn time(&self, shortest_s: u64, longest_s: u64) -> Duration {
         let doublings = (longest_s / shortest_s).ilog2();
         let floor_ms = (shortest_s * 1_000) << self.random.below(self.random.below(u64::from(doublings) + 1) + 1);
@@ -102,7 +102,7 @@ impl Fate {
         self.below(self.hosts)
     }
 
-    /// One host, a majority of the servers, or all hosts.
+    /// Picks one host, a majority of the servers, or all hosts.
     fn some(&self) -> Vec<usize> {
         match self.below(4) {
             0 | 1 => vec![self.host()],
@@ -116,7 +116,7 @@ impl Fate {
         }
     }
 
-    /// What happens next. No majority of the servers loses its disks at once.
+    /// Returns the next event. A majority of the servers never lose their disks at once.
     pub fn next(&self) -> Event {
         match self.below(20) {
             0 | 1 => Event::Moves(vec![self.host()]),

@@ -1,4 +1,4 @@
-//! How each event takes its course, until everything that was broken for good is in place again.
+//! Executes each event, up to the point where all hosts are running again.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use super::event::{Event, PowerCut, Wrong};
 use super::truth::WITHIN;
 use crate::agents::scene::CLIENTS;
 
-/// How far apart hosts start that lost their power together, in seconds at most.
+/// The maximum spread of boot times after a shared power failure, in seconds.
 const BOOTS_WITHIN_S: u64 = 30;
 
-/// How long a process takes to start again that somebody or something restarts.
+/// The delay of a process restart.
 const RESTART: Duration = Duration::from_secs(1);
 
-/// How long an agent may take to notice that its host has another address, in milliseconds.
+/// The maximum time for an agent to detect an address change, in milliseconds.
 const NOTICED_WITHIN_MS: u64 = 10_000;
 
-/// How long clocks that forgot the time are wrong after a start.
+/// The time after power returns until clocks that were reset are synchronized.
 const TOLD_THE_TIME_AFTER: Duration = Duration::from_secs(20);
 
 impl Week {
-    /// Lets something happen. Returns when everything is in place again.
+    /// Executes an event. Returns when all hosts are running again.
     pub(super) fn happen(&mut self, event: &Event) {
         match event {
             Event::Moves(hosts) => {
@@ -81,7 +81,7 @@ impl Week {
                 services.all().iter().for_each(|(name, status)| services.set(name, *status == Status::Critical));
             }
         }
-        // What starts on its own is in place when it has.
+        // Wait for pending boots and restarts.
         while self.hosts.iter().any(|host| host.boots_at.is_some() || host.is_stopping) {
             self.step();
         }
@@ -109,7 +109,7 @@ impl Week {
         }
     }
 
-    /// Time passes while somebody is missing. Where that lasts, those who are left know it.
+    /// Runs for `time` while some hosts are down. In a long outage with a quorum, the remaining hosts must detect it.
     fn go_without(&mut self, time: Duration) {
         let has_majority = self.servers().filter(|host| host.is_there()).count() > self.servers().count() / 2;
         if time < WITHIN || !has_majority {
@@ -121,7 +121,7 @@ impl Week {
         self.run_for(time.saturating_sub(passed));
     }
 
-    /// Has an agent end in good order and begin again.
+    /// Gracefully restarts an agent.
     fn restart(&mut self, host: usize) {
         let host = &mut self.hosts[host];
         if let Some(life) = &host.life {
@@ -136,7 +136,7 @@ impl Week {
         hosts.iter().for_each(|host| self.hosts[*host].boots_at = Some(at));
     }
 
-    /// Gives hosts addresses that nobody else has; they may be some that others had before.
+    /// Assigns unused addresses to hosts. These may be addresses that other hosts had before.
     fn give_addresses(&mut self, hosts: &[usize]) {
         let taken = |ip: &IpAddr| {
             self.hosts.iter().enumerate().any(|(place, host)| !hosts.contains(&place) && host.ip() == *ip)
@@ -166,7 +166,7 @@ impl Week {
         self.lay_cables();
     }
 
-    /// Tells the network whose cables are in.
+    /// Updates the network partitions to match the unplugged hosts.
     fn lay_cables(&self) {
         let mut ips: Vec<IpAddr> = self.hosts.iter().map(|host| host.ip()).collect();
         let unplugged: Vec<IpAddr> = self.hosts.iter().filter(|host| !host.is_plugged).map(|host| host.ip()).collect();
@@ -174,7 +174,7 @@ impl Week {
         self.ground.net.cut(&ips, |from, to| unplugged.contains(&from) || unplugged.contains(&to));
     }
 
-    /// Sets a host's clock to something wrong, or right.
+    /// Applies an error to a host's clock, or corrects it if `shows` is `None`.
     fn set_clock(&self, host: usize, shows: Option<Wrong>) {
         let wall = &self.hosts[host].wall;
         wall.set(0);

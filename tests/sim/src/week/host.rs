@@ -1,7 +1,7 @@
-//! A host of the site: its name and address, its disk, its clock, its cable, and the agent on it.
+//! A host at the site: its name, address, disk, clock, network cable and agent.
 //!
-//! Whatever the agent knows when it starts comes from here, as from a configuration file, a data folder and the
-//! interfaces of a real host.
+//! The host provides everything that a real agent gets at startup from its configuration file, data directory and
+//! network interfaces.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::agents::sockets::{EVERYWHERE, HostAddress, HostNetwork};
 use crate::disk::SimDisks;
 use crate::outside::SimRandom;
 
-/// How many servers the site has. Every one expects so many.
+/// The number of servers at the site, which is also their `bootstrap_expect`.
 pub const SERVERS: usize = 3;
 
 /// The port of the HTTP API.
@@ -30,41 +30,41 @@ pub const HTTP: u16 = 8500;
 /// The port of a server's RPC.
 const RPC: u16 = 8300;
 
-/// The port of gossip.
+/// The gossip port.
 const GOSSIP: u16 = 8301;
 
 /// A host.
 pub struct Host {
-    /// What its agent is called.
+    /// The agent's node name.
     pub name: String,
-    /// What its router calls it.
+    /// The host name in the router's DNS.
     pub hostname: String,
-    /// The node id that its data folder holds.
+    /// The node ID in the data directory.
     pub id: String,
     /// Whether its agent is a server.
     pub is_server: bool,
-    /// Its address.
+    /// The host's current address.
     pub address: HostAddress,
-    /// What its clock shows.
+    /// The host's wall clock.
     pub wall: WallClock,
-    /// Whether its cable is in.
+    /// Whether the network cable is plugged in.
     pub is_plugged: bool,
-    /// When it starts its agent again, in the world's time.
+    /// The simulation time of the agent's next scheduled start.
     pub boots_at: Option<u64>,
-    /// Whether its agent was told to end, and is to begin again.
+    /// Whether the agent is shutting down for a restart.
     pub is_stopping: bool,
-    /// What its agent is called from its next start on.
+    /// The node name to use from the next start.
     pub next_name: Option<String>,
-    /// How the services on it do.
+    /// The host's services and their health.
     pub services: Services,
-    /// The agent's process, while there is one.
+    /// The running agent process, if any.
     pub life: Option<Life>,
     disks: SimDisks,
     random: SimRandom,
 }
 
 impl Host {
-    /// Host `number`, off, with an empty disk. The first ones have servers.
+    /// Creates host `number`, stopped and with an empty disk. The first hosts are servers.
     pub fn new(number: usize, ip: IpAddr, seed: u64, ground: &Ground) -> Host {
         let random = SimRandom::new(seed);
         let (hostname, is_server) = (hostname(number), number < SERVERS);
@@ -87,18 +87,18 @@ impl Host {
         }
     }
 
-    /// Its address.
+    /// Returns the host's current IP address.
     pub fn ip(&self) -> IpAddr {
         self.address.ip()
     }
 
-    /// What Raft's membership has to say of its server.
+    /// Returns the expected Raft membership entry of this host's server.
     pub fn server(&self) -> Server {
         let address = SocketAddr::new(self.ip(), RPC);
         Server { id: self.id.clone(), node: self.name.clone(), address, voter: true }
     }
 
-    /// Whether others can reach its agent.
+    /// Returns whether the agent is running and reachable.
     pub fn is_there(&self) -> bool {
         self.life.is_some() && self.is_plugged
     }
@@ -116,13 +116,13 @@ impl Host {
             disks: self.disks.clone(),
             prober: Arc::new(self.services.clone()),
         };
-        // Its file names the servers by what their router calls them.
+        // The configuration lists the servers by host name.
         let addresses = (0..SERVERS).map(hostname).collect();
         let peers = RetryJoin { addresses, interval: Duration::from_secs(30), attempts_max: 0 };
         self.life = Some(Life::start(number, self.settings(), outside, peers));
     }
 
-    /// Ends its agent's process, or cuts its power.
+    /// Kills the agent's process, or simulates a power failure.
     pub fn end(&mut self, ground: &Ground, power_failed: bool) {
         self.is_stopping = false;
         let Some(life) = self.life.take() else { return };
@@ -133,7 +133,7 @@ impl Host {
         life.end();
     }
 
-    /// Gives it an empty disk. Not while its agent runs.
+    /// Replaces the disk with an empty one. The agent must not be running.
     pub fn lose_disk(&mut self) {
         self.disks = SimDisks::new(self.random.clone());
         self.id = new_id(&self.random);

@@ -1,4 +1,4 @@
-//! A user who writes all week, through whichever agent he finds, and remembers what was acknowledged.
+//! A client that writes all week through random agents, and records which writes were acknowledged.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,16 +18,16 @@ use crate::invariants::durability::Durability;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
-/// How long a user waits for an answer.
+/// The request timeout.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How many pages are written in a hurry.
+/// The number of writes in a burst.
 const URGENT: usize = 15;
 
-/// How often, in a thousand, a page is torn out again.
+/// The probability that a written key is deleted again, per 1,000.
 const TORN: u64 = 200;
 
-/// What users share. Cheap to clone.
+/// The state shared by the clients. Cheap to clone.
 #[derive(Clone)]
 pub struct Users {
     network: Arc<HostNetwork>,
@@ -35,12 +35,12 @@ pub struct Users {
     random: SimRandom,
     doors: Arc<Mutex<Vec<SocketAddr>>>,
     written: Arc<Mutex<Durability>>,
-    /// How many pages are to be written without a pause.
+    /// The number of writes left in the current burst.
     urgent: Arc<AtomicUsize>,
     is_over: Arc<AtomicBool>,
 }
 
-/// Asks an agent something. Gives up after a while.
+/// Sends a request with a timeout. Returns the body if the status is 200.
 pub async fn ask(client: &mut Client, method: &str, path: &str, body: String) -> Option<Vec<u8>> {
     let answer = timeout(PATIENCE, client.request(method, path, body)).await.ok()?.ok()?;
     (answer.status == 200).then(|| answer.body.to_vec())
@@ -51,7 +51,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Users {
-    /// Users of a site that is not there yet.
+    /// Creates the clients, with no agent addresses yet.
     pub fn new(net: &Net, trace: &Trace, random: SimRandom) -> Users {
         Users {
             network: Arc::new(HostNetwork { net: net.clone(), host: CLIENTS.into() }),
@@ -64,17 +64,17 @@ impl Users {
         }
     }
 
-    /// Where the agents' APIs are now.
+    /// Sets the current HTTP addresses of the agents.
     pub fn find_agents_at(&self, doors: Vec<SocketAddr>) {
         *lock(&self.doors) = doors;
     }
 
-    /// Somebody who talks to one agent.
+    /// Returns a client for one agent.
     pub fn client(&self, who: &str, at: SocketAddr) -> Client {
         Client::new(who, at, self.network.clone(), &self.trace)
     }
 
-    /// One of them, whichever.
+    /// Returns a random element of `them`.
     pub fn one_of<'a, T>(&self, them: &'a [T]) -> &'a T {
         &them[usize::try_from(self.random.below(them.len() as u64)).expect("few of them")]
     }
@@ -83,7 +83,7 @@ impl Users {
         *self.one_of(&lock(&self.doors))
     }
 
-    /// Writes page after page until the week is over. Each is there or torn out for good once that was acknowledged.
+    /// Writes new keys until the week ends, and deletes some of them. An acknowledged write or deletion must persist.
     pub async fn write(self) {
         for page in 0u64.. {
             self.pause().await;
@@ -91,7 +91,7 @@ impl Users {
                 return;
             }
             let key = format!("ledger/{page}");
-            // What may still be on its way must not come after what is said next.
+            // Delete only after an acknowledgment, because a write still in flight could apply after the deletion.
             let is_written = self.change(&key, Some("written")).await;
             if is_written && self.random.happens(TORN) {
                 self.change(&key, None).await;
@@ -99,7 +99,7 @@ impl Users {
         }
     }
 
-    /// Waits for some seconds, unless there is something urgent to write.
+    /// Sleeps for a few seconds, except during a burst.
     async fn pause(&self) {
         for _ in 0..self.random.below(8) {
             if self.urgent.load(Ordering::Relaxed) > 0 {
@@ -110,12 +110,12 @@ impl Users {
         }
     }
 
-    /// There is something urgent to write: whatever happens next happens in the middle of it.
+    /// Starts a burst of writes, so that the next event happens in the middle of it.
     pub fn hurry(&self) {
         self.urgent.store(URGENT, Ordering::Relaxed);
     }
 
-    /// Says whether it was acknowledged.
+    /// Writes or deletes a key. Returns whether that was acknowledged.
     async fn change(&self, key: &str, value: Option<&str>) -> bool {
         lock(&self.written).began(key, value);
         let method = if value.is_some() { "PUT" } else { "DELETE" };
@@ -129,7 +129,7 @@ impl Users {
         is_done
     }
 
-    /// Registers a node without an agent, as often as it takes.
+    /// Registers an external node, retrying until it succeeds.
     pub async fn register_printer(self) {
         let node = json!({ "Node": PRINTER, "Address": PRINTER_ADDRESS }).to_string();
         while ask(&mut self.client("user", self.any_agent()), "PUT", "/v1/catalog/register", node.clone())
@@ -140,20 +140,20 @@ impl Users {
         }
     }
 
-    /// Nobody writes any more.
+    /// Stops the writer.
     pub fn stop_writing(&self) {
         self.is_over.store(true, Ordering::Relaxed);
     }
 
-    /// Whatever was written so far may be gone.
+    /// Discards the record of writes, for when all of them may have been lost.
     pub fn forget_written(&self) {
         *lock(&self.written) = Durability::default();
     }
 
-    /// Looks for everything that was acknowledged.
+    /// Checks that `state` reflects every acknowledged write.
     ///
     /// # Errors
-    /// Something is not as it was said to be.
+    /// An acknowledged write or deletion is missing.
     pub fn find_written(&self, state: &State) -> Result<(), String> {
         let written = lock(&self.written);
         let found = |key: &str| state.kv.contains_key(key).then_some("written");

@@ -1,10 +1,10 @@
-//! A week of a small site: three servers and three clients on hosts that move, lose disks, cables and power, and whose
-//! clocks jump.
+//! A week at a small site: three servers and three clients on hosts that change addresses, lose disks, network and
+//! power, and have clock jumps.
 //!
-//! Owns the course of a week: the cluster forms, one event follows the other, and after each the catalog must say what is
-//! true within two minutes. What is acknowledged meanwhile must be there in the end. [`event`] says what can happen,
-//! `happen` how it goes, `truth` what is true, `settle` when that must be known, `ask` what agents answer about it,
-//! `ledger` who writes.
+//! This module drives the week: the cluster forms, events happen in sequence, and after each one the catalog must be
+//! correct within 2 minutes. All acknowledged writes must be present at the end. [`event`] defines the events, `happen`
+//! executes them, `truth` computes the expected catalog, `settle` enforces the deadline, `ask` queries the agents, and
+//! `ledger` writes keys.
 
 mod ask;
 pub mod event;
@@ -35,28 +35,28 @@ use crate::outside::SimRandom;
 use crate::trace::Trace;
 use crate::world::Report;
 
-/// The length of a step while something is on its way: nothing that one host does reaches another one sooner.
+/// The step length while traffic is in flight, which is also the minimum latency between hosts.
 const STEP_MS: u64 = 5;
 
-/// The length of a step while nothing is, a multiple of the other one.
+/// The step length while the network is idle. A multiple of `STEP_MS`.
 const QUIET_STEP_MS: u64 = 20;
 
-/// How many hosts there are.
+/// The number of hosts.
 const HOSTS: usize = 6;
 
-/// What runs on them besides agents.
+/// The services on each host.
 const SERVICES: [&[&str]; HOSTS] = [&["store"], &["store", "mail"], &["clock"], &["web"], &["web", "mail"], &["web"]];
 
-/// How soon something happens after the user began to hurry, in milliseconds at most.
+/// The maximum delay from the start of a write burst to the next event, in milliseconds.
 const MOMENT_MS: u64 = 500;
 
-/// How long everything must be right in the end.
+/// How long the catalog must stay correct at the end.
 const LAST_QUIET: Duration = Duration::from_secs(60);
 
-/// How often the site is looked at.
+/// The polling interval for checks.
 const LOOK_EVERY_MS: u64 = 1_000;
 
-/// The site, its users, and what becomes of them.
+/// The state of a simulated week.
 pub struct Week {
     ground: Ground,
     random: SimRandom,
@@ -66,16 +66,16 @@ pub struct Week {
     users: Users,
     leaders: Leaders,
     prefixes: Prefixes,
-    /// Lives of agents, and new names, so far.
+    /// The number of agent starts so far. `names` counts renames.
     lives: u64,
     names: u64,
-    /// When the catalog has to be right, in the world's time.
+    /// The simulation time by which the catalog must be correct.
     due: u64,
     slowest: (Duration, String),
     broken: Vec<String>,
 }
 
-/// Runs the week that follows from `seed`, with so many events. Call outside a runtime.
+/// Runs the week for `seed` with this number of events. Call outside a runtime.
 pub fn run(seed: u64, events: usize) -> Report {
     let mut week = Week::new(seed);
     if week.begin() {
@@ -85,7 +85,7 @@ pub fn run(seed: u64, events: usize) -> Report {
     week.report()
 }
 
-/// The same, but it begins with the loss of every server's disk: what they were told is gone, and all else is as in any week.
+/// Like `run`, but all servers first lose their disks, and with them all data.
 pub fn run_after_loss(seed: u64, events: usize) -> Report {
     let mut week = Week::new(seed);
     if week.begin() {
@@ -103,7 +103,7 @@ impl Week {
         let trace = Trace::of_world(&clock);
         let net = Net::new(&clock, &random, &trace);
         net.boot(CLIENTS);
-        // As long as a kernel sends again what nobody answers.
+        // About as long as a kernel retransmits unacknowledged data.
         net.set_patience(900_000_000, 1_000_000_000);
         let ground = Ground { clock, net, trace };
         let host = |number: usize| {
@@ -132,7 +132,7 @@ impl Week {
         }
     }
 
-    /// One event after the other, until something is broken.
+    /// Runs events in sequence, stopping at the first violation.
     fn go_through(&mut self, events: usize) {
         for _ in 0..events {
             if !self.broken.is_empty() {
@@ -143,7 +143,7 @@ impl Week {
         }
     }
 
-    /// Something happens while the user is busy, takes its course, comes true, and is followed by some quiet.
+    /// Executes an event during a write burst, waits for convergence, and checks that the catalog stays correct.
     fn go_on_with(&mut self, event: &Event) {
         self.users.hurry();
         self.run_for(Duration::from_millis(self.random.below(MOMENT_MS)));
@@ -154,11 +154,11 @@ impl Week {
         }
     }
 
-    /// Only the clients' hosts still know anything.
+    /// Wipes the disks of all servers, so that only the client hosts retain state.
     fn lose_all_servers(&mut self) {
         let event = Event::DisksLost { hosts: (0..SERVERS).collect(), off: self.fate.time(1, 60) };
         self.ground.trace.note(format_args!("event: {event:?}"));
-        // Nothing that the new servers say can be compared with what the old ones said.
+        // The new servers' terms and states are not comparable with the old ones.
         (self.leaders, self.prefixes) = Default::default();
         self.happen(&event);
         self.users.forget_written();
@@ -166,7 +166,7 @@ impl Week {
         self.come_true();
     }
 
-    /// Lets a moment pass.
+    /// Advances the simulation by one step.
     fn step(&mut self) {
         let now = self.ground.clock.us();
         let quiet_until = now + QUIET_STEP_MS * 1_000;
@@ -192,8 +192,8 @@ impl Week {
         }
     }
 
-    /// Whatever starts agents starts again those that ended by themselves; users find the agents where they are. No two
-    /// servers lead in one term.
+    /// Schedules restarts of exited agents, as a supervisor would, updates the clients' agent addresses, and checks
+    /// that no term has two leaders.
     fn look(&mut self) {
         for host in &mut self.hosts {
             if let Some(why) = host.life.as_ref().and_then(|life| life.failure()) {
@@ -215,7 +215,8 @@ impl Week {
         verdicts.into_iter().for_each(|verdict| self.judge(verdict));
     }
 
-    /// Lets time pass until `is_done`, which is asked at every look, or until `limit` is over. Says whether it is done.
+    /// Runs until `is_done`, which is polled every `LOOK_EVERY_MS`, or until `limit` elapses. Returns whether it is
+    /// done.
     fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut Week) -> bool) -> bool {
         let ends = self.ground.clock.after(limit);
         while self.ground.clock.us() < ends {
@@ -242,7 +243,7 @@ impl Week {
         }
     }
 
-    /// Everybody starts, and the users do.
+    /// Starts all agents and the writer. Returns whether the cluster converged.
     fn begin(&mut self) -> bool {
         self.look();
         for host in &mut self.hosts {
@@ -255,7 +256,7 @@ impl Week {
         is_there
     }
 
-    /// The users go, nothing is wrong any more, and every server has what they wrote.
+    /// Stops the writer, and checks that the catalog stays correct and every server has all acknowledged writes.
     fn end(&mut self) {
         self.users.stop_writing();
         let until_due = Duration::from_micros(self.due.saturating_sub(self.ground.clock.us()));

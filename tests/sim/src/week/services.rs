@@ -1,4 +1,4 @@
-//! What runs on the hosts besides agents: services that work or don't, and what checks of them find.
+//! The simulated services on each host, and their health checks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,10 +10,10 @@ use agent_core::state::tables::{Service, Status, Weights};
 use agent_local::checks::Prober;
 use agent_runtime::env::BoxFuture;
 
-/// How often a service is checked, in milliseconds.
+/// The health check interval, in milliseconds.
 const INTERVAL_MS: u64 = 10_000;
 
-/// The services of one host, by name, and whether each works. Cheap to clone.
+/// The services of one host by name, and whether each is healthy. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Services(Arc<Mutex<BTreeMap<&'static str, bool>>>);
 
@@ -22,19 +22,19 @@ impl Services {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on there is this service, and it works or doesn't.
+    /// Adds a service or updates its health.
     pub fn set(&self, name: &'static str, works: bool) {
         self.lock().insert(name, works);
     }
 
-    /// Every service with its health.
+    /// Returns every service with its health.
     pub fn all(&self) -> Vec<(&'static str, Status)> {
         let health = |works| if works { Status::Passing } else { Status::Critical };
         self.lock().iter().map(|(name, works)| (*name, health(*works))).collect()
     }
 }
 
-/// Finds of a service what is true.
+/// Reports a service's actual health.
 impl Prober for Services {
     fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
         let works = self.lock().get(&*spec.service_id).copied().unwrap_or(false);
@@ -43,12 +43,12 @@ impl Prober for Services {
     }
 }
 
-/// Where a service listens.
+/// Returns a service's port.
 pub fn port(name: &str) -> u16 {
     8_000 + u16::try_from(name.len()).expect("short names")
 }
 
-/// The host's services as its agent's files define them.
+/// Returns the host's services as definitions in the agent's configuration.
 pub fn definitions(services: &Services) -> Definitions {
     let service = |name: &str| {
         let address = SocketAddr::from(([127, 0, 0, 1], port(name))).to_string();

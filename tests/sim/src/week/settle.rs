@@ -1,7 +1,7 @@
-//! How long what is true may take to be known, and that it then stays so.
+//! The deadline for the catalog to converge, and the check that it stays correct.
 //!
-//! Two minutes after everything is in place nothing may be wrong any more. Until then it may be wrong once more after it was
-//! right: hosts that were apart still tell what they held of each other.
+//! The catalog must be correct 2 minutes after all hosts are running again. Until then it may regress after being
+//! correct, because hosts that were partitioned still gossip stale information about each other.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::truth::WITHIN;
 use crate::invariants::prefix::digest;
 
 impl Week {
-    /// Waits until the catalog says what is true, and so does everybody who is asked. Says whether they do in time.
+    /// Waits until the catalog and all agents' responses are correct. Returns whether there were no violations.
     pub(super) fn come_true(&mut self) -> bool {
         let began = self.ground.clock.us();
         self.due = self.ground.clock.after(WITHIN);
@@ -37,7 +37,8 @@ impl Week {
         self.broken.is_empty()
     }
 
-    /// Lets time pass until every server's catalog is right, or has to be. Says whether it is, and in `why` what was wrong last.
+    /// Runs until every server's catalog is correct or the deadline passes. Returns whether it is correct, and stores
+    /// the last discrepancy in `why`.
     fn run_until_right(&mut self, why: &mut String) -> bool {
         let left = Duration::from_micros(self.due.saturating_sub(self.ground.clock.us()));
         self.run_until(left, |week| match week.untruth() {
@@ -49,7 +50,7 @@ impl Week {
         })
     }
 
-    /// Nothing happens for a while: what is true stays so.
+    /// Runs for `time` without events, and checks that the catalog stays correct.
     pub(super) fn stay_true(&mut self, time: Duration) {
         let ends = self.ground.clock.after(time);
         loop {
@@ -69,7 +70,7 @@ impl Week {
         }
     }
 
-    /// The leader has everything that was acknowledged.
+    /// Checks that the leader has every acknowledged write.
     fn find_written(&mut self) {
         let leading = self.hosts.iter().filter(|host| host.is_there()).filter_map(|host| host.life.as_ref());
         let leading = leading.filter(|life| life.consensus().is_some_and(|consensus| consensus.leadership().is_self));
@@ -78,7 +79,7 @@ impl Week {
         verdicts.into_iter().for_each(|verdict| self.judge(verdict));
     }
 
-    /// Servers that have applied the same entries have the same state.
+    /// Checks that servers that have applied the same entries have the same state.
     fn compare_states(&mut self) {
         let mut verdicts = Vec::new();
         for host in &self.hosts {

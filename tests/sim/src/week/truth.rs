@@ -1,4 +1,4 @@
-//! What is true of the site, and whether every server's catalog says so.
+//! Compares every server's catalog with the actual state of the site.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,21 +13,21 @@ use super::Week;
 use super::host::Host;
 use super::services::port;
 
-/// The longest until the catalog says what is true.
+/// The timeout for the catalog to become correct.
 pub const WITHIN: Duration = Duration::from_secs(120);
 
-/// The node that a user registered, on which no agent runs.
+/// The name of an external node, which is registered through the API and has no agent.
 pub const PRINTER: &str = "printer";
 
-/// Where it is.
+/// The address of the external node.
 pub const PRINTER_ADDRESS: &str = "10.0.0.200";
 
-/// What a catalog says of a node: its id, its address, its services with their ports, and its checks.
+/// A node's catalog entry: its ID, its address, its services with their ports, and its checks.
 type Shown = (String, String, BTreeMap<String, u16>, BTreeMap<String, Status>);
 
 impl Week {
-    /// What some server does not know yet of what is true, if anything. While somebody is missing, the servers' membership
-    /// may be as it was, and nodes that are not there may be listed as such.
+    /// Describes a discrepancy between a server's view and the actual state, if any. While a host is down, the Raft
+    /// membership is not checked, and absent nodes may be listed as failed.
     pub(super) fn untruth(&self) -> Option<String> {
         let all_there = self.hosts.iter().all(Host::is_there);
         let mut leader = None;
@@ -52,7 +52,7 @@ impl Week {
         None
     }
 
-    /// Every server of the site has a vote, so that any may be lost next, and nobody else is a server.
+    /// Checks that the Raft members are exactly the site's servers, all as voters, so that any one may be lost next.
     fn wrong_servers(&self, mut members: Vec<Server>) -> Option<String> {
         let mut servers: Vec<Server> = self.servers().map(Host::server).collect();
         members.sort_by(|a, b| a.id.cmp(&b.id));
@@ -60,7 +60,7 @@ impl Week {
         (members != servers).then(|| format!("the members are {members:?}, the servers {servers:?}"))
     }
 
-    /// What a catalog says that is not so, or does not say that is.
+    /// Describes a wrong or missing catalog entry, if any.
     fn wrong_catalog(&self, state: &State, all_there: bool) -> Option<String> {
         for node in state.nodes.values().filter(|node| node.name != PRINTER) {
             let host = self.hosts.iter().find(|host| host.name == node.name && host.is_there());
@@ -68,7 +68,7 @@ impl Week {
             match host.map(truth) {
                 Some(truth) if truth == shown => {}
                 Some(truth) => return Some(format!("{} is\n    {shown:?}, but should be\n    {truth:?}", node.name)),
-                // Whoever is missing may be expected back, but nobody should ask it for anything.
+                // An absent host may stay listed because it may return, but it must be marked critical.
                 None if !all_there && shown.3.get(SERF_HEALTH) == Some(&Status::Critical) => {}
                 None => return Some(format!("there is no {} as in {shown:?}", node.name)),
             }

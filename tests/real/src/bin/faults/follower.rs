@@ -1,7 +1,8 @@
-//! Who follows keys as a stream of changes, and keeps a copy that is made of nothing else.
+//! Subscribers that build a replica of a KV prefix solely from its event stream.
 //!
-//! Some followers stay at an agent until the stream ends, the others leave after a few events. Both go on from the last one at any agent,
-//! through the network and its faults. Whenever a read has the same index, and in the end, a copy must be what that read answers.
+//! Some subscribers stay with an agent until the stream ends; others disconnect after a few events. Both resume from
+//! the last event at a random agent, over the faulty network. A replica must match every read that is not newer than
+//! it, and the final state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,22 +21,22 @@ use serde_json::{Value, json};
 
 use crate::record::Record;
 
-/// What is followed, in turns: all keys, those of keepers, and those that are deleted by the prefix.
+/// The watched prefixes, assigned round-robin: all keys, the record writers' keys, and the keys deleted by prefix.
 const PREFIXES: [&str; 3] = ["", "record/", "linear/"];
 
-/// How long a connection to an agent may take.
+/// The timeout for connecting to an agent.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 
-/// How soon the last change must have been told. A stream that was cut off gives a sign of life every 25 seconds, or is given up.
+/// The timeout for the last change to arrive. A stream sends a heartbeat every 25 seconds, or is considered dead.
 const TOLD_MAX: Duration = Duration::from_secs(30);
 
-/// From one look at whether the copy is right to the next, in events: a change that was missed shows until its key changes again.
+/// The number of events between replica checks. A missed change is detectable only until its key changes again.
 const EVENTS_UNSEEN: u64 = 10;
 
-/// Who leaves by itself does so after at most as many events.
+/// The maximum number of events that a disconnecting subscriber reads from one stream.
 const EVENTS_MAX: u64 = 200;
 
-/// The keys below a prefix, as a follower was told of them.
+/// A subscriber's replica of the keys under a prefix.
 pub struct Copy {
     prefix: &'static str,
     place: usize,
@@ -45,13 +46,13 @@ pub struct Copy {
 
 #[derive(Default)]
 struct Told {
-    /// The place of the last event.
+    /// The index of the last event.
     index: u64,
     entries: BTreeMap<String, Value>,
     events: u64,
     streams: u64,
     resets: u64,
-    /// How often it was compared with a read.
+    /// The number of comparisons with a read.
     compared: u64,
 }
 
@@ -62,7 +63,7 @@ struct Follower {
     random: StdRng,
 }
 
-/// Begins to follow on every host, first the agent there. Followers stay until the process ends.
+/// Starts a subscriber on every host, connected to the local agent at first. Subscribers run until the process exits.
 pub fn start(record: &Arc<Record>, hosts: &[Host]) -> Vec<Arc<Copy>> {
     let agents: Vec<Ipv4Addr> = hosts.iter().map(|host| host.address).collect();
     let start = |(place, host): (usize, &Host)| {
@@ -91,7 +92,7 @@ impl Follower {
             let stays = self.copy.place.is_multiple_of(2);
             let events_max = if stays { u64::MAX } else { 1 + self.below(EVENTS_MAX) };
             if self.follow_at(agent, events_max).is_err() {
-                // Nobody may be there for a while.
+                // The agent may be down for a while.
                 sleep(Duration::from_millis(100));
             }
             let next = usize::try_from(self.below(self.agents.len() as u64)).expect("a small number");
@@ -99,7 +100,7 @@ impl Follower {
         }
     }
 
-    /// Follows at one agent from where the copy is, until so many events have come or the stream ends.
+    /// Subscribes to `agent` from the replica's index, until `events_max` events have arrived or the stream ends.
     fn follow_at(&self, agent: Ipv4Addr, events_max: u64) -> io::Result<()> {
         let Copy { prefix, .. } = *self.copy;
         let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_PATIENCE)?;
@@ -127,7 +128,7 @@ impl Follower {
                     self.record.judge(self.copy.apply(&String::from_utf8_lossy(&event)));
                     events += 1;
                     if events % EVENTS_UNSEEN == 0 {
-                        // An agent that does not answer now is compared with later.
+                        // If the agent does not respond now, a later check covers it.
                         let _ = self.look(agent);
                     }
                 }
@@ -136,14 +137,14 @@ impl Follower {
         Ok(())
     }
 
-    /// Compares the copy with what the agent knows, if that is as new.
+    /// Compares the replica with a read from `agent`, unless the read is newer.
     fn look(&self, agent: Ipv4Addr) -> io::Result<()> {
         let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_PATIENCE)?;
         let path = format!("/v1/kv/{}?recurse", self.copy.prefix);
         let answer = Connection::over(stream)?.with_patience(CONNECT_PATIENCE)?.request("GET", &path, b"")?;
         if let Some((index, entries)) = entries(&answer) {
             let mut told = self.copy.told();
-            // The last change below the prefix is one that the copy has.
+            // The replica includes the last change under the prefix.
             if told.index >= index {
                 told.compared += 1;
                 let differences = told.differences(&entries);
@@ -157,7 +158,7 @@ impl Follower {
 }
 
 impl Told {
-    /// The keys that are not as they should be.
+    /// Returns an error that lists the keys that differ from `should`.
     fn differences(&self, should: &BTreeMap<String, Value>) -> Result<(), String> {
         let names: BTreeSet<&String> = self.entries.keys().chain(should.keys()).collect();
         let shown = |entry: Option<&Value>| entry.map_or("nothing".to_owned(), Value::to_string);
@@ -202,10 +203,10 @@ impl Copy {
         Ok(())
     }
 
-    /// Compares the copy with what a read answers, once it is as new; says which keys differ.
+    /// Waits for the replica to catch up, then compares it with a read.
     ///
     /// # Errors
-    /// Some do.
+    /// Some keys differ. The message lists them.
     pub fn check(&self, pool: &Pool) -> Result<(), String> {
         loop {
             let (index, entries) = read(pool, self.prefix);
@@ -214,7 +215,7 @@ impl Copy {
             let told = told.unwrap_or_else(PoisonError::into_inner).0;
             let (at, differences) = (told.index, told.differences(&entries));
             drop(told);
-            // A request that its user has given up may have changed something after the read.
+            // A request that timed out at the client may have been applied after the read.
             if differences.is_err() && read(pool, self.prefix).0 != index {
                 continue;
             }
@@ -237,14 +238,14 @@ impl fmt::Display for Copy {
     }
 }
 
-/// The keys below a prefix in a default read, with the index of the answer.
+/// Returns the index and the keys under a prefix, using the default consistency mode.
 fn read(pool: &Pool, prefix: &str) -> (u64, BTreeMap<String, Value>) {
     until(TOLD_MAX, "answer to a default read", || {
         entries(&pool.request(0, "GET", &format!("/v1/kv/{prefix}?recurse"), b"").ok()?)
     })
 }
 
-/// The index of an answer and the keys it has; `None` where a server could not answer.
+/// Returns the index and the keys of a response, or `None` if the request failed.
 fn entries(answer: &Response) -> Option<(u64, BTreeMap<String, Value>)> {
     let entries = match answer.status {
         200 => serde_json::from_slice(&answer.body).ok()?,
@@ -254,7 +255,7 @@ fn entries(answer: &Response) -> Option<(u64, BTreeMap<String, Value>)> {
     Some((answer.header("x-consul-index")?.parse().ok()?, entries.into_iter().map(named).collect()))
 }
 
-/// An entry with its key.
+/// Pairs an entry with its key.
 fn named(entry: Value) -> (String, Value) {
     (entry["Key"].as_str().unwrap_or_default().to_owned(), entry)
 }

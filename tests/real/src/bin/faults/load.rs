@@ -1,8 +1,8 @@
-//! Who uses the cluster: through every agent, from its host, four users without a pause for long.
+//! The workload: four busy clients per agent, each running on the agent's host.
 //!
-//! Users of shared keys read, write, compare, lock, unlock and delete; keepers of records put and remove keys and
-//! services that are their own; watchers wait for a bell. After an answer that does not say what happened, a keeper
-//! never touches that record again: a request that is still on its way may change it at any time.
+//! Shared-key clients read, write, check-and-set, lock, unlock and delete. Record writers put and remove their own keys
+//! and services. Watchers block on the bell key. After a request with an unknown outcome, a writer never touches that
+//! record again, because the request may still be in flight and apply at any time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,19 +23,19 @@ use serde_json::{Value, json};
 
 use crate::record::Record;
 
-/// How long a user waits for an answer.
+/// The client request timeout.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Keys that everybody writes, in each epoch.
+/// The shared keys of each epoch.
 const KEYS: [&str; 3] = ["x", "y", "z"];
 
-/// How many sessions take locks.
+/// The number of sessions that take locks.
 const SESSIONS: usize = 3;
 
-/// Records of one keeper that change.
+/// The number of records that each writer modifies.
 const RECORDS: u64 = 40;
 
-/// Makes sessions that live as long as the node of the first server.
+/// Creates sessions that live as long as the first server's node.
 pub fn sessions(pool: &Pool) -> Vec<String> {
     let create = || {
         let body = br#"{"Name": "faults", "Checks": [], "LockDelay": "0s"}"#;
@@ -46,7 +46,8 @@ pub fn sessions(pool: &Pool) -> Vec<String> {
     (0..SESSIONS).map(|_| until(PATIENCE, "session", create)).collect()
 }
 
-/// Begins to use an agent. Those who return end when it is over; the watcher stays until the process ends.
+/// Starts the clients of one agent. The returned threads exit when the run ends; the watcher runs until the process
+/// exits.
 pub fn start(record: &Arc<Record>, place: usize, host: &Host) -> Vec<JoinHandle<()>> {
     let user = |number: u64| User {
         record: Arc::clone(record),
@@ -64,7 +65,7 @@ pub fn start(record: &Arc<Record>, place: usize, host: &Host) -> Vec<JoinHandle<
     ]
 }
 
-/// What a keeper keeps.
+/// The kind of record that a writer maintains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Key,
@@ -84,7 +85,7 @@ impl User {
         self.random.next_u64() % bound
     }
 
-    /// Between two requests.
+    /// Sleeps for a random time between requests.
     fn pause(&mut self) {
         let pause = 10 + self.below(50);
         sleep(Duration::from_millis(pause));
@@ -106,7 +107,7 @@ impl User {
                 Ok(answer)
             }
             Err(error) => {
-                // Nobody may be there for a while.
+                // The agent may be down for a while.
                 sleep(Duration::from_millis(100));
                 Err(error)
             }
@@ -136,7 +137,7 @@ impl User {
         }
     }
 
-    /// Asks a key for something; returns its value and index when it was read.
+    /// Performs a random operation on a key. After a read, returns the value and index.
     fn use_key(&mut self, epoch: u64, key: &str, seen: (Option<u64>, u64)) -> Option<(Option<u64>, u64)> {
         let path = format!("/v1/kv/linear/{epoch}/{key}");
         let value = self.record.next_value();
@@ -169,7 +170,7 @@ impl User {
             Ok(answer) if answer.status == 200 => {
                 self.record.answered(&open, Answered::Done(answer.text().trim() == "true"));
             }
-            // These words promise that nothing was proposed.
+            // This error guarantees that nothing was proposed.
             Ok(answer) if answer.text().contains("No cluster leader") => self.record.refused(&open),
             Ok(_) | Err(_) => self.record.unanswered(),
         }
@@ -184,7 +185,7 @@ impl User {
         (key, entry["ModifyIndex"].as_u64().unwrap_or(0))
     }
 
-    /// Puts and removes records of its own.
+    /// Puts and removes this client's own records.
     fn keep(mut self, kind: Kind) {
         self.host.enter();
         let mut names: Vec<u64> = (0..RECORDS).collect();
@@ -200,7 +201,7 @@ impl User {
         }
     }
 
-    /// `None` when the outcome is not known.
+    /// Writes or removes a record. Returns `None` if the outcome is unknown.
     fn change(&mut self, kind: Kind, name: u64, value: Option<u64>) -> Option<()> {
         let (place, record) = (self.place, record_name(kind, self.place, name));
         let (method, path, body) = match (kind, value) {
@@ -230,7 +231,7 @@ impl User {
         }
     }
 
-    /// Waits for the bell, and rings it now and then.
+    /// Watches the `bell` key with blocking queries, and occasionally writes to it.
     fn watch(mut self) {
         self.host.enter();
         let mut index = 0;
@@ -253,7 +254,7 @@ impl User {
             if self.goes_on() && self.below(5) == 0 {
                 sleep(Duration::from_millis(200));
                 let value = self.record.next_value().to_string();
-                // Whether it rings does not matter, until the last time.
+                // Only the final write to this key has to succeed.
                 let _ = self.request("PUT", "/v1/kv/bell", value.as_bytes(), PATIENCE);
             }
         }
@@ -267,13 +268,13 @@ fn record_name(kind: Kind, place: usize, name: u64) -> String {
     }
 }
 
-/// The number that an entry of a key holds; `None` without an entry.
+/// Returns the number stored in a KV entry, or `None` if there is no entry.
 fn number_in(entry: &Value) -> Option<u64> {
     let decoded = STANDARD.decode(entry["Value"].as_str()?).ok()?;
     String::from_utf8(decoded).ok()?.parse().ok()
 }
 
-/// All records as an agent sees them in a default read.
+/// Reads all records through one agent, using the default consistency mode.
 pub fn ledger_seen_by(pool: &Pool, place: usize) -> BTreeMap<String, u64> {
     let get = |path: &str| until(PATIENCE, "answer to a default read", || pool.get(place, path));
     let keys = get("/v1/kv/record/?recurse");

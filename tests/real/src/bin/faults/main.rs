@@ -1,9 +1,10 @@
-//! A cluster under mixed load for as long as you like, with a fault every twenty seconds.
+//! A soak test: runs a cluster under mixed load and injects a fault every 20 seconds.
 //!
-//! `faults MINUTES SEED CLIENTS` runs three servers and that many clients on hosts of a private network, uses them
-//! through every agent (`load.rs`, `record.rs`), and lets something go wrong over and over (`trouble.rs`). In the end everything is
-//! healed, and it says whether an acknowledged write was lost, whether the histories of keys are linearizable, whether
-//! those who were told of changes alone have the same keys (`follower.rs`), and what memory each agent took at most (`memory.rs`). The exit code is 1 when a promise was broken.
+//! `faults MINUTES SEED CLIENTS` runs three servers and `CLIENTS` client agents on a private network, sends requests
+//! through every agent (`load.rs`, `record.rs`), and injects faults (`trouble.rs`). It then heals the cluster and
+//! reports whether an acknowledged write was lost, whether the key histories are linearizable, whether the stream
+//! subscribers have the right keys (`follower.rs`), and each agent's peak memory (`memory.rs`). The exit code is 1 if
+//! an invariant was violated.
 
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "processes run in real time")]
 
@@ -24,12 +25,12 @@ use real::pool::{Plan, Pool, until};
 use record::Record;
 use trouble::Trouble;
 
-/// From the beginning of a fault to that of the next.
+/// The interval between faults.
 const ROUND: Duration = Duration::from_secs(20);
 
 const SERVERS: usize = 3;
 
-/// How soon after healing everything must be well.
+/// The timeout for the cluster to recover after healing.
 const HEALING_MAX: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
@@ -47,7 +48,7 @@ fn main() -> ExitCode {
     if broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// A whole run; returns what was broken.
+/// Runs the test and returns the violations.
 fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
     let mut pool = Pool::start(&Plan { servers: SERVERS, clients, ..Plan::default() });
     let hosts: Vec<_> = (0..SERVERS + clients).map(|place| pool.host(place).clone()).collect();
@@ -93,7 +94,7 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
     broken
 }
 
-/// No agent may end by itself.
+/// Records a violation for each agent that exited unexpectedly.
 fn note_ends(pool: &mut Pool, record: &Record) {
     for place in pool.servers().chain(pool.clients()) {
         if pool.is_up(place) && pool.agent(place).has_ended() {
@@ -104,7 +105,7 @@ fn note_ends(pool: &mut Pool, record: &Record) {
     }
 }
 
-/// Waits until every agent sees every other alive and answers a default read.
+/// Waits until every agent sees all members as alive and accepts writes.
 fn settle(pool: &Pool) {
     let places = || pool.servers().chain(pool.clients());
     for place in places() {

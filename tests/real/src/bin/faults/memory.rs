@@ -1,25 +1,25 @@
-//! What memory each agent takes, as Linux counts it, over all its lives.
+//! Each agent's peak memory across restarts, as reported by Linux.
 
 use std::fmt;
 use std::fs;
 
 use real::pool::Pool;
 
-/// The most memory of its own that a server may ever have had, in KiB: half an hour of load and faults takes 18 MiB, for the data, the newest part
-/// of the log, a batch and a snapshot on their way to the disk, and requests being answered. How much of the binary is mapped beside that
-/// depends on how it was built.
+/// The limit on a server's peak anonymous memory, in KiB. 30 minutes of load and faults use 18 MiB for the data, the
+/// log tail, a batch and a snapshot being written, and requests in flight. The mapped part of the binary is excluded,
+/// because it depends on the build.
 const SERVER_MAX: u64 = 20 * 1024;
 
-/// The same of a client, which takes 6.4 MiB.
+/// The same limit for a client agent, which uses 6.4 MiB.
 const CLIENT_MAX: u64 = 7 * 1024;
 
-/// The most that was seen, an agent each.
+/// The peak memory of each agent.
 pub struct Memory {
     servers: usize,
     most: Vec<Figures>,
 }
 
-/// In KiB.
+/// Memory usage in KiB.
 #[derive(Clone, Copy, Debug, Default)]
 struct Figures {
     resident: u64,
@@ -27,20 +27,20 @@ struct Figures {
 }
 
 impl Memory {
-    /// Nothing was looked at yet.
+    /// Creates a tracker with no samples.
     pub fn new(servers: usize, clients: usize) -> Memory {
         Memory { servers, most: vec![Figures::default(); servers + clients] }
     }
 
-    /// Looks at all agents that run.
+    /// Samples all running agents.
     pub fn look(&mut self, pool: &mut Pool) {
         for (place, most) in self.most.iter_mut().enumerate() {
             if !pool.is_up(place) {
                 continue;
             }
-            // An agent that has just ended has no memory.
+            // An agent that has just exited has no status file.
             let status = fs::read_to_string(format!("/proc/{}/status", pool.agent(place).id())).unwrap_or_default();
-            // Until it has become lictor, the process is `ip`.
+            // The process is `ip` until it execs lictor.
             if status.starts_with("Name:\tlictor") {
                 most.resident = most.resident.max(figure(&status, "VmHWM:"));
                 most.anonymous = most.anonymous.max(figure(&status, "RssAnon:"));
@@ -56,7 +56,7 @@ impl Memory {
         if place < self.servers { format!("s{}", place + 1) } else { format!("c{}", place + 1 - self.servers) }
     }
 
-    /// Who took more than it may.
+    /// Returns a message for each agent that exceeded its budget.
     pub fn over_budget(&self) -> Vec<String> {
         let over = |(place, most): (usize, &Figures)| {
             let (most, budget) = (most.anonymous, self.budget(place));
@@ -65,7 +65,7 @@ impl Memory {
         self.most.iter().enumerate().filter_map(over).collect()
     }
 
-    /// A line for each agent.
+    /// Returns a report with one line per agent.
     pub fn report(&self) -> String {
         let line = |(place, most): (usize, &Figures)| {
             let (name, budget) = (self.name(place), self.budget(place));

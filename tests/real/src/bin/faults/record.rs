@@ -1,4 +1,4 @@
-//! What was asked and what was answered: counted, kept until it can be checked, and judged.
+//! Counts requests and responses, stores them, and checks them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use linear::{Answered, Asked, Call, Histories};
 use real::pool::{Pool, until};
 
-/// How soon an answer must be right once everything is healed.
+/// The timeout for responses to become correct after healing.
 const SETTLING_MAX: Duration = Duration::from_secs(15);
 
-/// What all users share.
+/// The state shared by all workload clients.
 pub struct Record {
     /// Sessions that take locks.
     pub sessions: Vec<String>,
-    /// Whether users go home.
+    /// Signals the clients to stop.
     pub is_over: AtomicBool,
     values: AtomicU64,
     inner: Mutex<Inner>,
@@ -26,14 +26,14 @@ struct Inner {
     histories: BTreeMap<u64, Histories>,
     checked: usize,
     ledger: BTreeMap<String, Vec<Option<u64>>>,
-    /// The last value of the bell that each watcher heard.
+    /// The last value of the `bell` key that each watcher received.
     heard: BTreeMap<usize, String>,
     counts: [Counts; 2],
     last_write: Instant,
     broken: Vec<String>,
 }
 
-/// In this round, and in all before it.
+/// Operation counts, for either the current round or all earlier rounds.
 #[derive(Clone, Copy, Default)]
 struct Counts {
     writes: u64,
@@ -43,7 +43,7 @@ struct Counts {
     longest_wait: Duration,
 }
 
-/// An operation on a key whose history is kept.
+/// An in-flight operation on a key whose history is recorded.
 pub struct Open {
     epoch: u64,
     call: Call,
@@ -51,7 +51,7 @@ pub struct Open {
 }
 
 impl Record {
-    /// Nothing has happened yet.
+    /// Creates an empty record.
     pub fn new(sessions: Vec<String>) -> Record {
         let inner = Inner {
             epoch: 0,
@@ -70,17 +70,17 @@ impl Record {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A number that nobody had before.
+    /// Returns a unique number.
     pub fn next_value(&self) -> u64 {
         self.values.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Keys of one epoch have one history, which is checked when the next but one begins.
+    /// Returns the current epoch. The histories of an epoch are checked two epochs later.
     pub fn epoch(&self) -> u64 {
         self.inner().epoch
     }
 
-    /// A new epoch begins; what was asked in the one before the last has been answered by now or never will be.
+    /// Starts a new epoch and checks the one before last, whose requests have completed by now or never will.
     pub fn next_epoch(&self, pool: &Pool) {
         let old = {
             let mut inner = self.inner();
@@ -90,7 +90,7 @@ impl Record {
         };
         if let Some((old, histories)) = old {
             self.check(&histories);
-            // If this is lost, a few keys stay.
+            // A failure only leaves a few keys behind.
             let _ = pool.request(0, "DELETE", &format!("/v1/kv/linear/{old}/?recurse"), b"");
         }
     }
@@ -100,13 +100,13 @@ impl Record {
         self.inner().checked += histories.count();
     }
 
-    /// Somebody asks a key of this epoch.
+    /// Records the start of an operation on a key of this epoch.
     pub fn called(&self, epoch: u64, key: &str, asked: Asked) -> Open {
         let call = self.inner().histories.entry(epoch).or_default().called(key, asked);
         Open { epoch, call, is_write: asked != Asked::Get }
     }
 
-    /// The answer came.
+    /// Records the response to an operation.
     pub fn answered(&self, open: &Open, answered: Answered) {
         let mut inner = self.inner();
         if let Some(histories) = inner.histories.get_mut(&open.epoch) {
@@ -115,7 +115,7 @@ impl Record {
         if open.is_write { inner.wrote() } else { inner.counts[0].reads += 1 }
     }
 
-    /// It was said that it did not happen.
+    /// Records that an operation was rejected and definitely not applied.
     pub fn refused(&self, open: &Open) {
         let mut inner = self.inner();
         inner.counts[0].unanswered += 1;
@@ -124,43 +124,43 @@ impl Record {
         }
     }
 
-    /// No answer came, or one that tells nothing.
+    /// Counts a request with no response or an inconclusive one.
     pub fn unanswered(&self) {
         self.inner().counts[0].unanswered += 1;
     }
 
-    /// A record is about to become this, `None` when it is to be removed.
+    /// Records that a write of `value` has started. `None` is a deletion.
     pub fn began(&self, record: &str, value: Option<u64>) {
         self.inner().ledger.entry(record.to_owned()).or_insert_with(|| vec![None]).push(value);
     }
 
-    /// It was acknowledged, so it is nothing else until the next change begins.
+    /// Records an acknowledged write: `value` is the only valid value until the next write starts.
     pub fn acknowledged(&self, record: &str, value: Option<u64>) {
         let mut inner = self.inner();
         inner.ledger.insert(record.to_owned(), vec![value]);
         inner.wrote();
     }
 
-    /// A watcher woke, or its time was over.
+    /// Records the value that a watcher received after a change or a timeout.
     pub fn heard(&self, place: usize, value: String) {
         let mut inner = self.inner();
         inner.counts[0].wakes += 1;
         inner.heard.insert(place, value);
     }
 
-    /// Keeps a verdict.
+    /// Records a violation if `verdict` is an error.
     pub fn judge(&self, verdict: Result<(), String>) {
         if let Err(what) = verdict {
             self.inner().broken.push(what);
         }
     }
 
-    /// What was broken so far.
+    /// Returns the violations so far.
     pub fn broken(&self) -> Vec<String> {
         self.inner().broken.clone()
     }
 
-    /// What happened in this round, and begins the next.
+    /// Returns this round's statistics and starts the next round.
     pub fn progress(&self) -> String {
         let mut inner = self.inner();
         let round = std::mem::take(&mut inner.counts[0]);
@@ -173,14 +173,15 @@ impl Record {
         round.to_string()
     }
 
-    /// What happened in all rounds.
+    /// Returns the statistics of all rounds.
     pub fn summary(&self) -> String {
         let inner = self.inner();
         let (records, checked) = (inner.ledger.len(), inner.checked);
         format!("{}; {records} records compared, {checked} operations in order", inner.counts[1])
     }
 
-    /// Everybody has gone home and everything is healed: compares what is with what was acknowledged.
+    /// Compares the final state with the acknowledged writes. Call this after the clients have stopped and all faults
+    /// are healed.
     pub fn check_in_the_end(&self, pool: &Pool) {
         let histories = std::mem::take(&mut self.inner().histories);
         histories.values().for_each(|histories| self.check(histories));

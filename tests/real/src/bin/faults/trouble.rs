@@ -1,4 +1,4 @@
-//! What goes wrong, and with whom: one fault at a time, chosen by a seed.
+//! Fault injection: one fault at a time, with its kind and target chosen from a seed.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +7,10 @@ use rand::{Rng, SeedableRng};
 use real::pool::Pool;
 use rustix::process::Signal;
 
-/// A fault is over after a time between these two, in milliseconds.
+/// The range of fault durations, in milliseconds.
 const LASTS_MS: std::ops::Range<u64> = 2_000..12_000;
 
-/// Something that goes wrong with one agent.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Kill,
@@ -26,14 +26,14 @@ enum Fault {
 const FAULTS: [Fault; 8] =
     [Fault::Kill, Fault::Pause, Fault::CutOff, Fault::Mute, Fault::Deaf, Fault::NoUdp, Fault::Loss, Fault::Restart];
 
-/// Chooses faults, and ends them.
+/// Injects and heals faults.
 pub struct Trouble {
     random: StdRng,
     now: Option<(Fault, usize, Instant)>,
 }
 
 impl Trouble {
-    /// None yet.
+    /// Creates an injector with no active fault.
     pub fn new(seed: u64) -> Trouble {
         Trouble { random: StdRng::seed_from_u64(seed), now: None }
     }
@@ -42,9 +42,9 @@ impl Trouble {
         self.random.next_u64() % bound
     }
 
-    /// Something goes wrong; says what.
+    /// Injects a random fault and returns its description.
     pub fn begin(&mut self, pool: &mut Pool) -> String {
-        // The same draws every time, whoever leads: the same seed brings the same faults.
+        // Draw the same numbers regardless of the leader, so that a seed always produces the same faults.
         let fault = FAULTS[usize::try_from(self.below(FAULTS.len() as u64)).expect("a small number")];
         let (hits_leader, any) = (self.below(2) == 0, self.below(pool.clients().end as u64));
         let lasts = Duration::from_millis(LASTS_MS.start + self.below(LASTS_MS.end - LASTS_MS.start));
@@ -73,7 +73,7 @@ impl Trouble {
         }
     }
 
-    /// Ends the fault if its time is over.
+    /// Heals the fault if its duration has elapsed. Returns whether no fault is active.
     pub fn heal_when_over(&mut self, pool: &mut Pool) -> bool {
         let is_over = self.now.is_none_or(|(_, _, ends)| Instant::now() >= ends);
         if is_over {
@@ -82,7 +82,7 @@ impl Trouble {
         is_over
     }
 
-    /// Ends the fault.
+    /// Heals the active fault.
     pub fn heal(&mut self, pool: &mut Pool) {
         match self.now.take() {
             Some((Fault::Kill, victim, _)) => pool.begin(victim),
