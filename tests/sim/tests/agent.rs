@@ -9,7 +9,7 @@ fn world(seed: u64, plan: Plan) -> Report {
 }
 
 #[test]
-fn seeded_faults_violate_no_invariant() {
+fn seeded_faults() {
     Seeds { ci: 60, all: 500 }.check(|seed| world(seed, Plan::of(seed)));
 }
 

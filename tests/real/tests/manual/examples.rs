@@ -51,7 +51,8 @@ pages! {
     services: "docs/services.md", "";
     fleet: "docs/fleet.md", "";
     site_reports: "docs/site-reports.md", "";
-    sites: "docs/sites.md", "";
+    federation: "docs/federation.md", "";
+    getting_started: "docs/getting-started.md", "";
     storage: "docs/storage.md", "stopped_server";
     streams: "docs/streams.md", "running_agent -dev";
     templates: "docs/templates.md", "running_agent -dev";

@@ -35,9 +35,10 @@ fn markdown_files() -> Vec<String> {
     files
 }
 
-/// The README and the pages in `docs/`, except the generated reference and the benchmark results.
+/// The README and the pages in `docs/`, except the generated reference, the benchmark results and the navigation pages.
 fn task_pages() -> Vec<String> {
-    let is_task = |page: &str| !page.starts_with("reference/") && page != "performance.md";
+    let is_task =
+        |page: &str| !page.starts_with("reference/") && !["performance.md", "SUMMARY.md", "sites.md"].contains(&page);
     let mut pages = markdown_files();
     pages.retain(|page| page == "README.md" || page.strip_prefix("docs/").is_some_and(is_task));
     pages
