@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use agent_api::Call;
 use agent_compat::go::escape_path;
+use agent_core::backoff::Backoff;
 use agent_core::plugin::signature::PublicKey;
 use agent_core::replication::keys::{KeyChanges, Rule};
 use agent_core::replication::records;
@@ -44,8 +45,8 @@ const WAIT: Duration = Duration::from_secs(600);
 /// The maximum size of a response, in bytes.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The minimum and maximum backoff. It doubles after each failure.
-const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+/// The delay after a failure.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The number of consecutive failures at which a warning is logged.
 const FAILURES_TOLD: u32 = 3;
@@ -288,14 +289,13 @@ impl Copy {
     }
 
     async fn go_on(&self, deps: &Deps) -> Infallible {
-        let mut pause = PAUSES[0];
+        let mut backoff = BACKOFF;
         loop {
             match self.step(deps).await {
-                Ok(()) => pause = PAUSES[0],
+                Ok(()) => backoff.reset(),
                 Err(error) => {
                     self.failed(error, deps.env.clock.wall_ms());
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(PAUSES[1]);
+                    tokio::time::sleep(backoff.next_delay()).await;
                 }
             }
         }

@@ -43,6 +43,7 @@
 pub mod acl;
 pub mod alert;
 pub mod auto_join;
+pub mod backoff;
 pub mod ca;
 pub mod client;
 pub mod consul_snapshot;

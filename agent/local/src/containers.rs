@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use agent_api::definition::{Defaults, decode_meta, decode_service};
 use agent_cluster::acl::Secret;
+use agent_core::backoff::Backoff;
 use agent_core::container::{Rules, mark};
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_core::local::{self, ExternalSource, Input, Refusal};
@@ -21,9 +22,8 @@ use tokio::time::{Instant, sleep};
 use crate::container_engine::Engine;
 use crate::sync::{LocalError, LocalHandle};
 
-/// The bounds of the backoff before reconnecting to the engine.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The delay before the agent connects to the engine again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// Registers the services of containers for as long as it is polled.
 pub struct Source {
@@ -40,19 +40,18 @@ pub struct Source {
 impl Source {
     /// Watches the engine, reconnecting when it restarts.
     pub async fn follow(self) {
-        let (mut pause, mut is_lost) = (PAUSE_MIN, false);
+        let (mut backoff, mut is_lost) = (BACKOFF, false);
         loop {
             let begun = Instant::now();
             let Err(error) = self.until_lost(&mut is_lost).await;
-            if begun.elapsed() > PAUSE_MAX {
-                pause = PAUSE_MIN;
+            if begun.elapsed() > BACKOFF.maximum() {
+                backoff.reset();
             }
             if !is_lost {
                 tracing::warn!(%error, "could not watch containers: their services will not be updated until the container engine responds");
             }
             is_lost = true;
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(backoff.next_delay()).await;
         }
     }
 

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_runtime::accept;
 use agent_runtime::env::{Env, ListenAddress, Listener, Stream};
 use tokio::sync::watch;
@@ -108,17 +109,16 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
 }
 
 async fn bind_when_free(env: &Env, service: &str, address: &str) -> Box<dyn Listener> {
-    let (mut backoff, mut has_warned) = (BACKOFF, false);
+    let (mut backoff, mut has_warned) = (Backoff::new(BACKOFF, BACKOFF_MAX), false);
     loop {
         match bind(env, address).await {
             Ok(listener) => return listener,
-            Err(error) if backoff >= Duration::from_secs(1) && !has_warned => {
+            Err(error) if backoff.delay() >= Duration::from_secs(1) && !has_warned => {
                 tracing::warn!(service, %error, "could not open a proxy listener; retrying");
                 has_warned = true;
             }
             Err(_) => {}
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }

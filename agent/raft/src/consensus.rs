@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::store::Store;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
@@ -33,11 +34,8 @@ use crate::wire::{Envelope, Rpc};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// The initial backoff before a write or read is retried. Doubles up to [`RETRY_PAUSE_MAX`].
-const RETRY_PAUSE: Duration = Duration::from_millis(2);
-
-/// The maximum backoff between retries.
-const RETRY_PAUSE_MAX: Duration = Duration::from_millis(64);
+/// The delay before a write or read is retried.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(64));
 
 /// A Raft member: a voter, or a server that will become one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -431,7 +429,7 @@ impl Inner {
 /// The deadline and backoff of a request that waits for a leader.
 pub(crate) struct Hold {
     until: Instant,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 /// The hold time has expired.
@@ -439,17 +437,16 @@ pub(crate) struct HoldTimeout;
 
 impl Hold {
     pub(crate) fn new(time: Duration) -> Self {
-        Hold { until: Instant::now() + time, pause: RETRY_PAUSE }
+        Hold { until: Instant::now() + time, backoff: BACKOFF }
     }
 
     /// Waits before the next retry, with exponential backoff.
     pub(crate) async fn pause(&mut self) -> Result<(), HoldTimeout> {
-        let next = Instant::now() + self.pause;
+        let next = Instant::now() + self.backoff.next_delay();
         if next > self.until {
             return Err(HoldTimeout);
         }
         tokio::time::sleep_until(next).await;
-        self.pause = (self.pause * 2).min(RETRY_PAUSE_MAX);
         Ok(())
     }
 }

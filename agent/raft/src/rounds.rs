@@ -7,13 +7,11 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use tokio::sync::oneshot;
 
-/// The initial backoff after a failed round. Doubles up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_millis(2);
-
-/// The maximum backoff between rounds.
-const PAUSE_MAX: Duration = Duration::from_millis(64);
+/// The delay after a failed round.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(64));
 
 /// Batches one kind of request into rounds.
 pub(crate) struct Rounds<T> {
@@ -81,7 +79,7 @@ where
     A: Future<Output = Option<T>>,
 {
     let mut asking = Vec::new();
-    let mut pause = PAUSE;
+    let mut backoff = BACKOFF;
     loop {
         {
             let mut waiting = runner.rounds.waiting();
@@ -100,12 +98,9 @@ where
             Some(answer) => {
                 // A caller may have stopped waiting.
                 asking.drain(..).for_each(|sender| drop(sender.send(answer.clone())));
-                pause = PAUSE;
+                backoff.reset();
             }
-            None => {
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
-            }
+            None => tokio::time::sleep(backoff.next_delay()).await,
         }
     }
 }

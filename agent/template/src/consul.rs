@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::block::Block;
+use agent_core::backoff::Backoff;
 
 /// The connection settings for the Consul API. Unset fields fall back to environment variables.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -56,8 +57,8 @@ impl Retry {
         if self.attempts > 0 && failures > self.attempts {
             return None;
         }
-        let doubled = self.backoff.saturating_mul(1 << failures.saturating_sub(1).min(20));
-        Some(if self.max_backoff.is_zero() { doubled } else { doubled.min(self.max_backoff) })
+        let maximum = if self.max_backoff.is_zero() { Duration::MAX } else { self.max_backoff };
+        Some(Backoff::new(self.backoff, maximum).doubled(failures.saturating_sub(1).min(20) as u32))
     }
 }
 

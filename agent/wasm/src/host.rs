@@ -9,7 +9,7 @@ use crate::load::{self, Template};
 use crate::log::{LogLine, PluginLog};
 use crate::lookup::Lookup;
 use crate::plugin::Plugin;
-use crate::run::PAUSE_MAX;
+use crate::run::BACKOFF;
 use crate::state::{self, RunState};
 use agent_core::plugin::digest::Digest;
 use agent_runtime::crash_guard;
@@ -164,7 +164,7 @@ impl Host {
                 Ok((digest, load(&shared, digest, &file)?))
             });
             match loaded.await {
-                Err(LoadError::NoSystemMemory) => self.shared.budget.queue.pause(PAUSE_MAX).await,
+                Err(LoadError::NoSystemMemory) => self.shared.budget.queue.pause(BACKOFF.maximum()).await,
                 loaded => return Ok((begun, loaded?)),
             }
         }

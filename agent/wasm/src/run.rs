@@ -15,6 +15,7 @@ use crate::lines::{GuestOutput, Lines};
 use crate::sockets::{ResolvedNames, SocketCount};
 use crate::state::RunState;
 use crate::{Grants, Limits, RunReport, Usage};
+use agent_core::backoff::Backoff;
 use agent_core::plugin::digest::Digest;
 use agent_runtime::crash_guard;
 use std::collections::BTreeSet;
@@ -35,9 +36,8 @@ const RESOURCES_MAX: usize = 1024;
 const HANDED_BYTES_MAX: u64 = 8 << 20;
 /// The maximum number of random bytes per call.
 const RANDOM_BYTES_MAX: u64 = 1 << 20;
-/// The initial backoff after the system has denied memory.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The delay after the system has denied memory.
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The parameters of a run.
 pub(crate) struct Start<'a> {
@@ -153,14 +153,13 @@ pub(crate) async fn until_not_starved<T, F>(shared: &Shared, run: impl Fn() -> F
 where
     F: Future<Output = RunReport<Result<T, Failure>>>,
 {
-    let mut pause = PAUSE_MIN;
+    let mut backoff = BACKOFF;
     loop {
         let report = run().await;
         match report.result {
             Err(Failure { kind: FailureKind::Starved, .. }) => {}
             Err(Failure { kind: FailureKind::NoSystemMemory, .. }) => {
-                shared.budget.queue.pause(pause).await;
-                pause = (2 * pause).min(PAUSE_MAX);
+                shared.budget.queue.pause(backoff.next_delay()).await;
             }
             _ => return report,
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_runtime::env::BoxFuture;
 use tokio::time::{Instant, sleep};
 
@@ -52,7 +53,7 @@ impl<T> BlockingQuery<T> {
             fetch: Box::new(fetch),
             wait: WAIT,
             poll_interval: POLL_INTERVAL,
-            backoff: |failures| Duration::from_millis(125 << failures.min(8)).min(Duration::from_secs(30)),
+            backoff: |failures| Backoff::new(Duration::from_millis(125), Duration::from_secs(30)).doubled(failures),
             index: 0,
             failures: 0,
             delay: (now, Duration::ZERO),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::ca::invitation::Invitation;
 use agent_core::ca::renewal::ValidityPeriod;
 use agent_core::leader::reconcile::Presence;
@@ -17,11 +18,8 @@ use super::kept::CertificateFile;
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
 
-/// The initial backoff after a failed certificate request. It doubles up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_secs(1);
-
-/// The maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The delay after a failed request. The minimum also applies between renewals.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The retry delay after a server issued a certificate for RPC but none for HTTPS.
 const HTTPS_RETRY: Duration = Duration::from_secs(600);
@@ -64,7 +62,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
             report(https.hold(stored).await);
         }
     }
-    let mut pause = PAUSE;
+    let mut backoff = BACKOFF;
     loop {
         timer.wait(wait).await;
         timer = RenewalTimer::start(env);
@@ -73,7 +71,8 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
                 install(&deps, &issued).await;
                 let periods = issued.https.iter().chain([&issued.agent]).map(period);
                 let due = periods.map(|period| period.delay_after_renewal(env.clock.wall_ms(), env.random.u64()));
-                (wait, pause) = (due.min().unwrap_or_default().max(PAUSE), PAUSE);
+                backoff.reset();
+                wait = due.min().unwrap_or_default().max(backoff.delay());
                 if deps.https.is_some() && issued.https.is_none() {
                     tracing::warn!(
                         "the server issued no HTTPS certificate for this agent: check the server's log and version"
@@ -84,7 +83,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
             }
             Err(error) => {
                 tracing::warn!(%error, "could not get a certificate for this agent; retrying");
-                (wait, pause) = (pause, (pause * 2).min(PAUSE_MAX));
+                wait = backoff.next_delay();
             }
         }
     }

@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::client::retry::is_retryable_request;
 use agent_core::client::server_list::{Input, Output, ServerList};
 use agent_core::gossip::Status;
@@ -43,11 +44,9 @@ pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, mark_outdated};
 pub use catalog::{RemoteCatalog, ServersCatalog};
 pub use dns::DNS_STALE_AFTER;
 
-/// The initial backoff after no server responded. It doubles up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_millis(50);
-
-/// The maximum backoff. A recovered server is found within this time, even before gossip reports it.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The delay after no server has responded. The maximum is short, so that a server that returns is found even before
+/// gossip reports it.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The maximum number of servers that this agent announces itself to at once. Gossip informs the others.
 const INTRODUCED_MAX: usize = 8;
@@ -238,7 +237,7 @@ impl Servers {
         F: Future<Output = Result<T, CallError>>,
     {
         self.metrics.count(Counter::Rpc);
-        let mut pause = PAUSE;
+        let mut backoff = BACKOFF;
         loop {
             let seen = self.happened.changed.get();
             let failure = match self.ask_each(patience, &call).await {
@@ -252,9 +251,8 @@ impl Servers {
             tokio::select! {
                 biased;
                 _ = self.happened.changed.after(seen) => {}
-                () = tokio::time::sleep_until(patience.until.min(Instant::now() + pause)) => {}
+                () = tokio::time::sleep_until(patience.until.min(Instant::now() + backoff.next_delay())) => {}
             }
-            pause = (pause * 2).min(PAUSE_MAX);
         }
     }
 

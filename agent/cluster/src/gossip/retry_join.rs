@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use agent_core::auto_join::{Provider, provider_name};
+use agent_core::backoff::Backoff;
 use agent_core::gossip::{Member, Status};
 use agent_core::leader::reconcile::Presence;
 use agent_runtime::env::BoxFuture;
@@ -54,15 +55,15 @@ pub async fn maintain_membership(
 async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Result<(), &'static str> {
     let RetryJoin { addresses, interval, attempts_max } = wanted;
     let mut attempts = 0;
-    let mut pause = if *attempts_max > 0 { *interval } else { FIRST_PAUSE.min(*interval) };
+    let mut backoff = Backoff::new(if *attempts_max > 0 { *interval } else { FIRST_PAUSE }, *interval);
     while !join(pool, addresses, discover).await {
         attempts += 1;
         if *attempts_max > 0 && attempts > *attempts_max {
             return Err("agent: max join LAN retry exhausted, exiting");
         }
+        let pause = backoff.next_delay();
         tracing::warn!(cluster = "LAN", retry_interval = ?pause, "Join cluster failed, will retry");
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(*interval);
     }
     Ok(())
 }
@@ -78,9 +79,9 @@ enum Search {
 
 /// Retries joining until the pool has the members that this agent needs, whichever side reconnected.
 async fn find_again(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Search {
-    let mut pause = FIRST_PAUSE.min(wanted.interval);
+    let mut backoff = Backoff::new(FIRST_PAUSE, wanted.interval);
     loop {
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(backoff.next_delay()).await;
         let Ok(me) = pool.look(|machine| machine.me()).await else { return Search::Over };
         if me.status != Status::Alive || !is_lost(&me, &pool.roster()) {
             return Search::Over;
@@ -89,7 +90,6 @@ async fn find_again(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover)
         if join(pool, &wanted.addresses, discover).await && is_only_here(&me, &wanted.addresses) {
             return Search::Pointless;
         }
-        pause = (pause * 2).min(wanted.interval);
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_raft::Rpc;
 use agent_runtime::env::{Env, Stream};
 use agent_runtime::telemetry::{Counter, Metrics};
@@ -27,11 +28,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of a certificate request, which must first record the invitation's use.
 const ENROL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The initial backoff after a failed connection attempt. It doubles up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_millis(50);
-
-/// The maximum backoff. It is short, because a restarted server must be reached again before the other voters miss it.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The delay after a failed connection. The maximum is short, because a restarted server must be reached before the
+/// other voters consider it failed.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The maximum number of tracked peers. It exceeds the number of servers in a datacenter.
 const PEERS_MAX: usize = 64;
@@ -269,7 +268,7 @@ impl Pool {
                 Ok(calling)
             }
             Err(why) => {
-                let pause = (PAUSE * 2_u32.pow(opening.failures.min(8))).min(PAUSE_MAX);
+                let pause = BACKOFF.doubled(opening.failures);
                 opening.failures += 1;
                 opening.not_before = Some(Instant::now() + pause);
                 opening.why.clone_from(&why);

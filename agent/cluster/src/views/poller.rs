@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use agent_core::backoff::{Backoff, jittered};
 use agent_core::subscription::cache_control::CACHE_TTL;
 use agent_core::subscription::status::Link;
 use agent_core::subscription::view::{UpdateError, View};
@@ -89,13 +90,14 @@ impl Poller {
 
     /// Returns how long to wait before the next subscription.
     async fn poll_until_rejected(&self) -> Duration {
-        let (timing, mut backoff) = (self.upstream.timing(), Duration::ZERO);
+        let (timing, mut failures) = (self.upstream.timing(), 0_u32);
+        let backoff = Backoff::new(BACKOFF, timing.backoff_max);
         while let Some((link, old)) = self.change(|slot, _| (slot.status.link, slot.contents.clone())) {
             let (started, old_index) = (Instant::now(), old.as_ref().map(|old| old.index));
             let result = self.poll(old, link == Link::Live).await;
             match result.and_then(|contents| self.publish(contents)) {
                 Ok(index) => {
-                    backoff = Duration::ZERO;
+                    failures = 0;
                     let is_unchanged = link == Link::Live && Some(index) == old_index;
                     let next = started + if is_unchanged { UNCHANGED_INTERVAL } else { timing.interval };
                     if next > Instant::now() {
@@ -108,10 +110,10 @@ impl Poller {
                         slot.status.fail(now);
                         slot.changed.notify_waiters();
                     });
-                    // The jitter spreads the subscribers of a server that returns.
-                    let jitter = (self.views.env.random.u64() % 512) as f64 / 1024.0;
-                    sleep(backoff.mul_f64(1.0 - jitter)).await;
-                    backoff = (backoff * 2).clamp(BACKOFF, timing.backoff_max);
+                    // The first retry is immediate. The jitter spreads the subscribers of a server that returns.
+                    let delay = failures.checked_sub(1).map_or(Duration::ZERO, |retries| backoff.doubled(retries));
+                    sleep(jittered(delay, self.views.env.random.u64())).await;
+                    failures = failures.saturating_add(1);
                 }
                 Err(PollError::Rejected(error, retry_after)) => {
                     tracing::debug!(%error, "could not subscribe; forwarding requests instead");

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
+use agent_core::backoff::Backoff;
 use agent_core::peering::{Disconnect, PeerHandshake, PeerInfo, StoredPeering, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
@@ -31,11 +32,8 @@ use super::trust::prove;
 use super::{PORT_DISABLED, Wan};
 use crate::rpc::frame::ReplyHead;
 
-/// The first backoff after a connection fails. It doubles with each failure.
-const PAUSE: Duration = Duration::from_secs(1);
-
-/// The longest backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The delay after a connection fails.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The handshake timeout, which allows for a Raft write on the peer.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -188,14 +186,14 @@ pub(super) async fn keep(links: Arc<Links>) {
 /// Maintains a connection to one server of a peer.
 async fn reach(links: Arc<Links>, target: Target) {
     let mut dialling = links.peers.dialling.subscribe();
-    let mut pause = PAUSE;
+    let mut backoff = BACKOFF;
     loop {
         // This cannot fail, because `links` owns the sender.
         let _ = dialling.wait_for(Option::is_some).await;
         let Some((dialer, tls)) = dialling.borrow_and_update().clone() else { continue };
         let why = match greet(&links, &dialer, &tls, &target, "").await {
             Ok((about, uplink)) => {
-                pause = PAUSE;
+                backoff.reset();
                 if let Err(error) = links.deps.serve.peer_updated(target.name.clone(), about).await {
                     tracing::debug!(
                         peer = target.name,
@@ -212,8 +210,7 @@ async fn reach(links: Arc<Links>, target: Target) {
             links.peers.failed(&target.name, why);
         }
         let jitter = Duration::from_millis(links.env.random.u64() % 500);
-        sleep(pause + jitter).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep(backoff.next_delay() + jitter).await;
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::key_set::KeySet;
 use crate::Instant;
+use crate::backoff::Backoff;
 
 /// How long cached keys are used without a fetch, by default.
 pub const MAX_AGE: Duration = Duration::from_secs(5 * 60);
@@ -15,8 +16,8 @@ pub const MAX_AGE: Duration = Duration::from_secs(5 * 60);
 /// How long after the last successful fetch the keys are used while the issuer is unreachable.
 pub const STALE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The time between fetches that bring no new keys.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The longest that a token waits for the backoff to end.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -26,7 +27,7 @@ struct Attempt {
     started: Instant,
     ended: Instant,
     has_failed: bool,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 /// The cached keys of one issuer. The driver runs one fetch at a time.
@@ -72,7 +73,7 @@ impl KeyCache {
         let Some(last) = self.last else { return Some(now) };
         // A successful fetch that began before the token arrived may predate the token's key.
         let is_answered = arrived < if last.has_failed { last.ended } else { last.started };
-        let allowed = now.max(last.ended + last.backoff);
+        let allowed = now.max(last.ended + last.backoff.delay());
         (!is_answered && allowed <= now + WAIT_MAX).then_some(allowed)
     }
 
@@ -80,8 +81,11 @@ impl KeyCache {
     pub fn record(&mut self, started: Instant, ended: Instant, fetched: Option<KeySet>) {
         let is_new = fetched.as_ref().is_some_and(|new| self.keys.as_ref().is_none_or(|(old, _)| **old != *new));
         let backoff = match self.last {
-            Some(last) if !is_new && started < last.ended + BACKOFF_MAX * 2 => BACKOFF_MAX.min(last.backoff * 2),
-            _ => BACKOFF_MIN,
+            Some(Attempt { ended, mut backoff, .. }) if !is_new && started < ended + BACKOFF.maximum() * 2 => {
+                backoff.next_delay();
+                backoff
+            }
+            _ => BACKOFF,
         };
         self.last = Some(Attempt { started, ended, has_failed: fetched.is_none(), backoff });
         if let Some(keys) = fetched {

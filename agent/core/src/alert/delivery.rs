@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::queue::{self, Queue};
 use crate::Instant;
+use crate::backoff::Backoff;
 use crate::plugin::notification::Notification;
 use crate::state::tables::{Document, DocumentOp};
 
@@ -64,7 +65,7 @@ impl Delivery {
             Err(error) => {
                 let backoff = match self.failed_attempts {
                     LONG_OUTAGE_ATTEMPTS.. => LONG_OUTAGE_BACKOFF,
-                    attempts => Duration::from_secs(2_u64.saturating_pow(attempts)).min(BACKOFF_MAX),
+                    attempts => Backoff::new(Duration::from_secs(1), BACKOFF_MAX).doubled(attempts),
                 };
                 self.phase = Phase::Backoff(now + backoff);
                 self.failed_attempts = self.failed_attempts.saturating_add(1);

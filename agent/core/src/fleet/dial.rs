@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use crate::Instant;
+use crate::backoff::{Backoff, jittered};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -98,10 +99,10 @@ impl HubSchedule {
         }
         let outage = now.saturating_since(*self.outage_start.get_or_insert(now));
         let limit = UNREACHABLE.iter().find(|(until, _)| outage < *until).map_or(MINUTE, |(_, limit)| *limit);
-        let doubled = |count: u32| Duration::from_secs(1 << count.min(16));
-        let delay = doubled(self.failures).min(limit).max(doubled(self.rejections).min(REJECTED));
+        let up_to = |maximum: Duration| Backoff::new(Duration::from_secs(1), maximum);
+        let delay = up_to(limit).doubled(self.failures).max(up_to(REJECTED).doubled(self.rejections));
         self.failures = self.failures.saturating_add(1);
-        delay.mul_f64(0.5 + (random % 1_000) as f64 / 2_000.0)
+        jittered(delay, random)
     }
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::anti_entropy::SyncedRecords;
 use super::input::SyncId;
 use crate::Instant;
+use crate::backoff::Backoff;
 
 /// The base delay after a failure, and the unit of its jitter.
 const RETRY: Duration = Duration::from_secs(15);
@@ -56,7 +57,7 @@ pub(super) struct Cadence {
     /// The time of the full sync triggered by an external catalog change.
     recheck_at: Option<Instant>,
     /// The backoff for the next external change.
-    recheck_wait: Duration,
+    recheck: Backoff,
     /// Whether the catalog was seen to differ and has not matched since.
     is_different: bool,
     may_write: bool,
@@ -74,7 +75,7 @@ impl Cadence {
             phase: Phase::Idle,
             full_at: Instant::START,
             recheck_at: None,
-            recheck_wait: DIFFERS,
+            recheck: Backoff::new(DIFFERS, interval.max(DIFFERS)),
             is_different: false,
             may_write: false,
             is_hopeful: false,
@@ -111,7 +112,7 @@ impl Cadence {
         self.phase = Phase::Idle;
         self.may_write = true;
         if agrees {
-            self.recheck_wait = DIFFERS;
+            self.recheck.reset();
             self.is_different = false;
         }
         self.full_at = now + self.interval + part(self.interval * scale(self.cluster_size), random);
@@ -171,9 +172,7 @@ impl Cadence {
 
     /// Returns the backoff, which doubles each time until the catalog is in sync.
     fn wait_before_recheck(&mut self, random: u64) -> Duration {
-        let wait = self.recheck_wait + part(DIFFERS_SPREAD * scale(self.cluster_size), random);
-        self.recheck_wait = (self.recheck_wait * 2).min(self.interval.max(DIFFERS));
-        wait
+        self.recheck.next_delay() + part(DIFFERS_SPREAD * scale(self.cluster_size), random)
     }
 
     /// Returns the jitter after the servers change, so that a large cluster does not sync all at once.

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Server;
-use super::backoff::{Backoff, DELAY_MIN, jittered};
 use super::pool::IsExcluded;
+use super::redial::{DELAY_MIN, Redial};
 use crate::Instant;
+use crate::backoff::jittered;
 use crate::ca::invitation::{self, Invitation};
 use crate::split_mix::SplitMix64;
 
@@ -70,7 +71,7 @@ struct Entry {
     server: Option<Arc<str>>,
     /// The datacenter at this address, if it is known.
     datacenter: Option<String>,
-    backoff: Backoff,
+    backoff: Redial,
     /// When the last connection was lost.
     lost_at: Option<Instant>,
     last_error: Option<String>,
@@ -113,7 +114,7 @@ impl DialSchedule {
             Some(_) if origin == Origin::Members => {}
             Some(entry) => {
                 entry.target.invitation = target.invitation.or(entry.target.invitation.take());
-                (entry.datacenter, entry.backoff) = (datacenter, Backoff::default());
+                (entry.datacenter, entry.backoff) = (datacenter, Redial::default());
                 if matches!(entry.phase, Phase::Waiting(_) | Phase::Suspended) {
                     entry.phase = phase;
                 }
@@ -127,7 +128,7 @@ impl DialSchedule {
                 phase,
                 server: None,
                 datacenter,
-                backoff: Backoff::default(),
+                backoff: Redial::default(),
                 lost_at: None,
                 last_error: None,
             }),
@@ -185,7 +186,7 @@ impl DialSchedule {
     /// Cancels all delays, because this server has a new certificate.
     pub fn retry_now(&mut self) {
         for entry in &mut self.entries {
-            entry.backoff = Backoff::default();
+            entry.backoff = Redial::default();
             if let Phase::Waiting(until) = &mut entry.phase {
                 *until = Instant::START;
             }
@@ -200,7 +201,7 @@ impl DialSchedule {
                 (entry.phase, entry.last_error) = (Phase::Suspended, None);
             } else if entry.server.as_ref().is_some_and(|server| connected.contains(server)) {
                 // The other side may have opened the connection.
-                (entry.phase, entry.last_error, entry.backoff) = (Phase::Connected, None, Backoff::default());
+                (entry.phase, entry.last_error, entry.backoff) = (Phase::Connected, None, Redial::default());
             } else if entry.phase == Phase::Connected {
                 entry.lost_at = Some(now);
                 entry.phase = Phase::Waiting(now + jittered(DELAY_MIN / 2, self.random.next_u64()));

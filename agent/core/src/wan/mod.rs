@@ -14,7 +14,6 @@
 //! A datacenter behind NAT is reached through a server that it is connected to. A server is therefore marked as failed
 //! only if no route reaches it.
 
-mod backoff;
 pub mod cache;
 pub mod dialing;
 pub mod directory;
@@ -22,6 +21,7 @@ mod flood;
 mod member;
 mod message;
 pub mod pool;
+mod redial;
 #[cfg(test)]
 mod simulated_tests;
 pub mod target;

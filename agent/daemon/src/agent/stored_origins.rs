@@ -6,14 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::local::Input;
 use agent_core::secret::Secret;
 use agent_endpoints::Api;
 use agent_http::message::authorize::{Access, Resource};
 use tokio::time::sleep;
 
-const RETRY_MIN: Duration = Duration::from_millis(250);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+/// The delay before a token is resolved again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 
 /// Returns when every token has been resolved, or has no registrations left.
 pub(super) async fn resolve(api: Arc<Api>) {
@@ -21,7 +22,7 @@ pub(super) async fn resolve(api: Arc<Api>) {
         return;
     }
     let mut pending: Vec<String> = api.local.view().unprivileged_tokens().into_iter().map(str::to_owned).collect();
-    let mut delay = RETRY_MIN;
+    let mut backoff = BACKOFF;
     while !pending.is_empty() {
         for token in std::mem::take(&mut pending) {
             match is_administrator(&api, &token).await {
@@ -31,8 +32,7 @@ pub(super) async fn resolve(api: Arc<Api>) {
                 Some(false) | None => {}
             }
         }
-        sleep(delay).await;
-        delay = (delay * 2).min(RETRY_MAX);
+        sleep(backoff.next_delay()).await;
     }
 }
 

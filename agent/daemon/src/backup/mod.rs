@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::state::tables::Index;
 use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
@@ -63,7 +64,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
             }
             Err(error) => {
                 tracing::error!(%error, directory = %settings.directory.display(), "scheduled backup failed");
-                wait = RETRY.saturating_mul(2_u32.saturating_pow(status.failures)).min(settings.interval);
+                wait = Backoff::new(RETRY, settings.interval).doubled(status.failures);
                 status.failures = status.failures.saturating_add(1);
             }
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::BlockingQuery;
+use agent_core::backoff::Backoff;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::release::{self, MANIFEST_BYTES_MAX, Manifest, Platform, VariantError};
 use agent_core::plugin::saved::{Artifact, Provenance, Version};
@@ -20,8 +21,8 @@ use super::Deps;
 use super::offer::{NO_COMPILER, Offer};
 use super::source::{ErrorKind, SourceError};
 
-/// The longest backoff after the servers could not be reached.
-const RETRY_MAX: Duration = Duration::from_secs(30);
+/// The delay after a failed query.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The first bytes of a component.
 const COMPONENT_MAGIC: &[u8] = b"\0asm";
@@ -48,8 +49,7 @@ impl StoreSource {
     /// Watches the version that the plugin's KV key selects, or else the version with the digest `pinned`.
     pub(super) fn new(deps: &Deps, name: &str, pinned: Option<Digest>) -> StoreSource {
         let (fetcher, platform) = (Arc::clone(&deps.fetcher), deps.plugins.options().platform);
-        let backoff = |failures: u32| Duration::from_secs(1 << failures.min(5)).min(RETRY_MAX);
-        let watch = |name: &str| fetcher.published(name).watch().backoff(backoff);
+        let watch = |name: &str| fetcher.published(name).watch().backoff(|failures| BACKOFF.doubled(failures));
         let (query, releases) = (watch(name), (!platform.compiles).then(|| watch(&release::store_name(name))));
         let name = name.to_owned();
         let (is_first_query, has_record, processed) = (true, false, None);

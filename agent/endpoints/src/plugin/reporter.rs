@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use agent_api::{Call, Error};
 use agent_cluster::acl::TokenUse;
+use agent_core::backoff::Backoff;
 use agent_core::plugin::report::Report;
 use agent_runtime::env::Env;
 use tokio::sync::Notify;
@@ -18,8 +19,8 @@ const WAIT: Duration = Duration::from_secs(600);
 /// The time limit for the leader to store a report.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The longest backoff after a failure, in seconds.
-const BACKOFF_SECONDS_MAX: u64 = 60;
+/// The longest delay before a report, by the number of failures.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Sends `report()` now, after it changes, and to each new leader. `changed` signals that the report may have changed.
 /// Runs until the future is dropped.
@@ -52,7 +53,7 @@ pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify
 
 /// Batches rapid changes, and spreads the reports of many agents after an election or an outage.
 fn delay(env: &Env, failures: u32) -> Duration {
-    let limit_ms = 1000 * (1 << failures.min(6)).min(BACKOFF_SECONDS_MAX);
+    let limit_ms = BACKOFF.doubled(failures).as_millis() as u64;
     Duration::from_millis(limit_ms / 4 + env.random.u64() % (limit_ms * 3 / 4))
 }
 

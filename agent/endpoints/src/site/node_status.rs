@@ -10,6 +10,7 @@ use agent_cluster::acl::TokenUse;
 use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::{CatalogHead, Head, Lane};
 use agent_cluster::wan::handles_statuses;
+use agent_core::backoff::{Backoff, jittered};
 use agent_core::ca::identity::{Principal, RpcOperation, may};
 use agent_core::fleet::report::{NodeMessage, NodeStatus, Problem, ProblemKind};
 use agent_core::gossip::{Member, Status};
@@ -28,8 +29,8 @@ const MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// Changes within this time share one message.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 
-/// The longest backoff. It is below the time for which a new leader waits for the statuses of its nodes.
-const BACKOFF_MS_MAX: u64 = 8_000;
+/// The delay before the status is reported again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
 /// Why the leader does not have a node's status. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -122,8 +123,7 @@ async fn deliver(api: &Api, message: &NodeMessage) {
             }
         }
         // The delay spreads the requests of many nodes after an election.
-        let limit_ms = (250 << failures.min(8)).min(BACKOFF_MS_MAX);
-        let delay = sleep(Duration::from_millis(limit_ms / 2 + api.env.random.u64() % (limit_ms / 2)));
+        let delay = sleep(jittered(BACKOFF.doubled(failures), api.env.random.u64()));
         match api {
             Api::Server(server) => {
                 let leadership = server.consensus.leadership();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::catalog::Catalog;
+use agent_core::backoff::Backoff;
 use agent_core::local::Input;
 use agent_core::local::anti_entropy::Remote;
 use agent_core::state::tables::NodeName;
@@ -61,7 +62,7 @@ pub(super) async fn follow(
     reports: mpsc::Sender<Input>,
     input: fn(NodeName, Box<Remote>) -> Input,
 ) {
-    let (mut past, mut servers, mut retry) = (0, 0, PAUSE);
+    let (mut past, mut servers, mut backoff) = (0, 0, Backoff::new(PAUSE, RETRY_MAX));
     loop {
         let read = tokio::select! {
             biased;
@@ -74,7 +75,8 @@ pub(super) async fn follow(
         };
         let pause = match read {
             Ok((index, remote)) => {
-                (past, retry) = (index, PAUSE);
+                past = index;
+                backoff.reset();
                 let records = remote.services.len() + remote.checks.len();
                 if reports.send(input(node.clone(), Box::new(remote))).await.is_err() {
                     return;
@@ -82,9 +84,8 @@ pub(super) async fn follow(
                 PAUSE + PAUSE_PER_RECORD * u32::try_from(records).unwrap_or(u32::MAX)
             }
             Err(_) => {
-                let pause = retry;
-                (past, retry) = (0, (retry * 2).min(RETRY_MAX));
-                pause
+                past = 0;
+                backoff.next_delay()
             }
         };
         tokio::select! {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::mesh::access::Access;
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::inbound::{InboundPolicy, InboundRules};
@@ -93,7 +94,7 @@ impl Authorizer {
 }
 
 async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<Mode>>) {
-    let backoff = |failures: u32| Duration::from_millis(125 << failures.min(8)).min(BACKOFF_MAX);
+    let backoff = |failures: u32| Backoff::new(Duration::from_millis(125), BACKOFF_MAX).doubled(failures);
     let mut query = source.inbound_policy(&service).poll_interval(POLL_INTERVAL).backoff(backoff);
     let (mut current, mut revision): (Option<InboundPolicy>, u64) = (None, 0);
     loop {

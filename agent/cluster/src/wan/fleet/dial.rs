@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::ca::invitation::{Invitation, check_site_of};
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
@@ -278,11 +279,10 @@ impl Fleet {
 
     pub(super) async fn store_configured_invitations(&self) {
         for invitation in self.configured_invitations() {
-            let mut delay = Duration::from_secs(1);
+            let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
             while let Err(error) = self.store_invitation(&invitation, false).await {
                 tracing::warn!(hub = invitation.datacenter, %error, "could not store the site invitation; retrying");
-                sleep(delay).await;
-                delay = (delay * 2).min(Duration::from_secs(60));
+                sleep(backoff.next_delay()).await;
             }
         }
     }

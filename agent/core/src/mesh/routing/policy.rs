@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{HeaderChanges, duration_at, flag, number, text};
+use crate::backoff::Backoff;
 use crate::mesh::proxy_policy::count;
 use crate::mesh::shape::select;
 
@@ -139,7 +140,9 @@ impl RetryPolicy {
     /// The delay before a retry: a random part of 25 ms, doubled for each earlier retry, up to 250 ms.
     #[must_use]
     pub fn backoff(retried: usize, random: u64) -> Duration {
-        Duration::from_millis(random % (25_u64 << retried.min(4)).min(250))
+        let backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(250));
+        let limit = backoff.doubled(u32::try_from(retried).unwrap_or(u32::MAX));
+        Duration::from_millis(random % limit.as_millis() as u64)
     }
 }
 

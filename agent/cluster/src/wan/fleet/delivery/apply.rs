@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::fleet::applied::limits::{SiteLimits, is_validated};
 use agent_core::fleet::applied::{self, plan, transfer};
 use agent_core::fleet::blob::{self, BlobRef};
@@ -25,8 +26,8 @@ use crate::ServerError;
 use crate::leader::levels::OutdatedAgents;
 use crate::wan::fleet::Fleet;
 
-/// The first and the longest wait after a failure.
-const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(300)];
+/// The delay after a failure.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 /// How long a local change to a managed item lasts. It limits the writes that a local writer can provoke.
 const REVERT_DELAY: Duration = Duration::from_secs(1);
@@ -72,12 +73,12 @@ impl Fleet {
 
     async fn reconcile_continuously(&self) -> Infallible {
         let (mut offers, mut settings) = (self.delivery.offer.subscribe(), self.delivery.limits.subscribe());
-        let (mut backoff, mut is_rejected) = (BACKOFF[0], false);
+        let (mut backoff, mut is_rejected) = (BACKOFF, false);
         loop {
             let changed = self.deps.store.watch(&[Topic::documents(Collection::Site), applied::topic()]);
             let edited = self.deps.store.watch(&plan::managed_topics(&self.deps.store.snapshot().applied_bundle()));
             if [offers.has_changed(), settings.has_changed()].iter().any(|changed| matches!(changed, Ok(true))) {
-                (backoff, is_rejected) = (BACKOFF[0], false);
+                (backoff, is_rejected) = (BACKOFF, false);
             }
             let (offer, limits) = (offers.borrow_and_update().clone(), settings.borrow_and_update().clone());
             let result = match limits {
@@ -85,15 +86,17 @@ impl Fleet {
                 None => Ok(()),
             };
             if let Err(error) = &result {
-                tracing::warn!(%error, "could not apply the desired state from the hub; retrying in {backoff:?}");
+                tracing::warn!(%error, "could not apply the desired state from the hub; retrying in {:?}", backoff.delay());
             }
             tokio::select! {
                 biased;
                 Ok(()) = offers.changed() => offers.mark_changed(),
                 Ok(()) = settings.changed() => settings.mark_changed(),
                 () = changed => {}
-                () = sleep(backoff), if result.is_err() => backoff = (backoff * 2).min(BACKOFF[1]),
-                () = async { edited.await; sleep(REVERT_DELAY).await }, if result.is_ok() => backoff = BACKOFF[0],
+                () = sleep(backoff.delay()), if result.is_err() => {
+                    backoff.next_delay();
+                }
+                () = async { edited.await; sleep(REVERT_DELAY).await }, if result.is_ok() => backoff.reset(),
             }
         }
     }

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::fleet::applied::transfer::Batch;
 use agent_core::fleet::delivery::{FetchReply, InlineContents, Position, UPDATE_BYTES_MAX, Update};
 use agent_core::fleet::desired::Bundle;
@@ -14,14 +15,17 @@ use agent_core::watch::Topic;
 use agent_uplink::Uplink;
 use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::wan::exchange::{read_up_to, taken, write};
 use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::transfer;
 
-/// The first and the longest wait before a failed subscription is opened again on the same connection.
-const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3600)];
+/// The delay before a failed subscription is opened again on the same connection.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
+
+/// A subscription that has lasted this long counts as a success. One that fails at once costs traffic each time.
+const STABLE: Duration = Duration::from_secs(60);
 
 /// The bundle that a connected hub wants this site to have.
 pub(super) struct Offer {
@@ -59,20 +63,21 @@ impl Drop for OfferGuard<'_> {
 impl Fleet {
     /// Receives the desired state on a connection whenever `hub` is the one that provides it.
     pub(in crate::wan::fleet) async fn follow_hub(&self, hub: &str, uplink: &Uplink) -> Infallible {
-        let mut backoff = BACKOFF[0];
-        loop {
-            self.until_provider(hub, true).await;
-            let Err(error) = tokio::select! {
-                biased;
-                () = self.until_provider(hub, false) => continue,
-                failed = self.receive_updates(hub, uplink) => failed,
-            };
-            if !uplink.has_ended() {
-                tracing::warn!(hub, %error, "could not receive the desired state from the hub; retrying");
+        resubscribe(|| async {
+            loop {
+                self.until_provider(hub, true).await;
+                let Err(error) = tokio::select! {
+                    biased;
+                    () = self.until_provider(hub, false) => continue,
+                    failed = self.receive_updates(hub, uplink) => failed,
+                };
+                if !uplink.has_ended() {
+                    tracing::warn!(hub, %error, "could not receive the desired state from the hub; retrying");
+                }
+                return;
             }
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF[1]);
-        }
+        })
+        .await
     }
 
     async fn until_provider(&self, hub: &str, is_provider: bool) {
@@ -101,5 +106,36 @@ impl Fleet {
             let offer = Offer { hub: hub.to_owned(), bundle: bundle.clone(), inline, uplink: uplink.clone() };
             self.delivery.offer.send_replace(Some(Arc::new(offer)));
         }
+    }
+}
+
+/// Opens a subscription again whenever it fails.
+async fn resubscribe<F: Future<Output = ()>>(until_failure: impl Fn() -> F) -> Infallible {
+    let mut backoff = BACKOFF;
+    loop {
+        let opened = Instant::now();
+        until_failure().await;
+        if opened.elapsed() >= STABLE {
+            backoff.reset();
+        }
+        sleep(backoff.next_delay()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_backoff_resets_after_a_stable_subscription() {
+        let (start, opened) = (Instant::now(), RefCell::new(Vec::new()));
+        let subscription = || {
+            opened.borrow_mut().push(start.elapsed().as_secs());
+            sleep(if opened.borrow().len() == 4 { STABLE } else { Duration::ZERO })
+        };
+        let Err(_) = tokio::time::timeout(Duration::from_secs(71), resubscribe(subscription)).await;
+        assert_eq!(opened.into_inner(), [0, 1, 3, 7, 68, 70]);
     }
 }
