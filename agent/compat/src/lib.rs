@@ -8,11 +8,13 @@
 //! | [`go`] | Numbers, quoting, URLs, times, regular expressions and JSON errors |
 //! | [`duration`], [`cidr`] | Durations such as `1h30m`, and address ranges |
 //! | [`hcl`], [`goflag`] | HCL 1 and Go's flags; `hcl-rs` and `clap` reject syntax that Consul accepts |
+//! | [`fnv`] | The hash for values that must never change |
 //! | [`text`] | The only decoder of user-written text (UTF-8 and UTF-16); KV values stay bytes |
 //! | [`time`] | The monotonic time type that state machines take as input |
 
 pub mod cidr;
 pub mod duration;
+pub mod fnv;
 pub mod go;
 pub mod goflag;
 pub mod hcl;

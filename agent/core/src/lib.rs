@@ -82,6 +82,7 @@ pub mod token_bucket;
 pub mod wan;
 pub mod watch;
 
+pub use agent_compat::fnv;
 pub use agent_compat::time::Instant;
 
 /// The Consul version whose interface the agent has: clients and other members decide by it what they may use.

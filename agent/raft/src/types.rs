@@ -88,9 +88,7 @@ impl ServerNode {
 /// This must never change, because it is stored in votes and memberships. Two of five random UUIDs collide with a
 /// probability below 1e-18.
 pub(crate) fn raft_id(node_id: &str) -> u64 {
-    node_id.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte.to_ascii_lowercase())).wrapping_mul(0x0100_0000_01b3)
-    })
+    agent_core::fnv::hash(node_id.bytes().map(|byte| byte.to_ascii_lowercase()))
 }
 
 /// The cluster ID in `membership`; zero if there is none.

@@ -164,8 +164,7 @@ fn cluster_of_most(candidates: &[Candidate]) -> Option<u128> {
 /// Returns a server's sort key for the client with this seed. Keys are evenly distributed and independent of the other
 /// servers (rendezvous hashing with FNV-1a and the SplitMix64 finalizer).
 fn place(seed: u64, id: &str) -> u64 {
-    let fnv = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    mixed(id.bytes().fold(seed ^ 0xcbf2_9ce4_8422_2325, fnv))
+    mixed(crate::fnv::seeded(seed, id.bytes()))
 }
 
 #[cfg(test)]

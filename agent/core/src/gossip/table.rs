@@ -283,7 +283,7 @@ impl Table {
 
 /// FNV-1a.
 fn hash(name: &str) -> u64 {
-    name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+    agent_compat::fnv::hash(name.bytes())
 }
 
 /// The Fisher-Yates shuffle.

@@ -98,9 +98,8 @@ fn find<'a>(view: &'a LocalView, id: &str) -> Result<&'a Arc<LocalService>, ApiE
 
 /// Hashes a service's JSON with FNV-1a, as 16 hex digits.
 fn content_hash(service: &Service) -> String {
-    let fold = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let bytes = json::encode(&AgentServiceView::new(service, None), false);
-    format!("{:016x}", bytes.iter().fold(0xcbf2_9ce4_8422_2325, fold))
+    format!("{:016x}", agent_core::fnv::hash(bytes.iter().copied()))
 }
 
 async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {

@@ -206,5 +206,5 @@ fn mix(number: u64) -> u64 {
 /// A hash that is the same on every host and in every version, so that all proxies select the same instance.
 #[must_use]
 pub fn stable_hash(text: &str) -> u64 {
-    mix(text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)))
+    mix(crate::fnv::hash(text.bytes()))
 }

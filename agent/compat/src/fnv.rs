@@ -1,0 +1,25 @@
+//! The 64-bit FNV-1a hash. It is the same on every host and in every version, so stored IDs are derived from it.
+
+const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const PRIME: u64 = 0x0100_0000_01b3;
+
+/// Hashes bytes.
+pub fn hash(bytes: impl IntoIterator<Item = u8>) -> u64 {
+    seeded(0, bytes)
+}
+
+/// Hashes bytes, with a different result for each seed.
+pub fn seeded(seed: u64, bytes: impl IntoIterator<Item = u8>) -> u64 {
+    bytes.into_iter().fold(seed ^ OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_match_the_reference_vectors() {
+        let hashes = ["", "a", "foobar"].map(|text| hash(text.bytes()));
+        assert_eq!(hashes, [0xcbf2_9ce4_8422_2325, 0xaf63_dc4c_8601_ec8c, 0x8594_4171_f739_67e8]);
+    }
+}
