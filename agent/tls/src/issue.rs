@@ -8,8 +8,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use agent_core::state::tables::UnixMs;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa,
     Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData, SanType, SigningKey,
@@ -279,6 +277,5 @@ fn with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair
 
 /// Encodes a certificate as PEM.
 fn pem(certificate: &[u8]) -> String {
-    let lines: Vec<String> = certificate.chunks(48).map(|line| STANDARD.encode(line)).collect();
-    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+    crate::pem::encode("CERTIFICATE", certificate)
 }

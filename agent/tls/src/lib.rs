@@ -39,6 +39,7 @@ pub mod gateway;
 pub mod issue;
 mod keys;
 pub mod mesh;
+pub mod pem;
 mod pinned;
 mod port;
 mod protocols;

@@ -14,8 +14,6 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{first_value, member_of, text_of};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::dial::joined;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use hyper::{HeaderMap, Method, StatusCode};
 use serde_json::{Value, json};
 
@@ -38,12 +36,7 @@ const EXPORTS_TIME: Duration = Duration::from_secs(2);
 
 /// Encodes a DER certificate as PEM.
 fn certificate_text(certificate: &[u8]) -> String {
-    let mut text = "-----BEGIN CERTIFICATE-----\n".to_owned();
-    for line in STANDARD.encode(certificate).as_bytes().chunks(64) {
-        text.push_str(&String::from_utf8_lossy(line));
-        text.push('\n');
-    }
-    text + "-----END CERTIFICATE-----\n"
+    agent_tls::pem::encode("CERTIFICATE", certificate)
 }
 
 fn refused(why: impl Into<String>) -> ApiError {

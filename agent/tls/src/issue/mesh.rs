@@ -1,7 +1,5 @@
 //! Service mesh certificates: root CAs, cross-signing, and private keys in Consul's encoding.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, KeyUsagePurpose, SanType, SerialNumber};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustls::pki_types::pem::PemObject;
@@ -143,9 +141,7 @@ impl NewKey {
             CURVE.to_vec(),
             der::explicit(1, &der::encode(Tag::BitString, &point)),
         ];
-        let text = STANDARD.encode(der::encode(Tag::Sequence, &content.concat()));
-        let lines: Vec<&str> = text.as_bytes().chunks(64).filter_map(|line| std::str::from_utf8(line).ok()).collect();
-        format!("-----BEGIN EC PRIVATE KEY-----\n{}\n-----END EC PRIVATE KEY-----\n", lines.join("\n"))
+        crate::pem::encode("EC PRIVATE KEY", &der::encode(Tag::Sequence, &content.concat()))
     }
 }
 

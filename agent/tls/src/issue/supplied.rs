@@ -1,7 +1,5 @@
 //! Keys and certificates for templates, which supply their own keys. No error quotes a key.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use rcgen::{BasicConstraints, IsCa, KeyPair, KeyUsagePurpose};
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::pem::PemObject;
@@ -24,8 +22,7 @@ pub fn ed25519_key() -> Result<String, String> {
         der::encode(Tag::Sequence, alg_id::ED25519.as_ref()),
         der::encode(Tag::OctetString, &der::encode(Tag::OctetString, &seed)),
     ];
-    let encoded = STANDARD.encode(der::encode(Tag::Sequence, &fields.concat()));
-    Ok(format!("-----BEGIN PRIVATE KEY-----\n{encoded}\n-----END PRIVATE KEY-----\n"))
+    Ok(crate::pem::encode("PRIVATE KEY", &der::encode(Tag::Sequence, &fields.concat())))
 }
 
 /// Reads a PEM key in PKCS#8, PKCS#1 or SEC1 form.

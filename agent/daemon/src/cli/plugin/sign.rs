@@ -11,8 +11,6 @@ use agent_core::plugin::release::Release;
 use agent_core::plugin::signature::{self, SignatureError, SigningKey};
 use agent_local::plugin::trust::{distrust_text, key_text, parse_key, sig_file};
 use agent_wasm::Host;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use rand::Rng;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -33,7 +31,7 @@ pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
     let (key, pkcs8) = SigningKey::from_seed(&seed);
-    let pem = format!("-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n", STANDARD.encode(pkcs8));
+    let pem = agent_tls::pem::encode("PRIVATE KEY", &pkcs8);
     // An existing file may be the only copy of a key that is in use.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     let written = file.and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()));
