@@ -159,6 +159,10 @@ impl Renderer {
             };
             self.set_used(place, used, &mut touched);
             let entry = &mut self.entries[place];
+            if is_due {
+                // Also if it fails or lacks data: a deadline in the past would make the caller spin.
+                entry.due = None;
+            }
             match rendered {
                 Err((error, _)) => step.failed.push((place, error)),
                 Ok(rendering) if !rendering.missing.is_empty() => {
@@ -305,6 +309,19 @@ mod tests {
         assert_eq!(renderer.next_step(), Some(at(22)));
         assert_eq!(step(&mut renderer, at(21)).0, [""; 0]);
         assert_eq!(step(&mut renderer, at(22)).0, ["0:last"]);
+    }
+
+    #[test]
+    fn a_template_that_fails_after_its_wait_has_no_deadline() {
+        let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
+        let mut renderer = renderer(&["{{ key \"a\" | parseInt }}"], Some(wait));
+        for value in ["1", "2", "x"] {
+            renderer.step(at(0), &Machine);
+            renderer.learn(&key("a"), Value::from(value));
+        }
+        assert_eq!(renderer.next_step(), Some(at(2)));
+        assert_eq!(renderer.step(at(2), &Machine).failed.len(), 1);
+        assert_eq!(renderer.next_step(), None);
     }
 
     #[test]
