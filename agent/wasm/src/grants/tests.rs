@@ -173,3 +173,10 @@ mod any_text {
         }
     }
 }
+
+/// Tested without sockets, so that a regression cannot send a packet to the network.
+#[test]
+fn a_name_must_not_resolve_to_a_link_local_or_multicast_address() {
+    let allowed = |address: &str| network::may_resolve_to("api.example", address.parse().unwrap());
+    assert_eq!(["169.254.1.1", "224.0.0.1", "fe80::1", "192.0.2.1"].map(allowed), [false, false, false, true]);
+}
