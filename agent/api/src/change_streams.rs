@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, unescape_path};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
 
@@ -127,7 +128,7 @@ impl ChangeStreams {
         if !has_capacity(&Members::new()) {
             return None;
         }
-        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = self.streams.lock();
         streams.retain(|stream| stream.strong_count() > 0);
         let open = streams.iter().filter_map(Weak::upgrade).find(|members| has_capacity(&members.borrow()));
         let members = open.unwrap_or_else(|| {

@@ -1,10 +1,12 @@
 //! A progress line on standard error, for commands that may take long. Silent unless that is a terminal.
 
 use std::io::{self, IsTerminal, Read, Write};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// How often the line is drawn. A command that finishes sooner shows none.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -54,7 +56,7 @@ impl Progress {
     }
 
     fn phase(&self) -> MutexGuard<'_, Phase> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Write errors are ignored: a closed terminal must not stop the command.

@@ -16,11 +16,12 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 
 use crate::history::{History, Transition};
 use crate::state::State;
@@ -87,7 +88,7 @@ impl Store {
     /// Marks the state as [`Readiness::Behind`], and wakes all readers, which would otherwise miss the changes.
     pub fn fall_behind(&self) {
         self.reset_readiness(Readiness::Behind);
-        let due = lock(&self.waiting).fire_all();
+        let due = self.waiting.lock().fire_all();
         wake(due);
     }
 
@@ -101,12 +102,12 @@ impl Store {
 
     /// Returns the check transitions that this server has observed.
     pub fn history(&self) -> History {
-        lock(&self.history).clone()
+        self.history.lock().clone()
     }
 
     /// Records check transitions. Call this before publishing, so that woken readers see them.
     pub fn note(&self, now_ms: UnixMs, turns: Vec<Transition>) {
-        lock(&self.history).note(now_ms, turns);
+        self.history.lock().note(now_ms, turns);
     }
 
     /// Publishes `state` and wakes the watchers of `changes`, in registration order.
@@ -115,15 +116,15 @@ impl Store {
             return self.replace(state);
         }
         self.set(state);
-        let due = lock(&self.waiting).fire(changes);
+        let due = self.waiting.lock().fire(changes);
         wake(due);
     }
 
     /// Publishes `state` and wakes all watchers. Used when the changes are unknown, as after installing a snapshot.
     pub fn replace(&self, state: State) {
-        *lock(&self.history) = History::default();
+        *self.history.lock() = History::default();
         self.set(state);
-        let due = lock(&self.waiting).fire_all();
+        let due = self.waiting.lock().fire_all();
         wake(due);
     }
 
@@ -134,7 +135,7 @@ impl Store {
 
     /// Watches `topics` for changes, starting now.
     pub fn watch(&self, topics: &[Topic]) -> Watch {
-        let ticket = lock(&self.waiting).register(topics);
+        let ticket = self.waiting.lock().register(topics);
         Watch { waiting: self.waiting.clone(), topics: topics.into(), ticket }
     }
 }
@@ -153,13 +154,13 @@ impl Future for Watch {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        lock(&self.waiting).poll(self.ticket, context.waker())
+        self.waiting.lock().poll(self.ticket, context.waker())
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        let waiter = lock(&self.waiting).deregister(self.ticket, &self.topics);
+        let waiter = self.waiting.lock().deregister(self.ticket, &self.topics);
         // Dropping a waker can run arbitrary code, so do it outside the lock.
         drop(waiter);
     }
@@ -227,11 +228,6 @@ fn wake(due: Vec<Waker>) {
     for waker in due {
         waker.wake();
     }
-}
-
-/// Ignores poisoning. Every update under these locks is self-contained, so a panic leaves the data consistent.
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

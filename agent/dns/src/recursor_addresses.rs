@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::dns::Recursor;
 use agent_core::dns::recursor::{KnownAddresses, reaches_listener};
 use agent_runtime::env::Env;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -42,7 +43,7 @@ impl RecursorAddresses {
 
     /// Replaces the set of recursors, and looks up the new ones.
     pub(super) fn list(&self, recursors: &[Recursor]) {
-        lock(&self.places).retain(|known, _| recursors.contains(known));
+        self.places.lock().retain(|known, _| recursors.contains(known));
         for recursor in recursors {
             self.refresh(recursor, &self.place(recursor));
         }
@@ -53,30 +54,30 @@ impl RecursorAddresses {
     pub(super) async fn addresses(&self, recursor: &Recursor, limit: Duration) -> Vec<SocketAddr> {
         let place = self.place(recursor);
         self.refresh(recursor, &place);
-        let patience = lock(&place.known).lookup_timeout(limit);
+        let patience = place.known.lock().lookup_timeout(limit);
         if !patience.is_zero() {
             let _ = timeout(patience, place.lookup.acquire()).await;
         }
-        lock(&place.known).addresses().to_vec()
+        place.known.lock().addresses().to_vec()
     }
 
     /// Whether a recursor can be queried without a lookup.
     pub(super) fn knows(&self, recursor: &Recursor) -> bool {
-        lock(&self.place(recursor).known).is_reliable()
+        self.place(recursor).known.lock().is_reliable()
     }
 
     /// Records that a recursor responded at `address`.
     pub(super) fn answered(&self, recursor: &Recursor, address: SocketAddr) {
-        lock(&self.place(recursor).known).answered(address);
+        self.place(recursor).known.lock().answered(address);
     }
 
     /// Records that a recursor did not respond at any of its addresses.
     pub(super) fn record_no_response(&self, recursor: &Recursor) {
-        lock(&self.place(recursor).known).record_no_response();
+        self.place(recursor).known.lock().record_no_response();
     }
 
     fn place(&self, recursor: &Recursor) -> Arc<Place> {
-        let mut places = lock(&self.places);
+        let mut places = self.places.lock();
         if let Some(place) = places.get(recursor) {
             return Arc::clone(place);
         }
@@ -86,7 +87,7 @@ impl RecursorAddresses {
 
     /// Starts a background lookup of a recursor, if one is due and none is in flight.
     fn refresh(&self, recursor: &Recursor, place: &Arc<Place>) {
-        if !lock(&place.known).is_due(self.env.now()) {
+        if !place.known.lock().is_due(self.env.now()) {
             return;
         }
         let Ok(turn) = Arc::clone(&place.lookup).try_acquire_owned() else { return };
@@ -96,7 +97,7 @@ impl RecursorAddresses {
                 Ok(all) => directory.without_own(&recursor, all).await,
                 Err(error) => (None, Some(format!("could not look up recursor {recursor}: {error}"))),
             };
-            lock(&place.known).found(directory.env.now(), found);
+            place.known.lock().found(directory.env.now(), found);
             tell(&place, &recursor, problem);
             drop(turn);
         });
@@ -132,7 +133,7 @@ impl RecursorAddresses {
 
 /// Logs a problem once when it appears, and once when it clears.
 fn tell(place: &Place, recursor: &Recursor, problem: Option<String>) {
-    let mut told = lock(&place.told);
+    let mut told = place.told.lock();
     if *told == problem {
         return;
     }
@@ -147,8 +148,4 @@ async fn host_addresses() -> Vec<IpAddr> {
     let listed = tokio::task::spawn_blocking(if_addrs::get_if_addrs).await;
     let interfaces = listed.ok().and_then(Result::ok).unwrap_or_default();
     interfaces.iter().map(if_addrs::Interface::ip).collect()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,12 +4,12 @@
 //! Lists are cached in [`super::lists`].
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use agent_core::state::tables::Index;
 use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The size limit for all cached bodies and keys, in bytes. A full cache is cleared.
 const BYTES_MAX: usize = 1024 * 1024;
@@ -63,9 +63,8 @@ impl BodyCache {
         *self.lock() = Kept::default();
     }
 
-    /// Ignores lock poisoning, because every update leaves `Kept` consistent.
     fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock()
     }
 }
 

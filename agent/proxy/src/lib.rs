@@ -37,7 +37,6 @@ mod sidecar;
 mod source;
 mod upstream;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::wan::target::RemoteTarget;
@@ -76,10 +75,6 @@ async fn forward(mut one: impl Stream, mut other: impl Stream) {
 /// The peer, or the datacenter if `peer` is empty.
 fn target<'a>(datacenter: &'a str, peer: &'a str) -> RemoteTarget<'a> {
     if peer.is_empty() { RemoteTarget::Datacenter(datacenter) } else { RemoteTarget::Peer(peer) }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,15 +1,15 @@
 //! The request rate, errors and latency of each upstream.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_runtime::telemetry::exposition::Gauge;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::counter::Counter;
-use crate::lock;
 
 /// Rates and percentiles cover this many slots, including the current one.
 const SLOTS: usize = 6;
@@ -76,7 +76,7 @@ struct Slot {
 impl ProxyMetrics {
     /// Instances of a service that share an agent also share their meters.
     pub(crate) fn meter(&self, service: &str, upstream: &str) -> Arc<Meter> {
-        let mut meters = lock(&self.meters);
+        let mut meters = self.meters.lock();
         meters.retain(|_, meter| meter.strong_count() > 0);
         let known = meters.entry((service.to_owned(), upstream.to_owned())).or_default();
         known.upgrade().unwrap_or_else(|| {
@@ -96,7 +96,7 @@ impl ProxyMetrics {
 
     /// The current values, by service and upstream.
     pub fn snapshot(&self) -> Vec<UpstreamStats> {
-        let meters = lock(&self.meters);
+        let meters = self.meters.lock();
         meters
             .iter()
             .filter_map(|((service, upstream), meter)| Some(meter.upgrade()?.stats(service, upstream)))
@@ -125,7 +125,7 @@ impl Meter {
     pub fn record(&self, latency: Duration, is_error: bool) {
         let number = self.started.elapsed().as_secs() / SLOT_SECONDS;
         let bucket = ((latency.as_secs_f64() * 1000.0 / FIRST_BUCKET_MS).log2() * 2.0).round() as usize;
-        let mut counts = lock(&self.counts);
+        let mut counts = self.counts.lock();
         counts.requests += 1;
         counts.errors += u64::from(is_error);
         let slot = &mut counts.slots[(number % SLOTS as u64) as usize];
@@ -139,7 +139,7 @@ impl Meter {
         let elapsed = self.started.elapsed();
         let oldest = (elapsed.as_secs() / SLOT_SECONDS).saturating_sub(SLOTS as u64 - 1);
         let seconds = (elapsed.as_secs_f64() - (oldest * SLOT_SECONDS) as f64).max(1.0);
-        let counts = lock(&self.counts);
+        let counts = self.counts.lock();
         let slots = || counts.slots.iter().flatten().filter(|slot| slot.number >= oldest);
         let buckets: [u64; BUCKETS] =
             std::array::from_fn(|index| slots().map(|slot| u64::from(slot.buckets[index])).sum());

@@ -1,12 +1,13 @@
 //! Fetches and caches the CA roots of other datacenters and peers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::Error;
 use agent_core::mesh::authority::SpiffeId;
 use agent_tls::mesh::MeshRoots;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::ProxySource;
@@ -40,7 +41,7 @@ impl RemoteRoots {
     /// but not after the removal of a site.
     pub async fn mesh_of(&self, claimed: &SpiffeId) -> Result<Arc<RemoteMesh>, String> {
         let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
-        let cached = self.cache.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
+        let cached = self.cache.lock().get(&key).cloned();
         if let Some(mesh) = cached.as_ref().filter(|mesh| mesh.fetched.elapsed() < ROOTS_TTL) {
             return Ok(Arc::clone(mesh));
         }
@@ -48,14 +49,14 @@ impl RemoteRoots {
             Ok(mesh) => Arc::new(mesh),
             Err(error) => {
                 if error.is_unknown_datacenter() {
-                    self.cache.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+                    self.cache.lock().remove(&key);
                 }
                 return cached
                     .filter(|_| !error.is_unknown_datacenter())
                     .ok_or_else(|| format!("could not fetch the CA roots of {}: {error}", claimed.trust_domain));
             }
         };
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if cache.len() >= MESHES_MAX {
             cache.clear();
         }

@@ -4,11 +4,12 @@
 //! until a write finds the disk short. It then refreshes the disk every second, which resumes suspended writes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_core::state::growth::Growth;
 use agent_core::state::{Command, snapshot};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -62,7 +63,7 @@ impl Admission {
 
     /// Whether another program has taken the space, so that another server probably has more.
     fn should_transfer(&self) -> bool {
-        let (usage, last) = (self.meter.usage(), *self.last_transfer.lock().unwrap_or_else(PoisonError::into_inner));
+        let (usage, last) = (self.meter.usage(), *self.last_transfer.lock());
         usage.free < usage.required(Growth::Control, 0) / 2 && last.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL)
     }
 
@@ -205,7 +206,7 @@ impl Inner {
         if consensus.leadership().is_self && (self.disk_fault().is_some() || admission.should_transfer()) {
             // If this fails, the server remains the leader and rejects what it cannot store.
             let _ = timeout(4 * self.timing.election_max, consensus.step_down()).await;
-            *admission.last_transfer.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *admission.last_transfer.lock() = Some(Instant::now());
         }
         is_short
     }

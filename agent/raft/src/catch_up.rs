@@ -4,12 +4,13 @@
 //! none and the membership does not change.
 
 use std::io;
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_core::store::Readiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{VoteRequest, VoteResponse};
+use parking_lot::MutexGuard;
 use tokio::time::{Instant, sleep};
 
 use crate::abstention::Abstention;
@@ -62,7 +63,7 @@ pub(crate) async fn run(weak: Weak<Inner>) {
 
 impl Inner {
     pub(crate) fn abstention(&self) -> MutexGuard<'_, Abstention> {
-        self.abstention.lock().unwrap_or_else(PoisonError::into_inner)
+        self.abstention.lock()
     }
 
     /// Stores a change after all log writes submitted so far, and only then acts on it.

@@ -5,12 +5,13 @@
 //! the next start and frees space. On a small or nearly full disk, snapshots come earlier; see
 //! [`agent_core::disk_space`].
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::disk_space::Usage;
 use agent_core::state::growth::Growth;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -89,7 +90,7 @@ impl Meter {
     }
 
     fn purge_deadline(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.purge_deadline.lock().unwrap_or_else(PoisonError::into_inner)
+        self.purge_deadline.lock()
     }
 
     /// Records a failed snapshot. Returns whether the previous one succeeded.

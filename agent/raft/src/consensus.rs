@@ -5,8 +5,8 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
@@ -15,6 +15,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -404,7 +405,7 @@ impl Inner {
         }
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|at| at.elapsed());
         // A newly elected leader has no acknowledgments yet.
-        let heard = || self.heard.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed());
+        let heard = || self.heard.lock().map(|at| at.elapsed());
         // A former leader's metrics are frozen while it cannot store its vote.
         if self.disk_fault().is_some() { acked.into_iter().chain(heard()).min() } else { acked.or_else(heard) }
     }
@@ -422,7 +423,7 @@ impl Inner {
 
     /// Records contact with the leader.
     pub(crate) fn hear(&self) {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.heard.lock() = Some(Instant::now());
     }
 }
 

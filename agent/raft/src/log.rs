@@ -8,13 +8,14 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_core::state::Proposal;
 use futures_util::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::compaction::Meter;
 use crate::disk::{Completion, Disk, Op, RoleState, write_durably};
@@ -92,7 +93,7 @@ impl LogStore {
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.log.lock()
     }
 
     /// Whether this server has ever voted.
@@ -231,7 +232,7 @@ async fn sync_committed(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>, mut seen: O
     loop {
         tokio::time::sleep(COMMIT_SYNC_DELAY).await;
         let Some(log) = log.upgrade() else { return };
-        let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log = log.lock();
         if std::mem::replace(&mut seen, log.committed) == log.committed {
             log.is_sync_scheduled = false;
             break;

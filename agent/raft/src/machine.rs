@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use agent_core::state::growth::Growth;
 use agent_core::state::{ApplyResult, Command, Proposal, State, apply};
@@ -15,6 +15,7 @@ use agent_core::watch::Topic;
 use futures_util::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::{SnapshotData, snapshot_data};
 use crate::restore_thread::RestoreThread;
@@ -62,7 +63,7 @@ impl Machine {
     }
 
     fn lock(&self) -> MutexGuard<'_, SnapshotMeta> {
-        self.reached.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reached.lock()
     }
 
     fn defer_snapshots(&self) {

@@ -4,10 +4,11 @@
 //! linearizable read. Any number of concurrent reads therefore costs at most two round trips to the leader.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// The delay after a failed round.
@@ -51,7 +52,7 @@ impl<T: Clone + Send + 'static> Rounds<T> {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting<T>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 }
 
@@ -67,7 +68,7 @@ impl<T> Drop for Runner<T> {
         if self.done {
             return;
         }
-        let mut waiting = self.rounds.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.rounds.waiting.lock();
         waiting.running = false;
         waiting.next.clear();
     }

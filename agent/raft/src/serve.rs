@@ -3,8 +3,8 @@
 //! It validates the version, cluster and recipient, and assembles incoming snapshots. Only one snapshot is received at
 //! a time, and it is discarded if the sender times out.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use agent_core::state::Proposal;
@@ -238,7 +238,7 @@ impl Inner {
                 "a snapshot chunk of {piece} bytes at offset {offset} exceeds the snapshot size of {size_bytes} bytes"
             )));
         }
-        let mut receiving = self.receiving.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut receiving = self.receiving.lock();
         if receiving.is_none() {
             tokio::spawn(forget(Arc::downgrade(self)));
         }
@@ -270,7 +270,7 @@ async fn forget(inner: std::sync::Weak<Inner>) {
     loop {
         let until = {
             let Some(inner) = inner.upgrade() else { return };
-            let mut receiving = inner.receiving.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut receiving = inner.receiving.lock();
             let Some(known) = receiving.as_ref() else { return };
             let until = known.touched + RECEIVING_TIMEOUT;
             if until <= Instant::now() {

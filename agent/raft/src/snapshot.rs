@@ -5,12 +5,13 @@
 //! cannot be written is tried again later; an error would stop Raft.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::state::{State, snapshot as encoding};
 use openraft::RaftSnapshotBuilder;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 
@@ -53,7 +54,7 @@ impl SnapshotStore {
     }
 
     fn head(&self) -> MutexGuard<'_, Option<SnapshotHead>> {
-        self.head.lock().unwrap_or_else(PoisonError::into_inner)
+        self.head.lock()
     }
 
     /// The position of the stored snapshot.

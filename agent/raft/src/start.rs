@@ -5,7 +5,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_core::store::{Readiness, Store};
@@ -14,6 +14,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::metrics::RaftServerMetrics;
 use openraft::{RaftLogReader, ReadPolicy, SnapshotPolicy};
+use parking_lot::Mutex;
 
 use crate::abstention::Abstention;
 use crate::admission::{self, Admission};
@@ -147,7 +148,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let network = Network { id, snapshots, transport: transport.clone() };
     let raft = Raft::build(id, settings, network, log.clone(), machine).await?;
 
-    let reached = reached.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let reached = reached.lock().clone();
     let tail = log.tail(reached.last_log_id).await.map_err(StartError::Disk)?;
     // The newest membership in the log applies, whether or not it is committed.
     let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());

@@ -8,11 +8,12 @@ use std::future::Future;
 use std::mem;
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 /// The watch channel implementation for openraft.
 #[derive(Debug)]
@@ -33,16 +34,16 @@ struct Waiters {
 
 impl<T> Shared<T> {
     fn waiters(&self) -> MutexGuard<'_, Waiters> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiters.lock()
     }
 
     fn read(&self) -> RwLockReadGuard<'_, T> {
-        self.value.read().unwrap_or_else(PoisonError::into_inner)
+        self.value.read()
     }
 
     /// Modifies the value, and wakes the waiters in order if `modify` returns true.
     fn modify(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
-        let changed = modify(&mut self.value.write().unwrap_or_else(PoisonError::into_inner));
+        let changed = modify(&mut self.value.write());
         if changed {
             let mut waiters = self.waiters();
             waiters.version += 1;
@@ -208,7 +209,7 @@ impl<T> Drop for Changed<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -221,7 +222,7 @@ mod tests {
                 let (mut receiver, order) = (receiver.clone(), order.clone());
                 tokio::spawn(async move {
                     receiver.changed().await.unwrap();
-                    order.lock().unwrap().push(number);
+                    order.lock().push(number);
                 })
             })
             .collect();
@@ -232,7 +233,7 @@ mod tests {
         for task in tasks {
             task.await.unwrap();
         }
-        assert_eq!(*order.lock().unwrap(), (0..20).collect::<Vec<_>>());
+        assert_eq!(*order.lock(), (0..20).collect::<Vec<_>>());
     }
 
     #[tokio::test]

@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::env::{Listener, Stream};
@@ -63,7 +64,7 @@ pub struct Slot {
 impl AddressCounts {
     /// Counts a connection, unless the address already has `max`.
     pub fn admit(&self, address: IpAddr, max: usize) -> Option<Slot> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let count = counts.get(&address).copied().unwrap_or(0);
         (count < max).then(|| {
             counts.insert(address, count + 1);
@@ -74,7 +75,7 @@ impl AddressCounts {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut counts = self.counts.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.0.lock();
         if let Some(count @ 2..) = counts.remove(&self.address) {
             counts.insert(self.address, count - 1);
         }

@@ -9,11 +9,12 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use agent_core::crash_guard::{Record, Subject};
 use agent_core::plugin::digest::Digest;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
@@ -59,7 +60,7 @@ fn uptime() -> Duration {
 }
 
 fn guard() -> Option<MutexGuard<'static, Guard>> {
-    Some(GUARD.get()?.lock().unwrap_or_else(PoisonError::into_inner))
+    Some(GUARD.get()?.lock())
 }
 
 /// Starts the guard with the record in `data_dir`. Blocks.

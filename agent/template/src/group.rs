@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::health::CheckStatus;
 use agent_api::{Client, Lock};
 use agent_compat::go::quote;
 use agent_runtime::telemetry::Level;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -95,7 +96,7 @@ impl Groups {
     /// Records a template's output. The group's files are replaced once all of its templates have output.
     pub fn take(&mut self, runner: &Runner, name: &str, place: usize, product: Product) {
         if let Some(running) = self.groups.get(name) {
-            let mut latest = running.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut latest = running.latest.lock();
             latest.products.insert(place, product);
             latest.is_new = true;
         }
@@ -105,7 +106,7 @@ impl Groups {
     /// Retries replacing the files of a group.
     pub fn repeat(&mut self, runner: &Runner, name: &str) {
         if let Some(running) = self.groups.get(name).filter(|running| !running.is_busy) {
-            running.latest.lock().unwrap_or_else(PoisonError::into_inner).is_new = true;
+            running.latest.lock().is_new = true;
         }
         self.resume(runner, name);
     }
@@ -114,7 +115,7 @@ impl Groups {
     pub fn resume(&mut self, runner: &Runner, name: &str) {
         let Some(running) = self.groups.get_mut(name).filter(|running| !running.is_busy) else { return };
         {
-            let latest = running.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            let latest = running.latest.lock();
             if !latest.is_new || latest.products.len() < running.places.len() {
                 return;
             }
@@ -265,7 +266,7 @@ impl Work {
     /// Stages the latest output and runs the check commands. Returns the pending changes.
     async fn stage(&self) -> Result<Vec<Changes>, String> {
         let products = {
-            let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut latest = self.latest.lock();
             latest.is_new = false;
             latest.products.clone()
         };

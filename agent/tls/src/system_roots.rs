@@ -3,10 +3,11 @@
 //! A device may get its bundle after the agent has started. The handshake that triggers the reading still fails, because
 //! a verifier cannot wait for the disk.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -41,7 +42,7 @@ impl SystemRoots {
     fn reread(&self) {
         let interval =
             if self.roots.load().authorities().is_empty() { Duration::from_secs(1) } else { REREAD_INTERVAL };
-        let mut last = self.last_reread.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_reread.lock();
         if let (true, Ok(runtime)) = (last.is_none_or(|at| at.elapsed() >= interval), Handle::try_current()) {
             *last = Some(Instant::now());
             let roots = Arc::clone(&self.roots);

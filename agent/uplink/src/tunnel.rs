@@ -10,11 +10,12 @@ use std::convert::Infallible;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use agent_runtime::env::Stream;
+use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Connecting, ConnectionError, Endpoint, ServerConfig, TokioRuntime, UdpPoller};
 use rustls::pki_types::ServerName;
@@ -202,7 +203,7 @@ impl AsyncUdpSocket for Socket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let received = ready!(self.rx.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context));
+        let received = ready!(self.rx.lock().poll_recv(context));
         let Some(packet) = received else { return Poll::Pending };
         let len = packet.len().min(buffers[0].len());
         buffers[0][..len].copy_from_slice(&packet[..len]);

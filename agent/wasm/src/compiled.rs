@@ -15,6 +15,7 @@
 
 use crate::log::LogLevel;
 use agent_core::plugin::digest::Digest;
+use parking_lot::{Mutex, MutexGuard};
 #[cfg(feature = "compiler")]
 use ring::digest;
 use ring::hmac;
@@ -26,7 +27,6 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use wasmtime::Engine;
 use wasmtime::component::Component;
 
@@ -104,7 +104,7 @@ impl Cache {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, usize>> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+        self.used.lock()
     }
 
     fn name(&self, digest: Digest) -> String {

@@ -3,14 +3,15 @@
 //! A host's runs share one engine for native code. A second engine for Pulley bytecode is created when a portable
 //! plugin is loaded. While guests run, the epoch advances every [`TICK`], which interrupts a guest in a busy loop.
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use wasmtime::{Config, Engine, EngineWeak};
 
@@ -101,12 +102,12 @@ impl Ticker {
     }
 
     pub(crate) fn add(&self, engine: &Engine) {
-        self.0.engines.lock().unwrap_or_else(PoisonError::into_inner).push(engine.weak());
+        self.0.engines.lock().push(engine.weak());
     }
 
     /// Marks a guest as executing until the returned guard is dropped.
     pub(crate) fn enter(&self) -> ActiveGuest<'_> {
-        let mut running = self.0.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.0.running.lock();
         if *running == 0 {
             self.0.set(Some(TICK));
         }
@@ -127,7 +128,7 @@ pub(crate) struct ActiveGuest<'a>(&'a Ticks);
 
 impl Drop for ActiveGuest<'_> {
     fn drop(&mut self) {
-        let mut running = self.0.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.0.running.lock();
         *running -= 1;
         if *running == 0 {
             self.0.set(None);
@@ -154,7 +155,7 @@ impl Ticks {
                 Err(Errno::INTR) => continue,
                 Err(_) => return,
             }
-            let engines = self.engines.lock().unwrap_or_else(PoisonError::into_inner);
+            let engines = self.engines.lock();
             engines.iter().filter_map(EngineWeak::upgrade).for_each(|engine| engine.increment_epoch());
         }
     }

@@ -3,8 +3,9 @@
 //! [`Denials`] collects the operations denied during a run. A plugin may ignore such an error and trap later, so a
 //! failure reports both.
 
-use std::sync::Mutex;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// A failed run. The message names the limit or grant to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -152,8 +153,8 @@ impl Denials {
         self.lock().clauses.clone()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Denied> {
-        self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Denied> {
+        self.0.lock()
     }
 }
 

@@ -2,8 +2,9 @@
 
 use crate::log::{LogLevel, LogLine, PluginLog};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use wasmtime_wasi::cli::{IsTerminal, StdoutStream};
 use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
@@ -89,7 +90,7 @@ impl Lines {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -113,7 +114,7 @@ impl GuestOutput {
     }
 
     fn take(&self, bytes: &[u8]) {
-        let mut partial = self.partial.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut partial = self.partial.lock();
         for piece in bytes.split_inclusive(|b| *b == b'\n') {
             let room = LINE_BYTES_MAX.saturating_sub(partial.len()).min(piece.len());
             partial.extend_from_slice(&piece[..room]);
@@ -129,7 +130,7 @@ impl GuestOutput {
 impl Drop for GuestOutput {
     fn drop(&mut self) {
         if let Some(partial) = Arc::get_mut(&mut self.partial) {
-            let partial = std::mem::take(partial.get_mut().unwrap_or_else(PoisonError::into_inner));
+            let partial = std::mem::take(partial.get_mut());
             self.lines.print(&partial);
         }
     }

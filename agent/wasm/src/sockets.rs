@@ -6,10 +6,11 @@ use crate::Grants;
 use crate::failure::Denials;
 use crate::grants::canonical_host;
 use crate::lookup::{Addresses, Lookup};
+use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use wasmtime::component::Resource;
 use wasmtime_wasi::p2::bindings::sockets::network::{self, ErrorCode, IpAddress, IpAddressFamily, Network};
@@ -68,11 +69,11 @@ pub(crate) struct ResolvedNames(Mutex<Vec<(String, Vec<IpAddr>)>>);
 
 impl ResolvedNames {
     fn add(&self, name: String, addresses: Vec<IpAddr>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((name, addresses));
+        self.0.lock().push((name, addresses));
     }
 
     fn is_granted(&self, grants: &Grants, to: SocketAddr) -> bool {
-        let names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let names = self.0.lock();
         let mut matching = names.iter().filter(|(_, addresses)| addresses.contains(&to.ip().to_canonical()));
         grants.network_allows(to) || matching.any(|(name, _)| grants.network_allows_resolved(name, to))
     }

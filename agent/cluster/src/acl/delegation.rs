@@ -4,7 +4,7 @@
 //! exists only in this process and only while the request runs. It is enforced even if ACLs are disabled.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use agent_core::acl::ResolvedToken;
 use agent_core::acl::record::Record;
@@ -13,6 +13,7 @@ use agent_core::fleet::wire::{Caller, RuleSet};
 use agent_core::replication::records::is_local;
 use agent_core::state::tables::{Collection, Index, UnixMs};
 use agent_core::store::Store;
+use parking_lot::MutexGuard;
 
 use super::{AccessControl, TokenPermissions, UnknownToken};
 
@@ -95,6 +96,6 @@ impl AccessControl {
     }
 
     fn delegations(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ResolvedToken>>> {
-        self.delegations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.delegations.lock()
     }
 }

@@ -11,7 +11,7 @@ mod tokens;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::acl::enforcement::{is_bootstrapped, is_left_open};
@@ -24,6 +24,7 @@ use agent_core::state::command::Register;
 use agent_core::store::Store;
 use agent_runtime::env::Env;
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use cache::ResolvedTokens;
@@ -239,8 +240,7 @@ impl AccessControl {
     }
 
     fn kept(&self) -> MutexGuard<'_, ResolvedTokens> {
-        // Each update is atomic, so the cache is still valid after a panic.
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock()
     }
 
     /// Whether this server enforces ACLs.

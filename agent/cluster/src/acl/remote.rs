@@ -1,7 +1,7 @@
 //! Remote token resolution through [`TokenCache`]: a server resolves tokens for a client agent, and the primary
 //! datacenter resolves them for a secondary that does not replicate tokens.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use agent_core::acl::ResolvedToken;
 use agent_core::acl::enforcement::is_bootstrapped;
@@ -10,6 +10,7 @@ use agent_core::acl::token_cache::TokenCache;
 use agent_core::state::tables::Index;
 use agent_core::store::Store;
 use agent_runtime::env::BoxFuture;
+use parking_lot::MutexGuard;
 
 use super::{AccessControl, Lookup, TokenPermissions, UnknownToken};
 
@@ -101,7 +102,6 @@ impl AccessControl {
     }
 
     fn remote(&self) -> MutexGuard<'_, TokenCache> {
-        // Each update is atomic, so the cache is still valid after a panic.
-        self.remote.lock().unwrap_or_else(PoisonError::into_inner)
+        self.remote.lock()
     }
 }

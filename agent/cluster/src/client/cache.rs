@@ -1,7 +1,6 @@
 //! A cache of responses, served while the servers or a remote datacenter are unreachable.
 
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::client::last_seen::StaleCache;
@@ -11,6 +10,7 @@ use agent_runtime::env::Env;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{AGE, HeaderMap, HeaderValue};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::rpc::forward::header_map;
 use crate::rpc::frame::{DnsAnswer, DnsReply};
@@ -41,9 +41,8 @@ impl<T: Clone> SharedStaleCache<T> {
         SharedStaleCache { env, entries: Mutex::new(StaleCache::new(bytes_max)) }
     }
 
-    /// Each update is complete in itself, so a panic elsewhere leaves the cache usable.
     fn entries(&self) -> MutexGuard<'_, StaleCache<T>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     /// Evicts all entries.

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
@@ -32,6 +32,7 @@ use agent_core::leader::reconcile::Presence;
 use agent_core::level;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::acl::AccessControl;
@@ -203,7 +204,7 @@ impl Servers {
     }
 
     fn list(&self) -> MutexGuard<'_, ServerList> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+        self.list.lock()
     }
 
     fn step(&self, input: Input) {

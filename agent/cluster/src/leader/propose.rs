@@ -2,7 +2,7 @@
 //!
 //! It holds back commands that older agents cannot read, records metrics, and generates proposal IDs and timestamps.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::level::Level;
@@ -14,6 +14,7 @@ use agent_raft::consensus::WriteError;
 use agent_raft::start::Stamp;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics, RequestId, Timer};
+use parking_lot::Mutex;
 
 use crate::leader::levels::FeatureLevels;
 
@@ -97,7 +98,7 @@ pub fn stamp(env: Env, store: Arc<Store>) -> Stamp {
         let request = RequestId::current().unwrap_or(RequestId(env.random.u64()));
         let id = (u128::from(request.0) << 64) | u128::from(env.random.u64());
         let matters = |now_ms| store.read(|state| state.has_lock_delay(now_ms));
-        let mut time = time.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut time = time.lock();
         (id, time.tell(env.now(), env.clock.wall_ms(), matters))
     })
 }

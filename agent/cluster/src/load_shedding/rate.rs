@@ -1,13 +1,13 @@
 //! Request rate limits: `limits.rpc_rate` where a request enters, `limits.request_limits` on the server that gets it.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 
 use agent_core::Instant;
 use agent_core::token_bucket::{Rate, TokenBucket};
 use agent_http::message::ApiError;
 use agent_runtime::telemetry::{Counter, Metrics};
 use hyper::StatusCode;
+use parking_lot::Mutex;
 
 /// The burst of `limits.request_limits`, in seconds of its rate.
 const BURST_SECONDS: f64 = 10.0;
@@ -85,7 +85,7 @@ impl RateLimiter {
     /// The budget is used up and enforced.
     pub fn admit(&self, budget: Budget, now: Instant, metrics: &Metrics) -> Result<(), RateExceeded> {
         let Some(rate) = self.rate(budget) else { return Ok(()) };
-        if self.buckets[budget as usize].lock().unwrap_or_else(PoisonError::into_inner).try_take(rate, now) {
+        if self.buckets[budget as usize].lock().try_take(rate, now) {
             return Ok(());
         }
         let (counter, enforced) = match budget {

@@ -1,6 +1,6 @@
 //! Fetches the keys of a JWT issuer when [`KeyCache`] allows it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::Instant;
@@ -9,6 +9,7 @@ use agent_core::acl::key_cache::{KeyCache, MAX_AGE};
 use agent_core::acl::key_set::{Discovery, KeySet};
 use agent_runtime::env::Env;
 use agent_tls::fetch::{Client, below, follow, parse_url};
+use parking_lot::{Mutex, MutexGuard};
 use url::Url;
 
 /// The time limit of a fetch, including discovery and redirects.
@@ -72,7 +73,7 @@ impl Issuer {
     }
 
     fn cache(&self) -> MutexGuard<'_, KeyCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 
     async fn refresh(&self, env: &Env, method: &str, due: Instant) {

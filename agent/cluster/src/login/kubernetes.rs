@@ -1,6 +1,5 @@
 //! Has a Kubernetes API server review service account tokens. Results are not cached, so a revocation applies at once.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use agent_core::Instant;
@@ -8,6 +7,7 @@ use agent_core::acl::kubernetes::{ApiServer, REVIEW_PATH, ServiceAccount, review
 use agent_runtime::env::Env;
 use agent_tls::fetch::{Client, below, parse_url};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use url::Url;
 
@@ -55,7 +55,7 @@ impl Reviewer {
             Ok(Err(Failure::Unavailable(error))) => error,
             Err(_) => format!("the API server did not respond within {REVIEW_TIMEOUT:?}"),
         };
-        let mut next_warning = self.next_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next_warning = self.next_warning.lock();
         if *next_warning <= env.now() {
             *next_warning = env.now() + WARNING_INTERVAL;
             tracing::warn!(method, %error, "could not review a Kubernetes service account token");

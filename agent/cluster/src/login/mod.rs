@@ -6,7 +6,7 @@ mod issuer;
 mod kubernetes;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use agent_core::acl::jwt::{self, Jwt, KeySource, key_source};
 use agent_core::acl::kubernetes::ApiServer;
@@ -16,6 +16,7 @@ use agent_core::acl::record::Record;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::store::Store;
 use agent_runtime::env::Env;
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
 use issuer::Issuer;
@@ -94,7 +95,7 @@ impl Authenticator {
     }
 
     fn verifier(&self, store: &Store, method: &Record, settings: &Map<String, Value>) -> Result<Verifier, String> {
-        let mut methods = self.methods.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut methods = self.methods.lock();
         let is_current = |entry: &&CacheEntry| entry.modify_index == method.modify_index && entry.settings == *settings;
         if let Some(entry) = methods.get(&method.id).filter(is_current) {
             return Ok(entry.verifier.clone());

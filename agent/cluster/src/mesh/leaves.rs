@@ -1,6 +1,6 @@
 //! Obtains, caches and renews the leaf certificates of an agent's services.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::mesh::leaf::{Leaf, LeafCache, SignedLeaf};
@@ -8,6 +8,7 @@ use agent_core::state::tables::{Index, UnixMs};
 use agent_http::message::ApiError;
 use agent_runtime::env::Env;
 use agent_tls::issue::NewKey;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::SigningLimits;
@@ -73,6 +74,6 @@ impl LeafCertificates {
     }
 
     fn cache(&self) -> MutexGuard<'_, LeafCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }

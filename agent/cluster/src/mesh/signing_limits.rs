@@ -1,10 +1,11 @@
 //! Enforces `CSRMaxPerSecond` and `CSRMaxConcurrent` of the mesh CA on one server.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use agent_core::Instant;
 use agent_core::mesh::ca_config::number;
 use agent_core::token_bucket::{Rate, TokenBucket};
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
 use super::CaError;
@@ -24,7 +25,7 @@ impl SigningLimits {
     /// A limit is reached.
     pub(super) fn admit(&self, config: &Map<String, Value>, now: Instant) -> Result<Arc<()>, CaError> {
         let limit = |name| number(config, name).ok().flatten();
-        let mut bucket = self.bucket.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bucket = self.bucket.lock();
         if limit("CSRMaxConcurrent").is_some_and(|max| Arc::strong_count(&self.in_flight) as f64 > max) {
             return Err(CaError::RateLimited("CSRMaxConcurrent"));
         }

@@ -7,13 +7,14 @@ mod runner;
 mod supervisor;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use agent_core::alert::settings::{NotifierDeclarations, NotifierSettings};
 use agent_core::alert::status::{NotifierStatus, Progress, statuses};
 use agent_core::plugin::notification::Notification;
 use agent_core::state::State;
 use agent_runtime::env::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 pub use supervisor::{Deps, run};
@@ -108,6 +109,6 @@ impl Notifiers {
     }
 
     fn activity(&self) -> MutexGuard<'_, Activity> {
-        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.activity.lock()
     }
 }

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
@@ -16,6 +16,7 @@ use agent_runtime::env::{Env, Stream};
 use agent_runtime::telemetry::{Counter, Metrics};
 use agent_tls::{AgentTls, Changes};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::PeerIdentity;
@@ -154,13 +155,13 @@ struct Opening {
 
 impl Line {
     fn is_open(&self) -> Option<Arc<ClientConnection>> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         let open = open.as_ref().filter(|open| !open.calling.is_closed() && !open.changes.has_changed());
         open.map(|open| Arc::clone(&open.calling))
     }
 
     fn set(&self, new: Option<Open>) {
-        let old = std::mem::replace(&mut *self.open.lock().unwrap_or_else(PoisonError::into_inner), new);
+        let old = std::mem::replace(&mut *self.open.lock(), new);
         drop(old);
     }
 }
@@ -224,12 +225,12 @@ impl Pool {
 
     /// Drops the connections to a peer that has left or whose address was reassigned.
     pub fn forget(&self, peer: SocketAddr) {
-        let forgotten = self.peers.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
+        let forgotten = self.peers.lock().remove(&peer);
         drop(forgotten);
     }
 
     fn peer(&self, address: SocketAddr) -> Arc<Peer> {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         if peers.len() >= PEERS_MAX && !peers.contains_key(&address) {
             // Evict idle peers; they can be reconnected later.
             peers.retain(|_, peer| Arc::strong_count(peer) > 1);

@@ -8,7 +8,7 @@ use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_runtime::telemetry::Counter;
 use agent_tls::VerifiedNames;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
@@ -380,7 +381,7 @@ impl RequestHandler {
         self.counts.refused.fetch_add(1, Ordering::Relaxed);
         self.serve.counted(Counter::RpcRefused);
         let why = &why[..why.floor_char_boundary(LOGGED_BYTES_MAX)];
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         let is_news = logged.len() < LOGGED_MAX && logged.insert((peer.map(|peer| peer.ip()), why.to_owned()));
         drop(logged);
         if is_news {

@@ -15,8 +15,8 @@ pub mod wire;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::Instant;
@@ -27,6 +27,7 @@ use agent_core::subscription::status::{Decision, Link, Query, Status};
 use agent_core::subscription::view::View;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::sleep_until;
@@ -213,9 +214,8 @@ impl Views {
         Arc::new(Views { env, metrics, node: node.to_owned(), bytes_max, table, received_bytes })
     }
 
-    /// Each update is complete in itself, so a panic elsewhere leaves the table usable.
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// The size limit for all views.

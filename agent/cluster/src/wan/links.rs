@@ -3,7 +3,7 @@
 mod gossip;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::fleet::Exclusion;
@@ -14,6 +14,7 @@ use agent_core::wan::{Input, Pool, Server};
 use agent_runtime::env::{Env, Stream};
 use agent_uplink::Uplink;
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -102,13 +103,12 @@ impl Links {
         })
     }
 
-    /// Each update is complete in itself, so a panic elsewhere leaves the pool usable.
     fn pool(&self) -> MutexGuard<'_, Pool> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pool.lock()
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<Name, Vec<Link>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// This server.

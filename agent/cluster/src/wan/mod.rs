@@ -45,7 +45,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
@@ -56,6 +56,7 @@ use agent_core::wan::cache::RemoteCache;
 use agent_core::wan::pool::Status;
 use agent_runtime::env::Env;
 use agent_tls::AgentTls;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::client::StaleResponses;
@@ -333,7 +334,7 @@ impl Wan {
     /// The port cannot be opened. The message gives the cause.
     pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), String> {
         self.wanted().await;
-        let joins = self.to_join.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let joins = self.to_join.lock().take();
         let joins = joins.ok_or("could not start the WAN listener because it is already running")?;
         connector::run(&self, deps, joins).await
     }

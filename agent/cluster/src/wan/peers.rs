@@ -5,7 +5,7 @@
 //! and its CA authenticates only its own servers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
@@ -20,6 +20,7 @@ use agent_tls::WanTls;
 use agent_uplink::{Dialer, Uplink};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -87,9 +88,8 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Each update is atomic, so the map is still valid after a panic.
     fn open(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Open>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// Sets the dialer and certificates for new connections.
@@ -116,13 +116,13 @@ impl Peers {
             let stays = |open: &&Open| peers.iter().any(|peer| peer.name == *name && peer.content.known.id == open.id);
             links.iter().filter(|open| !stays(open)).for_each(|open| open.uplink.close(Disconnect::Deleted.to_wire()));
         }
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.lock();
         failures.retain(|name, _| peers.iter().any(|peer| peer.name == *name));
     }
 
     /// Records why a peer is disconnected, and logs the reason when it changes.
     fn failed(&self, name: &str, why: Disconnect) {
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.lock();
         if failures.get(name) != Some(&why) {
             tracing::warn!(peer = name, "not connected to peer: {why}");
             failures.insert(name.to_owned(), why);
@@ -378,7 +378,7 @@ impl Wan {
     /// The status of the connections to a peer.
     pub fn peer_links(&self, name: &str) -> PeerStatus {
         let Some(links) = self.open_links() else { return PeerStatus::default() };
-        let failures = links.peers.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let failures = links.peers.failures.lock();
         PeerStatus { open: links.peers.paths(name).len(), failure: failures.get(name).cloned() }
     }
 

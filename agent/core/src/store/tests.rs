@@ -13,7 +13,7 @@ struct Recorder {
 
 impl Wake for Recorder {
     fn wake(self: Arc<Self>) {
-        self.woken.lock().unwrap().push(self.number);
+        self.woken.lock().push(self.number);
     }
 }
 
@@ -35,7 +35,7 @@ fn watchers_wake_in_registration_order() {
         assert!(!poll(&mut watches[number], &waker));
     }
     store.publish(State::default(), &[key("a"), key("b")]);
-    assert_eq!(*woken.lock().unwrap(), [0, 1, 2, 3]);
+    assert_eq!(*woken.lock(), [0, 1, 2, 3]);
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_dropped_watch_is_deregistered() {
     let mut watch = store.watch(&[key("a")]);
     poll(&mut watch, Waker::noop());
     drop(watch);
-    let waiting = lock(&store.waiting);
+    let waiting = store.waiting.lock();
     assert!(waiting.watches.is_empty() && waiting.waiters.is_empty());
 }
 

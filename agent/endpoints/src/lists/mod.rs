@@ -11,13 +11,14 @@ mod batch;
 mod encoder;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use agent_core::state::tables::Index;
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 
 pub use batch::{Batches, Listed};
@@ -168,9 +169,8 @@ impl ListCache {
         Turn { result: flight.lock_owned().await, membership }
     }
 
-    /// Every change of `Entries` is complete in itself, so a panic elsewhere leaves it usable.
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 }
 

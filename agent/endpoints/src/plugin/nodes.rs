@@ -3,7 +3,6 @@
 //! [`agent_core::plugin::report`] has the rules, and [`super::reporter`] is the agent's side.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use agent_core::gossip::{Member, Status};
 use agent_core::level::{self, LEVEL_TAG, Level};
@@ -12,6 +11,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::view::{NodeView, NodesView};
 use crate::ServerApi;
@@ -26,7 +26,7 @@ pub struct PluginReports(Mutex<Reports>);
 
 impl PluginReports {
     fn lock(&self) -> MutexGuard<'_, Reports> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

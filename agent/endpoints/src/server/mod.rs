@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::load_shedding::BODY_TIMEOUT;
@@ -25,6 +25,7 @@ use agent_runtime::env::{Listener, Stream};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
@@ -217,7 +218,7 @@ impl Peers {
     #[expect(clippy::option_option, reason = "outer: admitted, inner: counted")]
     fn admit(&self, peer: Option<SocketAddr>, max: usize) -> Option<Option<Place>> {
         let Some(peer) = peer else { return Some(None) };
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let count = open.entry(peer.ip()).or_default();
         if *count >= max {
             return None;
@@ -229,7 +230,7 @@ impl Peers {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut open = self.peers.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.peers.open.lock();
         if let Some(count) = open.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {

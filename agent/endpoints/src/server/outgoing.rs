@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io::Write;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use agent_http::message::Response;
 use agent_http::message::response::{Chunks, Content};
@@ -14,6 +14,7 @@ use futures_util::stream;
 use hyper::StatusCode;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, VARY};
 use hyper::http::request::Parts;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::yield_now;
 
@@ -146,7 +147,7 @@ impl Compressor {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<(Bytes, Arc<OnceCell<Bytes>>)>> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 }
 

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{Shared, WeakShared};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
 /// An event to send to streams.
@@ -46,9 +47,8 @@ impl NextEvents {
         event
     }
 
-    /// Ignores lock poisoning, because every update leaves the map consistent.
     fn lock(&self) -> MutexGuard<'_, BTreeMap<EventKey, WeakShared<NextEvent>>> {
-        self.awaited.lock().unwrap_or_else(PoisonError::into_inner)
+        self.awaited.lock()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Serves the polls of subscribers. A poll is a blocking query whose response is an update.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::views::wire;
@@ -9,6 +9,7 @@ use agent_core::subscription::{NAME_BYTES_MAX, Poll, Subject};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Env;
 use hyper::StatusCode;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -41,7 +42,7 @@ impl Publications {
 
     /// Read the state while holding this lock: the publisher must see states in order.
     fn publisher(&self) -> MutexGuard<'_, Publisher> {
-        self.publisher.lock().unwrap_or_else(PoisonError::into_inner)
+        self.publisher.lock()
     }
 
     pub fn subjects(&self) -> usize {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use agent_cluster::client::CachedResponse;
 use agent_core::plugin::digest::Digest;
@@ -15,6 +15,7 @@ use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::telemetry::Counter;
 use hyper::HeaderMap;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -37,7 +38,7 @@ struct Flight {
 
 impl Flights {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Arc<Flight>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Starts a flight, or returns the one that is under way.

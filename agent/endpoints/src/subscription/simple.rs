@@ -1,6 +1,5 @@
 //! `?cached` on a client agent for the routes that cannot block. The request's `Cache-Control` header limits the age.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_cluster::client::CachedResponse;
@@ -9,6 +8,7 @@ use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Env;
 use hyper::header::AGE;
 use hyper::{Method, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::set_cache_status;
 use crate::encoded::token_suffix;
@@ -28,7 +28,7 @@ impl SimpleCache {
     }
 
     fn entries(&self) -> MutexGuard<'_, StaleCache<CachedResponse>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     pub fn clear(&self) {

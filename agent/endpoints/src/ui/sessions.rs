@@ -6,13 +6,13 @@
 //! Browsers also send the cookie to every other port of the host. Changing ACLs or the fleet therefore requires a second
 //! value, the page key, which the page stores for its own origin. [`super::scope`] limits the rest.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_cluster::acl::Secret;
 use agent_http::message::{ApiError, Request};
 use agent_runtime::env::Env;
 use hyper::header::{COOKIE, HeaderMap, HeaderName};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::scope;
@@ -58,8 +58,7 @@ impl Sessions {
     }
 
     fn open(&self) -> MutexGuard<'_, Vec<Session>> {
-        // Every update leaves the list consistent, so lock poisoning can be ignored.
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let now = Instant::now();
         open.retain(|session| now < session.until);
         open

@@ -7,12 +7,13 @@ pub mod settings;
 mod task;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use agent_core::discovery::{Reconciler, remove_undeclared};
 use agent_core::local::Input;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 
 pub use settings::{DiscoverDeclarations, DiscoverSettings};
@@ -63,7 +64,7 @@ impl Discoverer {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -1,13 +1,13 @@
 //! Stores the recent values of all plugin checks in memory, within a fixed budget.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::history::{History, Measurements, Sample};
 use agent_wasm::{Metric, MetricKind};
+use parking_lot::Mutex;
 
 use super::Run;
 use crate::sync::LocalHandle;
@@ -46,7 +46,7 @@ impl Default for Histories {
 impl Histories {
     /// Adds the values of one run.
     pub(super) fn record(&self, run: &Run<'_>, metrics: &[Metric]) {
-        let Store { checks, series } = &mut *self.store.lock().unwrap_or_else(PoisonError::into_inner);
+        let Store { checks, series } = &mut *self.store.lock();
         let definition = definition(run);
         let previous = checks.remove(run.check);
         *series -= previous.as_ref().map_or(0, |entry| entry.history.series());
@@ -67,7 +67,7 @@ impl Histories {
 
     /// The values that a check has measured with its current plugin and config.
     pub fn of(&self, run: &Run<'_>) -> Measurements {
-        let store = self.store.lock().unwrap_or_else(PoisonError::into_inner);
+        let store = self.store.lock();
         let entry = store.checks.get(run.check).filter(|entry| entry.definition == definition(run));
         entry.map(|entry| entry.history.measurements(self.now())).unwrap_or_default()
     }
@@ -85,7 +85,7 @@ impl Histories {
     }
 
     fn retain(&self, is_registered: impl Fn(&str) -> bool) {
-        let Store { checks, series } = &mut *self.store.lock().unwrap_or_else(PoisonError::into_inner);
+        let Store { checks, series } = &mut *self.store.lock();
         checks.retain(|check, _| is_registered(check));
         *series = checks.values().map(|entry| entry.history.series()).sum();
     }

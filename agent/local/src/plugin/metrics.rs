@@ -1,9 +1,9 @@
 //! Stores the metrics that plugin checks report, for `/v1/agent/metrics`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use agent_wasm::{Metric, MetricKind};
+use parking_lot::Mutex;
 
 /// The current value of a metric series.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,7 +47,7 @@ const CHECKS_MAX: usize = 1024;
 impl Measurements {
     /// Records the values of one run. A gauge that the run did not report is removed, because its value is outdated.
     pub(super) fn take(&self, plugin: &str, check: &str, metrics: Vec<Metric>) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.lock();
         if metrics.is_empty() && !kept.checks.contains_key(check) {
             return;
         }
@@ -71,7 +71,7 @@ impl Measurements {
 
     /// Returns the series of the checks for which `current` is true, and drops the others.
     pub(super) fn shown(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.lock();
         kept.checks.retain(|check, _| current(check));
         let series = kept.checks.values().flat_map(|check| &check.series);
         series

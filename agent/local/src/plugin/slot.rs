@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::fleet::applied::plugin_store_name;
@@ -17,6 +17,7 @@ use agent_core::state::tables::Status;
 use agent_wasm::catalog::{Catalog, Read};
 use agent_wasm::{Failure, FailureKind, File, Limits, Metric, Plugin, RenderRequest, World};
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Run;
@@ -302,7 +303,7 @@ impl LoadedVersion {
 
     /// Validates the config against the version's schema, and caches the result.
     fn accepts(&self, config: &str) -> Result<(), String> {
-        let mut verdicts = self.verdicts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verdicts = self.verdicts.lock();
         if let Some(verdict) = verdicts.get(config) {
             return verdict.clone();
         }

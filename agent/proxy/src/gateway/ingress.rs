@@ -1,7 +1,7 @@
 //! Ingress and API gateways: accepts clients from outside the mesh, terminates TLS, and routes to upstreams.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerTls, Routes, Snapshot};
 use agent_core::mesh::normalization::{Normalization, has_dot_segment};
@@ -11,6 +11,7 @@ use agent_tls::gateway::{certificate, server_config};
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -28,7 +29,7 @@ use crate::http::{
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
 use crate::source::latest;
 use crate::upstream::UpstreamClient;
-use crate::{Context, HANDSHAKE_TIMEOUT, LeafCertificate, Upstream, lock};
+use crate::{Context, HANDSHAKE_TIMEOUT, LeafCertificate, Upstream};
 
 /// Applies each configuration until the channel closes, and then drains the listeners.
 pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
@@ -163,7 +164,7 @@ impl Ingress {
 impl Upstreams {
     /// Keeps the clients of these backends. A client for a wildcard starts with its first request.
     fn update<'a>(&self, backends: impl Iterator<Item = &'a Backend>) {
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         let before = std::mem::take(&mut *clients);
         for backend in backends {
             let kept = clients.entry(backend.service.clone()).or_default();
@@ -175,7 +176,7 @@ impl Upstreams {
     }
 
     fn client(&self, backend: &Backend) -> Arc<UpstreamClient> {
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         let known = clients.get(&backend.service).and_then(|known| Upstreams::find(known, backend));
         known.unwrap_or_else(|| {
             let client = self.start(backend);

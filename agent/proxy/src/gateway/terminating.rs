@@ -2,7 +2,7 @@
 //! and forwards to its instances outside the mesh.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::health::spec::TlsOptions;
@@ -12,6 +12,7 @@ use agent_runtime::dial::connect_unless_closed;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::gateway::{certificate, client_config};
 use agent_tls::handshake;
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::server::Acceptor;
 use tokio::sync::watch;
@@ -25,7 +26,7 @@ use crate::http::Connect;
 use crate::inbound::InboundProxy;
 use crate::listener::{self, Caller, DRAIN, Shutdown, ShutdownGuard};
 use crate::source::{latest, next_value};
-use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT, lock};
+use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
 
 /// How many instances are tried for one connection.
 const TRIES: usize = 3;
@@ -41,7 +42,7 @@ pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
             services.apply(links);
             loaded.send_replace(());
         }
-        lock(&services.linked).clear();
+        services.linked.lock().clear();
         drop((guard, loaded));
     };
     let served = async {
@@ -87,7 +88,7 @@ struct Target {
 impl Target {
     /// Replaces the proxy's connection pool and, if one is given, its service.
     fn reset(&self, replacement: Option<Arc<dyn Connect>>) {
-        let mut service = lock(&self.service);
+        let mut service = self.service.lock();
         if let Some(replacement) = replacement {
             *service = replacement;
         }
@@ -97,7 +98,7 @@ impl Target {
 
 impl Services {
     fn apply(&self, links: Vec<Link>) {
-        let mut linked = lock(&self.linked);
+        let mut linked = self.linked.lock();
         let mut before = std::mem::take(&mut *linked);
         for link in links {
             let name = link.service.to_ascii_lowercase();
@@ -117,7 +118,7 @@ impl Services {
 
     /// Proxies of version 0.6 send no server name, which is unambiguous if there is only one service.
     fn find(&self, server_name: Option<&str>) -> Option<(Arc<InboundProxy>, Shutdown)> {
-        let linked = lock(&self.linked);
+        let linked = self.linked.lock();
         let service = match server_name {
             Some(name) => linked.get(service_of(name)?)?,
             None => linked.values().next().filter(|_| linked.len() == 1)?,

@@ -2,13 +2,12 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
-
-use crate::lock;
 
 /// When data last moved in either direction.
 #[derive(Clone)]
@@ -16,7 +15,7 @@ pub(crate) struct Activity(Arc<Mutex<Instant>>);
 
 impl Activity {
     pub fn touch(&self) {
-        *lock(&self.0) = Instant::now();
+        *self.0.lock() = Instant::now();
     }
 }
 
@@ -49,7 +48,7 @@ impl Deadline {
     pub(super) fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.sleep.as_mut().poll(cx));
-            let idle_end = self.idle.map(|idle| *lock(&self.activity.0) + idle);
+            let idle_end = self.idle.map(|idle| *self.activity.0.lock() + idle);
             match self.end.into_iter().chain(idle_end).min() {
                 Some(next) if next > Instant::now() => self.sleep.as_mut().reset(next),
                 _ => return Poll::Ready(()),

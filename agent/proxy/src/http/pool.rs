@@ -1,7 +1,7 @@
 //! The HTTP connections to one address.
 
 use std::error::Error as _;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_core::mesh::routing::{Outcome, Protocol, is_idempotent};
@@ -12,6 +12,7 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, TRANSFER_EN
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode, Uri, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::message::accept_response;
@@ -20,7 +21,6 @@ use super::replay::Recording;
 use super::{
     Body, CONNECTION_WINDOW_BYTES, Deadline, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, closing, host, is_upgrade, reply,
 };
-use crate::lock;
 
 /// The most requests that share an HTTP/2 connection. Servers should allow at least this many (RFC 9113).
 pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
@@ -117,7 +117,7 @@ pub(crate) struct FailureLog(Mutex<Option<Instant>>);
 
 impl FailureLog {
     pub fn is_due(&self) -> bool {
-        let mut last = lock(&self.0);
+        let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL);
         if is_due {
             *last = Some(Instant::now());
@@ -210,7 +210,7 @@ impl Drop for Lease {
         if let Lease::Http1(sender, pool) = self
             && let (Some(sender), Some(pool)) = (sender.take().filter(|sender| !sender.is_closed()), pool.upgrade())
         {
-            let mut connections = lock(&pool);
+            let mut connections = pool.lock();
             connections.idle.push((Instant::now(), sender));
             connections.start_reaper(&pool);
         }
@@ -234,12 +234,12 @@ impl Pool {
 
     /// The number of idle HTTP/1.1 connections.
     pub fn idle(&self) -> usize {
-        lock(&self.connections).idle.len()
+        self.connections.lock().idle.len()
     }
 
     /// Closes the oldest idle HTTP/1.1 connections, except `keep` of them. Returns how many remain.
     pub fn trim(&self, keep: usize) -> usize {
-        let idle = &mut lock(&self.connections).idle;
+        let idle = &mut self.connections.lock().idle;
         idle.drain(..idle.len().saturating_sub(keep));
         idle.len()
     }
@@ -274,7 +274,7 @@ impl Pool {
     }
 
     fn take(&self, outgoing: &Outgoing) -> Option<Lease> {
-        let mut connections = lock(&self.connections);
+        let mut connections = self.connections.lock();
         if outgoing.is_http2 {
             connections.shared.retain(|(_, sender)| !sender.is_closed());
             let mut shared = connections.shared.iter_mut();
@@ -305,7 +305,7 @@ impl Pool {
         }
         let opened = async { open_http2(to.connect(timeout).await?).await.map_err(|error| error.to_string()) };
         let sender = Arc::new(opened.await.inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?);
-        let mut connections = lock(&self.connections);
+        let mut connections = self.connections.lock();
         connections.shared.push((Instant::now(), Arc::clone(&sender)));
         connections.start_reaper(&self.connections);
         Ok(Lease::Http2(sender))
@@ -324,7 +324,7 @@ impl Connections {
         tokio::spawn(async move {
             loop {
                 sleep(IDLE_TIMEOUT).await;
-                if !pool.upgrade().is_some_and(|pool| lock(&pool).reap()) {
+                if !pool.upgrade().is_some_and(|pool| pool.lock().reap()) {
                     return;
                 }
             }

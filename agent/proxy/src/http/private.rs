@@ -3,12 +3,12 @@
 //! NTLM and Negotiate authenticate a connection, not a request. Once a client has used either, its requests use only
 //! connections that no other client gets, and those close with the client's own connection.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use hyper::header::{AUTHORIZATION, HeaderMap};
+use parking_lot::Mutex;
 
 use super::Pool;
-use crate::lock;
 
 /// The most addresses to which one client has private connections.
 const POOLS_MAX: usize = 16;
@@ -28,12 +28,12 @@ pub(crate) struct PrivatePools(Arc<Mutex<Vec<(super::pool::PoolId, Arc<Pool>)>>>
 impl PrivatePools {
     /// Whether the client has used the address of this pool.
     pub fn has_used(&self, shared: &Pool) -> bool {
-        lock(&self.0).iter().any(|(id, _)| id.is(shared))
+        self.0.lock().iter().any(|(id, _)| id.is(shared))
     }
 
     /// The client's replacement for a shared pool.
     pub(super) fn instead_of(&self, shared: &Pool) -> Arc<Pool> {
-        let mut pools = lock(&self.0);
+        let mut pools = self.0.lock();
         if let Some((_, pool)) = pools.iter().find(|(id, _)| id.is(shared)) {
             return Arc::clone(pool);
         }

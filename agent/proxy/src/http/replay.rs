@@ -1,15 +1,15 @@
 //! Records the start of a request body while it streams, so that a retry can send it again.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use hyper::body::{Body as _, Frame};
+use parking_lot::Mutex;
 
 use super::deadline::Activity;
 use super::{Body, BoxError};
-use crate::lock;
 
 /// A request is not retried once more than this has been read from its body.
 const RECORDED_BYTES_MAX: usize = 64 << 10;
@@ -49,7 +49,7 @@ impl Recording {
 
     /// The body from its start; `None` if that is no longer available.
     pub fn replay(&self) -> Option<Replay> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.frames.as_ref()?;
         state.attempt += 1;
         state.reader.take().into_iter().for_each(Waker::wake);
@@ -57,18 +57,18 @@ impl Recording {
     }
 
     pub fn can_replay(&self) -> bool {
-        lock(&self.0).frames.is_some()
+        self.0.lock().frames.is_some()
     }
 
     /// Whether the client aborted the body or sent a malformed one.
     pub fn has_failed(&self) -> bool {
-        lock(&self.0).has_failed
+        self.0.lock().has_failed
     }
 }
 
 impl Replay {
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.attempt != self.attempt {
             return Poll::Ready(Some(Err("the request was retried on another connection".into())));
         }
@@ -81,7 +81,7 @@ impl Replay {
     }
 
     pub(super) fn is_end_stream(&self) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let is_caught_up = state.frames.as_ref().is_none_or(|frames| self.position >= frames.len());
         state.attempt == self.attempt && is_caught_up && (state.has_ended || state.source.is_end_stream())
     }

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::mesh::routing::FramingScanner;
@@ -16,6 +16,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -25,8 +26,8 @@ use super::message::accept_request;
 use super::private::{PrivatePools, authenticates_connection};
 use super::{Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, closing, is_upgrade, reply};
 use crate::counter::Counter;
+use crate::forward;
 use crate::listener::{Caller, Shutdown};
-use crate::{forward, lock};
 
 /// How long a connection may wait for its next request. Requests in flight are not affected. Pools close their idle
 /// connections much earlier.
@@ -102,7 +103,7 @@ async fn read_method(mut stream: Box<dyn Stream>) -> Option<PrefixedStream> {
 impl Connection {
     async fn serve_http1(self: Arc<Self>, stream: PrefixedStream) -> hyper::Result<()> {
         let scanned = Arc::clone(&self);
-        let stream = TokioIo::new(InspectReader::new(stream, move |bytes| lock(&scanned.scanner).feed(bytes)));
+        let stream = TokioIo::new(InspectReader::new(stream, move |bytes| scanned.scanner.lock().feed(bytes)));
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_TIMEOUT)
@@ -123,7 +124,7 @@ impl Connection {
                 connection.await?;
             }
         }
-        let Some((client, upstream, _held)) = lock(&self.tunnel).take() else { return Ok(()) };
+        let Some((client, upstream, _held)) = self.tunnel.lock().take() else { return Ok(()) };
         forward(TokioIo::new(client.await?), TokioIo::new(upstream.await?)).await;
         Ok(())
     }
@@ -205,7 +206,7 @@ impl Connection {
 
     /// Validates a request. Also returns the client's side of an upgrade, if it asks for one.
     fn accept(&self, request: Request<Incoming>) -> Result<(Request<Body>, Option<OnUpgrade>), &'static str> {
-        if lock(&self.scanner).is_ambiguous(self.requests.fetch_add(1, Ordering::Relaxed)) {
+        if self.scanner.lock().is_ambiguous(self.requests.fetch_add(1, Ordering::Relaxed)) {
             return Err("the request has both Content-Length and Transfer-Encoding");
         }
         let (mut head, body) = request.into_parts();
@@ -222,7 +223,7 @@ impl Connection {
             return reply(StatusCode::BAD_GATEWAY, "the service switched protocols although the client did not ask");
         };
         let upstream = upgrade::on(&mut response);
-        *lock(&self.tunnel) = Some((client, upstream, std::mem::take(response.body_mut())));
+        *self.tunnel.lock() = Some((client, upstream, std::mem::take(response.body_mut())));
         response
     }
 }

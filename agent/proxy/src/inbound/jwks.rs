@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use agent_core::Instant;
 use agent_core::acl::key_cache::KeyCache;
@@ -13,12 +13,12 @@ use agent_runtime::env::Env;
 use agent_tls::fetch::{Client, parse_url};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep_until, timeout};
 
 use crate::http::Head;
-use crate::lock;
 
 /// The remote key sets of one service, by provider.
 #[derive(Default)]
@@ -66,14 +66,14 @@ impl RemoteKeys {
             }
         }
         let lookup =
-            |name: &str| self.provider(sources, name).and_then(|provider| lock(&provider.cache).usable(env.now()));
+            |name: &str| self.provider(sources, name).and_then(|provider| provider.cache.lock().usable(env.now()));
         rules.authorize(&Head(head), &lookup, env.clock.wall_ms())
     }
 
     /// A provider whose entry has changed starts with an empty cache.
     fn provider(&self, sources: &[RemoteJwks], name: &str) -> Option<Arc<Provider>> {
         let source = sources.iter().find(|source| source.provider == name)?;
-        let mut known = lock(&self.0);
+        let mut known = self.0.lock();
         known.retain(|_, provider| sources.contains(&provider.source));
         let new = || {
             let cache = Mutex::new(KeyCache::new(source.cache));
@@ -87,7 +87,7 @@ impl Provider {
     /// The keys that a request may use without waiting. During an outage of the provider, these are the expired keys,
     /// and they are refreshed in the background.
     fn current(self: &Arc<Self>, env: &Env, now: Instant) -> Option<Arc<KeySet>> {
-        let cache = lock(&self.cache);
+        let cache = self.cache.lock();
         if !cache.is_failing() {
             return cache.fresh(now);
         }
@@ -101,7 +101,7 @@ impl Provider {
 
     /// Starts a fetch if one is due. It runs as a task, so that a client cannot cancel it and evade the backoff.
     fn refresh(self: &Arc<Self>, env: &Env, arrived: Instant, turn: OwnedMutexGuard<()>) -> Option<JoinHandle<()>> {
-        let due = lock(&self.cache).next_fetch(arrived, env.now())?;
+        let due = self.cache.lock().next_fetch(arrived, env.now())?;
         let (provider, env) = (Arc::clone(self), env.clone());
         Some(tokio::spawn(async move {
             sleep_until(env.deadline(due)).await;
@@ -111,7 +111,7 @@ impl Provider {
             if let Err(error) = &fetched {
                 tracing::warn!(provider = source.provider, error, "could not fetch the keys of a JWT provider");
             }
-            lock(&provider.cache).record(started, env.now(), fetched.ok());
+            provider.cache.lock().record(started, env.now(), fetched.ok());
             drop(turn);
         }))
     }

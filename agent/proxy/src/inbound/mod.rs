@@ -6,11 +6,12 @@ mod local;
 mod remote;
 mod request;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use agent_core::mesh::access::Access;
 use agent_core::mesh::routing::{InboundSettings, Protocol};
 use agent_runtime::env::Stream;
+use parking_lot::Mutex;
 use rustls::server::Acceptor;
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
@@ -22,7 +23,7 @@ use self::request::InboundRequests;
 use crate::counter::Counter;
 use crate::http::{self, Connect};
 use crate::listener::{Caller, DRAIN, Shutdown};
-use crate::{Context, HANDSHAKE_TIMEOUT, forward, lock};
+use crate::{Context, HANDSHAKE_TIMEOUT, forward};
 
 /// Forwards traffic from other services to one service. Dropping it stops its queries.
 pub(crate) struct InboundProxy {
@@ -46,11 +47,11 @@ impl InboundProxy {
 
     /// Changes the address and the settings of the service for new requests and new TCP connections.
     pub fn reconfigure(&self, service: Arc<dyn Connect>, config: InboundSettings) {
-        *lock(&self.local) = Arc::new(LocalService::new(service, config));
+        *self.local.lock() = Arc::new(LocalService::new(service, config));
     }
 
     fn local(&self) -> Arc<LocalService> {
-        Arc::clone(&lock(&self.local))
+        Arc::clone(&self.local.lock())
     }
 
     /// Serves a new connection.

@@ -4,12 +4,13 @@
 //! caller whose intention depends on the request.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::{BlockingQuery, Error, Rejection};
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::authorization::Connection;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -88,7 +89,7 @@ impl RemoteAuthorizer {
     }
 
     fn decisions(&self) -> MutexGuard<'_, BTreeMap<(String, String), CachedDecision>> {
-        self.decisions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.decisions.lock()
     }
 }
 

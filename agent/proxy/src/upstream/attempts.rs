@@ -10,7 +10,7 @@ use agent_runtime::dial::joined;
 use super::destinations::{Group, Instance, Routing};
 use super::dial::MeshDialer;
 use crate::http::PrivatePools;
-use crate::{CONNECT_TIMEOUT, Context, lock};
+use crate::{CONNECT_TIMEOUT, Context};
 
 /// The attempts of one request or connection.
 pub(super) struct Attempts<'a> {
@@ -94,7 +94,7 @@ impl<'a> Attempts<'a> {
 
     fn pick(&self, group: usize, instances: &[Arc<Instance>], skips_ejected: bool) -> Option<Arc<Instance>> {
         let env = &self.context.host.env;
-        let is_usable = |one: &&Arc<Instance>| !skips_ejected || !lock(&one.health).is_ejected(env.now());
+        let is_usable = |one: &&Arc<Instance>| !skips_ejected || !one.health.lock().is_ejected(env.now());
         let mut usable: Vec<&Arc<Instance>> = instances.iter().filter(is_usable).collect();
         self.history.narrow(group, &mut usable, |one| one.id);
         if let Some(used) = self.private.and_then(|private| usable.iter().find(|one| private.has_used(&one.pool))) {
@@ -119,12 +119,12 @@ impl<'a> Attempts<'a> {
         let Some(check) = &self.settings.passive_health_check else { return };
         let (instance, env) = (&attempt.active.0, &self.context.host.env);
         let now = env.now();
-        if !lock(&instance.health).record(check, failed, now, env.random.u64()) {
+        if !instance.health.lock().record(check, failed, now, env.random.u64()) {
             return;
         }
         let all = attempt.group.loaded();
-        if check.may_eject(all.iter().filter(|one| lock(&one.health).is_ejected(now)).count(), all.len()) {
-            let duration = lock(&instance.health).eject(check, now);
+        if check.may_eject(all.iter().filter(|one| one.health.lock().is_ejected(now)).count(), all.len()) {
+            let duration = instance.health.lock().eject(check, now);
             let address = joined(&instance.endpoint.host, instance.endpoint.port);
             tracing::warn!(
                 upstream = attempt.service(),

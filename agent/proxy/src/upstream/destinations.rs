@@ -1,12 +1,13 @@
 //! Watches an upstream's discovery chain and the instances of each of its destinations.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex};
 
 use agent_api::BlockingQuery;
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::routing::{InstanceHealth, RouteTable, stable_hash};
 use agent_runtime::dial::joined;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

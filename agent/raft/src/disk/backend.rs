@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use redb::StorageBackend;
 
 use super::directory::{BLOCK_BYTES, File};
@@ -69,7 +69,7 @@ impl StorageBackend for GuardedFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let range = in_header(offset, out.len());
         let (header, rest) = out.split_at_mut(range.len());
-        header.copy_from_slice(&lock(&self.header)[range]);
+        header.copy_from_slice(&self.header.lock()[range]);
         if rest.is_empty() { Ok(()) } else { self.file.read(offset + header.len() as u64, rest) }
     }
 
@@ -79,13 +79,13 @@ impl StorageBackend for GuardedFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.file.sync_data()?;
-        self.manifest.update(|contents| contents.header.clone_from(&lock(&self.header)))
+        self.manifest.update(|contents| contents.header.clone_from(&self.header.lock()))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let range = in_header(offset, data.len());
         let (header, rest) = data.split_at(range.len());
-        lock(&self.header)[range].copy_from_slice(header);
+        self.header.lock()[range].copy_from_slice(header);
         if rest.is_empty() { Ok(()) } else { self.file.write(offset + header.len() as u64, rest) }
     }
 }
@@ -130,11 +130,11 @@ impl Overlay {
 
 impl StorageBackend for Overlay {
     fn len(&self) -> io::Result<u64> {
-        Ok(lock(&self.changes).len)
+        Ok(self.changes.lock().len)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let changes = lock(&self.changes);
+        let changes = self.changes.lock();
         if offset + out.len() as u64 > changes.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -149,7 +149,7 @@ impl StorageBackend for Overlay {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut changes = lock(&self.changes);
+        let mut changes = self.changes.lock();
         changes.blocks.retain(|start, _| *start < len);
         (changes.len, changes.file_len) = (len, changes.file_len.min(len));
         Ok(())
@@ -160,7 +160,7 @@ impl StorageBackend for Overlay {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut changes = lock(&self.changes);
+        let mut changes = self.changes.lock();
         let mut done = 0;
         while done < data.len() {
             let (mut block, skip) = self.block(&changes, offset + done as u64)?;
@@ -197,8 +197,4 @@ impl StorageBackend for Plain {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.write(offset, data)
     }
-}
-
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,10 +5,11 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::directory::{Dir, Directory};
@@ -54,7 +55,7 @@ pub(super) struct PendingCommit(Mutex<Option<Op>>);
 
 impl PendingCommit {
     fn slot(&self) -> MutexGuard<'_, Option<Op>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns `op` and the commit to write before it, or `None` if `op` is deferred.

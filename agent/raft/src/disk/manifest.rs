@@ -4,9 +4,10 @@
 //! intact copy always exists, and either copy alone has every completed update.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::RoleState;
@@ -134,7 +135,7 @@ impl Manifest {
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contents.lock()
     }
 
     pub fn get<T>(&self, read: impl FnOnce(&Contents) -> T) -> T {

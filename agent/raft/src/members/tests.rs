@@ -526,6 +526,6 @@ async fn an_interrupted_snapshot_transfer_resumes_until_it_expires() {
     assert_eq!(send(chunk(0, 4)).await, Ok(4), "it goes on where it stopped");
     assert!(matches!(send(chunk(4, 7)).await, Err(RpcRejection::Damaged(_))), "more than it is");
     tokio::time::sleep(Duration::from_secs(61)).await;
-    assert!(a.inner.receiving.lock().unwrap().is_none());
+    assert!(a.inner.receiving.lock().is_none());
     assert_eq!(send(chunk(4, 4)).await, Ok(0), "it is sent again from the start");
 }

@@ -1,7 +1,8 @@
 //! Log outputs other than the console: a file and syslog.
 
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::log::{Level, LogOptions, line};
 use super::log_file::LogFile;
@@ -78,7 +79,7 @@ impl CommandLog {
         }
         let text = line(SystemClock.wall_ms(), level, module, message, Vec::new());
         show(&text);
-        let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut outputs = self.outputs.lock();
         if let Err(reason) = outputs.write(level, &text, &SystemClock) {
             show(&format!("{reason}\n"));
         }

@@ -4,7 +4,8 @@
 //! thread writes to its own shard to avoid cache line contention.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The number of shards per series. Threads share shards if there are more threads.
 const PARTS: usize = 4;
@@ -86,9 +87,8 @@ pub struct Series([Part; PARTS]);
 struct Part(Mutex<Values>);
 
 impl Part {
-    /// Ignores poisoning, because every update leaves `Values` consistent.
     fn lock(&self) -> MutexGuard<'_, Values> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,7 +1,9 @@
 //! Process-wide locks by key, granted in the order of arrival.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 /// Releases its lock when dropped.
 pub(super) type Guard = tokio::sync::OwnedMutexGuard<()>;
@@ -18,7 +20,7 @@ impl<K: Ord> Locks<K> {
     }
 
     fn mutex(&self, key: K) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         locks.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let lock = Arc::default();

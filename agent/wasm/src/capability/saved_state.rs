@@ -3,9 +3,9 @@
 //! Each loaded version has its own states, so the trial runs of a new version cannot disturb the active one.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use agent_core::plugin::digest::Digest;
+use parking_lot::Mutex;
 
 use super::Reply;
 use crate::World;
@@ -44,12 +44,12 @@ struct States {
 
 impl SavedStates {
     pub(crate) fn get(&self, key: &StateKey) -> Vec<u8> {
-        let states = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let states = self.0.lock();
         states.entries.get(key).map(|(_, state)| state.clone()).unwrap_or_default()
     }
 
     pub(crate) fn set(&self, key: StateKey, state: Vec<u8>) {
-        let states = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let states = &mut *self.0.lock();
         states.remove(&key);
         if state.is_empty() {
             return;

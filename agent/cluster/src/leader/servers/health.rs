@@ -3,7 +3,6 @@
 //! A report combines the loop's history with the current Raft and gossip state.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use agent_core::Instant;
@@ -11,6 +10,7 @@ use agent_core::leader::autopilot::{self, GossipServer, Health, Peer, Report, Se
 use agent_core::state::State;
 use agent_core::state::tables::AutopilotConfig;
 use agent_raft::{Consensus, Server};
+use parking_lot::Mutex;
 
 /// The autopilot settings and the leader's last health assessment of each server.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl ServerHealth {
 
     /// Publishes autopilot's health assessment.
     pub fn note(&self, health: &BTreeMap<String, Health>) {
-        let mut noted = self.health.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.health.lock();
         if *noted != *health {
             noted.clone_from(health);
         }
@@ -66,7 +66,7 @@ impl ServerHealth {
     ) -> Report {
         let peers = peers(consensus);
         let view = View { own_id, known, peers: &peers };
-        let noted = self.health.lock().unwrap_or_else(PoisonError::into_inner);
+        let noted = self.health.lock();
         autopilot::report(now, &self.settings(state), view, &noted)
     }
 }

@@ -6,11 +6,12 @@ mod file;
 mod http;
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use agent_core::Instant;
 use agent_core::wan::cache::{CacheImage, CacheKey, CacheValue, Now, Relation, RemoteCache};
 use agent_runtime::env::Env;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::sleep_until;
 
@@ -40,9 +41,8 @@ impl SharedRemoteCache {
         })
     }
 
-    /// Each update is complete in itself, so a panic elsewhere leaves the cache usable.
     fn lock(&self) -> MutexGuard<'_, RemoteCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 
     fn now(&self) -> Now {

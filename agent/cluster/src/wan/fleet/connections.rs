@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use agent_core::fleet::report::Presence;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
 use agent_uplink::{Transport, Uplink};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
-use super::lock;
 use super::quota::FORWARDED_TO_MAX;
 use crate::wan::links::Name;
 
@@ -55,14 +55,14 @@ pub(super) struct Subscription {
 impl Subscription {
     /// Records a change.
     pub fn add(&self, name: &Name) {
-        lock(&self.names).insert(Arc::clone(name));
+        self.names.lock().insert(Arc::clone(name));
         self.wake.notify_one();
     }
 
     /// Waits for a changed name.
     pub async fn next(&self) -> Name {
         loop {
-            if let Some(name) = lock(&self.names).pop_first() {
+            if let Some(name) = self.names.lock().pop_first() {
                 return name;
             }
             self.wake.notified().await;
@@ -123,7 +123,7 @@ impl Connections {
     }
 
     fn register(&self, uplink: &Uplink, is_local: bool) -> Registration<'_> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.owners += 1;
         Registration {
             connections: self,
@@ -136,14 +136,14 @@ impl Connections {
 
     /// Tracks the connection of a pending device, and closes its predecessor.
     pub fn add_waiting(&self, device: (String, String), uplink: &Uplink) {
-        if let Some(older) = lock(&self.table).waiting.insert(device, uplink.clone()) {
+        if let Some(older) = self.table.lock().waiting.insert(device, uplink.clone()) {
             older.close("this connection was closed because the device opened a newer connection");
         }
     }
 
     /// Stops tracking the connection of a pending device, if it is closed.
     pub fn remove_waiting(&self, device: &(String, String)) {
-        let waiting = &mut lock(&self.table).waiting;
+        let waiting = &mut self.table.lock().waiting;
         if waiting.get(device).is_some_and(Uplink::has_ended) {
             waiting.remove(device);
         }
@@ -151,36 +151,36 @@ impl Connections {
 
     /// The routes to a name, the newest first.
     pub fn routes(&self, name: &str) -> Vec<Route> {
-        lock(&self.table).routes.get(name).cloned().unwrap_or_default()
+        self.table.lock().routes.get(name).cloned().unwrap_or_default()
     }
 
     /// This server's own connection to a name.
     pub fn local(&self, name: &str) -> Option<Route> {
-        lock(&self.table).routes.get(name)?.iter().find(|route| route.is_local).cloned()
+        self.table.lock().routes.get(name)?.iter().find(|route| route.is_local).cloned()
     }
 
     /// All connections of this server.
     pub fn all_local(&self) -> Vec<(Name, Route)> {
-        let table = lock(&self.table);
+        let table = self.table.lock();
         let routes = table.routes.iter().flat_map(|(name, routes)| routes.iter().map(move |route| (name, route)));
         routes.filter(|(_, route)| route.is_local).map(|(name, route)| (Arc::clone(name), route.clone())).collect()
     }
 
     /// The newest connection to a name on any local server.
     pub fn presence(&self, name: &str) -> Option<Arc<Presence>> {
-        Some(Arc::clone(&lock(&self.table).routes.get(name)?.first()?.presence))
+        Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
     }
 
     /// Since when a name has had no connection: as seen here, or else as `stored`, or else since this server started.
     pub fn offline_since(&self, name: &str, stored: Option<UnixMs>) -> UnixMs {
         let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let seen = lock(&self.table).lost_ms.get(name).copied();
+        let seen = self.table.lock().lost_ms.get(name).copied();
         seen.or(stored).unwrap_or_else(|| self.env.clock.wall_ms().saturating_sub(uptime_ms))
     }
 
     /// Records that another device has presented the key of a site that is connected to this server.
     pub fn note_duplicate(&self, name: &str, address: SocketAddr) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         for route in table.routes.get_mut(name).into_iter().flatten().filter(|route| route.is_local) {
             Arc::make_mut(&mut route.presence).duplicate = Some((address, self.env.clock.wall_ms()));
         }
@@ -191,11 +191,11 @@ impl Connections {
     /// Subscribes to this server's connections, starting with all that are open.
     pub fn subscribe(&self) -> Arc<Subscription> {
         let subscription = Arc::<Subscription>::default();
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
         table.subscriptions.push(Arc::downgrade(&subscription));
         let local = table.routes.iter().filter(|(_, routes)| routes.iter().any(|route| route.is_local));
-        lock(&subscription.names).extend(local.map(|(name, _)| Arc::clone(name)));
+        subscription.names.lock().extend(local.map(|(name, _)| Arc::clone(name)));
         subscription
     }
 }
@@ -213,7 +213,7 @@ impl Registration<'_> {
     /// Adds, updates or removes the route to a name.
     pub fn set(&mut self, name: Name, presence: Option<Presence>) {
         let (owner, is_local) = (self.owner, self.is_local);
-        let mut table = lock(&self.connections.table);
+        let mut table = self.connections.table.lock();
         let mut routes = table.routes.remove(&name).unwrap_or_default();
         routes.retain(|route| route.owner != owner);
         self.names.remove(&name);

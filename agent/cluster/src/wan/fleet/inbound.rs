@@ -4,8 +4,8 @@
 //! `wan.hub_policy` at a site. The ordinary handlers then run with a temporary token for the intersection.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use agent_core::fleet::delivery::{ChunkId, FetchReply};
 use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
@@ -15,6 +15,7 @@ use agent_runtime::env::Stream;
 use agent_uplink::{STREAMS_FIRST, Uplink};
 use bytes::Bytes;
 use hyper::StatusCode;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, copy_bidirectional};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::task::JoinSet;

@@ -37,7 +37,7 @@ mod siblings;
 mod status;
 mod upkeep;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::acl::rules::Rule;
@@ -209,9 +209,4 @@ impl Fleet {
         let cluster = format!("{:x}", self.deps.consensus.cluster().unwrap_or(0));
         ServerInfo { cluster, node: self.identity.node.clone(), version: env!("CARGO_PKG_VERSION").to_owned() }
     }
-}
-
-/// Each update under these locks is complete in itself, so a panic elsewhere leaves the data usable.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,15 +1,16 @@
 //! Caches decoded site records and policies, which every request and listing needs.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use agent_core::fleet::policy::{self, Policies};
 use agent_core::fleet::registry::{self, Site};
 use agent_core::fleet::wire::RuleSet;
 use agent_core::state::State;
 use agent_core::state::tables::{Document, Index};
+use parking_lot::Mutex;
 
-use super::{Fleet, lock};
+use super::Fleet;
 
 /// Each entry has the index of the document that it was decoded from.
 #[derive(Default)]
@@ -20,7 +21,7 @@ pub(super) struct RecordCache {
 
 impl RecordCache {
     fn site(&self, name: &str, document: &Document) -> Option<Arc<Site>> {
-        let mut sites = lock(&self.sites);
+        let mut sites = self.sites.lock();
         if let Some((_, site)) = sites.get(name).filter(|(index, _)| *index == document.modify_index) {
             return Some(Arc::clone(site));
         }
@@ -30,7 +31,7 @@ impl RecordCache {
     }
 
     fn policies(&self, state: &State) -> Arc<Policies> {
-        let (mut cached, index) = (lock(&self.policies), policy::index(state));
+        let (mut cached, index) = (self.policies.lock(), policy::index(state));
         if cached.0 != index {
             *cached = (index, Arc::new(Policies::compile(state)));
         }

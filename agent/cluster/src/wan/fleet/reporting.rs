@@ -4,7 +4,6 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use agent_core::acl::enforcement::bootstrap_closed_at;
@@ -20,11 +19,12 @@ use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::{Collection, Status as CheckStatus, fold};
 use agent_core::watch::Topic;
 use agent_uplink::Uplink;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::{Fleet, lock};
+use super::Fleet;
 use crate::gossip::Roster;
 use crate::wan::exchange::{read_up_to, taken, write};
 use crate::wan::links::Links;
@@ -51,7 +51,7 @@ pub(super) struct ReceivedStatuses {
 impl ReceivedStatuses {
     /// Returns `None` if a later term has begun.
     fn in_term<T>(&self, term: u64, work: impl FnOnce(&mut NodeStatuses) -> T) -> Option<T> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         if table.0 < term {
             *table = (term, NodeStatuses::default());
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_core::fleet::registry::Site;
@@ -13,13 +13,14 @@ use agent_core::token_bucket::{Rate, TokenBucket};
 use agent_core::watch::Topic;
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::Fleet;
 use super::connections::Subscription;
 use super::siblings::{SiblingRequest, request};
-use super::{Fleet, lock};
 use crate::wan::exchange::{read_exactly, read_up_to, taken, write};
 use crate::wan::links::Name;
 
@@ -97,7 +98,7 @@ pub(super) struct Reports(Mutex<Table>);
 impl Reports {
     /// The last report of a site's current device.
     pub fn current(&self, state: &State, name: &str, site: &Site) -> Option<StoredReport> {
-        lock(&self.0).current(state, name, site)
+        self.0.lock().current(state, name, site)
     }
 }
 
@@ -144,7 +145,7 @@ impl Fleet {
     pub(super) async fn request_report(&self, site: &str) -> Option<StoredReport> {
         let exchange = async {
             let (mut answered, number) = loop {
-                let requests = lock(&self.reports.0).streams.get(site).and_then(Weak::upgrade);
+                let requests = self.reports.0.lock().streams.get(site).and_then(Weak::upgrade);
                 if let Some(requests) = requests {
                     requests.sent.send_modify(|number| *number += 1);
                     break (requests.answered.subscribe(), *requests.sent.borrow());
@@ -167,7 +168,7 @@ impl Fleet {
         stream: Box<dyn Stream>,
     ) -> StreamEnd {
         let requests = Arc::<Requests>::default();
-        lock(&self.reports.0).streams.insert(site.into(), Arc::downgrade(&requests));
+        self.reports.0.lock().streams.insert(site.into(), Arc::downgrade(&requests));
         let (mut from_site, mut to_site) = tokio::io::split(stream);
         let Err(end) = tokio::select! {
             biased;
@@ -194,7 +195,7 @@ impl Fleet {
             }
             let update: ReportUpdate = taken(&read_exactly(from_site, length).await?).map_err(StreamEnd::Malformed)?.0;
             let answered = update.request.min(*requests.sent.borrow());
-            while answered <= *requests.answered.borrow() && !lock(bucket).try_take(RATE, self.env.now()) {
+            while answered <= *requests.answered.borrow() && !bucket.lock().try_take(RATE, self.env.now()) {
                 sleep(Duration::from_secs(1)).await;
             }
             let next = update.delta.apply(&report).map_err(|error| StreamEnd::Malformed(error.to_string()))?;
@@ -215,7 +216,7 @@ impl Fleet {
         stream: &Arc<Requests>,
     ) -> Option<()> {
         let (site, state) = (self.site(name)?, self.deps.store.snapshot());
-        let mut table = lock(&self.reports.0);
+        let mut table = self.reports.0.lock();
         let previous = table.current(&state, name, &site);
         let stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms());
         if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
@@ -231,7 +232,7 @@ impl Fleet {
     /// The site's record may not have reached this server yet, so the device is checked when the report is read.
     fn store_shared(&self, name: Name, stored: StoredReport) {
         let current_ms = self.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
-        let received = &mut lock(&self.reports.0).received;
+        let received = &mut self.reports.0.lock().received;
         let is_newer = |known: &StoredReport| {
             stored.supersedes(known) || known.device_ms != stored.device_ms && current_ms == Some(stored.device_ms)
         };
@@ -245,14 +246,14 @@ impl Fleet {
     pub(super) async fn share_reports(&self, stream: &mut Box<dyn Stream>) -> io::Result<()> {
         let subscription = Arc::<Subscription>::default();
         {
-            let mut table = lock(&self.reports.0);
+            let mut table = self.reports.0.lock();
             table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
             table.subscriptions.push(Arc::downgrade(&subscription));
             table.received.keys().for_each(|name| subscription.add(name));
         }
         loop {
             let name = subscription.next().await;
-            let stored = lock(&self.reports.0).received.get(&name).cloned();
+            let stored = self.reports.0.lock().received.get(&name).cloned();
             if let Some(stored) = stored {
                 write(stream, &(name, stored), &[]).await?;
             }
@@ -309,7 +310,7 @@ impl Fleet {
     }
 
     fn evict_reports(&self) {
-        let (state, mut table) = (self.deps.store.snapshot(), lock(&self.reports.0));
+        let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
         table.streams.retain(|_, stream| stream.strong_count() > 0);
         table.saved.retain(|name, _| state.report_document(name).is_some());
         // The record of a connected site may still be on its way to this server.
@@ -328,7 +329,7 @@ impl Fleet {
                 continue;
             };
             let was_online = connection.is_some();
-            let (due_ms, streak) = lock(&self.reports.0).saved(&state, &name).map_or((Some(0), 0), |saved| {
+            let (due_ms, streak) = self.reports.0.lock().saved(&state, &name).map_or((Some(0), 0), |saved| {
                 let times = [saved.replace_at(&stored, was_online, now_ms), saved.correct_at(&stored, desired)];
                 (times.into_iter().flatten().min(), saved.next_streak(&stored, desired, now_ms))
             });

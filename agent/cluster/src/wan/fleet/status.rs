@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use agent_api::site::{DeviceView, ReportView, ServiceHealth, SiteView, timestamp};
 use agent_core::fleet::registry::{Device, Site};
@@ -13,9 +13,10 @@ use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index, UnixMs};
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{Fleet, lock};
+use super::Fleet;
 use crate::wan::{FailureView, LinkView};
 
 /// How long a duplicate stays listed. A rejected device tries again within 15 minutes.
@@ -34,7 +35,7 @@ pub(super) struct ViewCache {
 
 impl ViewCache {
     fn device(&self, site: &SiteState) -> Option<DeviceView> {
-        let (mut devices, record) = (lock(&self.devices), Arc::downgrade(&site.record));
+        let (mut devices, record) = (self.devices.lock(), Arc::downgrade(&site.record));
         if let Some((_, view)) = devices.get(&site.name).filter(|(known, _)| known.ptr_eq(&record)) {
             return Some(view.clone());
         }
@@ -111,7 +112,7 @@ impl Fleet {
     }
 
     fn current_targets(&self, state: &State) -> Option<Arc<Targets>> {
-        let (mut cached, index) = (lock(&self.views.targets), Targets::index(state));
+        let (mut cached, index) = (self.views.targets.lock(), Targets::index(state));
         if cached.0 != index {
             *cached = (index, Targets::load(state).map(Arc::new));
         }

@@ -19,7 +19,7 @@ struct Console(Arc<Mutex<Vec<u8>>>);
 
 impl io::Write for Console {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().expect("no test thread panics while writing").write(bytes)
+        self.0.lock().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -33,7 +33,7 @@ fn logged(options: &LogOptions, emit: impl FnOnce(&LogStream)) -> String {
         LogStream::build(options, Arc::new(Fixed), Box::new(console.clone())).expect("no file to open");
     tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || emit(&stream));
     stream.flush();
-    let bytes = console.0.lock().expect("no test thread panics while writing").clone();
+    let bytes = console.0.lock().clone();
     String::from_utf8(bytes).expect("lines are UTF-8")
 }
 

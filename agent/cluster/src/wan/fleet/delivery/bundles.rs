@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use agent_core::fleet::delivery::{Position, Update};
 use agent_core::fleet::desired::{Bundle, Revision, RevisionId};
@@ -12,10 +12,10 @@ use agent_core::plugin::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::compute;
 use crate::wan::exchange::framed;
-use crate::wan::fleet::lock;
 
 /// The stable revision, the candidate, and a few older ones that returning sites have.
 const REVISIONS_MAX: usize = 6;
@@ -55,7 +55,7 @@ impl BundleSource {
     pub fn bundle(&self, name: &str) -> Arc<SiteBundle> {
         let DecodedRevision { revision, bundles, .. } = &*self.decoded;
         let selection = revision.selection(name, &self.site.labels);
-        if let Some(cached) = lock(bundles).get(&selection) {
+        if let Some(cached) = bundles.lock().get(&selection) {
             return Arc::clone(cached);
         }
         let bundle = revision.bundle(name, &self.site.labels);
@@ -77,7 +77,7 @@ pub(super) struct BundleCache {
 impl BundleCache {
     /// The revision that a site should run. `None` if the hub has no desired state.
     pub fn target(&self, state: &State, name: &str) -> Option<RevisionId> {
-        let (mut cached, index) = (lock(&self.targets), Targets::index(state));
+        let (mut cached, index) = (self.targets.lock(), Targets::index(state));
         if cached.0 != index {
             *cached = (index, Targets::load(state).map(Arc::new));
         }
@@ -108,7 +108,7 @@ impl BundleCache {
     /// The encoded update from `base` to `target`.
     pub fn update(&self, state: &State, base: Option<&SiteBundle>, target: &SiteBundle) -> io::Result<Bytes> {
         let key = (base.map(|base| base.position.items), target.position);
-        if let Some(cached) = lock(&self.updates).get(&key) {
+        if let Some(cached) = self.updates.lock().get(&key) {
             return Ok(cached.clone());
         }
         let update = Update::between(base.map(|base| &base.bundle.items), &target.bundle, |blob| state.blob(blob));
@@ -119,7 +119,7 @@ impl BundleCache {
 }
 
 fn insert_bounded<K: Ord, V>(cache: &Mutex<BTreeMap<K, V>>, key: K, value: V) {
-    let mut cache = lock(cache);
+    let mut cache = cache.lock();
     if cache.len() >= ENTRIES_MAX {
         cache.clear();
     }
