@@ -17,7 +17,7 @@ use super::options::Http;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// How far certificates are backdated, because the clocks of small hosts are sometimes slow.
-const EARLIER_MS: u64 = 60 * 60 * 1000;
+const BACKDATE_MS: u64 = 60 * 60 * 1000;
 
 /// The `tls` subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -124,7 +124,7 @@ fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
         given("common-name").map_or_else(|| format!("{domain} agent CA {:016x}", rand::random::<u64>()), str::to_owned);
     let uri = given("cluster-id").map(|id| format!("spiffe://{id}.{domain}"));
     let made =
-        issue::authority_with_uri(&name, uri.as_deref(), &domains, validity(run, 5 * 365)?).map_err(Failure::new)?;
+        issue::create_ca_with_uri(&name, uri.as_deref(), &domains, validity(run, 5 * 365)?).map_err(Failure::new)?;
     save(run, &made, &certificate, &key)
 }
 
@@ -169,12 +169,12 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
         run.line("    data. Install it only on servers, and protect it like the CA's private key.");
     }
     run.line(&format!("==> Using {ca} and {ca_key}"));
-    let (certificate, key) = free_names(&format!("{datacenter}-{kind}-{domain}"));
+    let (certificate, key) = unused_file_names(&format!("{datacenter}-{kind}-{domain}"));
     save(run, &made, &certificate, &key)
 }
 
 /// Returns the first unused pair of certificate and key file names.
-fn free_names(stem: &str) -> (String, String) {
+fn unused_file_names(stem: &str) -> (String, String) {
     let pairs = (0..).map(|number| (format!("{stem}-{number}.pem"), format!("{stem}-{number}-key.pem")));
     let mut free = pairs.filter(|(certificate, key)| !Path::new(certificate).exists() && !Path::new(key).exists());
     free.next().expect("the range of file numbers is unbounded")
@@ -189,7 +189,7 @@ fn validity(run: &Invocation, default_days: u64) -> Result<Validity, Failure> {
         return Err(Failure::new("-days must be a number from 1 to 36500"));
     }
     let now_ms = SystemClock.wall_ms();
-    Ok(Validity { from_ms: now_ms.saturating_sub(EARLIER_MS), until_ms: now_ms + days * DAY_MS })
+    Ok(Validity { from_ms: now_ms.saturating_sub(BACKDATE_MS), until_ms: now_ms + days * DAY_MS })
 }
 
 /// Writes both files without overwriting existing ones. Only the owner can read the key.

@@ -21,7 +21,7 @@ use super::version::version_text;
 pub const NAME: &str = "confd";
 
 /// The default configuration file.
-const USUAL_FILE: &str = "/etc/confd/confd.toml";
+const DEFAULT_CONFIG_FILE: &str = "/etc/confd/confd.toml";
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -99,7 +99,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     invocation.no_args()?;
-    let file = invocation.flags.last("config-file").unwrap_or(USUAL_FILE).to_owned();
+    let file = invocation.flags.last("config-file").unwrap_or(DEFAULT_CONFIG_FILE).to_owned();
     let settings = load(&file, &keys(&invocation.flags)).map_err(Failure::new)?;
     for warning in &settings.warnings {
         invocation.eprint_line(warning);

@@ -46,7 +46,7 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 /// The capture targets and their API paths. The last two are recorded for the whole duration.
-const PARTS: [(&str, &str); 5] = [
+const CAPTURE_TARGETS: [(&str, &str); 5] = [
     ("agent", "/v1/agent/self"),
     ("host", "/v1/agent/host"),
     ("cluster", "/v1/agent/members"),
@@ -69,7 +69,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     let (total, interval) = (length("duration", "2m")?, length("interval", "30s")?.max(Duration::from_secs(1)));
     let asked = run.flags.all("capture").iter().map(|part| if part == "members" { "cluster" } else { part });
     let asked: Vec<String> = asked.map(str::to_owned).collect();
-    if let Some(unknown) = asked.iter().find(|asked| !PARTS.iter().any(|(part, _)| part == asked)) {
+    if let Some(unknown) = asked.iter().find(|asked| !CAPTURE_TARGETS.iter().any(|(part, _)| part == asked)) {
         return Err(Failure::new(format!(
             "-capture={unknown}: expected agent, host, members, cluster, metrics or logs"
         )));
@@ -78,9 +78,9 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     let began = SystemClock.wall_ms() / 1_000;
     let name = run.flags.last("output").map_or_else(|| format!("{}-debug-{began}", run.program), str::to_owned);
     let client = run.client()?;
-    let mut files = vec![("index.json".to_owned(), about(total, interval, &is_wanted))];
-    for (part, path) in PARTS.into_iter().take(3).filter(|(part, _)| is_wanted(part)) {
-        files.push((format!("{part}.json"), ask(&client, path)?));
+    let mut files = vec![("index.json".to_owned(), index_json(total, interval, &is_wanted))];
+    for (part, path) in CAPTURE_TARGETS.into_iter().take(3).filter(|(part, _)| is_wanted(part)) {
+        files.push((format!("{part}.json"), fetch_body(&client, path)?));
     }
     run.line(&format!(
         "Recording debug data for {}. Press Ctrl-C to stop early.",
@@ -93,15 +93,15 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn about(total: Duration, interval: Duration, is_wanted: &impl Fn(&str) -> bool) -> Vec<u8> {
-    let parts: Vec<&str> = PARTS.iter().map(|(part, _)| *part).filter(|part| is_wanted(part)).collect();
+fn index_json(total: Duration, interval: Duration, is_wanted: &impl Fn(&str) -> bool) -> Vec<u8> {
+    let parts: Vec<&str> = CAPTURE_TARGETS.iter().map(|(part, _)| *part).filter(|part| is_wanted(part)).collect();
     let text = |time: Duration| duration::format_ms(time.as_millis() as u64);
     let about = json!({"Version": 1, "AgentVersion": env!("CARGO_PKG_VERSION"), "Interval": text(interval),
         "Duration": text(total), "Targets": parts});
     about.to_string().into_bytes()
 }
 
-fn ask(client: &Client, path: &str) -> Result<Vec<u8>, Failure> {
+fn fetch_body(client: &Client, path: &str) -> Result<Vec<u8>, Failure> {
     let answer = client.execute(Call::new("GET", path).with("pretty", ""));
     answer.map(|answer| answer.body.to_vec()).map_err(|error| Failure::new(format!("{path}: {error}")))
 }

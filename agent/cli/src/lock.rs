@@ -50,10 +50,10 @@ pub const COMMANDS: &[Command] = &[Command {
 const GRACE: Duration = Duration::from_secs(5);
 
 /// The interval for polling whether the child's descendants have exited, after the child itself has.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The parsed options of `lock`.
-struct Wish {
+struct LockOptions {
     prefix: String,
     script: Script,
     limit: usize,
@@ -72,7 +72,7 @@ enum Event {
 }
 
 fn lock(run: &mut Invocation) -> Result<(), Failure> {
-    let wish = wish(run)?;
+    let wish = parse_lock_options(run)?;
     let client = run.client()?;
     let has_failed = client.wait_for(hold_and_run(run, &client, &wish))?;
     match has_failed && run.flags.bool("child-exit-code") {
@@ -81,7 +81,7 @@ fn lock(run: &mut Invocation) -> Result<(), Failure> {
     }
 }
 
-fn wish(run: &Invocation) -> Result<Wish, Failure> {
+fn parse_lock_options(run: &Invocation) -> Result<LockOptions, Failure> {
     let [prefix, child @ ..] = run.args() else { return Err(missing()) };
     if child.is_empty() {
         return Err(missing());
@@ -100,7 +100,7 @@ fn wish(run: &Invocation) -> Result<Wish, Failure> {
     };
     let prefix = prefix.trim_start_matches('/').to_owned();
     let default_name = format!("Consul lock for '{}' at '{prefix}'", child.join(" "));
-    Ok(Wish {
+    Ok(LockOptions {
         script: Script { args: child.to_vec(), shell: run.flags.last("shell") != Some("false") },
         limit,
         timeout,
@@ -117,15 +117,15 @@ fn missing() -> Failure {
 }
 
 /// Acquires the lock, runs the child, and releases the lock. Returns whether the child failed on its own.
-async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &Wish) -> Result<bool, Failure> {
+async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &LockOptions) -> Result<bool, Failure> {
     let mut signals = Signals::listen()?;
     let opened = signals.until_shutdown(Lock::open(client.api(), &wish.prefix, wish.limit, &wish.name)).await;
-    let keys = opened.map_err(|_| too_late())?.map_err(refused)?;
+    let keys = opened.map_err(|_| acquisition_aborted())?.map_err(acquisition_failed)?;
     match wish.limit {
-        1 => say(run, wish, &format!("Setting up lock at path: {}", keys.key())),
-        limit => say(run, wish, &format!("Setting up semaphore (limit {limit}) at prefix: {}", wish.prefix)),
+        1 => print_verbose(run, wish, &format!("Setting up lock at path: {}", keys.key())),
+        limit => print_verbose(run, wish, &format!("Setting up semaphore (limit {limit}) at prefix: {}", wish.prefix)),
     }
-    say(run, wish, "Attempting lock acquisition");
+    print_verbose(run, wish, "Attempting lock acquisition");
     if let Err(failure) = acquire(&keys, &mut signals, wish.timeout).await {
         // If this fails, the session expires by its TTL.
         let _ = keys.abandon().await;
@@ -134,24 +134,24 @@ async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &Wish) ->
     let has_failed = run_child(run, &keys, &mut signals, wish).await;
     keys.release().await.map_err(|error| Failure::new(format!("Lock release failed: {error}")))?;
     match keys.clean_up().await {
-        Ok(true) => say(run, wish, "Cleanup succeeded"),
-        Ok(false) => say(run, wish, "Cleanup aborted, lock in use"),
+        Ok(true) => print_verbose(run, wish, "Cleanup succeeded"),
+        Ok(false) => print_verbose(run, wish, "Cleanup aborted, lock in use"),
         Err(error) => return Err(Failure::new(format!("Lock cleanup failed: {error}"))),
     }
     Ok(has_failed)
 }
 
-fn say(run: &mut Invocation<'_>, wish: &Wish, text: &str) {
+fn print_verbose(run: &mut Invocation<'_>, wish: &LockOptions, text: &str) {
     if wish.verbose {
         run.line(text);
     }
 }
 
-fn too_late() -> Failure {
+fn acquisition_aborted() -> Failure {
     Failure::new("Shutdown triggered or timeout during lock acquisition")
 }
 
-fn refused(error: impl std::fmt::Display) -> Failure {
+fn acquisition_failed(error: impl std::fmt::Display) -> Failure {
     Failure::new(format!("Lock acquisition failed: {error}"))
 }
 
@@ -164,17 +164,17 @@ async fn acquire(keys: &Lock, signals: &mut Signals, timeout: Option<Duration>) 
     };
     tokio::select! {
         biased;
-        _ = signals.next() => Err(too_late()),
-        acquired = keys.acquire() => acquired.map_err(refused),
-        () = limit => Err(too_late()),
-        () = keys.keep_alive() => Err(refused("the lock's session expired or was destroyed")),
+        _ = signals.next() => Err(acquisition_aborted()),
+        acquired = keys.acquire() => acquired.map_err(acquisition_failed),
+        () = limit => Err(acquisition_aborted()),
+        () = keys.keep_alive() => Err(acquisition_failed("the lock's session expired or was destroyed")),
     }
 }
 
 /// Runs the child until it exits, the lock is lost, or a shutdown signal arrives. Returns whether it failed. A child
 /// that this command terminated has not failed.
-async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals, wish: &Wish) -> bool {
-    say(run, wish, "Starting handler");
+async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals, wish: &LockOptions) -> bool {
+    print_verbose(run, wish, "Starting handler");
     let mut command = wish.script.command();
     command.env("CONSUL_LOCK_HELD", "true").kill_on_drop(true);
     command.stdin(if wish.pass_stdin { Stdio::inherit() } else { Stdio::null() });
@@ -201,23 +201,23 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     let has_ended = matches!(event, Event::Ended(_));
     let status = match event {
         Event::Ended(status) => {
-            say(run, wish, "Child terminated, releasing lock");
+            print_verbose(run, wish, "Child terminated, releasing lock");
             status
         }
         Event::Asked(signal) => {
-            say(run, wish, "Shutdown triggered, killing child");
-            end(&mut child, signals, signal).await
+            print_verbose(run, wish, "Shutdown triggered, killing child");
+            terminate_child(&mut child, signals, signal).await
         }
         Event::Lost => {
-            say(run, wish, "Lock lost, killing child");
-            end(&mut child, signals, Signal::TERM).await
+            print_verbose(run, wish, "Lock lost, killing child");
+            terminate_child(&mut child, signals, Signal::TERM).await
         }
     };
     if let Some(guard) = guard {
         guard.dismiss();
     }
     let error = match status {
-        Ok(status) => explain(status),
+        Ok(status) => exit_status_error(status),
         Err(error) => Some(error.to_string()),
     };
     if let Some(error) = &error {
@@ -228,7 +228,7 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
 
 /// Sends `signal` to the child and its descendants, and kills them after the grace period so that they do not overlap
 /// with the next lock holder. Signals received in the meantime are forwarded.
-async fn end(child: &mut Child, signals: &mut Signals, signal: Signal) -> io::Result<ExitStatus> {
+async fn terminate_child(child: &mut Child, signals: &mut Signals, signal: Signal) -> io::Result<ExitStatus> {
     let Some(mut tree) = ProcessTree::of(child) else { return child.wait().await };
     tree.signal(signal);
     // Also send SIGTERM, as Consul does: the child may ignore an interrupt.
@@ -239,7 +239,7 @@ async fn end(child: &mut Child, signals: &mut Signals, signal: Signal) -> io::Re
     loop {
         tokio::select! {
             biased;
-            status = last_of(child, &tree) => return status,
+            status = wait_for_tree(child, &tree) => return status,
             signal = signals.next() => tree.signal(signal),
             () = &mut grace => break,
         }
@@ -249,16 +249,16 @@ async fn end(child: &mut Child, signals: &mut Signals, signal: Signal) -> io::Re
 }
 
 /// Waits until the child and all its descendants have exited.
-async fn last_of(child: &mut Child, tree: &ProcessTree) -> io::Result<ExitStatus> {
+async fn wait_for_tree(child: &mut Child, tree: &ProcessTree) -> io::Result<ExitStatus> {
     let status = child.wait().await?;
     while !tree.has_ended() {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
     Ok(status)
 }
 
 /// Returns Go's message for a failed exit status.
-fn explain(status: ExitStatus) -> Option<String> {
+fn exit_status_error(status: ExitStatus) -> Option<String> {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
         (Some(0), _) => None,

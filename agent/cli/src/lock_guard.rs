@@ -46,17 +46,17 @@ impl Guard {
     /// process's group.
     pub fn set_child(&mut self, tree: &ProcessTree) {
         if let Some(program) = tree.in_our_group() {
-            self.tell(&format!("{program}\n"));
+            self.send_line(&format!("{program}\n"));
         }
     }
 
     /// Makes the guard exit without killing the child.
     pub fn dismiss(mut self) {
-        self.tell("done\n");
+        self.send_line("done\n");
         let _ = self.0.wait();
     }
 
-    fn tell(&mut self, line: &str) {
+    fn send_line(&mut self, line: &str) {
         if let Some(pipe) = &mut self.0.stdin {
             // If the guard was killed, the child keeps running unguarded.
             let _ = pipe.write_all(line.as_bytes());

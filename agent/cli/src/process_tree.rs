@@ -44,7 +44,7 @@ impl ProcessTree {
         match self {
             ProcessTree::Group(leader) => _ = kill_process_group(*leader, signal),
             ProcessTree::Descendants(found) => {
-                find_more(found);
+                add_descendants(found);
                 for pid in found {
                     let _ = kill_process(*pid, signal);
                 }
@@ -76,7 +76,7 @@ impl ProcessTree {
 }
 
 /// Adds all descendants of the known processes.
-fn find_more(known: &mut Vec<Pid>) {
+fn add_descendants(known: &mut Vec<Pid>) {
     let running = running();
     let mut place = 0;
     while let Some(parent) = known.get(place).map(|parent| parent.as_raw_nonzero().get()) {

@@ -45,7 +45,7 @@ fn rtt(run: &mut Invocation) -> Result<(), Failure> {
     let answer = client.json(Call::new("GET", path));
     let answer = answer.map_err(|error| Failure::new(format!("Error getting coordinates: {error}")))?;
     let place = |name: &str| {
-        let found = if is_wan { in_datacenters(&answer, name) } else { in_list(&answer, name) };
+        let found = if is_wan { find_wan_coordinate(&answer, name) } else { find_node_coordinate(&answer, name) };
         found.ok_or_else(|| Failure::new(format!("Could not find a coordinate for node {name:?}")))
     };
     let distance = place(&one)?.distance(&place(&other)?);
@@ -55,13 +55,13 @@ fn rtt(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn in_datacenters(answer: &Value, name: &str) -> Option<Coordinate> {
+fn find_wan_coordinate(answer: &Value, name: &str) -> Option<Coordinate> {
     let (node, datacenter) = name.rsplit_once('.')?;
     let found = list(answer).iter().find(|found| text(found, "Datacenter") == datacenter)?;
-    in_list(found.get("Coordinates")?, node)
+    find_node_coordinate(found.get("Coordinates")?, node)
 }
 
-fn in_list(places: &Value, node: &str) -> Option<Coordinate> {
+fn find_node_coordinate(places: &Value, node: &str) -> Option<Coordinate> {
     let found = list(places).iter().find(|place| text(place, "Node") == node)?.get("Coord")?;
     let number = |field: &str| found.get(field).and_then(Value::as_f64);
     let mut vector = [0.0; DIMENSIONS];

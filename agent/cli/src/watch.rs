@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_api::watch::{Fields, Kind, Plan, Script, ScriptResult, WatchState, feed};
 use agent_api::{BlockingQuery, Event, Events};
 use agent_compat::duration;
-use agent_compat::go::{Fault, parse_bool, strconv_error};
+use agent_compat::go::{StrconvError, parse_bool, strconv_error};
 use agent_compat::goflag::FlagSpec;
 use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::telemetry::{Level, log};
@@ -71,7 +71,7 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 /// The flags that are copied unchanged to the plan's fields.
-const TEXTS: [&str; 8] = ["type", "key", "prefix", "service", "state", "name", "filter", "token"];
+const STRING_FLAGS: [&str; 8] = ["type", "key", "prefix", "service", "state", "name", "filter", "token"];
 
 fn watch(run: &mut Invocation) -> Result<(), Failure> {
     let plan = plan(run)?;
@@ -79,13 +79,13 @@ fn watch(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
     client.wait_for(async {
         let mut signals = Signals::listen()?;
-        follow(run, &client, &plan, &script, &mut signals).await
+        run_watch(run, &client, &plan, &script, &mut signals).await
     })
 }
 
 fn plan(run: &Invocation) -> Result<Plan, Failure> {
     let mut fields = Fields::default();
-    for name in TEXTS {
+    for name in STRING_FLAGS {
         if let Some(text) = run.flags.last(name).filter(|text| !text.is_empty()) {
             fields.set(name, text);
         }
@@ -105,7 +105,7 @@ fn plan(run: &Invocation) -> Result<Plan, Failure> {
     }
     if let Some(text) = run.flags.last("passingonly").filter(|text| !text.is_empty()) {
         let passing = parse_bool(text).ok_or_else(|| {
-            let reason = strconv_error("ParseBool", text, Fault::Syntax);
+            let reason = strconv_error("ParseBool", text, StrconvError::Syntax);
             Failure::new(format!("Failed to parse passingonly flag: {reason}"))
         })?;
         fields.set("passingonly", passing);
@@ -116,14 +116,14 @@ fn plan(run: &Invocation) -> Result<Plan, Failure> {
 }
 
 /// Prints the current data, or runs the handler on every change until it fails. Stops on a shutdown signal.
-async fn follow(
+async fn run_watch(
     run: &mut Invocation<'_>,
     client: &Client,
     plan: &Plan,
     script: &Script,
     signals: &mut Signals,
 ) -> Result<(), Failure> {
-    let Ok(greeted) = signals.until_shutdown(greet(client)).await else { return Ok(()) };
+    let Ok(greeted) = signals.until_shutdown(check_agent_reachable(client)).await else { return Ok(()) };
     greeted?;
     let kind = run.flags.last("type").unwrap_or_default().to_owned();
     let mut progress = WatchState::default();
@@ -141,13 +141,13 @@ async fn follow(
                     run.line(&pretty(news));
                     return Ok(());
                 }
-                if !hand_over(script, index, news, signals).await? {
+                if !run_handler(script, index, news, signals).await? {
                     return Ok(());
                 }
             }
             Err(error) => {
                 let retry = progress.failed();
-                run.eprint_line(errored(&kind, error, retry).trim_end());
+                run.eprint_line(error_log_line(&kind, error, retry).trim_end());
                 if signals.until_shutdown(tokio::time::sleep(retry)).await.is_err() {
                     return Ok(());
                 }
@@ -157,7 +157,7 @@ async fn follow(
 }
 
 /// Checks that the agent is reachable.
-async fn greet(client: &Client) -> Result<(), Failure> {
+async fn check_agent_reachable(client: &Client) -> Result<(), Failure> {
     let answer = client.api().agent().info().await;
     answer.map(drop).map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))
 }
@@ -218,7 +218,7 @@ impl<'a> Source<'a> {
 }
 
 /// Formats a watch error as Consul logs it.
-fn errored(kind: &str, error: String, retry: Duration) -> String {
+fn error_log_line(kind: &str, error: String, retry: Duration) -> String {
     let retry_ms = u64::try_from(retry.as_millis()).unwrap_or(u64::MAX);
     let pairs = vec![("type", kind.to_owned()), ("error", error), ("retry", duration::format_ms(retry_ms))];
     log::line(SystemClock.wall_ms(), Level::Error, "watch.watch", "Watch errored", pairs)
@@ -234,7 +234,7 @@ fn pretty(value: &Value) -> String {
 
 /// Runs the handler with the result on standard input. If a shutdown signal arrives first, forwards it to the handler
 /// and its descendants, and returns false without waiting for them.
-async fn hand_over(script: &Script, index: u64, news: &Value, signals: &mut Signals) -> Result<bool, Failure> {
+async fn run_handler(script: &Script, index: u64, news: &Value, signals: &mut Signals) -> Result<bool, Failure> {
     let input = format!("{news}\n");
     let mut command = script.command();
     process_tree::prepare(&mut command);

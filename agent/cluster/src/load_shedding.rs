@@ -24,7 +24,7 @@ const FREEING_PATHS: [&str; 2] = ["/v1/catalog/deregister", "/v1/session/destroy
 const BODIES_SHARE: u64 = 4;
 
 /// The divisor of the limit that gives the amount of input that triggers an immediate memory measurement (6.25%).
-const UNSEEN_SHARE: u64 = 16;
+const UNMEASURED_INPUT_SHARE: u64 = 16;
 
 /// The timeout for receiving a body, which holds part of the shared budget in the meantime.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(5);
 /// The load shedding state, shared by all listeners.
 #[derive(Debug)]
 pub struct LoadShedding {
-    limited: Option<Limited>,
+    limited: Option<LimitState>,
     /// One permit per byte of [`UNVERIFIED_BYTES_MAX`].
     unverified: Semaphore,
 }
@@ -50,7 +50,7 @@ impl Default for LoadShedding {
 }
 
 #[derive(Debug)]
-struct Limited {
+struct LimitState {
     level: watch::Sender<Level>,
     /// One permit per byte of the remaining body budget.
     bodies: Semaphore,
@@ -63,14 +63,14 @@ struct Limited {
 
 impl LoadShedding {
     /// The state for an agent with a memory limit.
-    pub fn below(limit_bytes: u64) -> Self {
+    pub fn with_limit(limit_bytes: u64) -> Self {
         let bodies_bytes_max = u32::try_from(limit_bytes / BODIES_SHARE).unwrap_or(u32::MAX);
-        let limited = Limited {
+        let limited = LimitState {
             level: watch::Sender::new(Level::None),
             bodies: Semaphore::new(bodies_bytes_max as usize),
             bodies_bytes_max,
             unseen_bytes: AtomicU64::new(0),
-            unseen_bytes_max: limit_bytes / UNSEEN_SHARE,
+            unseen_bytes_max: limit_bytes / UNMEASURED_INPUT_SHARE,
             too_much_unseen: Notify::new(),
         };
         LoadShedding { limited: Some(limited), ..LoadShedding::default() }
@@ -111,10 +111,10 @@ impl LoadShedding {
     pub fn admit(&self, request: &Request) -> Result<(), ApiError> {
         let Some(limited) = &self.limited else { return Ok(()) };
         let level = *limited.level.borrow();
-        if level >= Level::BlockingQueries && waits(request) {
-            return Err(short("blocking queries are refused"));
+        if level >= Level::BlockingQueries && is_blocking_query(request) {
+            return Err(low_memory_error("blocking queries are refused"));
         }
-        if is_needed(request) { Ok(()) } else { self.admit_nonessential() }
+        if is_essential(request) { Ok(()) } else { self.admit_nonessential() }
     }
 
     /// Admits work that neither frees memory nor concerns the agent itself.
@@ -123,7 +123,7 @@ impl LoadShedding {
     /// As [`LoadShedding::admit`].
     pub fn admit_nonessential(&self) -> Result<(), ApiError> {
         if self.limited.as_ref().is_some_and(|limited| *limited.level.borrow() >= Level::Requests) {
-            return Err(short("requests are refused"));
+            return Err(low_memory_error("requests are refused"));
         }
         Ok(())
     }
@@ -138,7 +138,7 @@ impl LoadShedding {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limited.bodies_bytes_max);
         self.record_input(bytes.into());
         let room = limited.bodies.try_acquire_many(bytes);
-        room.map(Some).map_err(|_| short("requests with large bodies are refused"))
+        room.map(Some).map_err(|_| low_memory_error("requests with large bodies are refused"))
     }
 
     /// Reserves memory for a body whose token is not known to have a write permission.
@@ -156,7 +156,7 @@ impl LoadShedding {
 
     /// Whether the request is one that [`LoadShedding::run_sheddable`] may end.
     pub fn is_sheddable(&self, request: &Request) -> bool {
-        self.limited.is_some() && waits(request)
+        self.limited.is_some() && is_blocking_query(request)
     }
 
     /// Runs a blocking query, or returns 503 once those are shed. The future is borrowed so that it is not stored
@@ -169,24 +169,24 @@ impl LoadShedding {
             response = answer => response,
             // The channel cannot close, because `self` owns the sender.
             _ = level.wait_for(|level| *level >= Level::BlockingQueries) => {
-                short("blocking queries are ended early").last_response()
+                low_memory_error("blocking queries are ended early").last_response()
             }
         }
     }
 }
 
-fn short(given_up: &str) -> ApiError {
+fn low_memory_error(given_up: &str) -> ApiError {
     let text = format!("this agent is near its memory limit (limits.memory): {given_up} until memory usage drops");
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
 }
 
 /// Whether the request is a blocking query.
-fn waits(request: &Request) -> bool {
+fn is_blocking_query(request: &Request) -> bool {
     let given = |name, nothing: &[&str]| request.parameter(name).is_some_and(|value| !nothing.contains(&value));
     given("index", &["", "0"]) || given("hash", &[""])
 }
 
-fn is_needed(request: &Request) -> bool {
+fn is_essential(request: &Request) -> bool {
     let is_below = |paths: &[&str]| paths.iter().any(|path| request.path.starts_with(path));
     is_below(&OWN_PATHS) || request.method == Method::DELETE || is_below(&FREEING_PATHS)
 }
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn blocking_queries_are_rejected_first_and_then_nonessential_requests() {
-        let shedding = LoadShedding::below(1000);
+        let shedding = LoadShedding::with_limit(1000);
         let requests = [
             (Method::GET, "/v1/kv/a?index=7"),
             (Method::GET, "/v1/agent/service/web?hash=1"),
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn bodies_share_a_quarter_of_the_limit() {
-        let shedding = LoadShedding::below(4000);
+        let shedding = LoadShedding::with_limit(4000);
         let first = shedding.reserve_body(600).unwrap();
         assert!(shedding.reserve_body(401).is_err());
         let second = shedding.reserve_body(400).unwrap();
@@ -249,7 +249,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_burst_of_input_triggers_a_memory_measurement() {
-        let shedding = LoadShedding::below(1600);
+        let shedding = LoadShedding::with_limit(1600);
         let asks = async || {
             tokio::select! {
                 biased;
@@ -267,7 +267,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_blocking_query_is_shed_under_memory_pressure() {
-        let shedding = LoadShedding::below(1000);
+        let shedding = LoadShedding::with_limit(1000);
         let query = request(Method::GET, "/v1/kv/a?index=7");
         assert!(shedding.is_sheddable(&query) && !shedding.is_sheddable(&request(Method::GET, "/v1/kv/a")));
 

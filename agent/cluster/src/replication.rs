@@ -50,10 +50,10 @@ const BYTES_MAX: usize = 64 << 20;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The number of consecutive failures at which a warning is logged.
-const FAILURES_TOLD: u32 = 3;
+const FAILURES_BEFORE_WARNING: u32 = 3;
 
 /// The error for a response that cannot be decoded.
-const UNREAD: &str = "could not decode the source datacenter's response";
+const DECODE_ERROR: &str = "could not decode the source datacenter's response";
 
 /// The dependencies of replication.
 pub struct Deps {
@@ -78,16 +78,16 @@ pub struct Deps {
 /// The replication tasks and their progress.
 #[derive(Default)]
 pub struct Replication {
-    copies: Vec<Copy>,
+    copies: Vec<ReplicationTask>,
 }
 
-struct Copy {
-    what: What,
+struct ReplicationTask {
+    what: ReplicatedData,
     progress: Mutex<Progress>,
 }
 
 /// The data that a task replicates.
-enum What {
+enum ReplicatedData {
     /// Keys.
     Keys(Rule),
     /// The plugin files that those keys select.
@@ -146,36 +146,38 @@ pub struct ProgressView {
     pub failed_ms: Option<UnixMs>,
 }
 
-impl What {
+impl ReplicatedData {
     fn datacenter(&self) -> &str {
         match self {
-            What::Keys(rule) | What::Plugins(rule) => &rule.datacenter,
-            What::Acl(datacenter) | What::Entries(datacenter) => datacenter,
+            ReplicatedData::Keys(rule) | ReplicatedData::Plugins(rule) => &rule.datacenter,
+            ReplicatedData::Acl(datacenter) | ReplicatedData::Entries(datacenter) => datacenter,
         }
     }
 
     /// The request for all replicated data.
     fn call(&self) -> Call {
         match self {
-            What::Keys(rule) => Call::get(format!("/v1/kv/{}", escape_path(&rule.source))).with("recurse", ""),
-            What::Plugins(_) => Call::get("/v1/plugins"),
-            What::Acl(_) => Call::get("/v1/internal/acl/records"),
-            What::Entries(_) => Call::get("/v1/internal/config/records"),
+            ReplicatedData::Keys(rule) => {
+                Call::get(format!("/v1/kv/{}", escape_path(&rule.source))).with("recurse", "")
+            }
+            ReplicatedData::Plugins(_) => Call::get("/v1/plugins"),
+            ReplicatedData::Acl(_) => Call::get("/v1/internal/acl/records"),
+            ReplicatedData::Entries(_) => Call::get("/v1/internal/config/records"),
         }
     }
 
     /// Returns the commands that bring the local state up to date.
     fn plan(&self, (news, is_partial): (&[u8], bool), state: &State) -> Result<Vec<Command>, String> {
         match self {
-            What::Keys(rule) => {
-                let mut news = serde_json::from_slice::<KeyChanges>(news).map_err(|_| UNREAD)?;
+            ReplicatedData::Keys(rule) => {
+                let mut news = serde_json::from_slice::<KeyChanges>(news).map_err(|_| DECODE_ERROR)?;
                 news.is_partial = is_partial;
                 rule.plan(news, state)
             }
             // Their commands depend on downloads: see `plugins`.
-            What::Plugins(_) => Ok(Vec::new()),
-            What::Acl(datacenter) => Self::plan_records(news, records::ACCESS, datacenter, state),
-            What::Entries(datacenter) => Self::plan_records(news, records::ENTRIES, datacenter, state),
+            ReplicatedData::Plugins(_) => Ok(Vec::new()),
+            ReplicatedData::Acl(datacenter) => Self::plan_records(news, records::ACCESS, datacenter, state),
+            ReplicatedData::Entries(datacenter) => Self::plan_records(news, records::ENTRIES, datacenter, state),
         }
     }
 
@@ -185,7 +187,7 @@ impl What {
         datacenter: &str,
         state: &State,
     ) -> Result<Vec<Command>, String> {
-        let news = postcard::from_bytes(news).map_err(|_| UNREAD)?;
+        let news = postcard::from_bytes(news).map_err(|_| DECODE_ERROR)?;
         let (commands, in_the_way) = records::plan(news, collections, datacenter, state);
         for name in in_the_way {
             tracing::warn!(
@@ -201,28 +203,29 @@ impl What {
 impl Replication {
     /// Configures replication of keys by `rules`, and of ACLs and config entries from the named datacenters.
     pub fn new(rules: Vec<Rule>, acl_from: Option<&str>, entries_from: Option<&str>) -> Replication {
-        let acl = acl_from.map(|datacenter| What::Acl(datacenter.to_owned()));
-        let entries = entries_from.map(|datacenter| What::Entries(datacenter.to_owned()));
-        let plugins: Vec<_> = rules.iter().filter(|rule| rule.covers_plugins()).cloned().map(What::Plugins).collect();
-        let all = acl.into_iter().chain(entries).chain(rules.into_iter().map(What::Keys)).chain(plugins);
-        Replication { copies: all.map(|what| Copy { what, progress: Mutex::default() }).collect() }
+        let acl = acl_from.map(|datacenter| ReplicatedData::Acl(datacenter.to_owned()));
+        let entries = entries_from.map(|datacenter| ReplicatedData::Entries(datacenter.to_owned()));
+        let plugins: Vec<_> =
+            rules.iter().filter(|rule| rule.covers_plugins()).cloned().map(ReplicatedData::Plugins).collect();
+        let all = acl.into_iter().chain(entries).chain(rules.into_iter().map(ReplicatedData::Keys)).chain(plugins);
+        Replication { copies: all.map(|what| ReplicationTask { what, progress: Mutex::default() }).collect() }
     }
 
     /// The progress of each task, in configuration order.
     pub fn progress(&self) -> Vec<ProgressView> {
-        self.copies.iter().map(Copy::view).collect()
+        self.copies.iter().map(ReplicationTask::view).collect()
     }
 
     /// The progress of ACL replication, if it is enabled.
     pub fn acl(&self) -> Option<ProgressView> {
-        self.copies.iter().find(|copy| matches!(copy.what, What::Acl(_))).map(Copy::view)
+        self.copies.iter().find(|copy| matches!(copy.what, ReplicatedData::Acl(_))).map(ReplicationTask::view)
     }
 
     /// The datacenter that config entries are replicated from, if any.
     pub fn entries_from(&self) -> Option<&str> {
         self.copies.iter().find_map(|copy| match &copy.what {
-            What::Entries(datacenter) => Some(datacenter.as_str()),
-            What::Keys(_) | What::Plugins(_) | What::Acl(_) => None,
+            ReplicatedData::Entries(datacenter) => Some(datacenter.as_str()),
+            ReplicatedData::Keys(_) | ReplicatedData::Plugins(_) | ReplicatedData::Acl(_) => None,
         })
     }
 
@@ -238,7 +241,7 @@ impl Replication {
             if leadership.is_self {
                 for place in 0..self.copies.len() {
                     let (all, deps) = (Arc::clone(&self), Arc::clone(&deps));
-                    copying.spawn(async move { all.copies[place].follow(&deps).await });
+                    copying.spawn(async move { all.copies[place].run_with_restarts(&deps).await });
                 }
             }
             deps.consensus.leadership_changed(&leadership).await;
@@ -246,15 +249,15 @@ impl Replication {
     }
 }
 
-impl Copy {
+impl ReplicationTask {
     fn view(&self) -> ProgressView {
         let Progress { index, behind_since, filtered, error, succeeded_ms, failed_ms, .. } = self.progress().clone();
         let behind = behind_since.map_or(Duration::ZERO, |since| since.elapsed());
         let (kind, source, destination) = match &self.what {
-            What::Keys(rule) => ("keys", rule.source.clone(), rule.destination().to_owned()),
-            What::Plugins(rule) => ("plugins", rule.source.clone(), rule.source.clone()),
-            What::Acl(_) => ("acl", String::new(), String::new()),
-            What::Entries(_) => ("entries", String::new(), String::new()),
+            ReplicatedData::Keys(rule) => ("keys", rule.source.clone(), rule.destination().to_owned()),
+            ReplicatedData::Plugins(rule) => ("plugins", rule.source.clone(), rule.source.clone()),
+            ReplicatedData::Acl(_) => ("acl", String::new(), String::new()),
+            ReplicatedData::Entries(_) => ("entries", String::new(), String::new()),
         };
         ProgressView {
             kind,
@@ -274,7 +277,7 @@ impl Copy {
         self.progress.lock()
     }
 
-    async fn follow(&self, deps: &Deps) {
+    async fn run_with_restarts(&self, deps: &Deps) {
         loop {
             // Restart after a restore, which discards everything replicated since that snapshot.
             let restored = deps.store.watch(&[Topic::Everything]);
@@ -284,12 +287,12 @@ impl Copy {
                 () = restored => {}
                 // Another token may read other keys.
                 () = deps.access.token_changed(TokenUse::Replication) => {}
-                never = self.go_on(deps) => match never {},
+                never = self.replicate_with_backoff(deps) => match never {},
             }
         }
     }
 
-    async fn go_on(&self, deps: &Deps) -> Infallible {
+    async fn replicate_with_backoff(&self, deps: &Deps) -> Infallible {
         let mut backoff = BACKOFF;
         loop {
             match self.step(deps).await {
@@ -306,7 +309,7 @@ impl Copy {
         let mut progress = self.progress();
         progress.failures += 1;
         // Do not warn at the first failure: a WAN connection that is opening or has just closed is back soon.
-        if progress.failures == FAILURES_TOLD {
+        if progress.failures == FAILURES_BEFORE_WARNING {
             let (datacenter, path) = (self.what.datacenter(), self.what.call().path);
             tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");
         }
@@ -319,7 +322,7 @@ impl Copy {
     async fn step(&self, deps: &Deps) -> Result<(), String> {
         let Progress { index: from, servers: known, failures, .. } = self.progress().clone();
         // A blocking query would report the last failure until the source changes again.
-        let (index, news, is_partial) = self.ask(deps, from, failures == 0).await?;
+        let (index, news, is_partial) = self.fetch_changes(deps, from, failures == 0).await?;
         let servers = deps.wan.server_ids(self.what.datacenter());
         if from > 0 && !servers.is_subset(&known) {
             // New servers may belong to a new cluster, whose indexes are unrelated.
@@ -333,12 +336,12 @@ impl Copy {
             for command in self.what.plan((&news, is_partial), &deps.store.snapshot())? {
                 write(deps, command).await?;
             }
-            if let What::Plugins(rule) = &self.what {
+            if let ReplicatedData::Plugins(rule) = &self.what {
                 plugins::copy(deps, rule, &news).await?;
             }
         }
         let mut progress = self.progress();
-        if progress.failures >= FAILURES_TOLD {
+        if progress.failures >= FAILURES_BEFORE_WARNING {
             tracing::info!(datacenter = %self.what.datacenter(), path = %self.what.call().path, "replication from another datacenter has resumed");
         }
         let succeeded_ms = Some(deps.env.clock.wall_ms());
@@ -355,14 +358,14 @@ impl Copy {
 
     /// Fetches the source's changes after index `from`. Returns the new index, the body, and whether ACLs filtered it.
     /// Waits for a change if `blocks` is set and the index is not zero.
-    async fn ask(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
+    async fn fetch_changes(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
         let call = self.what.call().with("since", from.to_string());
         let call = if blocks { call.blocking(from, WAIT) } else { call };
         let response = get(deps, self.what.datacenter(), &call).await?;
         let index = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
         let is_partial = response.headers.contains_key(&names::FILTERED);
         let status = response.status;
-        let body = response.body.whole_within(BYTES_MAX).await?;
+        let body = response.body.collect_limited(BYTES_MAX).await?;
         match (status, index) {
             (StatusCode::OK, Some(index)) => Ok((index, body, is_partial)),
             (StatusCode::OK, None) => Err("the source datacenter's response has no X-Consul-Index header".to_owned()),

@@ -19,7 +19,7 @@ impl Cidr {
     #[must_use]
     pub fn new(address: IpAddr, prefix: u8) -> Option<Cidr> {
         let bits = if address.is_ipv4() { 32 } else { 128 };
-        let first = (prefix <= bits).then(|| first_of(address, prefix))?;
+        let first = (prefix <= bits).then(|| network_address(address, prefix))?;
         let canonical = first.to_canonical();
         // An IPv4-mapped address keeps only its last 32 bits, so the prefix shrinks by 96.
         let prefix = if canonical == first { prefix } else { prefix - 96 };
@@ -44,7 +44,7 @@ impl Cidr {
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        address.is_ipv4() == self.first.is_ipv4() && first_of(address, self.prefix) == self.first
+        address.is_ipv4() == self.first.is_ipv4() && network_address(address, self.prefix) == self.first
     }
 
     /// Whether the range contains all of `other`.
@@ -61,7 +61,7 @@ impl fmt::Display for Cidr {
 }
 
 /// Masks `address` to its first `prefix` bits. `prefix` must not exceed the address length.
-fn first_of(address: IpAddr, prefix: u8) -> IpAddr {
+fn network_address(address: IpAddr, prefix: u8) -> IpAddr {
     let prefix = u32::from(prefix);
     match address {
         IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() & u32::MAX.checked_shl(32 - prefix).unwrap_or(0)).into(),

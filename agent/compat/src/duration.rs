@@ -52,7 +52,7 @@ pub fn parse(text: &str) -> Result<i64, DurationError> {
     let mut total: u64 = 0;
     while !rest.is_empty() {
         let (nanoseconds, after) = parse_term(rest, text)?;
-        total = total.checked_add(nanoseconds).filter(|sum| *sum <= LARGEST).ok_or_else(invalid)?;
+        total = total.checked_add(nanoseconds).filter(|sum| *sum <= MAGNITUDE_MAX).ok_or_else(invalid)?;
         rest = after;
     }
     match (negative, i64::try_from(total)) {
@@ -123,7 +123,7 @@ pub fn format_ms(milliseconds: u64) -> String {
 }
 
 /// The magnitude of the most negative duration: one more than the largest positive one.
-const LARGEST: u64 = 1 << 63;
+const MAGNITUDE_MAX: u64 = 1 << 63;
 
 /// Parses one number and its unit from the start of `rest`. Returns the nanoseconds and the remaining input.
 fn parse_term<'a>(rest: &'a str, whole: &str) -> Result<(u64, &'a str), DurationError> {
@@ -148,7 +148,7 @@ fn parse_term<'a>(rest: &'a str, whole: &str) -> Result<(u64, &'a str), Duration
     let nanoseconds = integer
         .checked_mul(scale)
         .and_then(|value| value.checked_add(fraction_ns(fraction, scale)))
-        .filter(|value| *value <= LARGEST)
+        .filter(|value| *value <= MAGNITUDE_MAX)
         .ok_or_else(invalid)?;
     Ok((nanoseconds, after))
 }

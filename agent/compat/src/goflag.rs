@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::go::{Fault, int_literal, parse_bool, quote, uint_literal};
+use crate::go::{StrconvError, int_literal, parse_bool, quote, uint_literal};
 
 /// Width of a help line without its indentation, in characters.
 const HELP_WIDTH: usize = 67;
@@ -253,10 +253,10 @@ fn check(spec: &FlagSpec, value: &str) -> Result<String, FlagError> {
 }
 
 /// Returns the message of Go's `flag` package for an invalid number.
-fn reason(fault: Fault) -> String {
+fn reason(fault: StrconvError) -> String {
     match fault {
-        Fault::Syntax => "parse error".to_owned(),
-        Fault::Range => fault.to_string(),
+        StrconvError::Syntax => "parse error".to_owned(),
+        StrconvError::Range => fault.to_string(),
     }
 }
 

@@ -60,7 +60,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
 fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
         let (before, wrong) = bytes.split_at(error.valid_up_to());
-        let (line, column) = end_of(&String::from_utf8_lossy(before));
+        let (line, column) = position_after(&String::from_utf8_lossy(before));
         DecodeError::NotUtf8 { line, column, byte: wrong.first().copied().unwrap_or_default() }
     })
 }
@@ -71,19 +71,19 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, DecodeE
     for character in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
         match character {
             Ok(character) => text.push(character),
-            Err(_) => return Err(half_a_character(&text)),
+            Err(_) => return Err(incomplete_utf16_error(&text)),
         }
     }
-    if odd.is_empty() { Ok(Cow::Owned(text)) } else { Err(half_a_character(&text)) }
+    if odd.is_empty() { Ok(Cow::Owned(text)) } else { Err(incomplete_utf16_error(&text)) }
 }
 
-fn half_a_character(before: &str) -> DecodeError {
-    let (line, column) = end_of(before);
+fn incomplete_utf16_error(before: &str) -> DecodeError {
+    let (line, column) = position_after(before);
     DecodeError::NotUtf16 { line, column }
 }
 
 /// Returns the line and column just after `text`, both starting at 1. A line ends in `\n`, `\r\n` or `\r`.
-fn end_of(text: &str) -> (usize, usize) {
+fn position_after(text: &str) -> (usize, usize) {
     let ends = |text: &str| text.matches('\n').count() + text.matches('\r').count() - text.matches("\r\n").count();
     let last = text.rsplit(['\n', '\r']).next().unwrap_or_default();
     (1 + ends(text), 1 + last.chars().count())

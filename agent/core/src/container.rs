@@ -13,10 +13,10 @@ use crate::local::ExternalSource;
 use crate::secret::{has_credentials, is_credential_name};
 
 /// The length of a short container ID.
-const SHOWN_DIGITS: usize = 12;
+const SHORT_ID_LEN: usize = 12;
 
 /// The default check interval.
-const INTERVAL: &str = "10s";
+const DEFAULT_CHECK_INTERVAL: &str = "10s";
 
 /// A container as described by the Engine API. Omitted fields are empty.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
@@ -154,7 +154,7 @@ impl Container {
     }
 
     fn service(&self, rules: &Rules, port: &Port<'_>, is_one_of_several: bool) -> Option<Value> {
-        let (mut said, named_by_port) = self.said(port.number);
+        let (mut said, named_by_port) = self.port_attributes(port.number);
         let mut take = |name: &str| said.remove(name).filter(|value| !value.is_empty());
         if take("ignore").is_some() {
             return None;
@@ -185,7 +185,7 @@ impl Container {
 
     /// Returns a port's attributes from labels and environment variables, keyed without the `SERVICE_` prefix, and
     /// whether the service name is specific to that port.
-    fn said(&self, port: &str) -> (BTreeMap<String, String>, bool) {
+    fn port_attributes(&self, port: &str) -> (BTreeMap<String, String>, bool) {
         let env = self.config.env.iter().flatten().filter_map(|pair| pair.split_once('='));
         // An application may have its own variables with this prefix, such as SERVICE_PASSWORD.
         let env = env.filter(|(name, value)| is_setting(name) || !is_credential_name(name) && !has_credentials(value));
@@ -240,7 +240,7 @@ impl Container {
             return None;
         };
         if check.get("TTL").is_none() {
-            check["Interval"] = get("interval").unwrap_or(INTERVAL).into();
+            check["Interval"] = get("interval").unwrap_or(DEFAULT_CHECK_INTERVAL).into();
         }
         let others = [
             ("Timeout", "timeout"),
@@ -265,7 +265,7 @@ fn is_setting(variable: &str) -> bool {
 
 /// Shortens a container ID for display.
 pub fn mark(id: &str) -> &str {
-    id.get(..SHOWN_DIGITS).unwrap_or(id)
+    id.get(..SHORT_ID_LEN).unwrap_or(id)
 }
 
 /// Splits a list on unescaped commas: `a,b\,c` becomes `a` and `b,c`.

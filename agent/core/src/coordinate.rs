@@ -20,7 +20,7 @@ const ERROR_MAX: f64 = 1.5;
 const ERROR_STEP: f64 = 0.25;
 
 /// The gain of the coordinate update (`cc` in the paper).
-const PLACE_STEP: f64 = 0.25;
+const COORDINATE_STEP: f64 = 0.25;
 
 /// The number of samples over which the adjustment is averaged.
 const ADJUSTMENT_WINDOW: usize = 20;
@@ -45,12 +45,12 @@ const PEERS_MAX: usize = 32 * 1024;
 
 /// The target rate of coordinate updates from all members to the servers, and each member's minimum update interval
 /// (see Consul's "Network Coordinates" page).
-const TOLD_PER_SECOND: f64 = 64.0;
-const TOLD_EVERY_MIN: Duration = Duration::from_secs(15);
+const UPDATES_PER_SECOND: f64 = 64.0;
+const UPDATE_INTERVAL_MIN: Duration = Duration::from_secs(15);
 
 /// Returns how often each member of a pool of size `members` sends its coordinate to the servers.
 pub fn coordinate_update_interval(members: usize) -> Duration {
-    Duration::from_secs_f64(members as f64 / TOLD_PER_SECOND).max(TOLD_EVERY_MIN)
+    Duration::from_secs_f64(members as f64 / UPDATES_PER_SECOND).max(UPDATE_INTERVAL_MIN)
 }
 
 /// A network coordinate. All values are in seconds, except `error`.
@@ -127,7 +127,7 @@ struct Latency {
 
 impl CoordinateTracker {
     /// Returns the local coordinate.
-    pub fn place(&self) -> &Coordinate {
+    pub fn coordinate(&self) -> &Coordinate {
         &self.place
     }
 
@@ -143,9 +143,9 @@ impl CoordinateTracker {
             return;
         }
         let seconds = self.median_with(peer, round_trip.as_secs_f64());
-        self.attract(theirs, seconds, rng);
+        self.update_vivaldi(theirs, seconds, rng);
         self.adjust(theirs, seconds);
-        self.fall(rng);
+        self.apply_gravity(rng);
         if !self.place.is_valid() {
             self.place = Coordinate::default();
             self.resets += 1;
@@ -174,7 +174,7 @@ impl CoordinateTracker {
     }
 
     /// The Vivaldi update: a spring between the two coordinates, which is stiffer when the peer's error is lower.
-    fn attract(&mut self, theirs: &Coordinate, seconds: f64, rng: &mut impl Rng) {
+    fn update_vivaldi(&mut self, theirs: &Coordinate, seconds: f64, rng: &mut impl Rng) {
         let distance = self.place.seconds_to(theirs);
         let seconds = seconds.max(ZERO);
         let wrongness = (distance - seconds).abs() / seconds;
@@ -182,7 +182,7 @@ impl CoordinateTracker {
         let weight = self.place.error / total;
         let error = ERROR_STEP * weight * wrongness + self.place.error * (1.0 - ERROR_STEP * weight);
         self.place.error = error.min(ERROR_MAX);
-        self.place.push(PLACE_STEP * weight * (seconds - distance), theirs, rng);
+        self.place.push(COORDINATE_STEP * weight * (seconds - distance), theirs, rng);
     }
 
     fn adjust(&mut self, theirs: &Coordinate, seconds: f64) {
@@ -192,7 +192,7 @@ impl CoordinateTracker {
     }
 
     /// Applies gravity, without which all coordinates drift away from the origin.
-    fn fall(&mut self, rng: &mut impl Rng) {
+    fn apply_gravity(&mut self, rng: &mut impl Rng) {
         let origin = Coordinate::default();
         let distance = origin.seconds_to(&self.place);
         let force = -(distance / GRAVITY_RHO).powi(2);
@@ -269,14 +269,14 @@ mod tests {
             for a in 0..members.len() {
                 let b = rng.random_range(0..members.len());
                 if a != b {
-                    let theirs = members[b].place().clone();
+                    let theirs = members[b].coordinate().clone();
                     members[a].measure(b as u32, &theirs, true_time(a, b), &mut rng);
                 }
             }
         }
         let pairs = (0..members.len()).flat_map(|a| (0..a).map(move |b| (a, b)));
         let errors = pairs.map(|(a, b)| {
-            let estimated = members[a].place().distance(members[b].place()).as_secs_f64();
+            let estimated = members[a].coordinate().distance(members[b].coordinate()).as_secs_f64();
             let truth = true_time(a, b).as_secs_f64();
             (estimated - truth).abs() / truth
         });
@@ -293,9 +293,9 @@ mod tests {
         for _ in 0..100 {
             settled.measure(1, &peer, milliseconds(10), &mut rng);
         }
-        let before = settled.place().distance(&peer);
+        let before = settled.coordinate().distance(&peer);
         settled.measure(1, &peer, milliseconds(900), &mut rng);
-        let moved = settled.place().distance(&peer).abs_diff(before);
+        let moved = settled.coordinate().distance(&peer).abs_diff(before);
         assert!(moved < milliseconds(1), "{moved:?}");
     }
 
@@ -305,7 +305,7 @@ mod tests {
         let mut member = CoordinateTracker::default();
         member.measure(1, &at([f64::NAN; DIMENSIONS], 0.0, 0.0), milliseconds(1), &mut rng);
         member.measure(1, &Coordinate::default(), Duration::from_secs(11), &mut rng);
-        assert_eq!(member.place(), &Coordinate::default());
+        assert_eq!(member.coordinate(), &Coordinate::default());
     }
 
     proptest! {
@@ -317,8 +317,8 @@ mod tests {
             let theirs = Coordinate { vector: numbers, error, adjustment, height };
             for _ in 0..3 {
                 member.measure(1, &theirs, Duration::from_micros(micros), &mut rng);
-                prop_assert!(member.place().is_valid());
-                let _ = member.place().distance(&theirs);
+                prop_assert!(member.coordinate().is_valid());
+                let _ = member.coordinate().distance(&theirs);
             }
         }
     }

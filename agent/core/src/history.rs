@@ -41,7 +41,7 @@ pub struct History {
 
 impl History {
     /// Records the transitions that occurred at `now_ms`.
-    pub fn note(&mut self, now_ms: UnixMs, turns: Vec<Transition>) {
+    pub fn record(&mut self, now_ms: UnixMs, turns: Vec<Transition>) {
         if self.since_ms == 0 {
             self.since_ms = now_ms;
         }
@@ -116,9 +116,9 @@ mod tests {
     #[test]
     fn a_timeline_starts_at_the_beginning_of_the_history() {
         let mut history = History::default();
-        history.note(10, Vec::new());
-        history.note(20, turn("a", Some(Passing), Some(Critical)));
-        history.note(30, turn("new", None, Some(Passing)));
+        history.record(10, Vec::new());
+        history.record(20, turn("a", Some(Passing), Some(Critical)));
+        history.record(30, turn("new", None, Some(Passing)));
         assert_eq!(history.of(&check("a")), [(10, Some(Passing)), (20, Some(Critical))]);
         assert_eq!(history.of(&check("new")), [(10, None), (30, Some(Passing))]);
         assert_eq!(history.of(&check("quiet")), [(10, Some(Passing))]);
@@ -130,9 +130,9 @@ mod tests {
         let mut history = History::default();
         for at in 0..100 {
             let (before, after) = if at % 2 == 0 { (Passing, Critical) } else { (Critical, Passing) };
-            history.note(1_000 + at, turn("a", Some(before), Some(after)));
+            history.record(1_000 + at, turn("a", Some(before), Some(after)));
         }
-        history.note(5, turn("a", Some(Passing), Some(Critical)));
+        history.record(5, turn("a", Some(Passing), Some(Critical)));
         let changes = history.of(&check("a"));
         assert_eq!(changes.len(), CHANGES_MAX);
         assert!(changes.is_sorted_by_key(|(at, _)| *at), "{changes:?}");
@@ -143,11 +143,11 @@ mod tests {
     fn exceeding_the_check_limit_resets_the_history() {
         let mut history = History::default();
         for number in 0..=CHECKS_MAX {
-            history.note(number as u64 + 1, turn(&number.to_string(), None, Some(Passing)));
+            history.record(number as u64 + 1, turn(&number.to_string(), None, Some(Passing)));
         }
         assert_eq!(history.checks.len(), 1);
         assert_eq!(history.since_ms(), CHECKS_MAX as u64 + 1);
-        history.note(20_000, turn(&CHECKS_MAX.to_string(), Some(Passing), None));
+        history.record(20_000, turn(&CHECKS_MAX.to_string(), Some(Passing), None));
         assert_eq!(history.checks.len(), 0);
     }
 }

@@ -2,7 +2,7 @@
 
 /// An interpolation error. Positions start at 1, as in Consul.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum InterpolationError {
     /// A variable has no closing brace.
     #[error("1:{at}: expected \"}}\"")]
     Open {
@@ -23,14 +23,16 @@ pub enum Fault {
 ///
 /// # Errors
 /// A variable is undefined or has no closing brace.
-pub fn fill<'a>(template: &str, value: impl Fn(&str) -> Option<&'a str>) -> Result<String, Fault> {
+pub fn fill<'a>(template: &str, value: impl Fn(&str) -> Option<&'a str>) -> Result<String, InterpolationError> {
     let (mut filled, mut rest) = (String::new(), template);
     while let Some((before, behind)) = rest.split_once("${") {
         filled.push_str(before);
         let at = template.len() - behind.len() + 1;
-        let (variable, after) = behind.split_once('}').ok_or(Fault::Open { at })?;
+        let (variable, after) = behind.split_once('}').ok_or(InterpolationError::Open { at })?;
         let variable = variable.trim();
-        filled.push_str(value(variable).ok_or_else(|| Fault::Unknown { at, variable: variable.to_owned() })?);
+        filled.push_str(
+            value(variable).ok_or_else(|| InterpolationError::Unknown { at, variable: variable.to_owned() })?,
+        );
         rest = after;
     }
     filled.push_str(rest);

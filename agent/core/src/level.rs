@@ -104,7 +104,7 @@ impl View {
     }
 
     /// Returns the level to raise `now` to, if a higher one is requested and all agents support it.
-    pub fn due(&self, now: Level) -> Option<Level> {
+    pub fn next_level(&self, now: Level) -> Option<Level> {
         let wanted = self.agents.iter().filter(|agent| agent.is_alive).map(|agent| agent.wants).max()?;
         (now + 1..=wanted.min(LEVEL)).rev().find(|level| self.older_than(*level).is_empty())
     }
@@ -125,7 +125,7 @@ impl State {
 }
 
 /// Returns the command that raises the datacenter's level, unless the level was written concurrently. This is the only
-/// command that is proposed before its own level is reached. The leader proposes it according to [`View::due`].
+/// command that is proposed before its own level is reached. The leader proposes it according to [`View::next_level`].
 pub fn raise(state: &State, level: Level) -> Command {
     let before = state.document(Collection::Setting, DOCUMENT_ID).value;
     let cas = before.as_ref().map_or(0, |before| before.modify_index);
@@ -176,14 +176,14 @@ mod tests {
             (vec![agent("s1", 1, 0), agent("s2", Level::MAX, Level::MAX)], Some(1)),
         ];
         for (agents, expected) in cases {
-            assert_eq!(view(&agents).due(0), expected, "{agents:?}");
-            assert_eq!(view(&agents).due(LEVEL), None, "{agents:?}");
+            assert_eq!(view(&agents).next_level(0), expected, "{agents:?}");
+            assert_eq!(view(&agents).next_level(LEVEL), None, "{agents:?}");
         }
     }
 
     #[test]
     fn recovery_waits_for_servers_but_not_for_clients_of_the_previous_level() {
-        let with = |other| view(&[agent("s1", RECOVERY, RECOVERY), other]).due(0);
+        let with = |other| view(&[agent("s1", RECOVERY, RECOVERY), other]).next_level(0);
         assert_eq!(with(agent("c1", MESH, 0)), Some(RECOVERY));
         assert_eq!(with(agent("s2", MESH, 0)), Some(MESH));
         assert_eq!(with(agent("c1", SNAPSHOTS, 0)), Some(SNAPSHOTS));
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn alerts_wait_for_servers_but_not_for_clients_of_the_previous_release() {
-        let with = |other| view(&[agent("s1", ALERTS, ALERTS), other]).due(MESH);
+        let with = |other| view(&[agent("s1", ALERTS, ALERTS), other]).next_level(MESH);
         assert_eq!(with(agent("c1", MESH, 0)), Some(ALERTS));
         assert_eq!(with(agent("s2", MESH, 0)), None);
     }
@@ -200,13 +200,13 @@ mod tests {
     fn a_server_unknown_to_gossip_is_assumed_to_be_old() {
         let mut view = view(&[agent("s1", 1, 1)]);
         view.servers.push(("another id".to_owned(), "s2".to_owned()));
-        assert_eq!((view.due(0), view.older_than(1)), (None, BTreeSet::from(["s2"])));
+        assert_eq!((view.next_level(0), view.older_than(1)), (None, BTreeSet::from(["s2"])));
     }
 
     #[test]
     fn a_renamed_server_counts_at_its_current_level() {
         let old = Agent { name: "old".to_owned(), ..dead("s1", 0, 0) };
-        assert_eq!(view(&[old, agent("s1", 1, 1)]).due(0), Some(1));
+        assert_eq!(view(&[old, agent("s1", 1, 1)]).next_level(0), Some(1));
     }
 
     #[test]

@@ -102,10 +102,10 @@ impl HostMemory {
 }
 
 /// The threshold of each level, in percent of the limit.
-const MARKS: [(Level, u64); 3] = [(Level::Caches, 75), (Level::BlockingQueries, 85), (Level::Requests, 95)];
+const LEVEL_THRESHOLDS: [(Level, u64); 3] = [(Level::Caches, 75), (Level::BlockingQueries, 85), (Level::Requests, 95)];
 
 /// How far below its threshold memory must fall for a level to end, in percent of the limit.
-const RELIEF: u64 = 5;
+const HYSTERESIS_PERCENT: u64 = 5;
 
 /// Tracks the load shedding level for a memory limit.
 #[derive(Clone, Copy, Debug)]
@@ -129,10 +129,10 @@ impl Pressure {
     pub fn step(&mut self, resident_bytes: u64) -> Option<Level> {
         let share = resident_bytes.saturating_mul(100) / self.limit_bytes.max(1);
         let holds = |(level, mark): &(Level, u64)| {
-            let relief = if *level <= self.level { RELIEF } else { 0 };
+            let relief = if *level <= self.level { HYSTERESIS_PERCENT } else { 0 };
             share + relief >= *mark
         };
-        let level = MARKS.iter().rfind(|mark| holds(mark)).map_or(Level::None, |(level, _)| *level);
+        let level = LEVEL_THRESHOLDS.iter().rfind(|mark| holds(mark)).map_or(Level::None, |(level, _)| *level);
         (level != std::mem::replace(&mut self.level, level)).then_some(level)
     }
 }

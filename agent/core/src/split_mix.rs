@@ -16,7 +16,7 @@ impl SplitMix64 {
     /// Returns the next number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mixed(self.0)
+        mix_bits(self.0)
     }
 
     /// Returns the next number below `bound`, which must be positive. Bounds are far below 2^32, so the modulo bias is
@@ -36,7 +36,7 @@ pub fn shuffle<T>(list: &mut [T], seed: u64) {
 
 /// The SplitMix64 finalizer: a bijection that spreads each input bit across all output bits.
 #[must_use]
-pub fn mixed(mut bits: u64) -> u64 {
+pub fn mix_bits(mut bits: u64) -> u64 {
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     bits ^ (bits >> 31)

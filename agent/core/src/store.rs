@@ -45,7 +45,7 @@ pub struct Store {
     state: ArcSwap<State>,
     readiness: AtomicU8,
     history: Mutex<History>,
-    waiting: Arc<Mutex<Waiting>>,
+    waiting: Arc<Mutex<WaiterTable>>,
 }
 
 impl Store {
@@ -107,7 +107,7 @@ impl Store {
 
     /// Records check transitions. Call this before publishing, so that woken readers see them.
     pub fn note(&self, now_ms: UnixMs, turns: Vec<Transition>) {
-        self.history.lock().note(now_ms, turns);
+        self.history.lock().record(now_ms, turns);
     }
 
     /// Publishes `state` and wakes the watchers of `changes`, in registration order.
@@ -145,7 +145,7 @@ impl Store {
 /// It can be awaited again after resolving (`(&mut watch).await`). It stays registered until dropped, and remembers
 /// changes that occur while it is not being polled.
 pub struct Watch {
-    waiting: Arc<Mutex<Waiting>>,
+    waiting: Arc<Mutex<WaiterTable>>,
     topics: Box<[Topic]>,
     ticket: Ticket,
 }
@@ -168,7 +168,7 @@ impl Drop for Watch {
 
 /// The registered watches and their wakers.
 #[derive(Default)]
-struct Waiting {
+struct WaiterTable {
     watches: Watches,
     waiters: BTreeMap<Ticket, Waiter>,
 }
@@ -180,7 +180,7 @@ struct Waiter {
     waker: Option<Waker>,
 }
 
-impl Waiting {
+impl WaiterTable {
     fn register(&mut self, topics: &[Topic]) -> Ticket {
         let ticket = self.watches.subscribe(topics);
         self.waiters.insert(ticket, Waiter::default());

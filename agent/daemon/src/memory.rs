@@ -55,7 +55,7 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
             }
         }
         if pressure.level() >= Level::Caches {
-            api.forget();
+            api.evict_caches();
             forget_dns();
         }
     }

@@ -50,13 +50,13 @@ pub(super) struct Cache {
 
 /// The cached state of one question.
 enum Entry {
-    Shared(Box<Kept>),
+    Shared(Box<CachedAnswer>),
     /// The question cannot be answered from the cache until its service changes.
     Unshared(Unshared),
 }
 
 /// The encoded parts from which responses to one question are assembled.
-struct Kept {
+struct CachedAnswer {
     service: ServiceName,
     index: Index,
     /// The Unix second in which the entry is valid. Set only for an empty answer, which contains the time.
@@ -108,12 +108,12 @@ impl Cache {
         }
         let Some(mut entry) = Entry::new(view, bytes) else { return false };
         let written = entry.write(&bytes[..end], view.seed, out);
-        self.keep(entry);
+        self.insert_entry(entry);
         written
     }
 
     /// Inserts an entry under the current key. A full cache is cleared first; frequent questions soon refill it.
-    fn keep(&mut self, kept: Entry) {
+    fn insert_entry(&mut self, kept: Entry) {
         let size_bytes = kept.size_bytes() + self.key.len();
         let before = self.kept.remove(&self.key).map_or(0, |kept| kept.size_bytes() + self.key.len());
         self.size_bytes -= before;
@@ -148,10 +148,10 @@ impl Entry {
         let mut empty = Vec::new();
         let encoding = Encoding { recursion_available: !config.recursors.is_empty(), compress: true, edns: true };
         packet::encode(bytes, &request, &without, encoding, &mut empty);
-        let pieces = pieces(bytes, &request, list)?;
+        let pieces = encode_record_groups(bytes, &request, list)?;
         let different = pieces.iter().map(|piece| piece.same + 1).max().unwrap_or(0);
         let head = *empty.first_chunk().expect("a packet has a header");
-        Some(Entry::Shared(Box::new(Kept {
+        Some(Entry::Shared(Box::new(CachedAnswer {
             service,
             index,
             second: pieces.is_empty().then_some(view.unix_s),
@@ -188,7 +188,7 @@ impl Entry {
     }
 }
 
-impl Kept {
+impl CachedAnswer {
     fn holds(&self, state: &State, unix_s: u32) -> bool {
         self.second.is_none_or(|second| second == unix_s) && self.index == state.service_index(&self.service)
     }
@@ -202,14 +202,14 @@ impl Kept {
     /// Records are dropped as in [`agent_core::dns::trim::trim`].
     fn write(&mut self, question: &[u8], seed: u64, out: &mut Vec<u8>) -> bool {
         let most = self.had.min(self.room.records_max());
-        self.draw(most, seed);
+        self.shuffle_distinct(most, seed);
         let room = self.room.bytes_max.saturating_sub(question.len() + self.tail.len());
-        let whole: usize = self.order[..most].iter().map(|at| self.pieces[*at].whole().len()).sum();
+        let whole: usize = self.order[..most].iter().map(|at| self.pieces[*at].with_all_additionals().len()).sum();
         let (count, whole) = if most == self.had && whole <= room {
             (most, true)
         } else {
             // If the complete response is too large, drop at least one record.
-            (self.fitting(if most == self.had { most.saturating_sub(1) } else { most }, room), false)
+            (self.count_fitting_groups(if most == self.had { most.saturating_sub(1) } else { most }, room), false)
         };
         if count == 0 && most > 0 {
             return false;
@@ -217,7 +217,7 @@ impl Kept {
         out.clear();
         out.extend_from_slice(question);
         out[2..HEADER_BYTES].copy_from_slice(&self.head[2..]);
-        let additionals = self.write_pieces(count, whole, out);
+        let additionals = self.write_record_groups(count, whole, out);
         for (at, more) in [(6, count), (10, additionals)] {
             let before = u16::from_be_bytes([out[at], out[at + 1]]);
             out[at..at + 2].copy_from_slice(&(before + more as u16).to_be_bytes());
@@ -230,7 +230,7 @@ impl Kept {
     }
 
     /// Moves `most` random, distinct record groups to the front of the order.
-    fn draw(&mut self, most: usize, seed: u64) {
+    fn shuffle_distinct(&mut self, most: usize, seed: u64) {
         let mut sequence = SplitMix64::new(seed);
         let (mut drawn, mut at) = (0, 0);
         while drawn < most {
@@ -246,11 +246,11 @@ impl Kept {
     }
 
     /// Returns how many of the first `most` record groups fit in `room` bytes, with one additional record per name.
-    fn fitting(&self, most: usize, room: usize) -> usize {
+    fn count_fitting_groups(&self, most: usize, room: usize) -> usize {
         let mut size_bytes = 0;
         let fits = |at: &usize| {
             let piece = &self.pieces[self.order[*at]];
-            size_bytes += if self.is_new(*at) { piece.lean().len() } else { piece.answer().len() };
+            size_bytes += if self.is_new(*at) { piece.with_first_additional().len() } else { piece.answer().len() };
             size_bytes <= room
         };
         (0..most).take_while(fits).count()
@@ -264,7 +264,7 @@ impl Kept {
 
     /// Writes the answers of the first `count` record groups, then their additional records. Returns the number of
     /// additional records.
-    fn write_pieces(&self, count: usize, whole: bool, out: &mut Vec<u8>) -> usize {
+    fn write_record_groups(&self, count: usize, whole: bool, out: &mut Vec<u8>) -> usize {
         let answers_at = out.len();
         for at in &self.order[..count] {
             out.extend_from_slice(self.pieces[*at].answer());
@@ -272,7 +272,7 @@ impl Kept {
         let (mut answer_at, mut additionals) = (answers_at, 0);
         for (at, piece) in self.order[..count].iter().map(|at| &self.pieces[*at]).enumerate() {
             if whole || self.is_new(at) {
-                additionals += piece.write_behind(whole, answer_at, out);
+                additionals += piece.write_additionals(whole, answer_at, out);
             }
             answer_at += piece.answer().len();
         }
@@ -281,7 +281,7 @@ impl Kept {
 }
 
 /// Encodes each share as a record group. Returns `None` if any cannot be encoded.
-fn pieces(bytes: &[u8], request: &Request, list: Vec<Share>) -> Option<Vec<RecordGroup>> {
+fn encode_record_groups(bytes: &[u8], request: &Request, list: Vec<Share>) -> Option<Vec<RecordGroup>> {
     let mut names = BTreeMap::new();
     let mut pieces = Vec::with_capacity(list.len());
     let mut packet = Vec::new();

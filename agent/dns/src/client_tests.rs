@@ -29,25 +29,25 @@ impl ServerResolver for Servers {
 }
 
 /// Mock servers that are unreachable.
-struct Nobody;
+struct UnreachableServers;
 
-impl ServerResolver for Nobody {
+impl ServerResolver for UnreachableServers {
     fn ask(&self, _: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         Box::pin(async { None })
     }
 }
 
 /// Mock servers that never answer, and report each question on a channel.
-struct Silent(mpsc::Sender<DnsQuestion>);
+struct UnresponsiveServers(mpsc::Sender<DnsQuestion>);
 
-impl ServerResolver for Silent {
+impl ServerResolver for UnresponsiveServers {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         self.0.try_send(question).expect("the test listens");
         Box::pin(std::future::pending())
     }
 }
 
-fn desk(world: &World) -> DnsResponder {
+fn responder_for(world: &World) -> DnsResponder {
     DnsResponder::new(Arc::new(Store::new(world.state.clone())), "dc1", Env::real(), AccessControl::off(Env::real()))
 }
 
@@ -78,9 +78,9 @@ async fn query_tcp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
 
 /// A catalog that is queried through a client agent.
 #[derive(Default)]
-struct Behind(World);
+struct CatalogViaClient(World);
 
-impl cases::dns::World for Behind {
+impl cases::dns::DnsTarget for CatalogViaClient {
     fn register(&mut self, json: &str) {
         self.0.register(json);
     }
@@ -94,7 +94,7 @@ impl cases::dns::World for Behind {
         match relay(view, packet, transport, &mut reply).next {
             Next::QueryServers { .. } => {
                 let head = DnsHead { tcp, policy: policy::encode(config), resolved: None };
-                desk(&self.0).answer("", &head, packet, false).expect("it makes sense").packet.to_vec()
+                responder_for(&self.0).answer("", &head, packet, false).expect("it makes sense").packet.to_vec()
             }
             _ => reply,
         }
@@ -106,7 +106,8 @@ fn a_client_answers_recorded_questions_as_consul_does() {
     for file in cases::files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
         let config = cases::dns::config(&case).map(config).unwrap_or_default();
-        let answered = cases::dns::answered(&case, &mut Behind(World { config, ..World::default() }));
+        let answered =
+            cases::dns::with_actual_answers(&case, &mut CatalogViaClient(World { config, ..World::default() }));
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
     }
@@ -127,7 +128,7 @@ async fn a_client_applies_its_own_dns_policy_to_catalog_answers() {
         node_meta_txt: false,
         ..DnsConfig::default()
     };
-    let (client, address) = client(Servers(desk(&world)), theirs.clone()).await;
+    let (client, address) = client(Servers(responder_for(&world)), theirs.clone()).await;
 
     for (question, expected) in [
         ("n1.node.consul A", &["NOERROR aa", "answer n1.node.consul. 30 A 10.1.0.1"][..]),
@@ -163,7 +164,7 @@ async fn answer_size_depends_on_the_transport_of_the_original_query() {
         ));
     }
     let theirs = DnsConfig { udp_answer_limit: 2, enable_truncate: true, ..DnsConfig::default() };
-    let (_client, address) = client(Servers(desk(&world)), theirs).await;
+    let (_client, address) = client(Servers(responder_for(&world)), theirs).await;
 
     for (question, expected) in [
         ("web.service.consul A count", &["NOERROR aa tc", "2 answer A"][..]),
@@ -181,7 +182,7 @@ async fn external_names_are_resolved_by_the_clients_recursors() {
         r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"db","Port":1,"Address":"db.example.com"}}"#,
     );
     let theirs = DnsConfig { recursors: vec![recursor(0).await], ..DnsConfig::default() };
-    let (_client, address) = client(Servers(desk(&world)), theirs).await;
+    let (_client, address) = client(Servers(responder_for(&world)), theirs).await;
 
     for (question, expected) in [
         ("example.org A", &["NOERROR ra", "answer example.org. 60 A 5.6.7.8"][..]),
@@ -212,7 +213,7 @@ async fn without_servers_a_client_answers_as_consul_does() {
             vec!["NOERROR ra", "answer example.org. 60 A 5.6.7.8"],
         ),
     ] {
-        let (_client, address) = client(Nobody, DnsConfig { recursors, ..DnsConfig::default() }).await;
+        let (_client, address) = client(UnreachableServers, DnsConfig { recursors, ..DnsConfig::default() }).await;
         for (question, code, records) in [
             ("n1.node.consul A", "SERVFAIL", vec![]),
             ("n1.node.consul A edns=4096", "SERVFAIL", vec!["edns 4096".to_owned()]),
@@ -232,7 +233,7 @@ async fn without_servers_a_client_answers_as_consul_does() {
 #[tokio::test(start_paused = true)]
 async fn unresponsive_servers_time_out_with_servfail() {
     let (sender, _questions) = mpsc::channel(1024);
-    let (_client, address) = client(Silent(sender), DnsConfig::default()).await;
+    let (_client, address) = client(UnresponsiveServers(sender), DnsConfig::default()).await;
     let began = tokio::time::Instant::now();
 
     let answer = ask(address, "n1.node.consul A").await;
@@ -245,7 +246,7 @@ async fn unresponsive_servers_time_out_with_servfail() {
 async fn pending_server_queries_are_bounded_and_do_not_block_other_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
     let theirs = DnsConfig { recursors: vec![recursor(0).await], ..DnsConfig::default() };
-    let (_client, address) = client(Silent(sender), theirs).await;
+    let (_client, address) = client(UnresponsiveServers(sender), theirs).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     for _ in 0..forward::QUESTIONS_MAX {
         socket.send_to(&packet("n1.node.consul A"), address).await.expect("the client is there");
@@ -276,7 +277,7 @@ async fn a_malformed_server_response_yields_servfail() {
 #[tokio::test]
 async fn shutdown_releases_the_socket_despite_pending_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
-    let (client, address) = client(Silent(sender), DnsConfig::default()).await;
+    let (client, address) = client(UnresponsiveServers(sender), DnsConfig::default()).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     socket.send_to(&packet("n1.node.consul A"), address).await.expect("the client is there");
     questions.recv().await.expect("it is asked");
@@ -296,7 +297,7 @@ fn a_server_rejects_invalid_forwarded_queries_and_bounds_valid_ones() {
                 "Service":{{"Service":"db","Port":1,"Address":"db{number}.example.com"}}}}"#
         ));
     }
-    let desk = desk(&world);
+    let desk = responder_for(&world);
     let recursors = vec![([127, 0, 0, 1], 53).into()];
     let policy = policy::encode(&DnsConfig { recursors, ..DnsConfig::default() });
     let head = DnsHead { tcp: true, policy, resolved: None };

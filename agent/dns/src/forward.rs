@@ -122,15 +122,15 @@ impl Forwarder {
                     *reply = answer;
                 }
             }
-            Some((DnsReply::Whole, packet)) => put(&packet, request, reply),
+            Some((DnsReply::Whole, packet)) => copy_reply(&packet, request, reply),
             Some((DnsReply::Resolve { names, seed }, packet)) => {
-                put(&packet, request, reply);
+                copy_reply(&packet, request, reply);
                 let resolved = RecursorResponses { seed, replies: resolve(recursors, config, request, names).await };
                 let head = DnsHead { resolved: Some(resolved), ..question.head };
                 if let Some(DnsAnswer { head: DnsReply::Whole, packet }) =
                     self.ask(DnsQuestion { head, ..question }).await
                 {
-                    put(&packet, request, reply);
+                    copy_reply(&packet, request, reply);
                 }
             }
         }
@@ -142,7 +142,7 @@ impl Forwarder {
 }
 
 /// Copies a server's packet into `reply`, with the request's ID. Ignores a packet that is too short.
-fn put(packet: &[u8], request: &[u8], reply: &mut Vec<u8>) {
+fn copy_reply(packet: &[u8], request: &[u8], reply: &mut Vec<u8>) {
     if packet.len() < HEADER_BYTES {
         return;
     }

@@ -60,18 +60,18 @@ impl RecordGroup {
     }
 
     /// Returns the answer with all additional records.
-    pub(super) fn whole(&self) -> &[u8] {
+    pub(super) fn with_all_additionals(&self) -> &[u8] {
         &self.bytes
     }
 
     /// Returns the answer with only the first additional record.
-    pub(super) fn lean(&self) -> &[u8] {
+    pub(super) fn with_first_additional(&self) -> &[u8] {
         &self.bytes[..self.first_end]
     }
 
     /// Appends all additional records, or only the first, to a packet whose answer record is at `answer_at`. Returns
     /// the number of records written.
-    pub(super) fn write_behind(&self, all: bool, answer_at: usize, out: &mut Vec<u8>) -> usize {
+    pub(super) fn write_additionals(&self, all: bool, answer_at: usize, out: &mut Vec<u8>) -> usize {
         let end = if all { self.bytes.len() } else { self.first_end };
         let behind_at = out.len();
         out.extend_from_slice(&self.bytes[self.answer_end..end]);

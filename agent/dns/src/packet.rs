@@ -76,7 +76,7 @@ pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
     }
     let question_end = question_end(bytes).ok_or(PacketError::Reply(1))?;
     if bytes.len() == question_end && [word(6), word(8), word(10)] == [0; 3] {
-        return Ok(plain(bytes, flags, question_end));
+        return Ok(decode_bare_question(bytes, flags, question_end));
     }
     let message = Message::from_vec(bytes).map_err(|_| PacketError::Reply(1))?;
     let query = message.queries.first().ok_or(PacketError::Reply(1))?;
@@ -87,11 +87,11 @@ pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
             _ => None,
         }),
     });
-    Ok(Request { name: folded(query.name().iter()), kind: kind(query.query_type()), edns, question_end, flags })
+    Ok(Request { name: lowercase_name(query.name().iter()), kind: kind(query.query_type()), edns, question_end, flags })
 }
 
 /// Decodes the common case: a question with no other records.
-fn plain(bytes: &[u8], flags: u16, question_end: usize) -> Request {
+fn decode_bare_question(bytes: &[u8], flags: u16, question_end: usize) -> Request {
     let mut rest = &bytes[HEADER_BYTES..question_end - 4];
     let labels = std::iter::from_fn(|| {
         let (length, after) = rest.split_first().filter(|(length, _)| **length > 0)?;
@@ -99,12 +99,12 @@ fn plain(bytes: &[u8], flags: u16, question_end: usize) -> Request {
         rest = after;
         Some(label)
     });
-    let name = folded(labels);
+    let name = lowercase_name(labels);
     let record_type = u16::from_be_bytes([bytes[question_end - 4], bytes[question_end - 3]]);
     Request { name, kind: kind(record_type.into()), edns: None, question_end, flags }
 }
 
-fn folded<'l>(labels: impl Iterator<Item = &'l [u8]>) -> String {
+fn lowercase_name<'l>(labels: impl Iterator<Item = &'l [u8]>) -> String {
     let mut name = String::with_capacity(64);
     for label in labels {
         if !name.is_empty() {

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 use super::forward::Forwarder;
 use super::packet;
 use super::recursor_addresses::RecursorAddresses;
-use super::respond::{Next, QueryKind, Responder, Transport, fail};
+use super::respond::{Next, QueryKind, Responder, Transport, write_servfail};
 
 /// The maximum number of concurrent recursions.
 const RECURSIONS_MAX: usize = 512;
@@ -50,7 +50,7 @@ impl Recursors {
 
     /// Updates the recursor list from a new policy.
     pub(super) fn reconfigure(&self, config: &DnsConfig) {
-        self.directory.list(&config.recursors);
+        self.directory.set_recursors(&config.recursors);
     }
 
     /// Acquires a permit for one recursion, or returns `None` at the concurrency limit.
@@ -167,7 +167,7 @@ fn address_type(request: &[u8]) -> RecordType {
 /// Acquires a permit for the step `next`, or returns `None` at the concurrency limit.
 pub(super) fn permit(recursors: &Recursors, responder: &Responder, next: &Next) -> Option<OwnedSemaphorePermit> {
     match next {
-        Next::QueryServers { .. } => responder.asking()?.permit(),
+        Next::QueryServers { .. } => responder.catalog_forwarder()?.permit(),
         _ => recursors.permit(),
     }
 }
@@ -212,13 +212,13 @@ async fn run_step(
             if let Some(remote) = responder.remote() {
                 let servers = remote.servers(datacenter, reply.clone().into());
                 // Resolvers would cache NXDOMAIN for a datacenter that is only unreachable.
-                fail(request, reply);
+                write_servfail(request, reply);
                 Forwarder::new(servers).finish(recursors, &config, request, transport, false, reply).await;
             }
         }
         Next::Failover(query) => responder.fail_over(query, request, transport, reply).await,
         Next::QueryServers { reverse } => {
-            if let Some(asking) = responder.asking() {
+            if let Some(asking) = responder.catalog_forwarder() {
                 let asked = Instant::now();
                 asking.finish(recursors, &config, request, transport, reverse, reply).await;
                 responder.time(if reverse { QueryKind::Reverse } else { QueryKind::Domain }, asked);
@@ -230,7 +230,7 @@ async fn run_step(
                 let reply = recursors.resolve(&config, request, &name).await.unwrap_or_default();
                 resolved.insert(name, records(&reply));
             }
-            responder.again(request, transport, seed, &resolved, reply);
+            responder.respond_again(request, transport, seed, &resolved, reply);
         }
     }
 }

@@ -22,12 +22,12 @@ pub(super) struct RecursorAddresses {
     env: Env,
     /// The agent's own DNS listen addresses.
     own: Arc<[SocketAddr]>,
-    places: Arc<Mutex<BTreeMap<Recursor, Arc<Place>>>>,
+    places: Arc<Mutex<BTreeMap<Recursor, Arc<RecursorEntry>>>>,
     /// Serializes calls to the system resolver.
     resolver: Arc<Semaphore>,
 }
 
-struct Place {
+struct RecursorEntry {
     known: Mutex<KnownAddresses>,
     /// Held while a lookup is in flight.
     lookup: Arc<Semaphore>,
@@ -42,17 +42,17 @@ impl RecursorAddresses {
     }
 
     /// Replaces the set of recursors, and looks up the new ones.
-    pub(super) fn list(&self, recursors: &[Recursor]) {
+    pub(super) fn set_recursors(&self, recursors: &[Recursor]) {
         self.places.lock().retain(|known, _| recursors.contains(known));
         for recursor in recursors {
-            self.refresh(recursor, &self.place(recursor));
+            self.refresh(recursor, &self.recursor_entry(recursor));
         }
     }
 
     /// Returns a recursor's usable addresses, best first. Waits up to `limit` for a lookup, but only if no reliable
     /// address is known.
     pub(super) async fn addresses(&self, recursor: &Recursor, limit: Duration) -> Vec<SocketAddr> {
-        let place = self.place(recursor);
+        let place = self.recursor_entry(recursor);
         self.refresh(recursor, &place);
         let patience = place.known.lock().lookup_timeout(limit);
         if !patience.is_zero() {
@@ -63,30 +63,31 @@ impl RecursorAddresses {
 
     /// Whether a recursor can be queried without a lookup.
     pub(super) fn knows(&self, recursor: &Recursor) -> bool {
-        self.place(recursor).known.lock().is_reliable()
+        self.recursor_entry(recursor).known.lock().is_reliable()
     }
 
     /// Records that a recursor responded at `address`.
     pub(super) fn answered(&self, recursor: &Recursor, address: SocketAddr) {
-        self.place(recursor).known.lock().answered(address);
+        self.recursor_entry(recursor).known.lock().record_response(address);
     }
 
     /// Records that a recursor did not respond at any of its addresses.
     pub(super) fn record_no_response(&self, recursor: &Recursor) {
-        self.place(recursor).known.lock().record_no_response();
+        self.recursor_entry(recursor).known.lock().record_no_response();
     }
 
-    fn place(&self, recursor: &Recursor) -> Arc<Place> {
+    fn recursor_entry(&self, recursor: &Recursor) -> Arc<RecursorEntry> {
         let mut places = self.places.lock();
         if let Some(place) = places.get(recursor) {
             return Arc::clone(place);
         }
-        let place = Place { known: Mutex::default(), lookup: Arc::new(Semaphore::new(1)), told: Mutex::default() };
+        let place =
+            RecursorEntry { known: Mutex::default(), lookup: Arc::new(Semaphore::new(1)), told: Mutex::default() };
         Arc::clone(places.entry(recursor.clone()).or_insert(Arc::new(place)))
     }
 
     /// Starts a background lookup of a recursor, if one is due and none is in flight.
-    fn refresh(&self, recursor: &Recursor, place: &Arc<Place>) {
+    fn refresh(&self, recursor: &Recursor, place: &Arc<RecursorEntry>) {
         if !place.known.lock().is_due(self.env.now()) {
             return;
         }
@@ -97,8 +98,8 @@ impl RecursorAddresses {
                 Ok(all) => directory.without_own(&recursor, all).await,
                 Err(error) => (None, Some(format!("could not look up recursor {recursor}: {error}"))),
             };
-            place.known.lock().found(directory.env.now(), found);
-            tell(&place, &recursor, problem);
+            place.known.lock().record_lookup(directory.env.now(), found);
+            log_problem_change(&place, &recursor, problem);
             drop(turn);
         });
     }
@@ -132,7 +133,7 @@ impl RecursorAddresses {
 }
 
 /// Logs a problem once when it appears, and once when it clears.
-fn tell(place: &Place, recursor: &Recursor, problem: Option<String>) {
+fn log_problem_change(place: &RecursorEntry, recursor: &Recursor, problem: Option<String>) {
     let mut told = place.told.lock();
     if *told == problem {
         return;

@@ -20,7 +20,7 @@ use super::tests::{World, query_udp};
 use super::*;
 
 /// A CDN-style CNAME chain, longer than the 3 answers allowed without EDNS.
-const NEWS: [&str; 5] = [
+const CNAME_CHAIN_ZONE: [&str; 5] = [
     "www.news.test CNAME news.map.cdn.test",
     "news.map.cdn.test CNAME Edge7.cdn.test",
     "edge7.cdn.test CNAME edge7.eu.cdn.test",
@@ -29,14 +29,14 @@ const NEWS: [&str; 5] = [
 ];
 
 /// A mock DNS server for an external zone. Dropping it stops it.
-struct Outside {
+struct MockZoneServer {
     address: SocketAddr,
     _loops: JoinSet<()>,
 }
 
-impl Outside {
+impl MockZoneServer {
     /// Serves records, given as `owner type data`, over UDP in at most 512 bytes, and over TCP.
-    async fn serve(zone: &[&str]) -> Outside {
+    async fn serve(zone: &[&str]) -> MockZoneServer {
         let zone: Arc<[String]> = zone.iter().map(|line| (*line).to_owned()).collect();
         let (listener, socket) = loop {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -69,7 +69,7 @@ impl Outside {
                 stream.write_all(&reply).await.expect("the client is there");
             }
         });
-        Outside { address, _loops: loops }
+        MockZoneServer { address, _loops: loops }
     }
 }
 
@@ -162,7 +162,7 @@ async fn ask(address: SocketAddr, question: &str) -> Vec<String> {
 }
 
 /// Advances tokio's clock.
-async fn pass(time: Duration) {
+async fn advance_clock(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
@@ -174,7 +174,7 @@ const UNKNOWN: [&str; 1] = ["SERVFAIL ra"];
 
 #[tokio::test]
 async fn a_service_with_an_external_name_resolves_through_its_cname_chain() {
-    let outside = Outside::serve(&NEWS).await;
+    let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     let mut world = World::default();
     world.register(r#"{"Node":"news","Address":"www.news.test","Service":{"Service":"paper","Port":80}}"#);
     let (_server, address) = agent(&world, Env::real(), vec![outside.address.into()]).await;
@@ -202,7 +202,7 @@ async fn a_chain_that_does_not_fit_a_datagram_is_fetched_over_tcp() {
         format!("{second} CNAME {third}"),
         format!("{third} A 198.51.100.9"),
     ];
-    let outside = Outside::serve(&zone.each_ref().map(String::as_str)).await;
+    let outside = MockZoneServer::serve(&zone.each_ref().map(String::as_str)).await;
     let mut world = World::default();
     world.register(r#"{"Node":"n","Address":"db.test","Service":{"Service":"db","Port":80}}"#);
     let (_server, address) = agent(&world, Env::real(), vec![outside.address.into()]).await;
@@ -216,15 +216,15 @@ async fn a_chain_that_does_not_fit_a_datagram_is_fetched_over_tcp() {
 #[tokio::test]
 async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
     let (env, hosts) = Hosts::env();
-    let first = Outside::serve(&NEWS).await;
+    let first = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     hosts.set("dns.test", &[first.address]);
     let (_server, address) = agent(&World::default(), env, vec![named("dns.test")]).await;
     assert_eq!(ask(address, QUESTION).await, KNOWN);
 
     drop(first);
-    let second = Outside::serve(&NEWS).await;
+    let second = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     hosts.set("dns.test", &[second.address]);
-    pass(Duration::from_secs(1)).await;
+    advance_clock(Duration::from_secs(1)).await;
 
     assert_eq!(ask(address, QUESTION).await, KNOWN);
 }
@@ -232,12 +232,12 @@ async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
 #[tokio::test]
 async fn an_unresolvable_recursor_does_not_block_startup_and_resolves_later() {
     let (env, hosts) = Hosts::env();
-    let outside = Outside::serve(&NEWS).await;
+    let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     let (_server, address) = agent(&World::default(), env, vec![named("dns.test")]).await;
     assert_eq!(ask(address, QUESTION).await, UNKNOWN);
 
     hosts.set("dns.test", &[outside.address]);
-    pass(Duration::from_secs(1)).await;
+    advance_clock(Duration::from_secs(1)).await;
 
     assert_eq!(ask(address, QUESTION).await, KNOWN);
 }
@@ -245,10 +245,10 @@ async fn an_unresolvable_recursor_does_not_block_startup_and_resolves_later() {
 #[tokio::test]
 async fn recursor_lookup_does_not_deadlock_when_the_agent_is_the_host_resolver() {
     let (env, hosts) = Hosts::env();
-    let outside = Outside::serve(&NEWS).await;
+    let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     let (_server, address) = agent(&World::default(), env, vec![named("dns.test"), outside.address.into()]).await;
     hosts.name_server.set(address).expect("it is set once");
-    pass(Duration::from_secs(1)).await;
+    advance_clock(Duration::from_secs(1)).await;
 
     let answer = tokio::time::timeout(Duration::from_secs(60), ask(address, QUESTION)).await;
 

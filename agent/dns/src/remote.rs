@@ -30,7 +30,7 @@ impl RemoteResolver for WanDns {
 
     fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>> {
         let wan = Arc::clone(&self.0);
-        Box::pin(async move { wan.found_for(&query, &token).await })
+        Box::pin(async move { wan.execute_for_dns(&query, &token).await })
     }
 }
 

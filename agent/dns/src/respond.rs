@@ -127,7 +127,7 @@ fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut
             ResponseOutcome { next: Next::Forward, ..responded }
         }
         Next::QueryServers { .. } => {
-            fail(bytes, out);
+            write_servfail(bytes, out);
             ResponseOutcome { next: Next::Send, ..responded }
         }
         _ => responded,
@@ -155,7 +155,7 @@ pub(super) fn respond_as(
     let alone = !recursion;
     let failed = |code| Answer { authoritative: false, ..Answer::empty(code) };
     let verdict = dns::answer_within(&view, &request.name, request.kind, size_limit(&request, config, transport));
-    let asked = asked(&verdict, &request);
+    let asked = query_kind(&verdict, &request);
     let next = match verdict {
         Decision::Answer(mut answer) => {
             let encoding = Encoding { recursion_available: !alone, compress: !config.disable_compression, edns: true };
@@ -187,7 +187,7 @@ pub(super) fn respond_as(
 }
 
 /// Responds to a prepared query with the results from another datacenter. `view` is the local datacenter's.
-pub(super) fn respond_found(
+pub(super) fn respond_with_remote_result(
     view: View<'_>,
     recursion: bool,
     bytes: &[u8],
@@ -204,7 +204,7 @@ pub(super) fn respond_found(
     write(bytes, &request, answer, encoding, &config, transport, out);
 }
 
-fn asked(verdict: &Decision, request: &Request) -> QueryKind {
+fn query_kind(verdict: &Decision, request: &Request) -> QueryKind {
     match verdict {
         Decision::Recurse => QueryKind::Other,
         Decision::RecurseReverse => QueryKind::Reverse,
@@ -257,7 +257,7 @@ fn shorten(bytes: &[u8], request: &Request, answer: Answer, encoding: Encoding, 
 }
 
 /// Writes a SERVFAIL response into `out`.
-pub(super) fn fail(bytes: &[u8], out: &mut Vec<u8>) {
+pub(super) fn write_servfail(bytes: &[u8], out: &mut Vec<u8>) {
     if let Ok(request) = packet::decode(bytes) {
         let encoding = Encoding { recursion_available: false, compress: true, edns: true };
         packet::encode(bytes, &request, &Answer::empty(Code::ServFail), encoding, out);
@@ -306,7 +306,7 @@ impl Responder {
     }
 
     /// Handles a new request and times it. Only UDP answers may come from a cache.
-    pub(super) fn first(
+    pub(super) fn respond_first(
         &self,
         bytes: &[u8],
         transport: Transport,
@@ -320,7 +320,7 @@ impl Responder {
             && self.access.dns_must_wait(store, &self.access.token(TokenUse::Dns))
             && packet::decode(bytes).is_ok_and(needs_catalog)
         {
-            fail(bytes, out);
+            write_servfail(bytes, out);
             return Next::Authorize;
         }
         let next = self.authorized(bytes, transport, cache, out);
@@ -401,7 +401,7 @@ impl Responder {
         let Some(found) = remote.execute(Query::clone(&query), token.to_string()).await else { return };
         let seed = self.env.random.u64();
         self.with_view(&store.snapshot(), None, seed, &self.nothing_resolved, |view, config| {
-            respond_found(view, !config.recursors.is_empty(), bytes, transport, (&query, found), out);
+            respond_with_remote_result(view, !config.recursors.is_empty(), bytes, transport, (&query, found), out);
             ResponseOutcome { next: Next::Send, asked: QueryKind::Domain }
         });
     }
@@ -417,7 +417,7 @@ impl Responder {
     }
 
     /// Returns the forwarder for catalog questions that cannot be answered locally.
-    pub(super) fn asking(&self) -> Option<&Forwarder> {
+    pub(super) fn catalog_forwarder(&self) -> Option<&Forwarder> {
         match &self.catalog {
             Catalog::Here(_) => self.leader.as_ref().map(|(_, forwarder)| forwarder),
             Catalog::AtServers(asking) => Some(asking),
@@ -425,7 +425,7 @@ impl Responder {
     }
 
     /// Responds again, using the records that the recursors returned.
-    pub(super) fn again(
+    pub(super) fn respond_again(
         &self,
         bytes: &[u8],
         transport: Transport,

@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::policy::{self, Policy};
 use super::recursor::{NAMES_MAX, records};
-use super::respond::{Next, Transport, respond_as, respond_found};
+use super::respond::{Next, Transport, respond_as, respond_with_remote_result};
 use super::trace;
 
 /// The remote target of a question that the local catalog cannot answer.
@@ -45,7 +45,7 @@ impl DnsResponder {
     }
 
     /// Returns the remote target of a question, if it has one.
-    pub fn elsewhere(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Option<RemoteLookup> {
+    pub fn remote_target(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Option<RemoteLookup> {
         let Policy { config, .. } = policy::decode(&head.policy).ok()?;
         let request = super::packet::decode(packet).ok()?;
         match parse(&request.name, request.kind, &config) {
@@ -90,7 +90,7 @@ impl DnsResponder {
     ///
     /// # Errors
     /// The client agent's policy cannot be decoded.
-    pub fn answer_found(
+    pub fn answer_with_remote_result(
         &self,
         head: &DnsHead,
         packet: &[u8],
@@ -103,7 +103,7 @@ impl DnsResponder {
         let datacenter = &self.datacenter;
         let view = View { state: &state, config: &config, datacenter, unix_s, seed, resolved: &resolved, rights: None };
         let mut out = Vec::new();
-        respond_found(view, recursion, packet, transport(head), (query, found), &mut out);
+        respond_with_remote_result(view, recursion, packet, transport(head), (query, found), &mut out);
         trace::log("Forwarded DNS query finished", packet, &out);
         Ok(DnsAnswer { head: DnsReply::Whole, packet: Bytes::from(out) })
     }

@@ -25,12 +25,12 @@ pub(super) struct Socket {
 #[derive(Clone, Copy)]
 pub(super) struct ReplyAddress {
     client: SocketAddr,
-    asked: Option<Asked>,
+    asked: Option<QueriedAddress>,
 }
 
 /// The query's destination address, as reported by the kernel.
 #[derive(Clone, Copy)]
-enum Asked {
+enum QueriedAddress {
     V4(in_pktinfo),
     V6(in6_pktinfo),
 }
@@ -95,18 +95,18 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, ReplyAdd
     let received = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control.0), MsgFlags::empty())?;
     let client = received.address.as_ref().and_then(address).ok_or(io::ErrorKind::InvalidData)?;
     let asked = received.cmsgs()?.find_map(|message| match message {
-        ControlMessageOwned::Ipv4PacketInfo(info) => Some(Asked::V4(info)),
+        ControlMessageOwned::Ipv4PacketInfo(info) => Some(QueriedAddress::V4(info)),
         // A multicast address cannot be the source of a reply.
-        ControlMessageOwned::Ipv6PacketInfo(info) if !ip(&info).is_multicast() => Some(Asked::V6(info)),
+        ControlMessageOwned::Ipv6PacketInfo(info) if !ip(&info).is_multicast() => Some(QueriedAddress::V6(info)),
         _ => None,
     });
     Ok((received.bytes, ReplyAddress { client, asked }))
 }
 
-fn send(socket: &UdpSocket, reply: &[u8], client: SocketAddr, from: &Asked) -> io::Result<usize> {
+fn send(socket: &UdpSocket, reply: &[u8], client: SocketAddr, from: &QueriedAddress) -> io::Result<usize> {
     let from = match from {
-        Asked::V4(info) => ControlMessage::Ipv4PacketInfo(info),
-        Asked::V6(info) => ControlMessage::Ipv6PacketInfo(info),
+        QueriedAddress::V4(info) => ControlMessage::Ipv4PacketInfo(info),
+        QueriedAddress::V6(info) => ControlMessage::Ipv6PacketInfo(info),
     };
     let client = SockaddrStorage::from(client);
     Ok(sendmsg(socket.as_raw_fd(), &[IoSlice::new(reply)], &[from], MsgFlags::empty(), Some(&client))?)
@@ -121,15 +121,15 @@ fn address(found: &SockaddrStorage) -> Option<SocketAddr> {
     v4.or_else(|| found.as_sockaddr_in6().map(|found| SocketAddr::V6((*found).into())))
 }
 
-impl Asked {
+impl QueriedAddress {
     /// Returns the packet info for the reply. The interface index is cleared so that routing selects the outgoing
     /// interface, except for link-local addresses, which require theirs.
-    fn source(self) -> Asked {
+    fn source(self) -> QueriedAddress {
         match self {
             // For a broadcast query, the source is the interface's own address.
-            Asked::V4(info) => Asked::V4(in_pktinfo { ipi_ifindex: 0, ..info }),
-            Asked::V6(info) if ip(&info).is_unicast_link_local() => Asked::V6(info),
-            Asked::V6(info) => Asked::V6(in6_pktinfo { ipi6_ifindex: 0, ..info }),
+            QueriedAddress::V4(info) => QueriedAddress::V4(in_pktinfo { ipi_ifindex: 0, ..info }),
+            QueriedAddress::V6(info) if ip(&info).is_unicast_link_local() => QueriedAddress::V6(info),
+            QueriedAddress::V6(info) => QueriedAddress::V6(in6_pktinfo { ipi6_ifindex: 0, ..info }),
         }
     }
 }

@@ -11,7 +11,7 @@ use super::recursor::{Recursors, finish, permit};
 use super::respond::{Next, Responder, Transport};
 
 /// The timeout for an idle connection, and for reading or writing one message.
-pub(super) const IDLE: Duration = Duration::from_secs(8);
+pub(super) const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Answers questions from stream transports. Cheap to clone.
 #[derive(Clone)]
@@ -25,7 +25,7 @@ impl StreamHandler {
     /// packet must be dropped without a reply.
     pub async fn answer(&self, request: &[u8], reply: &mut Vec<u8>) -> bool {
         let StreamHandler { responder, recursors } = self;
-        let next = responder.first(request, Transport::Tcp, None, reply);
+        let next = responder.respond_first(request, Transport::Tcp, None, reply);
         match next {
             Next::Drop => return false,
             Next::Send => {}

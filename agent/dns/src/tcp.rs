@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::stream::{IDLE, StreamHandler, read, write};
+use super::stream::{STREAM_IDLE_TIMEOUT, StreamHandler, read, write};
 
 /// The maximum number of open connections per listen address. Further ones wait in the accept queue.
 const CONNECTIONS_MAX: usize = 256;
@@ -30,7 +30,7 @@ pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
                 let answers = answers.clone();
                 connections.spawn(async move {
                     // On success or error, the client sees the connection close.
-                    let _ = converse(stream, &answers).await;
+                    let _ = serve_tcp_connection(stream, &answers).await;
                     drop(place);
                 });
             }
@@ -39,15 +39,15 @@ pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
     }
 }
 
-async fn converse(mut stream: TcpStream, answers: &StreamHandler) -> io::Result<()> {
+async fn serve_tcp_connection(mut stream: TcpStream, answers: &StreamHandler) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut request = Vec::new();
     let mut reply = Vec::new();
     loop {
-        timeout(IDLE, read(&mut stream, &mut request)).await??;
+        timeout(STREAM_IDLE_TIMEOUT, read(&mut stream, &mut request)).await??;
         if !answers.answer(&request, &mut reply).await {
             return Ok(());
         }
-        timeout(IDLE, write(&mut stream, &reply)).await??;
+        timeout(STREAM_IDLE_TIMEOUT, write(&mut stream, &reply)).await??;
     }
 }

@@ -22,7 +22,7 @@ fn answers_to_recorded_questions_match_consul() {
     for file in cases::files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
         let config = cases::dns::config(&case).map(config).unwrap_or_default();
-        let answered = cases::dns::answered(&case, &mut World { config, ..World::default() });
+        let answered = cases::dns::with_actual_answers(&case, &mut World { config, ..World::default() });
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
     }
@@ -332,7 +332,7 @@ impl World {
     }
 }
 
-impl cases::dns::World for World {
+impl cases::dns::DnsTarget for World {
     fn register(&mut self, json: &str) {
         World::register(self, json);
     }

@@ -32,7 +32,7 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
         for _ in 0..BURST {
             let Ok((length, asker)) = socket.try_receive(&mut request) else { break };
             let bytes = &request[..length];
-            match responder.first(bytes, Transport::Udp, Some(&mut cache), &mut reply) {
+            match responder.respond_first(bytes, Transport::Udp, Some(&mut cache), &mut reply) {
                 Next::Drop => {}
                 Next::Send => socket.send(&reply, asker).await,
                 next => {

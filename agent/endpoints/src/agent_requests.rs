@@ -12,7 +12,7 @@ use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
 use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::{CatalogHead, DnsHead, HttpHead, RpcHandlers};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError};
-use agent_core::ca::identity::{Principal, RpcOperation, may};
+use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
 use agent_core::wan::target::RemoteTarget;
@@ -132,8 +132,8 @@ impl RpcHandlers for AgentRequests {
                             result => result.map_err(|error| error.to_string()),
                         }
                     }
-                    RemoteLookup::Query(query) => match api.wan.found_for(&query, &token).await {
-                        Some(found) => dns.answer_found(&question.head, &question.packet, &query, found),
+                    RemoteLookup::Query(query) => match api.wan.execute_for_dns(&query, &token).await {
+                        Some(found) => dns.answer_with_remote_result(&question.head, &question.packet, &query, found),
                         None => dns.answer(&token, &question.head, &question.packet, false),
                     },
                 }
@@ -209,7 +209,7 @@ fn remote_target(
     head: &DnsHead,
     packet: &[u8],
 ) -> Option<RemoteLookup> {
-    let elsewhere = api.wan.may_have_remotes().then(|| dns.elsewhere(token, head, packet))?;
+    let elsewhere = api.wan.may_have_remotes().then(|| dns.remote_target(token, head, packet))?;
     elsewhere
         .filter(|elsewhere| !matches!(elsewhere, RemoteLookup::Datacenter(datacenter) if !api.wan.knows(datacenter)))
 }
@@ -244,7 +244,7 @@ async fn answer_agent(
                     );
                 }
             };
-            if !who.is_none_or(|who| may(who, RpcOperation::Records { node }, &api.identity.datacenter)) {
+            if !who.is_none_or(|who| is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter)) {
                 return Err(format!("the calling agent's certificate is not valid for node {node}"));
             }
             postcard::to_allocvec(&catalog.write_as(command, token, own_node).await)

@@ -187,15 +187,15 @@ pub enum Api {
 
 impl Api {
     /// Evicts all cached responses.
-    pub fn forget(&self) {
+    pub fn evict_caches(&self) {
         self.subscriptions.clear();
         match self {
             Api::Server(server) => {
                 server.encoded.clear();
                 server.lists.clear();
-                server.wan.forget();
+                server.wan.clear_caches();
             }
-            Api::Client(client) => client.servers.forget(),
+            Api::Client(client) => client.servers.clear_caches(),
         }
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 
 use super::encoded::token_suffix;
 use super::read::{Consistency, ReadOptions};
-use super::routes::elsewhere;
+use super::routes::remote_datacenter;
 use super::{ClientApi, ServerApi, question_of};
 
 impl ClientApi {
@@ -32,7 +32,7 @@ impl ClientApi {
     ///
     /// # Errors
     /// 500 with Consul's message if no server responds.
-    pub async fn by_server(&self, request: &Request) -> Result<Response, ApiError> {
+    pub async fn forward_to_server(&self, request: &Request) -> Result<Response, ApiError> {
         // A server accepts view polls from any agent, so an HTTP client's poll must not be forwarded.
         if request.path == agent_cluster::views::wire::PATH {
             return Err(ApiError::denied());
@@ -46,8 +46,8 @@ impl ClientApi {
         let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
         let retry_policy = retry_policy(servers, request, options.as_ref(), question.as_deref());
         let head = Head::Http(HttpHead::of(request, &self.identity.node_name));
-        let is_remote = elsewhere(self, request).is_some();
-        let answered = servers.ask(retry_policy, |to| {
+        let is_remote = remote_datacenter(self, request).is_some();
+        let answered = servers.call_with_retries(retry_policy, |to| {
             let (head, body) = (&head, request.body.clone());
             async move {
                 let response = servers.pool.forward_http(to, head, body).await?;
@@ -109,7 +109,7 @@ impl ClientApi {
                 other => Ok(other.map_err(|error| error.to_string())),
             }
         };
-        self.servers.ask(retry_policy, open).await.map_err(|failure| failure.to_string())?
+        self.servers.call_with_retries(retry_policy, open).await.map_err(|failure| failure.to_string())?
     }
 }
 
@@ -159,8 +159,10 @@ impl ClientApi {
             None => (now + self.servers.hold_time, self.servers.hold_time),
         };
         let retry_policy = RetryPolicy { until, repeatable: true, limit: Some(limit) };
-        let answered =
-            self.servers.ask(retry_policy, |to| self.servers.pool.forward_http(to, &head, Bytes::new())).await;
+        let answered = self
+            .servers
+            .call_with_retries(retry_policy, |to| self.servers.pool.forward_http(to, &head, Bytes::new()))
+            .await;
         let lookup = match answered {
             Ok(response) if response.status == StatusCode::OK => {
                 match postcard::from_bytes::<Option<ResolvedToken>>(response.whole()) {

@@ -20,7 +20,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::ServerApi;
-use super::read::{Consistency, FROM_BEFORE_PAUSE, ReadOptions, barrier};
+use super::read::{Consistency, ReadOptions, STALE_INDEX_DELAY, barrier};
 use super::routes::{Reach, Route, route};
 use super::view::CoordinateView;
 
@@ -33,11 +33,11 @@ pub(super) const ROUTES: &[Route] = &[
 
 /// The interval at which blocking queries return. Coordinates change with every probe, and Consul's servers write them
 /// at the same interval.
-const NEWS_EVERY_MS: u64 = 5_000;
+const UPDATE_INTERVAL_MS: u64 = 5_000;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct PlaceView<'a> {
+struct NodeCoordinateView<'a> {
     node: &'a str,
     segment: &'static str,
     coord: CoordinateView,
@@ -49,12 +49,12 @@ struct DatacenterView<'a> {
     datacenter: &'a str,
     #[serde(rename = "AreaID")]
     area_id: &'static str,
-    coordinates: Vec<PlaceView<'a>>,
+    coordinates: Vec<NodeCoordinateView<'a>>,
 }
 
 /// The coordinates of members and external nodes, by node name.
 pub(super) async fn node_coordinates(api: &ServerApi) -> Result<BTreeMap<String, Coordinate>, ApiError> {
-    let mut coordinates = api.gossip.look(places).await?;
+    let mut coordinates = api.gossip.inspect(member_coordinates).await?;
     for (node, stored) in api.store.read(|state| state.stored_coordinates(api.env.clock.wall_ms())) {
         coordinates.entry(node).or_insert(stored);
     }
@@ -62,7 +62,7 @@ pub(super) async fn node_coordinates(api: &ServerApi) -> Result<BTreeMap<String,
 }
 
 /// Returns the known coordinates of all members, by name.
-fn places(pool: &Gossip) -> BTreeMap<String, Coordinate> {
+fn member_coordinates(pool: &Gossip) -> BTreeMap<String, Coordinate> {
     let me = pool.me();
     let place = |name: &str| match *name == *me.profile.name {
         true => Some(pool.coordinate().clone()),
@@ -71,9 +71,12 @@ fn places(pool: &Gossip) -> BTreeMap<String, Coordinate> {
     pool.members().filter_map(|member| Some((member.profile.name.to_string(), place(&member.profile.name)?))).collect()
 }
 
-fn view<'a>(places: impl IntoIterator<Item = (&'a String, &'a Coordinate)>) -> Vec<PlaceView<'a>> {
-    let view =
-        |(node, place): (&'a String, &Coordinate)| PlaceView { node, segment: "", coord: CoordinateView::new(place) };
+fn view<'a>(places: impl IntoIterator<Item = (&'a String, &'a Coordinate)>) -> Vec<NodeCoordinateView<'a>> {
+    let view = |(node, place): (&'a String, &Coordinate)| NodeCoordinateView {
+        node,
+        segment: "",
+        coord: CoordinateView::new(place),
+    };
     places.into_iter().map(view).collect()
 }
 
@@ -89,8 +92,8 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 async fn answer(api: &ServerApi, request: &Request, wanted: impl Fn(&str) -> bool) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let index = || 1 + api.env.steady_ms() / NEWS_EVERY_MS;
-    tokio::time::sleep(until_news(options.index, api.env.steady_ms()).min(options.wait)).await;
+    let index = || 1 + api.env.steady_ms() / UPDATE_INTERVAL_MS;
+    tokio::time::sleep(time_until_next_index(options.index, api.env.steady_ms()).min(options.wait)).await;
     barrier(api, options.consistency).await?;
     let in_segment = matches!(request.parameter("segment"), None | Some(""));
     let mut found = node_coordinates(api).await?;
@@ -107,11 +110,11 @@ async fn answer(api: &ServerApi, request: &Request, wanted: impl Fn(&str) -> boo
 }
 
 /// Returns the time until the index exceeds `known`.
-fn until_news(known: u64, now_ms: u64) -> Duration {
-    match known.saturating_mul(NEWS_EVERY_MS).saturating_sub(now_ms) {
+fn time_until_next_index(known: u64, now_ms: u64) -> Duration {
+    match known.saturating_mul(UPDATE_INTERVAL_MS).saturating_sub(now_ms) {
         // Another server's clock may be slightly ahead. An index that is further ahead predates a clock change.
-        ms if ms <= 2 * NEWS_EVERY_MS => Duration::from_millis(ms),
-        _ => FROM_BEFORE_PAUSE,
+        ms if ms <= 2 * UPDATE_INTERVAL_MS => Duration::from_millis(ms),
+        _ => STALE_INDEX_DELAY,
     }
 }
 
@@ -125,15 +128,15 @@ async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, Api
     };
     let found = api
         .gossip
-        .look(move |pool| {
-            let mut found = places(pool);
+        .inspect(move |pool| {
+            let mut found = member_coordinates(pool);
             found.retain(|name, _| is_server(name, pool));
             found
         })
         .await?;
     let mut all =
         vec![DatacenterView { datacenter: &api.identity.datacenter, area_id: "wan", coordinates: view(&found) }];
-    let far = far_places(api);
+    let far = remote_coordinates(api);
     all.extend(far.iter().map(|(datacenter, places)| DatacenterView {
         datacenter,
         area_id: "wan",
@@ -143,7 +146,7 @@ async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, Api
 }
 
 /// Returns the coordinates of reachable remote servers, by datacenter and node.
-fn far_places(api: &ServerApi) -> BTreeMap<String, BTreeMap<String, Coordinate>> {
+fn remote_coordinates(api: &ServerApi) -> BTreeMap<String, BTreeMap<String, Coordinate>> {
     let mut places: BTreeMap<String, BTreeMap<String, Coordinate>> = BTreeMap::new();
     for (server, rtt) in api.wan.distances() {
         let node = server.name.strip_suffix(&*server.datacenter).and_then(|name| name.strip_suffix('.'));
@@ -168,7 +171,7 @@ async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     if let Some(node) = api.store.read(|state| state.nodes.get(&fold(&name)).cloned()) {
         let name = node.name.clone();
         // A member's next measurement would replace the coordinate.
-        if !api.gossip.look(move |pool| pool.member(&name).is_some()).await? {
+        if !api.gossip.inspect(move |pool| pool.member(&name).is_some()).await? {
             api.server().update_documents(vec![node.put_coordinate(coordinate, api.env.clock.wall_ms())]).await?;
         }
     }
@@ -192,7 +195,7 @@ mod tests {
 
     #[test]
     fn the_index_advances_every_5_seconds_and_far_future_indexes_wait_briefly() {
-        let seconds = [0, 1, 2, 3, 4, 5, 1_000, u64::MAX].map(|known| until_news(known, 11_000).as_secs());
+        let seconds = [0, 1, 2, 3, 4, 5, 1_000, u64::MAX].map(|known| time_until_next_index(known, 11_000).as_secs());
         assert_eq!(seconds, [0, 0, 0, 4, 9, 1, 1, 1]);
     }
 }

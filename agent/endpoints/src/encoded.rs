@@ -18,16 +18,17 @@ const BYTES_MAX: usize = 1024 * 1024;
 const BODY_BYTES_MAX: usize = 256 * 1024;
 
 /// Parameters that affect a query's timing and consistency, but not its content.
-const TIMING: [&str; 6] = ["index", "wait", "stale", "consistent", "cached", agent_cluster::views::wire::NEEDS_LEADER];
+const TIMING_PARAMETERS: [&str; 6] =
+    ["index", "wait", "stale", "consistent", "cached", agent_cluster::views::wire::NEEDS_LEADER];
 
 /// A shared cache of encoded bodies. Each call holds a lock only for a lookup or insert.
 #[derive(Debug, Default)]
 pub struct BodyCache {
-    kept: Mutex<Kept>,
+    kept: Mutex<CachedBodies>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct CachedBodies {
     /// Each body with its index, and whether ACLs filtered it.
     bodies: BTreeMap<String, (Index, Bytes, bool)>,
     bytes: usize,
@@ -53,23 +54,23 @@ impl BodyCache {
         // Encode outside the lock, so that other lookups proceed. If two callers race, one result is cached.
         let body = Bytes::from(encode());
         if body.len() <= BODY_BYTES_MAX {
-            self.lock().keep(key, index, body.clone(), authorizer.has_refused());
+            self.lock().insert_body(key, index, body.clone(), authorizer.has_refused());
         }
         body
     }
 
     /// Clears the cache.
     pub fn clear(&self) {
-        *self.lock() = Kept::default();
+        *self.lock() = CachedBodies::default();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, CachedBodies> {
         self.kept.lock()
     }
 }
 
-impl Kept {
-    fn keep(&mut self, key: &str, index: Index, body: Bytes, lacks: bool) {
+impl CachedBodies {
+    fn insert_body(&mut self, key: &str, index: Index, body: Bytes, lacks: bool) {
         if let Some((_, old, _)) = self.bodies.remove(key) {
             self.bytes -= key.len() + old.len();
         }
@@ -96,7 +97,7 @@ pub fn key(request: &Request) -> String {
 
 fn key_for(request: &Request, whose: &str) -> String {
     let mut key = request.path.clone();
-    let decides = |name: &str| name != "token" && !TIMING.contains(&name);
+    let decides = |name: &str| name != "token" && !TIMING_PARAMETERS.contains(&name);
     let parameters = request.query.iter().filter(|(name, _)| decides(name));
     // Length prefixes prevent a separator inside a value from causing key collisions.
     for (name, value) in parameters {

@@ -83,7 +83,7 @@ pub fn of_pool(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<
             ("serf.queue.Event", event_queue as u64),
             ("serf.queue.Query", query_queue as u64),
         ]
-        .map(|(name, count)| plain(name, count as f64)),
+        .map(|(name, count)| unlabeled_gauge(name, count as f64)),
     );
     gauges
 }
@@ -93,14 +93,14 @@ pub fn of_server(state: &State, stats: consensus::Stats, report: Option<&Report>
     let leads = report.is_some();
     let with_ttl = || state.sessions.values().filter(|session| session.ttl_ms > 0).count();
     let mut gauges = vec![
-        plain("raft.applied_index", stats.applied_index as f64),
-        plain("raft.last_index", stats.last_log_index as f64),
-        plain("server.isLeader", f64::from(u8::from(leads))),
-        plain("session_ttl.active", if leads { with_ttl() as f64 } else { 0.0 }),
+        unlabeled_gauge("raft.applied_index", stats.applied_index as f64),
+        unlabeled_gauge("raft.last_index", stats.last_log_index as f64),
+        unlabeled_gauge("server.isLeader", f64::from(u8::from(leads))),
+        unlabeled_gauge("session_ttl.active", if leads { with_ttl() as f64 } else { 0.0 }),
     ];
     if let Some(report) = report {
-        gauges.push(plain("autopilot.failure_tolerance", report.failure_tolerance as f64));
-        gauges.push(plain("autopilot.healthy", f64::from(u8::from(report.healthy))));
+        gauges.push(unlabeled_gauge("autopilot.failure_tolerance", report.failure_tolerance as f64));
+        gauges.push(unlabeled_gauge("autopilot.healthy", f64::from(u8::from(report.healthy))));
     }
     gauges
 }
@@ -142,14 +142,14 @@ pub fn of_fleet(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
         sites.iter().filter(|site| site.record.device.is_some()).flat_map(of_site).flatten().collect();
     gauges.extend(fleet.hubs().iter().map(|name| labeled("hub.up", "hub", name, fleet.is_connected(name).into())));
     let pending: usize = sites.iter().map(|site| site.record.pending.len()).sum();
-    gauges.extend(is_hub.then(|| plain("site.pending", pending as f64)));
+    gauges.extend(is_hub.then(|| unlabeled_gauge("site.pending", pending as f64)));
     gauges
 }
 
 /// Gauges for the seconds until each certificate in use expires; negative after expiry.
 pub fn of_certificates(api: &Api) -> Vec<Gauge> {
     let now_ms = api.env.clock.wall_ms();
-    let gauge = |name, until_ms: UnixMs| plain(name, ((until_ms as f64 - now_ms as f64) / 1000.0).floor());
+    let gauge = |name, until_ms: UnixMs| unlabeled_gauge(name, ((until_ms as f64 - now_ms as f64) / 1000.0).floor());
     let (agent, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
     let mesh_root_ms = match api {
         Api::Server(server) => {
@@ -182,7 +182,7 @@ pub fn of_templates(api: &Api) -> Vec<Gauge> {
     }
     let gauge = |(destination, is_failing): (String, bool)| Gauge {
         labels: vec![("destination".into(), destination)],
-        ..plain("template.failing", f64::from(is_failing))
+        ..unlabeled_gauge("template.failing", f64::from(is_failing))
     };
     failing.into_iter().map(gauge).collect()
 }
@@ -192,7 +192,7 @@ pub fn of_shortages(api: &Api) -> impl Iterator<Item = Gauge> {
     let current = api.shortages.all();
     agent_core::shortage::Resource::ALL.into_iter().map(move |resource| Gauge {
         labels: vec![("resource".into(), resource.name().to_owned())],
-        ..plain("agent.shortage", f64::from(current.iter().any(|shortage| shortage.resource == resource)))
+        ..unlabeled_gauge("agent.shortage", f64::from(current.iter().any(|shortage| shortage.resource == resource)))
     })
 }
 
@@ -204,15 +204,15 @@ pub fn of_process(status: &str) -> Vec<Gauge> {
         Some(kib as f64 * 1024.0)
     };
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
-    let mut gauges = vec![plain("runtime.num_goroutines", tasks as f64)];
-    gauges.extend(bytes("RssAnon").map(|value| plain("runtime.alloc_bytes", value)));
-    gauges.extend(bytes("VmRSS").map(|value| plain("runtime.sys_bytes", value)));
+    let mut gauges = vec![unlabeled_gauge("runtime.num_goroutines", tasks as f64)];
+    gauges.extend(bytes("RssAnon").map(|value| unlabeled_gauge("runtime.alloc_bytes", value)));
+    gauges.extend(bytes("VmRSS").map(|value| unlabeled_gauge("runtime.sys_bytes", value)));
     gauges
 }
 
 /// Gauges for the metrics that plugins report, and for each plugin's status.
 pub fn of_plugins(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gauge> {
-    let measured = plugins.measured(current).into_iter().map(|PluginMetric { name, labels, value }| {
+    let measured = plugins.check_metrics(current).into_iter().map(|PluginMetric { name, labels, value }| {
         let labels = labels.into_iter().map(|(label, value)| (label.into(), value)).collect();
         Gauge { name: name.into(), labels, value }
     });
@@ -232,13 +232,13 @@ pub fn of_plugins(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gaug
         gauges.extend(figures.map(gauge));
     }
     if !gauges.is_empty() {
-        gauges.push(plain("plugin.memory_in_use", plugins.memory_in_use() as f64));
+        gauges.push(unlabeled_gauge("plugin.memory_in_use", plugins.memory_in_use() as f64));
     }
     gauges
 }
 
 /// A gauge without labels.
-pub fn plain(name: &'static str, value: f64) -> Gauge {
+pub fn unlabeled_gauge(name: &'static str, value: f64) -> Gauge {
     Gauge { name: name.into(), labels: Labels::new(), value }
 }
 

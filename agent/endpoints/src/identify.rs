@@ -10,7 +10,7 @@ use hyper::{Method, StatusCode};
 use tokio::time::Instant;
 
 use super::read::{Consistency, barrier};
-use super::routes::{Handler, LocalHandler, Reach, Route, RoutePermission, ServerHandler, check, elsewhere};
+use super::routes::{Handler, LocalHandler, Reach, Route, RoutePermission, ServerHandler, check, remote_datacenter};
 use super::{Api, ServerApi};
 
 /// The parameters that make a read wait for a change.
@@ -47,7 +47,7 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
         Box::pin(barrier(api, if request.has("stale") { Consistency::Stale } else { Consistency::Default })).await?;
     }
     if !api.access.applies_to(request.authorizer.token())
-        || route.reach != Reach::Here && elsewhere(api, request).is_some()
+        || route.reach != Reach::Here && remote_datacenter(api, request).is_some()
     {
         return Ok(());
     }
@@ -127,7 +127,7 @@ fn reject_unresolved(api: &ServerApi, found: &Result<TokenPermissions, UnknownTo
 
 /// Whether the response or its authorization depends on this server's replicated state.
 fn needs_state(api: &ServerApi, request: &Request, route: &Route) -> bool {
-    let is_remote = route.reach != Reach::Here && elsewhere(api, request).is_some();
+    let is_remote = route.reach != Reach::Here && remote_datacenter(api, request).is_some();
     let reads_state = matches!(route.handler, Handler::Server(_)) && !request.path.starts_with("/v1/operator/");
     let needs_token = api.access.settings.enabled && route.right != RoutePermission::Nothing;
     !is_remote && !request.path.starts_with("/v1/status/") && (reads_state || needs_token)

@@ -122,7 +122,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         false => roster::server_addresses(&api.gossip.roster(), &datacenter),
     };
     if is_for_datacenter {
-        api.wan.want();
+        api.wan.request_open();
     }
     let invitation = Invitation { datacenter, servers, authority, id, secret, is_site: wanted.site, addresses };
     let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));

@@ -110,7 +110,7 @@ fn check_parameters(request: &Request) -> Result<bool, ApiError> {
     match request.parameter("local-only").filter(|text| !text.is_empty()) {
         None => Ok(false),
         Some(text) => go::parse_bool(text).ok_or_else(|| {
-            let error = go::strconv_error("ParseBool", text, go::Fault::Syntax);
+            let error = go::strconv_error("ParseBool", text, go::StrconvError::Syntax);
             ApiError::bad_request(format!("Bad request: Error parsing local-only: {error}"))
         }),
     }

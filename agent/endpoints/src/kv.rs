@@ -4,7 +4,7 @@
 //! reject invalid read parameters.
 //!
 //! Keys are stored as written, including empty segments (`//config/app`). Consul redirects such a read to the
-//! normalized key, so a read that finds nothing falls back to that key: see `Names`.
+//! normalized key, so a read that finds nothing falls back to that key: see `KeyLookupNames`.
 
 mod list;
 
@@ -118,14 +118,14 @@ fn encode_entry(entry: &KvEntry, out: &mut String) {
 }
 
 /// The key or prefix that a read looks up.
-struct Names<'a> {
+struct KeyLookupNames<'a> {
     /// The name as the client sent it.
     written: &'a str,
     /// The name as Consul normalizes it, if that differs.
     clean: Option<String>,
 }
 
-impl<'a> Names<'a> {
+impl<'a> KeyLookupNames<'a> {
     /// Builds the names for a key or prefix, and checks that the token may read both.
     ///
     /// # Errors
@@ -133,7 +133,7 @@ impl<'a> Names<'a> {
     fn new(written: &'a str, may_read: impl Fn(&str) -> Result<(), ApiError>) -> Result<Self, ApiError> {
         let clean = path::cleaned_key(written);
         [Some(written), clean.as_deref()].into_iter().flatten().try_for_each(may_read)?;
-        Ok(Names { written, clean })
+        Ok(KeyLookupNames { written, clean })
     }
 
     /// Returns the topics that wake a blocking query.
@@ -166,7 +166,7 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     }
     // A single key is not filtered by ACLs, and clients use its index for check-and-set.
     let options = ReadOptions { index_min: 0, ..options };
-    let names = Names::new(key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
+    let names = KeyLookupNames::new(key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
     let (is_raw, pretty) = (request.has("raw"), api.limits.pretty || request.has("pretty"));
     let ask = |state: &State| {
         let QueryResult { index, value } = names.ask(|key| state.kv_get_ref(key), Option::is_none);
@@ -235,14 +235,14 @@ async fn recurse(api: &ServerApi, request: &Request, options: &ReadOptions) -> R
     if let Some(since) = uint(request, "since")? {
         return Box::pin(changes(api, request, options, since)).await;
     }
-    let names = Names::new(request.rest(), |prefix| may_list(api, request, prefix))?;
+    let names = KeyLookupNames::new(request.rest(), |prefix| may_list(api, request, prefix))?;
     let list = KeyList { names: &names, separator: None, authorizer: &request.authorizer };
     let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
     Ok(if lists::is_empty(&found.value) { found.not_found() } else { found.into_response() })
 }
 
 async fn keys(api: &ServerApi, request: &Request, options: &ReadOptions) -> Result<Response, ApiError> {
-    let names = Names::new(request.rest(), |prefix| may_list(api, request, prefix))?;
+    let names = KeyLookupNames::new(request.rest(), |prefix| may_list(api, request, prefix))?;
     let separator = Some(request.parameter("separator").unwrap_or_default());
     let list = KeyList { names: &names, separator, authorizer: &request.authorizer };
     let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;

@@ -115,7 +115,7 @@ impl OwnApi {
                 Some(answered) => answered,
                 None => Ok(respond_to_agent(Arc::clone(server), request).await),
             },
-            Api::Client(client) => client.by_server(crate::for_server(client, &mut request)).await,
+            Api::Client(client) => client.forward_to_server(crate::for_server(client, &mut request)).await,
         }
     }
 

@@ -31,10 +31,10 @@ use super::{AgentApi, ServerApi};
 
 /// How long a query with an index from before a data loss is held. This limits clients that never lower their index to
 /// one request per second.
-pub(super) const FROM_BEFORE_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const STALE_INDEX_DELAY: Duration = Duration::from_secs(1);
 
 /// How often a query is rechecked while its index is ahead of this server.
-const AHEAD_PAUSE: Duration = Duration::from_secs(5);
+const AHEAD_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often the query of a view checks that this server still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -245,7 +245,7 @@ fn wait_past<'a, T>(
 ) -> impl Future<Output = Result<QueryResult<T>, ApiError>> {
     let deadline = Instant::now() + options.wait;
     let mut changed = api.store.watch(&topics);
-    let waiting = api.metrics.waiting();
+    let waiting = api.metrics.track_blocking_query();
     async move {
         let _waiting = waiting;
         loop {
@@ -255,10 +255,11 @@ fn wait_past<'a, T>(
                 return Ok(answer);
             }
             // Boxed, because this check is rare.
-            if is_ahead(api, options) && Box::pin(was_from_before(api, options, deadline)).await {
+            if is_ahead(api, options) && Box::pin(index_predates_data_loss(api, options, deadline)).await {
                 return Ok(api.store.read(&ask));
             }
-            let look_again = if is_ahead(api, options) { deadline.min(Instant::now() + AHEAD_PAUSE) } else { deadline };
+            let look_again =
+                if is_ahead(api, options) { deadline.min(Instant::now() + AHEAD_RECHECK_INTERVAL) } else { deadline };
             tokio::select! {
                 biased;
                 () = &mut changed => {}
@@ -285,11 +286,11 @@ fn is_ahead(api: &ServerApi, options: &ReadOptions) -> bool {
 }
 
 /// Whether an index that is ahead of this server predates a loss of the servers' data. Such a query is delayed briefly.
-async fn was_from_before(api: &ServerApi, options: &ReadOptions, deadline: Instant) -> bool {
+async fn index_predates_data_loss(api: &ServerApi, options: &ReadOptions, deadline: Instant) -> bool {
     if !has_caught_up(api, options.consistency, deadline).await || !is_ahead(api, options) {
         return false;
     }
-    tokio::time::sleep_until(deadline.min(Instant::now() + FROM_BEFORE_PAUSE)).await;
+    tokio::time::sleep_until(deadline.min(Instant::now() + STALE_INDEX_DELAY)).await;
     // Check again, because a server that has just started may have been replaying its log.
     is_ahead(api, options)
 }

@@ -222,7 +222,7 @@ struct Endpoint {
 }
 
 /// The metric names for requests that match no endpoint. They precede the patterns in the name list.
-const NOWHERE: [&str; 4] = ["blocked", "redirect", "unknown", "ui"];
+const UNROUTED_NAMES: [&str; 4] = ["blocked", "redirect", "unknown", "ui"];
 const BLOCKED: usize = 0;
 const REDIRECT: usize = 1;
 const UNKNOWN: usize = 2;
@@ -231,21 +231,21 @@ const UI: usize = 3;
 struct Table {
     names: Vec<&'static str>,
     exact: BTreeMap<&'static str, Endpoint>,
-    /// [`BUSIEST`] first, then the longest first.
+    /// [`BUSIEST_PREFIXES`] first, then the longest first.
     prefixes: Vec<(&'static str, Endpoint)>,
-    /// How many of `prefixes` are [`BUSIEST`].
+    /// How many of `prefixes` are [`BUSIEST_PREFIXES`].
     busy: usize,
 }
 
 /// The prefixes with the most traffic, which are matched first. No other pattern starts with one of them.
-const BUSIEST: [&str; 3] = ["/v1/kv/", "/v1/health/service/", "/v1/catalog/service/"];
+const BUSIEST_PREFIXES: [&str; 3] = ["/v1/kv/", "/v1/health/service/", "/v1/catalog/service/"];
 
 static TABLE: LazyLock<Table> = LazyLock::new(|| {
     let mut by_pattern: BTreeMap<&'static str, Endpoint> = BTreeMap::new();
     for route in FAMILIES.iter().chain(MESH).copied().flatten() {
         by_pattern.entry(route.pattern).or_default().routes.push(route);
     }
-    let mut names = NOWHERE.to_vec();
+    let mut names = UNROUTED_NAMES.to_vec();
     for (pattern, endpoint) in &mut by_pattern {
         endpoint.place = names.len();
         names.push(pattern);
@@ -254,9 +254,12 @@ static TABLE: LazyLock<Table> = LazyLock::new(|| {
     let (prefixes, exact): (Vec<_>, Vec<_>) = by_pattern.into_iter().partition(|(pattern, _)| is_prefix(pattern));
     let mut prefixes = prefixes;
     prefixes.sort_by_key(|(pattern, _)| {
-        (BUSIEST.iter().position(|busy| busy == pattern).unwrap_or(BUSIEST.len()), std::cmp::Reverse(pattern.len()))
+        (
+            BUSIEST_PREFIXES.iter().position(|busy| busy == pattern).unwrap_or(BUSIEST_PREFIXES.len()),
+            std::cmp::Reverse(pattern.len()),
+        )
     });
-    Table { names, exact: exact.into_iter().collect(), prefixes, busy: BUSIEST.len() }
+    Table { names, exact: exact.into_iter().collect(), prefixes, busy: BUSIEST_PREFIXES.len() }
 });
 
 /// Returns the metric names of routes, indexed by the value that [`dispatch`] returns.
@@ -308,7 +311,7 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
     };
     request.rest_at = pattern.len();
     let response = match endpoint.routes.iter().find(|route| route.method == request.method) {
-        Some(_) if !may_come_from_there(api, request) => {
+        Some(_) if !is_source_allowed(api, request) => {
             ApiError::new(StatusCode::FORBIDDEN, "Access is restricted").response()
         }
         Some(route) => {
@@ -319,7 +322,7 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
                 super::for_server(client, request);
             }
             let answered = answer(api, request, route).await;
-            shown(request, answered)
+            finalize_response(request, answered)
         }
         None => other_method(&request.method, endpoint),
     };
@@ -327,7 +330,7 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
 }
 
 /// Whether `allow_write_http_from` permits the request. Reads are always permitted.
-fn may_come_from_there(api: &Api, request: &Request) -> bool {
+fn is_source_allowed(api: &Api, request: &Request) -> bool {
     let writers = &api.limits.writers;
     let from = request.peer.map(|peer| peer.ip());
     writers.is_empty()
@@ -350,7 +353,7 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
     }
     if let Some(peer) = request.of_peer.clone() {
         let answered = Box::pin(answer_peer(api, request, route, &peer)).await;
-        return shown(request, answered);
+        return finalize_response(request, answered);
     }
     if request.is_remote_origin && route.reach == Reach::Ours {
         return ApiError::denied().response();
@@ -358,11 +361,11 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
     match route.handler {
         Handler::Server(handler) => {
             let answered = answer_at_server(api, request, route, handler).await;
-            shown(request, answered)
+            finalize_response(request, answered)
         }
         Handler::Member(handler) => {
             let answered = answer_as_member(api, request, route, handler).await;
-            shown(request, answered)
+            finalize_response(request, answered)
         }
         Handler::Here(_) => ApiError::bad_request(
             "this endpoint does not accept requests forwarded by another agent: send the \
@@ -402,7 +405,7 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
             identify_here(api, request, route).await?;
             match check(api, request, route)? {
                 None => handler(api, request).await,
-                Some(_) => Box::pin(client.by_server(request)).await,
+                Some(_) => Box::pin(client.forward_to_server(request)).await,
             }
         }
         (Handler::Server(handler), Api::Server(server)) => {
@@ -415,14 +418,14 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
                 Some(Err(error)) if request.method != Method::GET => Err(error),
                 failed => Box::pin(answer_by_substitute(server, request, route, handler, failed)).await,
             };
-            as_wanted(api, request, answered).await
+            postprocess_response(api, request, answered).await
         }
         (Handler::Server(_), Api::Client(client)) => {
             let answered = match subscription::applies_to(request) {
                 true => Box::pin(subscription::read(Via::Servers(client), request)).await,
-                false => Box::pin(client.by_server(request)).await,
+                false => Box::pin(client.forward_to_server(request)).await,
             };
-            as_wanted(api, request, answered).await
+            postprocess_response(api, request, answered).await
         }
     }
 }
@@ -443,7 +446,7 @@ async fn answer_by_substitute(
 }
 
 /// Completes a response that another agent may have sent: verifies a snapshot, or translates WAN addresses.
-async fn as_wanted(
+async fn postprocess_response(
     api: &AgentApi,
     request: &Request,
     answered: Result<Response, ApiError>,
@@ -453,7 +456,8 @@ async fn as_wanted(
             Box::pin(snapshot::verify_relayed(api, request, response)).await
         }
         Ok(response)
-            if api.limits.wan_addresses && (elsewhere(api, request).is_some() || named_peer(request).is_some()) =>
+            if api.limits.wan_addresses
+                && (remote_datacenter(api, request).is_some() || named_peer(request).is_some()) =>
         {
             Box::pin(wan_addresses::translated(request, api.limits.pretty, response)).await
         }
@@ -523,7 +527,7 @@ pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> 
         let why = format!("{} does not support cluster peering: remove the ?peer= parameter", route.pattern);
         return Err(ApiError::bad_request(why));
     }
-    let elsewhere = elsewhere(api, request).filter(|_| route.reach != Reach::Here);
+    let elsewhere = remote_datacenter(api, request).filter(|_| route.reach != Reach::Here);
     match route.right {
         // The remote datacenter authorizes the request with its own tokens.
         _ if elsewhere.is_some() => {}
@@ -547,7 +551,7 @@ pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> 
 }
 
 /// Returns the remote datacenter that the request names, if any.
-pub(crate) fn elsewhere<'a>(api: &AgentApi, request: &'a Request) -> Option<&'a str> {
+pub(crate) fn remote_datacenter<'a>(api: &AgentApi, request: &'a Request) -> Option<&'a str> {
     request.parameter("dc").filter(|dc| !dc.is_empty() && *dc != api.identity.datacenter)
 }
 
@@ -562,7 +566,7 @@ pub(crate) fn no_path_to_datacenter() -> ApiError {
 }
 
 /// Adds the cache and ACL headers to a response, or logs an error and converts it to Consul's format.
-fn shown(request: &Request, answered: Result<Response, ApiError>) -> Response {
+fn finalize_response(request: &Request, answered: Result<Response, ApiError>) -> Response {
     match answered {
         Ok(response) => {
             let mut response = subscription::mark_cached(request, response);

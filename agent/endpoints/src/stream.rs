@@ -33,22 +33,22 @@ use super::server::respond_within_memory;
 use shared::StreamEvent;
 
 /// The maximum number of queries per stream.
-const QUESTIONS_MAX: usize = 64;
+const STREAM_QUERIES_MAX: usize = 64;
 
 /// The wait time of each blocking query. When it expires, a keep-alive event shows proxies that the connection is
 /// alive.
 const WAIT: Duration = Duration::from_secs(25);
 
 /// The backoff after a query that returned immediately without a change, which prevents a busy loop.
-const PAUSE: Duration = Duration::from_secs(1);
+const UNCHANGED_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The number of events buffered per client. Further events wait until the client reads.
-const EVENTS: usize = 2;
+const EVENT_BUFFER_LEN: usize = 2;
 
 static LAST_EVENT: HeaderName = HeaderName::from_static("last-event-id");
 
 /// If the request asks for a stream, returns its `Last-Event-ID`, which may be empty.
-pub(super) fn wanted(request: &Request, headers: &HeaderMap) -> Option<String> {
+pub(super) fn requested_stream_position(request: &Request, headers: &HeaderMap) -> Option<String> {
     let is_events = |value: &hyper::header::HeaderValue| value.as_bytes().starts_with(b"text/event-stream");
     let is_wanted = request.method == Method::GET
         && (headers.get(ACCEPT).is_some_and(is_events) || request.path == "/v1/stream" || request.has("stream"));
@@ -58,7 +58,7 @@ pub(super) fn wanted(request: &Request, headers: &HeaderMap) -> Option<String> {
 
 /// A blocking query that a stream repeats.
 #[derive(Clone)]
-struct Question {
+struct StreamedQuery {
     /// The event name; empty for a single-query stream.
     name: String,
     /// The path and query string, without the blocking parameters.
@@ -69,19 +69,19 @@ struct Question {
     index: u64,
 }
 
-impl Question {
-    fn new(name: &str, path: &str, query: &[(String, String)], index: u64) -> Question {
+impl StreamedQuery {
+    fn new(name: &str, path: &str, query: &[(String, String)], index: u64) -> StreamedQuery {
         let is_kept = |(name, _): &&(String, String)| {
             !matches!(name.as_str(), "stream" | "index" | "wait" | "since" | "q" | "token")
         };
         let kept: Vec<(String, String)> = query.iter().filter(is_kept).cloned().collect();
         let is_prefix = path.starts_with("/v1/kv/") && kept.iter().any(|(name, _)| name == "recurse");
         let call = Call { query: kept, ..Call::get(escape_path(path)) };
-        Question { name: name.to_owned(), call, is_prefix, index }
+        StreamedQuery { name: name.to_owned(), call, is_prefix, index }
     }
 
     /// Builds the next request. It does not block if the index is zero.
-    fn request(&self, asker: &Asker) -> Result<Request, ApiError> {
+    fn request(&self, asker: &StreamClient) -> Result<Request, ApiError> {
         let mut call = self.call.clone().blocking(self.index, WAIT);
         if self.is_prefix {
             call = call.with("since", self.index.to_string());
@@ -94,19 +94,20 @@ impl Question {
 
 /// The client's token and address.
 #[derive(Clone)]
-struct Asker {
+struct StreamClient {
     token: String,
     peer: Option<std::net::SocketAddr>,
 }
 
 /// Parses a request's queries, and resumes each at its index in `last`.
-fn questions(request: &Request, last: &str) -> Result<Vec<Question>, ApiError> {
+fn parse_streamed_queries(request: &Request, last: &str) -> Result<Vec<StreamedQuery>, ApiError> {
     if request.path != "/v1/stream" {
-        return Ok(vec![Question::new("", &request.path, &request.query, last.parse().unwrap_or(0))]);
+        return Ok(vec![StreamedQuery::new("", &request.path, &request.query, last.parse().unwrap_or(0))]);
     }
     let asked: Vec<&str> = request.parameters("q").collect();
-    if asked.is_empty() || asked.len() > QUESTIONS_MAX {
-        let text = format!("specify 1 to {QUESTIONS_MAX} paths to stream, such as /v1/stream?q=/v1/health/service/web");
+    if asked.is_empty() || asked.len() > STREAM_QUERIES_MAX {
+        let text =
+            format!("specify 1 to {STREAM_QUERIES_MAX} paths to stream, such as /v1/stream?q=/v1/health/service/web");
         return Err(ApiError::bad_request(text));
     }
     let mut places = last.split(',').map(|place| place.parse().unwrap_or(0));
@@ -119,16 +120,16 @@ fn questions(request: &Request, last: &str) -> Result<Vec<Question>, ApiError> {
             must be a valid API path under /v1/, other than /v1/stream"
             ))
         })?;
-        Ok(Question::new(asked, path, &query, places.next().unwrap_or(0)))
+        Ok(StreamedQuery::new(asked, path, &query, places.next().unwrap_or(0)))
     };
     asked.into_iter().map(question).collect()
 }
 
 /// Streams events until the client disconnects. If a query fails initially, its error is returned as a regular
 /// response.
-pub(super) async fn follow(api: Arc<Api>, request: &Request, last: &str) -> Response {
-    let asker = Asker { token: request.authorizer.token().to_owned(), peer: request.peer };
-    let mut questions = match questions(request, last) {
+pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -> Response {
+    let asker = StreamClient { token: request.authorizer.token().to_owned(), peer: request.peer };
+    let mut questions = match parse_streamed_queries(request, last) {
         Ok(questions) => questions,
         Err(error) => return error.response(),
     };
@@ -145,8 +146,8 @@ pub(super) async fn follow(api: Arc<Api>, request: &Request, last: &str) -> Resp
     let mut response = Response::stream(match questions.len() {
         1 => Chunks::new(first.chain(events_of_one(api, questions.remove(0), asker))),
         _ => {
-            let (sender, mut events) = mpsc::channel(EVENTS);
-            tokio::spawn(tell_all(api, questions, asker, sender));
+            let (sender, mut events) = mpsc::channel(EVENT_BUFFER_LEN);
+            tokio::spawn(send_multiplexed_events(api, questions, asker, sender));
             Chunks::new(first.chain(stream::poll_fn(move |context| events.poll_recv(context))))
         }
     });
@@ -158,7 +159,7 @@ pub(super) async fn follow(api: Arc<Api>, request: &Request, last: &str) -> Resp
 }
 
 /// Runs the query once and advances its index. Returns `None` if nothing changed, and `null` for a 404.
-async fn answer(api: &Api, question: &mut Question, asker: &Asker) -> Result<Option<Bytes>, Response> {
+async fn answer(api: &Api, question: &mut StreamedQuery, asker: &StreamClient) -> Result<Option<Bytes>, Response> {
     let mut request = question.request(asker).map_err(|error| error.response())?;
     let response = respond_within_memory(api, &mut request).await;
     let index = response.headers.get(&names::INDEX).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
@@ -192,26 +193,30 @@ async fn answer(api: &Api, question: &mut Question, asker: &Asker) -> Result<Opt
 }
 
 /// Fetches the next result, and backs off if the query returns immediately without a change.
-async fn next(api: &Api, question: &mut Question, asker: &Asker) -> Result<Option<Bytes>, Response> {
+async fn next(api: &Api, question: &mut StreamedQuery, asker: &StreamClient) -> Result<Option<Bytes>, Response> {
     let started = Instant::now();
     let answered = answer(api, question, asker).await;
     let has_no_news = match &answered {
         Ok(news) => news.is_none(),
         Err(response) => response.status.is_server_error(),
     };
-    if has_no_news && started.elapsed() < PAUSE {
-        tokio::time::sleep(PAUSE).await;
+    if has_no_news && started.elapsed() < UNCHANGED_BACKOFF {
+        tokio::time::sleep(UNCHANGED_BACKOFF).await;
     }
     answered
 }
 
 /// Streams the events of a single query until it is rejected. Identical streams share each pending event.
-fn events_of_one(api: Arc<Api>, question: Question, asker: Asker) -> impl Stream<Item = Bytes> + Send + Sync {
+fn events_of_one(
+    api: Arc<Api>,
+    question: StreamedQuery,
+    asker: StreamClient,
+) -> impl Stream<Item = Bytes> + Send + Sync {
     let asked = Arc::new((question.call.target(), asker.token.clone()));
     stream::unfold(Some(question.index), move |place| {
         let next = |place| {
-            let question = Question { index: place, ..question.clone() };
-            tokio::spawn(tell_next(Arc::clone(&api), question, asker.clone()))
+            let question = StreamedQuery { index: place, ..question.clone() };
+            tokio::spawn(fetch_next_event(Arc::clone(&api), question, asker.clone()))
         };
         let event = place.map(|place| api.next_events.get_or_fetch((place, Arc::clone(&asked)), || next(place)));
         async move {
@@ -222,17 +227,22 @@ fn events_of_one(api: Arc<Api>, question: Question, asker: Asker) -> impl Stream
 }
 
 /// Runs a query once, on behalf of all streams that wait for it.
-async fn tell_next(api: Arc<Api>, mut question: Question, asker: Asker) -> StreamEvent {
+async fn fetch_next_event(api: Arc<Api>, mut question: StreamedQuery, asker: StreamClient) -> StreamEvent {
     let answered = next(&api, &mut question, &asker).await;
     let (event, goes_on) = event_of(&[question.index], &question.name, answered);
     StreamEvent { place: question.index, event, goes_on }
 }
 
 /// Sends the events of several queries until the client disconnects or a query is rejected.
-async fn tell_all(api: Arc<Api>, questions: Vec<Question>, asker: Asker, sender: mpsc::Sender<Bytes>) {
+async fn send_multiplexed_events(
+    api: Arc<Api>,
+    questions: Vec<StreamedQuery>,
+    asker: StreamClient,
+    sender: mpsc::Sender<Bytes>,
+) {
     let mut places: Vec<u64> = questions.iter().map(|question| question.index).collect();
     let mut asked = JoinSet::new();
-    let ask = |asked: &mut JoinSet<_>, place: usize, mut question: Question| {
+    let ask = |asked: &mut JoinSet<_>, place: usize, mut question: StreamedQuery| {
         let (api, asker) = (Arc::clone(&api), asker.clone());
         asked.spawn(async move {
             let answered = next(&api, &mut question, &asker).await;

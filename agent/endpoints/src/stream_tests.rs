@@ -11,18 +11,18 @@ use super::Api;
 use super::tests::{World, connect, put, send, world};
 
 /// A client connection that reads an event stream.
-struct Follower {
+struct StreamSubscriber {
     stream: TcpStream,
     read: String,
     server: JoinHandle<()>,
 }
 
-impl Follower {
-    async fn new(api: &Arc<Api>, path: &str, headers: &str) -> Follower {
+impl StreamSubscriber {
+    async fn new(api: &Arc<Api>, path: &str, headers: &str) -> StreamSubscriber {
         let (mut stream, server) = connect(api).await;
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\n{headers}\r\n");
         stream.write_all(request.as_bytes()).await.expect("the agent reads");
-        Follower { stream, read: String::new(), server }
+        StreamSubscriber { stream, read: String::new(), server }
     }
 
     /// Reads until `text` appears, and returns everything received since the last call, up to and including it.
@@ -38,7 +38,7 @@ impl Follower {
     }
 }
 
-impl Drop for Follower {
+impl Drop for StreamSubscriber {
     fn drop(&mut self) {
         self.server.abort();
     }
@@ -47,14 +47,14 @@ impl Drop for Follower {
 #[tokio::test]
 async fn every_new_result_is_sent_as_an_event() {
     let World { api, .. } = world().await;
-    let mut follower = Follower::new(&api, "/v1/kv/a?raw", "Accept: text/event-stream\r\n").await;
+    let mut follower = StreamSubscriber::new(&api, "/v1/kv/a?raw", "Accept: text/event-stream\r\n").await;
     let head = follower.until("data: null\n").await;
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("text/event-stream"), "{head}");
     let index = put(&api, "a", "one\ntwo").await;
     let event = follower.until("two\n").await;
     assert!(event.contains(&format!("id: {index}\ndata: one\ndata: two\n")), "{event}");
 
-    let mut late = Follower::new(&api, "/v1/kv/a?raw&stream", &format!("Last-Event-ID: {index}\r\n")).await;
+    let mut late = StreamSubscriber::new(&api, "/v1/kv/a?raw&stream", &format!("Last-Event-ID: {index}\r\n")).await;
     put(&api, "a", "three").await;
     assert!(!late.until("data: three\n").await.contains("two"), "it has had that");
 
@@ -71,7 +71,7 @@ async fn a_prefix_stream_sends_only_changes() {
     let World { api, .. } = world().await;
     put(&api, "app/a", "1").await;
     put(&api, "app/b", "1").await;
-    let mut follower = Follower::new(&api, "/v1/kv/app/?recurse&stream", "").await;
+    let mut follower = StreamSubscriber::new(&api, "/v1/kv/app/?recurse&stream", "").await;
     let all = follower.until("]}\n").await;
     assert!(
         all.contains(r#"{"Reset":true,"Deleted":[],"Changed":[{"#) && all.contains("app/a") && all.contains("app/b")
@@ -87,7 +87,7 @@ async fn a_prefix_stream_sends_only_changes() {
 #[tokio::test]
 async fn several_queries_share_a_connection() {
     let World { api, .. } = world().await;
-    let mut follower = Follower::new(&api, "/v1/stream?q=/v1/kv/a%3Fraw&q=/v1/catalog/nodes", "").await;
+    let mut follower = StreamSubscriber::new(&api, "/v1/stream?q=/v1/kv/a%3Fraw&q=/v1/catalog/nodes", "").await;
     follower.until("event: /v1/kv/a?raw\ndata: null\n").await;
     follower.until("event: /v1/catalog/nodes\ndata: [").await;
     let index = put(&api, "a", "1").await;
@@ -105,7 +105,7 @@ async fn unstreamable_requests_are_rejected() {
         ("/v1/stream?q=http://x/", "cannot be streamed"),
         ("/v1/kv/a?stream&consistent&stale", "conflicting"),
     ] {
-        let answer = Follower::new(&api, path, "").await.until(reason).await;
+        let answer = StreamSubscriber::new(&api, path, "").await.until(reason).await;
         assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
     }
 }

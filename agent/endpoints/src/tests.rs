@@ -218,7 +218,7 @@ pub(super) async fn api_with(access: Arc<AccessControl>) -> Arc<Api> {
         let levels = Arc::new(FeatureLevels::new(store.clone()));
         let (consensus, store, metrics) = (consensus.clone(), store.clone(), metrics.clone());
         let (access, node) = (access.clone(), "n1".to_owned());
-        let pool = agent_cluster::rpc::Pool::new(Env::real(), nobody());
+        let pool = agent_cluster::rpc::Pool::new(Env::real(), test_peer_identity());
         Arc::new(RaftCatalog { consensus, levels, store, metrics, access, node, pool })
     };
     let World { api, mut renewals } = world_with(&access, catalog).await;
@@ -296,7 +296,7 @@ async fn server(
         leaves: Default::default(),
         proxies: Arc::default(),
     };
-    let (wan, levels) = (Wan::alone(Env::real()), Arc::new(FeatureLevels::new(Arc::clone(&store))));
+    let (wan, levels) = (Wan::disabled(Env::real()), Arc::new(FeatureLevels::new(Arc::clone(&store))));
     let fleet = wan.attach_fleet(agent_cluster::wan::FleetDeps {
         store: Arc::clone(&store),
         consensus: consensus.clone(),
@@ -309,7 +309,7 @@ async fn server(
         agent,
         store,
         consensus,
-        servers: agent_cluster::rpc::Pool::new(Env::real(), nobody()),
+        servers: agent_cluster::rpc::Pool::new(Env::real(), test_peer_identity()),
         encoded: BodyCache::default(),
         lists: crate::ListCache::new(1 << 20),
         plugin_reports: Default::default(),
@@ -326,7 +326,7 @@ async fn server(
 }
 
 /// This server's RPC identity. It has no peers.
-fn nobody() -> agent_cluster::rpc::PeerIdentity {
+fn test_peer_identity() -> agent_cluster::rpc::PeerIdentity {
     agent_cluster::rpc::PeerIdentity {
         datacenter: "dc1".to_owned(),
         node: "n1".to_owned(),

@@ -116,7 +116,7 @@ async fn a_dropped_query_leaves_no_watch_behind() {
 }
 
 /// Endpoints that support blocking queries and work on a freshly started server.
-const WAITING: [&str; 12] = [
+const BLOCKING_PATHS: [&str; 12] = [
     "/v1/kv/a?",
     "/v1/kv/?recurse",
     "/v1/kv/?keys",
@@ -135,7 +135,7 @@ const WAITING: [&str; 12] = [
 async fn an_index_from_before_a_data_loss_returns_early_but_is_throttled() {
     let World { api, .. } = world().await;
     put(&api, "a", "1").await;
-    for path in WAITING {
+    for path in BLOCKING_PATHS {
         for consistency in ["", "&stale", "&consistent"] {
             let started = tokio::time::Instant::now();
             let response = get(Arc::clone(&api), format!("{path}&wait=60s&index={}{consistency}", u64::MAX)).await;

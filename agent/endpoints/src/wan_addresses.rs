@@ -28,7 +28,7 @@ pub(super) async fn translated(request: &Request, pretty: bool, response: Respon
     if response.status != StatusCode::OK || !ENDPOINTS.iter().any(|endpoint| request.path.starts_with(endpoint)) {
         return Ok(response);
     }
-    let whole = response.body.whole_within(BYTES_MAX).await;
+    let whole = response.body.collect_limited(BYTES_MAX).await;
     let whole = whole.map_err(|why| {
         ApiError::internal(format!(
             "could not read the remote datacenter's response to apply translate_wan_addrs: {why}"
@@ -80,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    async fn seen(path: &str, answer: &Value) -> Value {
+    async fn translated_json(path: &str, answer: &Value) -> Value {
         let uri = path.parse().expect("a path");
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).expect("a good request");
         let translated = translated(&request, false, Response::json(&request, false, answer)).await;
@@ -92,18 +92,18 @@ mod tests {
         let node = |address: &str| json!({"Node": "n1", "Address": address, "TaggedAddresses": {"lan": "10.0.0.1", "wan": "198.51.100.1"}});
         let service = |address: &str, port: u16| json!({"ID": "web", "Address": address, "Port": port, "TaggedAddresses": {"wan": {"Address": "198.51.100.2", "Port": 8080}}});
         let (near, far) = ((node("10.0.0.1"), service("", 80)), (node("198.51.100.1"), service("198.51.100.2", 8080)));
-        assert_eq!(seen("/v1/catalog/nodes?dc=b", &json!([near.0])).await, json!([far.0]));
+        assert_eq!(translated_json("/v1/catalog/nodes?dc=b", &json!([near.0])).await, json!([far.0]));
         let health = |(node, service): &(Value, Value)| json!([{"Node": node, "Service": service, "Checks": []}]);
-        assert_eq!(seen("/v1/health/service/web?dc=b", &health(&near)).await, health(&far));
+        assert_eq!(translated_json("/v1/health/service/web?dc=b", &health(&near)).await, health(&far));
         let whole = |(node, service): &(Value, Value)| json!({"Node": node, "Services": {"web": service}});
-        assert_eq!(seen("/v1/catalog/node/n1?dc=b", &whole(&near)).await, whole(&far));
+        assert_eq!(translated_json("/v1/catalog/node/n1?dc=b", &whole(&near)).await, whole(&far));
         let record = |address: &str, port: u16| json!([{"Address": "10.0.0.1", "ServiceAddress": address, "ServicePort": port, "ServiceTaggedAddresses": {"wan": {"Address": "198.51.100.2", "Port": 0}}}]);
-        assert_eq!(seen("/v1/catalog/service/web?dc=b", &record("", 80)).await, record("198.51.100.2", 80));
+        assert_eq!(translated_json("/v1/catalog/service/web?dc=b", &record("", 80)).await, record("198.51.100.2", 80));
     }
 
     #[tokio::test]
     async fn kv_values_are_not_translated() {
         let value = json!([{"Address": "a", "TaggedAddresses": {"wan": "b"}}]);
-        assert_eq!(seen("/v1/kv/x?raw&dc=b", &value).await, value);
+        assert_eq!(translated_json("/v1/kv/x?raw&dc=b", &value).await, value);
     }
 }

@@ -60,7 +60,7 @@ impl Content {
     ///
     /// # Errors
     /// A streamed body exceeds `bytes_max`.
-    pub async fn whole_within(self, bytes_max: usize) -> Result<Bytes, String> {
+    pub async fn collect_limited(self, bytes_max: usize) -> Result<Bytes, String> {
         let mut pieces = match self {
             Content::Whole(bytes) => return Ok(bytes),
             Content::Stream(pieces) => pieces,

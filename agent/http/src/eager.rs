@@ -16,18 +16,18 @@ const POLLS_MAX: u32 = 8;
 
 const RESTING: u8 = 0;
 const POLLED: u8 = 1;
-const WOKEN_MEANWHILE: u8 = 2;
+const WOKEN_DURING_POLL: u8 = 2;
 
 /// The future's waker, which detects wakeups during a poll.
 #[derive(Default)]
-struct Alarm {
+struct EagerWaker {
     task: AtomicWaker,
     state: AtomicU8,
 }
 
 /// Awaits `future`, polling it again immediately if it wakes itself.
 pub(crate) async fn eagerly<F: Future + Unpin>(mut future: F) -> F::Output {
-    let alarm = Arc::new(Alarm::default());
+    let alarm = Arc::new(EagerWaker::default());
     let waker = Waker::from(Arc::clone(&alarm));
     poll_fn(|context| {
         alarm.task.register(context.waker());
@@ -46,13 +46,13 @@ pub(crate) async fn eagerly<F: Future + Unpin>(mut future: F) -> F::Output {
     .await
 }
 
-impl Wake for Alarm {
+impl Wake for EagerWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let noted = self.state.compare_exchange(POLLED, WOKEN_MEANWHILE, Ordering::AcqRel, Ordering::Acquire);
+        let noted = self.state.compare_exchange(POLLED, WOKEN_DURING_POLL, Ordering::AcqRel, Ordering::Acquire);
         if noted == Err(RESTING) {
             self.task.wake();
         }

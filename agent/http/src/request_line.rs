@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A connection wrapper that percent-encodes invalid URI bytes in request lines.
 pub struct RequestLines<'a, S> {
     stream: S,
-    place: Place,
+    place: LinePosition,
     /// Encoded bytes that did not fit in the caller's buffer.
     left: Vec<u8>,
     /// Whether the last request that hyper passed to the service has no body.
@@ -24,7 +24,7 @@ pub struct RequestLines<'a, S> {
 
 /// The position of the next byte within a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum LinePosition {
     /// In the method, or in empty lines before it.
     Method,
     /// In the request target.
@@ -40,7 +40,7 @@ enum Place {
 impl<'a, S> RequestLines<'a, S> {
     /// Wraps a new connection. The service sets `bodiless` for each request that it receives.
     pub fn new(stream: S, bodiless: &'a AtomicBool) -> Self {
-        RequestLines { stream, place: Place::Method, left: Vec::new(), bodiless }
+        RequestLines { stream, place: LinePosition::Method, left: Vec::new(), bodiless }
     }
 
     /// Returns the underlying stream, for use after the last request.
@@ -52,17 +52,17 @@ impl<'a, S> RequestLines<'a, S> {
     fn encode(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let mut encoded: Option<Vec<u8>> = None;
         let mut at = 0;
-        while at < read.len() && matches!(self.place, Place::Method | Place::Target) {
+        while at < read.len() && matches!(self.place, LinePosition::Method | LinePosition::Target) {
             let byte = read[at];
-            if self.place == Place::Target && is_odd(byte) {
+            if self.place == LinePosition::Target && needs_percent_encoding(byte) {
                 let encoded = encoded.get_or_insert_with(|| read[..at].to_vec());
                 encoded.extend_from_slice(format!("%{byte:02X}").as_bytes());
             } else if let Some(encoded) = &mut encoded {
                 encoded.push(byte);
             }
             self.place = match (self.place, byte) {
-                (Place::Method, b' ') => Place::Target,
-                (Place::Target, b' ' | b'\n') => Place::Rest,
+                (LinePosition::Method, b' ') => LinePosition::Target,
+                (LinePosition::Target, b' ' | b'\n') => LinePosition::Rest,
                 (same, _) => same,
             };
             at += 1;
@@ -70,14 +70,14 @@ impl<'a, S> RequestLines<'a, S> {
         if let Some(encoded) = &mut encoded {
             encoded.extend_from_slice(&read[at..]);
         }
-        if self.place == Place::Rest && (read.ends_with(b"\r\n\r\n") || read.ends_with(b"\n\n")) {
-            self.place = Place::Ended;
+        if self.place == LinePosition::Rest && (read.ends_with(b"\r\n\r\n") || read.ends_with(b"\n\n")) {
+            self.place = LinePosition::Ended;
         }
         encoded
     }
 
     /// Copies as many pending bytes as fit into `buffer`.
-    fn hand_over(&mut self, buffer: &mut ReadBuf<'_>) {
+    fn copy_pending(&mut self, buffer: &mut ReadBuf<'_>) {
         let count = self.left.len().min(buffer.remaining());
         buffer.put_slice(&self.left[..count]);
         // Release the spare capacity, because there may be thousands of connections.
@@ -87,7 +87,7 @@ impl<'a, S> RequestLines<'a, S> {
 
 /// Whether `byte` needs encoding: it gets past hyper's parser but the `http` crate rejects it in a path or query, or it
 /// is `#`, which would cut off the rest.
-fn is_odd(byte: u8) -> bool {
+fn needs_percent_encoding(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`')
 }
 
@@ -95,20 +95,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for RequestLines<'_, S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if !this.left.is_empty() {
-            this.hand_over(buffer);
+            this.copy_pending(buffer);
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
         let has_more = buffer.filled().len() > before;
-        if has_more && this.place == Place::Ended {
+        if has_more && this.place == LinePosition::Ended {
             let has_no_body = this.bodiless.swap(false, Ordering::Relaxed);
-            this.place = if has_no_body { Place::Method } else { Place::Beyond };
+            this.place = if has_no_body { LinePosition::Method } else { LinePosition::Beyond };
         }
         if let Some(encoded) = this.encode(&buffer.filled()[before..]) {
             buffer.set_filled(before);
             this.left = encoded;
-            this.hand_over(buffer);
+            this.copy_pending(buffer);
         }
         Poll::Ready(Ok(()))
     }
@@ -156,9 +156,9 @@ mod tests {
     async fn a_line_split_across_reads_is_encoded() {
         for split in 1..ODD.len() {
             let (first, second) = ODD.split_at(split);
-            assert_eq!(passed(&[(first, false), (second, false)]).await, ENCODED, "split at {split}");
+            assert_eq!(read_through_encoder(&[(first, false), (second, false)]).await, ENCODED, "split at {split}");
         }
-        assert_eq!(passed(&[("\r\n", false), (ODD, false)]).await, format!("\r\n{ENCODED}"));
+        assert_eq!(read_through_encoder(&[("\r\n", false), (ODD, false)]).await, format!("\r\n{ENCODED}"));
     }
 
     #[tokio::test]
@@ -192,7 +192,7 @@ mod tests {
         ];
         for pieces in cases {
             let sent: String = pieces.iter().map(|(piece, _)| *piece).collect();
-            assert_eq!(passed(pieces).await, sent);
+            assert_eq!(read_through_encoder(pieces).await, sent);
         }
     }
 
@@ -201,14 +201,14 @@ mod tests {
         let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 33\r\n\r\n";
         let (first, second) = ODD.split_at(20);
         let pieces = [(ODD, false), (first, true), (second, false), (head, true), (BODY, false), (ODD, true)];
-        assert_eq!(passed(&pieces).await, [ENCODED, ENCODED, head, BODY, ODD].concat());
+        assert_eq!(read_through_encoder(&pieces).await, [ENCODED, ENCODED, head, BODY, ODD].concat());
     }
 
     #[tokio::test]
     async fn pipelined_requests_pass_unchanged() {
         let pipelined = [ODD, ODD].concat();
         let expected = [ENCODED, ODD, ENCODED].concat();
-        assert_eq!(passed(&[(pipelined.as_str(), false), (ODD, true)]).await, expected);
+        assert_eq!(read_through_encoder(&[(pipelined.as_str(), false), (ODD, true)]).await, expected);
     }
 
     proptest! {
@@ -222,7 +222,7 @@ mod tests {
             let sent = pieces.concat();
             let (method, target) = sent.split_at(sent.iter().position(|byte| *byte == b' ').map_or(sent.len(), |at| at + 1));
             let end = target.iter().position(|byte| matches!(byte, b' ' | b'\n')).unwrap_or(target.len());
-            let encoded = target[..end].iter().flat_map(|byte| match is_odd(*byte) {
+            let encoded = target[..end].iter().flat_map(|byte| match needs_percent_encoding(*byte) {
                 true => format!("%{byte:02X}").into_bytes(),
                 false => Vec::from([*byte]),
             });
@@ -233,7 +233,7 @@ mod tests {
 
     /// Returns the bytes that hyper reads when `pieces` arrive one by one. Each flag says whether the service has just
     /// reported a request without a body.
-    async fn passed(pieces: &[(&str, bool)]) -> String {
+    async fn read_through_encoder(pieces: &[(&str, bool)]) -> String {
         let bodiless = AtomicBool::new(false);
         let (mut client, server) = tokio::io::duplex(4096);
         let mut lines = RequestLines::new(server, &bodiless);

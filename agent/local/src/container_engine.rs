@@ -20,7 +20,7 @@ use tokio::net::UnixStream;
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 /// The maximum response size, in bytes. Enough for a list of thousands of containers.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The maximum event size, in bytes. Each event includes its container's labels.
 const EVENT_BYTES_MAX: usize = 1 << 20;
@@ -69,11 +69,11 @@ impl Engine {
     /// The engine is unreachable or rejects the request.
     pub async fn running(&self) -> Result<Vec<String>, String> {
         #[derive(Deserialize)]
-        struct Listed {
+        struct ListedContainer {
             #[serde(rename = "Id")]
             id: String,
         }
-        let listed: Vec<Listed> = self.answer(Method::GET, "/containers/json", None).await?;
+        let listed: Vec<ListedContainer> = self.request_json(Method::GET, "/containers/json", None).await?;
         Ok(listed.into_iter().map(|listed| listed.id).collect())
     }
 
@@ -82,10 +82,10 @@ impl Engine {
     /// # Errors
     /// The engine is unreachable or rejects the request.
     pub async fn container(&self, id: &str) -> Result<Option<Container>, String> {
-        let response = self.ask(Method::GET, &format!("/containers/{id}/json"), None).await?;
+        let response = self.send_api_request(Method::GET, &format!("/containers/{id}/json"), None).await?;
         match response.status() {
             StatusCode::NOT_FOUND => Ok(None),
-            _ => decoded(response).await.map(Some),
+            _ => decode_response(response).await.map(Some),
         }
     }
 
@@ -96,10 +96,10 @@ impl Engine {
     pub async fn changes(&self) -> Result<Changes, String> {
         let filters = json!({"type": ["container"]}).to_string();
         let path = format!("/events?{}", encode_query(&[("filters".to_owned(), filters)]));
-        let response = self.ask(Method::GET, &path, None).await?;
+        let response = self.send_api_request(Method::GET, &path, None).await?;
         match response.status().is_success() {
             true => Ok(Changes { body: response.into_body(), read: Vec::new() }),
-            false => Err(refusal(response).await),
+            false => Err(engine_error_message(response).await),
         }
     }
 
@@ -115,36 +115,42 @@ impl Engine {
     ) -> Result<ExecResult, String> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
-        struct Made {
+        struct CreatedExec {
             id: String,
         }
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
-        struct Ended {
+        struct ExecStatus {
             exit_code: Option<i64>,
         }
         let wanted = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": command});
-        let Made { id } = self.answer(Method::POST, &format!("/containers/{container}/exec"), Some(wanted)).await?;
+        let CreatedExec { id } =
+            self.request_json(Method::POST, &format!("/containers/{container}/exec"), Some(wanted)).await?;
         let how = json!({"Detach": false, "Tty": false});
-        let started = self.ask(Method::POST, &format!("/exec/{id}/start"), Some(how)).await?;
+        let started = self.send_api_request(Method::POST, &format!("/exec/{id}/start"), Some(how)).await?;
         if !started.status().is_success() {
-            return Err(refusal(started).await);
+            return Err(engine_error_message(started).await);
         }
-        let output = printed(started.into_body(), output_bytes_max).await?;
-        let Ended { exit_code } = self.answer(Method::GET, &format!("/exec/{id}/json"), None).await?;
+        let output = read_exec_output(started.into_body(), output_bytes_max).await?;
+        let ExecStatus { exit_code } = self.request_json(Method::GET, &format!("/exec/{id}/json"), None).await?;
         Ok(ExecResult { output, code: exit_code.ok_or("the container engine reported no exit code for the command")? })
     }
 
-    async fn answer<T: for<'a> Deserialize<'a>>(
+    async fn request_json<T: for<'a> Deserialize<'a>>(
         &self,
         method: Method,
         path: &str,
         body: Option<Value>,
     ) -> Result<T, String> {
-        decoded(self.ask(method, path, body).await?).await
+        decode_response(self.send_api_request(method, path, body).await?).await
     }
 
-    async fn ask(&self, method: Method, path: &str, body: Option<Value>) -> Result<Response<Incoming>, String> {
+    async fn send_api_request(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<Response<Incoming>, String> {
         let explain = |error: &dyn std::fmt::Display| format!("{}: {error}", self.socket.display());
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| explain(&error))?;
         // Use the same stream type as the other clients, so that hyper's connection code is compiled only once.
@@ -160,30 +166,30 @@ impl Engine {
     }
 }
 
-async fn whole(response: Response<Incoming>) -> Result<Bytes, String> {
-    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+async fn read_whole_body(response: Response<Incoming>) -> Result<Bytes, String> {
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
     Ok(body.map_err(|error| error.to_string())?.to_bytes())
 }
 
-async fn decoded<T: for<'a> Deserialize<'a>>(response: Response<Incoming>) -> Result<T, String> {
+async fn decode_response<T: for<'a> Deserialize<'a>>(response: Response<Incoming>) -> Result<T, String> {
     if !response.status().is_success() {
-        return Err(refusal(response).await);
+        return Err(engine_error_message(response).await);
     }
-    serde_json::from_slice(&whole(response).await?)
+    serde_json::from_slice(&read_whole_body(response).await?)
         .map_err(|error| format!("invalid response from the container engine: {error}"))
 }
 
 /// Extracts the error message from a `{"message": "..."}` response.
-async fn refusal(response: Response<Incoming>) -> String {
+async fn engine_error_message(response: Response<Incoming>) -> String {
     let status = response.status();
-    let body = whole(response).await.unwrap_or_default();
+    let body = read_whole_body(response).await.unwrap_or_default();
     let message =
         serde_json::from_slice::<Value>(&body).ok().and_then(|body| Some(body["message"].as_str()?.to_owned()));
     message.unwrap_or_else(|| format!("the container engine returned {status}"))
 }
 
 /// Reads the tail of a command's output. Each chunk has an 8-byte header whose last 4 bytes are its length.
-async fn printed(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8>, String> {
+async fn read_exec_output(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8>, String> {
     let (mut output, mut read, mut left) = (Vec::new(), Vec::new(), 0);
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() else { continue };

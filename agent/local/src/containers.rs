@@ -39,11 +39,11 @@ pub struct Source {
 
 impl Source {
     /// Watches the engine, reconnecting when it restarts.
-    pub async fn follow(self) {
+    pub async fn watch_containers(self) {
         let (mut backoff, mut is_lost) = (BACKOFF, false);
         loop {
             let begun = Instant::now();
-            let Err(error) = self.until_lost(&mut is_lost).await;
+            let Err(error) = self.watch_until_disconnected(&mut is_lost).await;
             if begun.elapsed() > BACKOFF.maximum() {
                 backoff.reset();
             }
@@ -55,24 +55,24 @@ impl Source {
         }
     }
 
-    async fn until_lost(&self, is_lost: &mut bool) -> Result<Infallible, String> {
+    async fn watch_until_disconnected(&self, is_lost: &mut bool) -> Result<Infallible, String> {
         // Subscribe before listing, so that no change is missed.
         let mut changes = self.engine.changes().await?;
         let running = self.engine.running().await?;
-        self.forget_all_but(&running).await;
+        self.remove_stopped_containers(&running).await;
         for id in &running {
-            self.look_at(id).await;
+            self.sync_container(id).await;
         }
         tracing::info!(containers = running.len(), "watching containers for services");
         *is_lost = false;
         loop {
             let id = changes.next().await?;
-            self.look_at(&id).await;
+            self.sync_container(&id).await;
         }
     }
 
     /// Removes the services of containers that stopped while the engine was not being watched.
-    async fn forget_all_but(&self, running: &[String]) {
+    async fn remove_stopped_containers(&self, running: &[String]) {
         let running: BTreeSet<&str> = running.iter().map(|id| mark(id)).collect();
         for (id, of) in self.registered() {
             if !running.contains(of.as_str()) {
@@ -82,7 +82,7 @@ impl Source {
     }
 
     /// Registers a container's current services and removes its stale ones.
-    async fn look_at(&self, id: &str) {
+    async fn sync_container(&self, id: &str) {
         let container = match self.engine.container(id).await {
             Ok(container) => container,
             // Continue with the other containers.
@@ -92,7 +92,7 @@ impl Source {
             }
         };
         let mut found = container.map(|container| container.services(&self.rules)).unwrap_or_default();
-        found.iter_mut().for_each(leave_out_odd_meta);
+        found.iter_mut().for_each(drop_invalid_meta);
         let mut specs = Vec::new();
         for service in &found {
             match decode_service(service, &Defaults::http()) {
@@ -135,7 +135,7 @@ impl Source {
         if let Err(LocalError::Refused(refusal @ (Refusal::ScriptsDisabled(_) | Refusal::NotPermitted(_)))) = &added {
             let why = refusal.to_string();
             added = add(ServiceSpec {
-                checks: spec.checks.into_iter().map(|check| not_run(check, &why)).collect(),
+                checks: spec.checks.into_iter().map(|check| disabled_check(check, &why)).collect(),
                 ..spec
             })
             .await;
@@ -147,7 +147,7 @@ impl Source {
 }
 
 /// Drops invalid metadata, so that one bad label does not prevent the registration.
-fn leave_out_odd_meta(service: &mut Value) {
+fn drop_invalid_meta(service: &mut Value) {
     if let Some(Value::Object(meta)) = service.get_mut("Meta") {
         let pair = |key: &str, value: &Value| (key.to_owned(), value.as_str().unwrap_or_default().to_owned());
         meta.retain(|key, value| decode_meta([pair(key, value)].into()).is_ok());
@@ -155,7 +155,7 @@ fn leave_out_odd_meta(service: &mut Value) {
 }
 
 /// Replaces a forbidden check with a critical one that states the reason, since the service's health is unknown.
-fn not_run(check: CheckSpec, why: &str) -> CheckSpec {
+fn disabled_check(check: CheckSpec, why: &str) -> CheckSpec {
     match check.kind {
         CheckKind::Script { .. } | CheckKind::Docker { .. } | CheckKind::Http { .. } => CheckSpec {
             kind: CheckKind::Fixed,

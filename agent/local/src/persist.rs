@@ -17,7 +17,9 @@ use agent_core::health::spec::{CheckSpec, ServiceSpec};
 use agent_core::local::{PersistedState, Record, TtlState};
 use agent_core::state::tables::{CheckId, UnixMs};
 use agent_raft::disk::open::has_log;
-use agent_runtime::durable_file::{Durability, checksum, named, read_bounded, remove, remove_durably, replace};
+use agent_runtime::durable_file::{
+    Durability, checksum, read_bounded, remove, remove_durably, replace, with_file_name,
+};
 use agent_runtime::mirrored;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -59,14 +61,14 @@ struct StoredTtl {
 }
 
 /// A record whose file is named after its ID.
-trait Identified: DeserializeOwned {
+trait KeyedRecord: DeserializeOwned {
     /// A field that no other record type has. Fields have defaults, so parsing alone does not prove the type.
     const DISTINCTIVE_FIELD: &str;
 
     fn id(&self) -> &str;
 }
 
-impl Identified for ServiceSpec {
+impl KeyedRecord for ServiceSpec {
     const DISTINCTIVE_FIELD: &str = "service";
 
     fn id(&self) -> &str {
@@ -74,7 +76,7 @@ impl Identified for ServiceSpec {
     }
 }
 
-impl Identified for CheckSpec {
+impl KeyedRecord for CheckSpec {
     const DISTINCTIVE_FIELD: &str = "kind";
 
     fn id(&self) -> &str {
@@ -82,7 +84,7 @@ impl Identified for CheckSpec {
     }
 }
 
-impl Identified for StoredTtl {
+impl KeyedRecord for StoredTtl {
     const DISTINCTIVE_FIELD: &str = "state";
 
     fn id(&self) -> &str {
@@ -99,7 +101,7 @@ impl RecordStore {
     /// Loads all records, and removes TTL states that have expired by `now_ms`. States stored before the clock was set
     /// have an unknown age, so their TTL restarts.
     pub fn load(&self, now_ms: UnixMs) -> PersistedState {
-        self.take_over_from_consul(now_ms);
+        self.import_consul_records(now_ms);
         let services = read_all::<ServiceSpec>(&self.services()).into_iter().map(|(_, spec)| spec).collect();
         let checks = read_all::<CheckSpec>(&self.checks()).into_iter().map(|(_, spec)| spec).collect();
         let mut ttl = BTreeMap::new();
@@ -115,8 +117,8 @@ impl RecordStore {
     }
 
     /// Imports a Consul agent's registrations from this data directory. Its files are renamed and kept for a rollback.
-    fn take_over_from_consul(&self, now_ms: UnixMs) {
-        let taken: [(PathBuf, consul::Read, UnixMs); 3] = [
+    fn import_consul_records(&self, now_ms: UnixMs) {
+        let taken: [(PathBuf, consul::ConsulFileParser, UnixMs); 3] = [
             (self.services(), consul::service, now_ms),
             (self.checks(), consul::check, now_ms),
             (self.states(), consul::state, 0),
@@ -161,7 +163,7 @@ impl RecordStore {
     ///
     /// # Errors
     /// An I/O error, with the file name.
-    pub fn forget_service(&self, id: &str) -> io::Result<()> {
+    pub fn remove_service_record(&self, id: &str) -> io::Result<()> {
         remove_durably(&self.services().join(file_name(id)))
     }
 
@@ -169,7 +171,7 @@ impl RecordStore {
     ///
     /// # Errors
     /// An I/O error, with the file name.
-    pub fn forget_ttl(&self, id: &str) -> io::Result<()> {
+    pub fn remove_ttl_record(&self, id: &str) -> io::Result<()> {
         remove(&self.states().join(file_name(id)))
     }
 
@@ -177,8 +179,8 @@ impl RecordStore {
     ///
     /// # Errors
     /// An I/O error, with the file name.
-    pub fn forget_check(&self, id: &str) -> io::Result<()> {
-        self.forget_ttl(id)?;
+    pub fn remove_check_record(&self, id: &str) -> io::Result<()> {
+        self.remove_ttl_record(id)?;
         remove_durably(&self.checks().join(file_name(id)))
     }
 
@@ -190,7 +192,7 @@ impl RecordStore {
     /// A file cannot be read or written, or does not contain a UUID; or the directory belongs to a Consul server, which
     /// needs its ID.
     pub fn server_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
-        if !has_log(&self.data_dir).map_err(|error| named(&self.data_dir, &error))? {
+        if !has_log(&self.data_dir).map_err(|error| with_file_name(&self.data_dir, &error))? {
             if self.data_dir.join("raft/raft.db").exists() {
                 let why = format!(
                     "data_dir {} has the data of a Consul server: use another directory, and migrate the data with `lictor import-consul`",
@@ -225,10 +227,10 @@ impl RecordStore {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let id = fresh();
-                mirrored::write(&path, id.as_bytes()).map_err(|error| named(&path, &error))?;
+                mirrored::write(&path, id.as_bytes()).map_err(|error| with_file_name(&path, &error))?;
                 Ok(id)
             }
-            Err(error) => Err(named(&path, &error)),
+            Err(error) => Err(with_file_name(&path, &error)),
         }
     }
 
@@ -257,12 +259,12 @@ fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durabili
     let path = folder.join(file_name(id));
     let mut bytes = serde_json::to_vec(&Stored { version: VERSION, record, crc32: None }).map_err(io::Error::other)?;
     bytes.pop();
-    bytes.extend_from_slice(ending(checksum(&bytes)).as_bytes());
+    bytes.extend_from_slice(checksum_suffix(checksum(&bytes)).as_bytes());
     // Clients re-register often, so skip identical writes to limit disk wear.
     if fs::read(&path).is_ok_and(|known| known == bytes) {
         return Ok(());
     }
-    replace(&path, &bytes, durability).map_err(|error| named(&path, &error))
+    replace(&path, &bytes, durability).map_err(|error| with_file_name(&path, &error))
 }
 
 /// Lists the files in a directory, sorted by name.
@@ -282,7 +284,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Reads the records in a directory, sorted by file name. Removes temporary files left by interrupted writes.
-fn read_all<T: Identified>(folder: &Path) -> Vec<(PathBuf, T)> {
+fn read_all<T: KeyedRecord>(folder: &Path) -> Vec<(PathBuf, T)> {
     let mut records = Vec::new();
     for path in files(folder) {
         match path.extension().and_then(|e| e.to_str()) {
@@ -293,7 +295,7 @@ fn read_all<T: Identified>(folder: &Path) -> Vec<(PathBuf, T)> {
             }
             _ => match read_record(&path) {
                 Ok(Stored { record, .. }) => records.push((path, record)),
-                Err(error) => keep_aside(&path, &error),
+                Err(error) => quarantine_file(&path, &error),
             },
         }
     }
@@ -301,7 +303,7 @@ fn read_all<T: Identified>(folder: &Path) -> Vec<(PathBuf, T)> {
 }
 
 /// Also rejects an intact record that the disk wrote to the wrong file.
-fn read_record<T: Identified>(path: &Path) -> io::Result<Stored<T>> {
+fn read_record<T: KeyedRecord>(path: &Path) -> io::Result<Stored<T>> {
     let Stored { version, record, crc32 } = read::<serde_json::Value>(path)?;
     if crc32.is_some() && record.get(T::DISTINCTIVE_FIELD).is_none() {
         return Err(io::Error::new(
@@ -326,7 +328,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Stored<T>> {
         )));
     }
     if let Some(expected) = stored.crc32
-        && bytes.trim_ascii_end().strip_suffix(ending(expected).as_bytes()).map(checksum) != Some(expected)
+        && bytes.trim_ascii_end().strip_suffix(checksum_suffix(expected).as_bytes()).map(checksum) != Some(expected)
     {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
     }
@@ -334,11 +336,11 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Stored<T>> {
 }
 
 /// The end of a record's JSON.
-fn ending(checksum: u32) -> String {
+fn checksum_suffix(checksum: u32) -> String {
     format!("{CHECKSUM_FIELD}{checksum}}}")
 }
 
-fn keep_aside(path: &Path, error: &io::Error) {
+fn quarantine_file(path: &Path, error: &io::Error) {
     let aside = path.with_extension("corrupt");
     warn!("could not read {}: {error}; the file was moved to {}", path.display(), aside.display());
     if let Err(error) = fs::rename(path, &aside) {
@@ -372,8 +374,8 @@ mod tests {
         }
         persist.store(&Record::Check(Box::new(check.clone())), 0).unwrap();
         persist.store(&ttl("disk/../é"), 5_000).unwrap();
-        persist.forget_service("web-2").unwrap();
-        persist.forget_service("never there").unwrap();
+        persist.remove_service_record("web-2").unwrap();
+        persist.remove_service_record("never there").unwrap();
 
         let loaded = RecordStore::new(folder.path()).load(5_500);
 
@@ -413,7 +415,7 @@ mod tests {
         assert!(matches!(&found.kind, CheckKind::Http { .. }), "{found:?}");
         assert_eq!((ttl["service:b1"].status, ttl["service:b1"].output.as_str()), (Status::Passing, "fine"));
         assert!(persist.services().join("edbab455.consul").exists(), "it may come back");
-        persist.forget_service("b1").unwrap();
+        persist.remove_service_record("b1").unwrap();
         assert_eq!(persist.load(0).services, [], "what was removed since stays so");
     }
 

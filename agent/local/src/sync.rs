@@ -13,7 +13,7 @@ mod writer;
 use std::sync::Arc;
 
 use agent_cluster::catalog::Catalog;
-use agent_core::local::{Definitions, Input, Local, LocalView, LogLine, Output, Refusal, Settings, Weight};
+use agent_core::local::{Definitions, Input, Local, LocalView, LogLine, LogSeverity, Output, Refusal, Settings};
 use agent_core::state::tables::Status;
 use agent_http::message::ApiError;
 use arc_swap::ArcSwap;
@@ -153,9 +153,9 @@ fn log(line: &LogLine) {
     let (service, check, error) = (service.as_deref(), check.as_deref(), error.as_deref());
     let status = status.map(Status::as_str);
     match weight {
-        Weight::Debug => tracing::debug!(service, check, status, error, "{message}"),
-        Weight::Info => tracing::info!(service, check, status, error, "{message}"),
-        Weight::Warn => tracing::warn!(service, check, status, error, "{message}"),
+        LogSeverity::Debug => tracing::debug!(service, check, status, error, "{message}"),
+        LogSeverity::Info => tracing::info!(service, check, status, error, "{message}"),
+        LogSeverity::Warn => tracing::warn!(service, check, status, error, "{message}"),
     }
 }
 
@@ -197,7 +197,7 @@ impl Loop {
         let mut followers = JoinSet::new();
         followers.spawn(catalog::report_servers(catalog.clone(), reports.clone()));
         let (node, changed) = (local.node_name().to_owned(), |_, remote| Input::RemoteChanged(remote));
-        followers.spawn(mirrors::follow(catalog.clone(), node, reports.clone(), changed));
+        followers.spawn(mirrors::watch_node_records(catalog.clone(), node, reports.clone(), changed));
         let mut this = Loop { env, local, catalog, runs, mirrors, writer, reports, view, published };
         this.step(Input::Load { config, persisted }, Some(loaded)).await;
         loop {

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use agent_api::definition::Proxy;
 use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
 use agent_core::origin::{Author, Denial, Effect, Origin, Policy};
-use agent_runtime::dial::joined;
+use agent_runtime::dial::join_host_port;
 use serde_json::Value;
 
 /// The default bind address of the inbound listener.
-const EVERYWHERE: &str = "0.0.0.0";
+const UNSPECIFIED_ADDRESS: &str = "0.0.0.0";
 
 /// The default address of the local service and of upstream listeners.
-const HERE: &str = "127.0.0.1";
+const LOOPBACK_ADDRESS: &str = "127.0.0.1";
 
 /// The configuration of one proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,14 +84,14 @@ pub struct Upstream {
 impl Upstream {
     /// The name in metrics and logs.
     pub(crate) fn label(&self) -> String {
-        match or(&self.peer, &self.datacenter) {
+        match non_empty_or(&self.peer, &self.datacenter) {
             "" => self.service.clone(),
             location => format!("{}@{location}", self.service),
         }
     }
 }
 
-fn or<'a>(text: &'a str, otherwise: &'a str) -> &'a str {
+fn non_empty_or<'a>(text: &'a str, otherwise: &'a str) -> &'a str {
     if text.is_empty() { otherwise } else { text }
 }
 
@@ -107,9 +107,10 @@ impl ProxySpec {
             other => other.to_string(),
         });
         // A host name may resolve to another host's address.
-        let own_address = address.parse::<IpAddr>().map_or(EVERYWHERE, |_| address);
-        let listen = joined(or(&bind, own_address), or(&own_port, &port.to_string()));
-        let local = joined(or(&proxy.local_service_address, HERE), proxy.local_service_port);
+        let own_address = address.parse::<IpAddr>().map_or(UNSPECIFIED_ADDRESS, |_| address);
+        let listen = join_host_port(non_empty_or(&bind, own_address), non_empty_or(&own_port, &port.to_string()));
+        let local =
+            join_host_port(non_empty_or(&proxy.local_service_address, LOOPBACK_ADDRESS), proxy.local_service_port);
         // Earlier versions stored upstreams for other namespaces, and Unix socket upstreams as port 0.
         let upstreams = proxy.upstreams.iter().filter(|upstream| {
             upstream.local_bind_port != 0 && matches!(upstream.destination_namespace.as_str(), "" | "default")
@@ -130,7 +131,10 @@ impl ProxySpec {
                     service: upstream.destination_name.clone(),
                     datacenter: upstream.datacenter.clone(),
                     peer: upstream.destination_peer.clone(),
-                    listen: joined(or(&upstream.local_bind_address, HERE), upstream.local_bind_port),
+                    listen: join_host_port(
+                        non_empty_or(&upstream.local_bind_address, LOOPBACK_ADDRESS),
+                        upstream.local_bind_port,
+                    ),
                     is_prepared_query: upstream.destination_type == "prepared_query",
                     config: UpstreamSettings::read(&upstream.config.clone().unwrap_or_default().into()),
                 })

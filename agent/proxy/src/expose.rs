@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_core::mesh::routing::{ExposedPath, InboundSettings};
-use agent_runtime::dial::joined;
+use agent_runtime::dial::join_host_port;
 use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 
@@ -24,7 +24,7 @@ pub(crate) struct Exposed {
 impl Exposed {
     pub fn new(context: &Context, host: &str, paths: Vec<ExposedPath>) -> Exposed {
         let target = |path: &ExposedPath| {
-            let address = PlainAddress(context.host.env.clone(), joined(host, path.local_port));
+            let address = PlainAddress(context.host.env.clone(), join_host_port(host, path.local_port));
             let config = InboundSettings { protocol: Some(path.protocol), ..InboundSettings::default() };
             LocalService::new(Arc::new(address), config)
         };

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::compaction::Meter;
-use crate::consensus::{Consensus, Hold, Inner, Server, WriteError};
+use crate::compaction::CompactionMeter;
+use crate::consensus::{Consensus, Inner, LeaderWait, Server, WriteError};
 use crate::snapshot::off_runtime;
 
 /// The time between two refreshes of a disk that is short.
@@ -27,7 +27,7 @@ const PROBE_BYTES_MAX: u64 = 64 << 10;
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(crate) struct Admission {
-    pub meter: Arc<Meter>,
+    pub meter: Arc<CompactionMeter>,
     /// The size of the admitted writes that have no result yet.
     in_flight_bytes: AtomicU64,
     /// The size of the write that must fit for a shortage to end.
@@ -49,7 +49,7 @@ impl Drop for Reservation<'_> {
 }
 
 impl Admission {
-    pub fn new(meter: Arc<Meter>) -> Admission {
+    pub fn new(meter: Arc<CompactionMeter>) -> Admission {
         let (in_flight_bytes, probe_bytes, is_memory_short, last_transfer, shortage, measuring) = Default::default();
         Admission { meter, in_flight_bytes, probe_bytes, is_memory_short, last_transfer, shortage, measuring }
     }
@@ -154,7 +154,7 @@ impl Inner {
         let usage = admission.meter.usage();
         let is_stalled = admission.meter.has_failed() && usage.free > usage.snapshot;
         let growth = if growth == Growth::Steady && is_stalled { Growth::Control } else { growth };
-        let mut hold = Hold::new(self.hold_time);
+        let mut hold = LeaderWait::new(self.hold_time);
         loop {
             if let Some(fault) = self.disk_fault() {
                 return if is_alone { Err(WriteError::Rejected(fault)) } else { Ok(None) };
@@ -213,7 +213,7 @@ impl Inner {
 }
 
 /// Runs until the future is dropped or the server is gone.
-pub(crate) async fn monitor(inner: Weak<Inner>, meter: Arc<Meter>) {
+pub(crate) async fn monitor(inner: Weak<Inner>, meter: Arc<CompactionMeter>) {
     while let Some(inner) = inner.upgrade() {
         let is_short = inner.monitor_once().await;
         let is_suspended = meter.health.fault().is_some();

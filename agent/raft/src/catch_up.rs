@@ -35,7 +35,7 @@ pub(crate) async fn run(weak: Weak<Inner>) {
     while let Some(inner) = weak.upgrade() {
         drop(metrics.borrow_and_update());
         // A damaged disk stops Raft, which reports it.
-        if inner.runs().is_err() || inner.advance().await.is_err() {
+        if inner.reject_if_stopped().is_err() || inner.advance().await.is_err() {
             return;
         }
         let RoleState { integrity, required_index, .. } = inner.abstention().standing;

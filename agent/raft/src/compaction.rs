@@ -31,7 +31,7 @@ const TIGHT_BYTES: u64 = 16 << 20;
 
 /// Tracks log growth since the last snapshot began.
 #[derive(Debug, Default)]
-pub struct Meter {
+pub struct CompactionMeter {
     grown_bytes: AtomicU64,
     snapshot_bytes: AtomicU64,
     /// A long log was replayed at startup, or the snapshot is unreadable.
@@ -49,10 +49,10 @@ pub struct Meter {
     pub health: Arc<Health>,
 }
 
-impl Meter {
+impl CompactionMeter {
     /// Creates a meter for a log on the disk that `health` describes.
-    pub fn new(health: Arc<Health>) -> Meter {
-        Meter { health, ..Meter::default() }
+    pub fn new(health: Arc<Health>) -> CompactionMeter {
+        CompactionMeter { health, ..CompactionMeter::default() }
     }
 
     pub fn usage(&self) -> Usage {
@@ -60,13 +60,13 @@ impl Meter {
         Usage { free: self.health.free_bytes(), snapshot, log }
     }
 
-    /// Whether deletions must be reported with [`Meter::shrunk`].
+    /// Whether deletions must be reported with [`CompactionMeter::record_deletion`].
     pub fn is_tight(&self) -> bool {
         !self.usage().admits(Growth::Data, TIGHT_BYTES)
     }
 
     /// Records that a deletion was applied and published.
-    pub fn shrunk(&self) {
+    pub fn record_deletion(&self) {
         self.has_shrunk.store(true, Ordering::Relaxed);
     }
 
@@ -77,7 +77,7 @@ impl Meter {
 
     /// Requests a snapshot that starts after the last deletion. One that is already running does not qualify.
     pub fn request_smaller(&self) {
-        self.shrunk();
+        self.record_deletion();
         self.request();
     }
 
@@ -109,7 +109,7 @@ impl Meter {
     }
 
     /// Records log growth.
-    pub fn grown(&self, bytes: u64) {
+    pub fn record_growth(&self, bytes: u64) {
         self.grown_bytes.fetch_add(bytes, Ordering::Relaxed);
         if self.is_due() {
             self.due.notify_one();
@@ -144,8 +144,8 @@ impl Meter {
         self.due.notified().await;
     }
 
-    /// Records the start of a snapshot. Pass the result to [`Meter::finished`].
-    pub fn begun(&self) -> u64 {
+    /// Records the start of a snapshot. Pass the result to [`CompactionMeter::finished`].
+    pub fn snapshot_started(&self) -> u64 {
         self.has_shrunk.store(false, Ordering::Relaxed);
         self.grown_bytes.load(Ordering::Relaxed)
     }
@@ -160,10 +160,10 @@ impl Meter {
     }
 
     /// Records the size of the log found after the snapshot at startup.
-    pub fn found_log(&self, bytes: u64) {
+    pub fn record_initial_log(&self, bytes: u64) {
         let long = REPLAY_BYTES_MIN.max(self.snapshot_bytes.load(Ordering::Relaxed) / 16);
         self.is_overdue.store(bytes > long, Ordering::Relaxed);
-        self.grown(bytes);
+        self.record_growth(bytes);
     }
 
     /// Records the size of the snapshot found at startup.
@@ -178,33 +178,33 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_snapshot_is_due_when_the_log_exceeds_4_mb_and_the_last_snapshot() {
-        let meter = Meter::default();
-        meter.grown(GROWTH_BYTES_MIN);
+        let meter = CompactionMeter::default();
+        meter.record_growth(GROWTH_BYTES_MIN);
         assert!(tokio::time::timeout(Duration::from_millis(1), meter.due()).await.is_err());
 
-        meter.grown(1);
+        meter.record_growth(1);
         meter.due().await;
         assert!(meter.is_due());
 
-        let begun = meter.begun();
-        meter.grown(10);
+        let begun = meter.snapshot_started();
+        meter.record_growth(10);
         meter.finished(begun, 2 * GROWTH_BYTES_MIN);
-        meter.grown(2 * GROWTH_BYTES_MIN - 10);
+        meter.record_growth(2 * GROWTH_BYTES_MIN - 10);
         assert!(!meter.is_due(), "not as much as the snapshot yet");
-        meter.grown(1);
+        meter.record_growth(1);
         assert!(meter.is_due());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_long_log_at_startup_requests_a_snapshot() {
         for (snapshot, log, asks) in [(0, 1000, false), (0, 300 << 10, true), (64 << 20, 1 << 20, false)] {
-            let meter = Meter::default();
+            let meter = CompactionMeter::default();
             meter.found(snapshot);
 
-            meter.found_log(log);
+            meter.record_initial_log(log);
 
             assert_eq!(meter.is_due(), asks, "a log of {log} bytes after a snapshot of {snapshot}");
-            meter.finished(meter.begun(), snapshot);
+            meter.finished(meter.snapshot_started(), snapshot);
             assert!(!meter.is_due());
         }
     }

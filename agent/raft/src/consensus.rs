@@ -211,7 +211,7 @@ impl Consensus {
             return Some(Duration::ZERO);
         }
         let leads = self.inner.raft.server_metrics().borrow_watched().current_leader == Some(self.inner.raft_id);
-        if leads && self.inner.is_led() { Some(Duration::ZERO) } else { self.inner.silence() }
+        if leads && self.inner.has_recent_contact() { Some(Duration::ZERO) } else { self.inner.silence() }
     }
 
     /// The cluster ID, chosen at random when the cluster was formed. `None` until this server is a member.
@@ -226,7 +226,7 @@ impl Consensus {
             return true;
         }
         let is_known = self.inner.current_leader(&self.inner.raft.server_metrics().borrow_watched()).is_some();
-        is_known && self.inner.is_led()
+        is_known && self.inner.has_recent_contact()
     }
 
     /// The time since this server last heard from a leader or, as the leader, from a quorum. `None` if it never has.
@@ -312,7 +312,7 @@ impl Consensus {
             std::future::pending::<()>().await;
         }
         match &self.inner.raft.metrics().borrow_watched().running_state {
-            Err(fatal) => explain(fatal),
+            Err(fatal) => describe_fatal_error(fatal),
             Ok(()) => "the raft task has exited".to_owned(),
         }
     }
@@ -412,40 +412,40 @@ impl Inner {
 
     /// The [`Inner::silence`] after which the leader counts as lost. Longer than an election plus a second one after a
     /// split vote.
-    pub(crate) fn silence_max(&self) -> Duration {
+    pub(crate) fn contact_timeout(&self) -> Duration {
         4 * self.timing.election_max
     }
 
     /// Whether the [`Inner::silence`] is within its limit.
-    fn is_led(&self) -> bool {
-        self.silence().is_some_and(|silence| silence < self.silence_max())
+    fn has_recent_contact(&self) -> bool {
+        self.silence().is_some_and(|silence| silence < self.contact_timeout())
     }
 
     /// Records contact with the leader.
-    pub(crate) fn hear(&self) {
+    pub(crate) fn record_leader_contact(&self) {
         *self.heard.lock() = Some(Instant::now());
     }
 }
 
 /// The deadline and backoff of a request that waits for a leader.
-pub(crate) struct Hold {
+pub(crate) struct LeaderWait {
     until: Instant,
     backoff: Backoff,
 }
 
 /// The hold time has expired.
-pub(crate) struct HoldTimeout;
+pub(crate) struct LeaderWaitTimeout;
 
-impl Hold {
+impl LeaderWait {
     pub(crate) fn new(time: Duration) -> Self {
-        Hold { until: Instant::now() + time, backoff: BACKOFF }
+        LeaderWait { until: Instant::now() + time, backoff: BACKOFF }
     }
 
     /// Waits before the next retry, with exponential backoff.
-    pub(crate) async fn pause(&mut self) -> Result<(), HoldTimeout> {
+    pub(crate) async fn pause(&mut self) -> Result<(), LeaderWaitTimeout> {
         let next = Instant::now() + self.backoff.next_delay();
         if next > self.until {
-            return Err(HoldTimeout);
+            return Err(LeaderWaitTimeout);
         }
         tokio::time::sleep_until(next).await;
         Ok(())
@@ -453,7 +453,7 @@ impl Hold {
 }
 
 /// Describes why Raft stopped, using the original error's message.
-pub(crate) fn explain(fatal: &Fatal<TypeConfig>) -> String {
+pub(crate) fn describe_fatal_error(fatal: &Fatal<TypeConfig>) -> String {
     match fatal {
         Fatal::StorageError(error) => error.to_string(),
         Fatal::Panicked => "raft stopped because an internal consistency check failed".to_owned(),

@@ -17,7 +17,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::compaction::Meter;
+use crate::compaction::CompactionMeter;
 use crate::disk::{Completion, Disk, Op, RoleState, write_durably};
 use crate::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
 use crate::trace;
@@ -27,7 +27,7 @@ use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
 const RING_BYTES_MAX: usize = 1 << 20;
 
 /// The memory overhead per entry. Small entries use several times their encoded size.
-const ENTRY_BYTES: usize = size_of::<(Entry, usize)>() + size_of::<Proposal>() + 64;
+const ENTRY_OVERHEAD_BYTES: usize = size_of::<(Entry, usize)>() + size_of::<Proposal>() + 64;
 
 /// The maximum encoded size of the entries in one replication message. The first entry is always included.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -49,7 +49,7 @@ pub(crate) struct Tail {
 pub struct LogStore {
     disk: Arc<dyn Disk>,
     log: Arc<Mutex<Log>>,
-    meter: Arc<Meter>,
+    meter: Arc<CompactionMeter>,
     /// The role state when the log was loaded.
     pub(crate) initial_standing: RoleState,
 }
@@ -73,7 +73,7 @@ impl LogStore {
     ///
     /// # Errors
     /// The disk failed or contains invalid data.
-    pub async fn load(disk: Arc<dyn Disk>, meter: Arc<Meter>) -> io::Result<Self> {
+    pub async fn load(disk: Arc<dyn Disk>, meter: Arc<CompactionMeter>) -> io::Result<Self> {
         let loaded = disk.load().await?;
         let purged = loaded.purged.as_deref().map(|record| decode_log_id("purged log id", record)).transpose()?;
         let last = loaded.last.as_deref().map(|entry| decode_entry(entry).map(|entry| entry.log_id)).transpose()?;
@@ -88,7 +88,7 @@ impl LogStore {
             vote: loaded.vote.as_deref().map(decode_vote).transpose()?,
             committed: loaded.committed.as_deref().map(|id| decode_log_id("committed log id", id)).transpose()?,
         };
-        meter.found_log(loaded.log_bytes);
+        meter.record_initial_log(loaded.log_bytes);
         Ok(LogStore { disk, log: Arc::new(Mutex::new(log)), meter, initial_standing: loaded.standing })
     }
 
@@ -188,15 +188,15 @@ impl Log {
         }
         self.last = Some(entry.log_id);
         self.ring.push_back((entry, size));
-        self.ring_bytes += size + ENTRY_BYTES;
+        self.ring_bytes += size + ENTRY_OVERHEAD_BYTES;
         while self.ring_bytes > RING_BYTES_MAX && self.ring.len() > 1 {
-            self.forget_first();
+            self.evict_oldest();
         }
     }
 
-    fn forget_first(&mut self) {
+    fn evict_oldest(&mut self) {
         if let Some((_, size)) = self.ring.pop_front() {
-            self.ring_bytes -= size + ENTRY_BYTES;
+            self.ring_bytes -= size + ENTRY_OVERHEAD_BYTES;
             self.ring_start += 1;
         }
     }
@@ -208,7 +208,7 @@ impl Log {
             return None;
         }
         while self.ring.back().is_some_and(|(entry, _)| entry.log_id.index >= from) {
-            self.ring_bytes -= self.ring.pop_back().map_or(0, |(_, size)| size + ENTRY_BYTES);
+            self.ring_bytes -= self.ring.pop_back().map_or(0, |(_, size)| size + ENTRY_OVERHEAD_BYTES);
         }
         self.ring_start = self.ring_start.min(from);
         self.last = last.or(self.purged);
@@ -217,7 +217,7 @@ impl Log {
 
     fn purge(&mut self, up_to: LogId) {
         while self.ring.front().is_some_and(|(entry, _)| entry.log_id.index <= up_to.index) {
-            self.forget_first();
+            self.evict_oldest();
         }
         self.purged = Some(up_to);
         if next_index(self.last) <= up_to.index {
@@ -357,7 +357,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 log.push(entry, bytes.len());
             }
         }
-        self.meter.grown(grown);
+        self.meter.record_growth(grown);
         let last = records.last().map(|(index, _)| *index);
         let done = Completion::new(move |result| {
             tracing::trace!(index = last, "wrote Raft log entries to disk");

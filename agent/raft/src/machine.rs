@@ -58,7 +58,7 @@ impl Machine {
     }
 
     /// The last applied log ID and membership, shared with the code that starts the machine.
-    pub(crate) fn reached(&self) -> Arc<Mutex<SnapshotMeta>> {
+    pub(crate) fn applied_meta(&self) -> Arc<Mutex<SnapshotMeta>> {
         self.reached.clone()
     }
 
@@ -88,7 +88,7 @@ impl Machine {
                 self.has_shrunk |=
                     self.snapshots.meter.is_tight() && proposal.command.growth(&self.state) == Growth::Shrinks;
                 let applied = match is_restore || self.state.restoring.is_some() {
-                    true => self.apply_beside(index, proposal).await?,
+                    true => self.apply_off_runtime(index, proposal).await?,
                     false => apply(&mut self.state, index, &proposal),
                 };
                 tracing::debug!(request_id = trace.request(), index = applied.index, "applied a log entry");
@@ -103,7 +103,7 @@ impl Machine {
     }
 
     /// Applies a proposal off the async runtime, because the last chunk of a restore decodes a whole state.
-    async fn apply_beside(&mut self, index: u64, proposal: Arc<Proposal>) -> io::Result<ApplyResult> {
+    async fn apply_off_runtime(&mut self, index: u64, proposal: Arc<Proposal>) -> io::Result<ApplyResult> {
         let mut state = std::mem::take(&mut self.state);
         let work = move || {
             let applied = apply(&mut state, index, &proposal);
@@ -143,7 +143,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.defer_snapshots();
         self.store.publish(self.state.clone(), &Vec::from_iter(touched));
         if std::mem::take(&mut self.has_shrunk) {
-            self.snapshots.meter.shrunk();
+            self.snapshots.meter.record_deletion();
         }
         let is_lone = answers.len() == 1;
         answers.into_iter().for_each(|(responder, answer)| responder.send(answer));
@@ -167,7 +167,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         });
         let state = decoded.await??;
         // Store the snapshot only after it has been decoded successfully.
-        self.snapshots.keep_received(meta, &data).await?;
+        self.snapshots.store_received_snapshot(meta, &data).await?;
         self.state = state;
         *self.lock() = meta.clone();
         self.defer_snapshots();

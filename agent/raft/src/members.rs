@@ -14,7 +14,7 @@ use openraft::{ChangeMembers, Instant as _};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::consensus::{Consensus, Hold, HoldTimeout, Inner, Leader, Raft, Server, explain};
+use crate::consensus::{Consensus, Inner, Leader, LeaderWait, LeaderWaitTimeout, Raft, Server, describe_fatal_error};
 use crate::network::CallError;
 use crate::types::{LogId, ServerNode, StoredMembership, cluster_of, is_voter, raft_id};
 use crate::wire::Rpc;
@@ -104,10 +104,10 @@ impl Consensus {
     /// # Errors
     /// [`ChangeError`].
     pub async fn change(&self, change: &Change) -> Result<(), ChangeError> {
-        let mut hold = Hold::new(self.inner.hold_time);
+        let mut hold = LeaderWait::new(self.inner.hold_time);
         loop {
             let changed = match self.inner.leader() {
-                Leader::Local => self.inner.change_here(change).await,
+                Leader::Local => self.inner.change_as_leader(change).await,
                 Leader::Remote(id, server) => {
                     match self.inner.call((id, &server), Rpc::Change, change, CHANGE_TIMEOUT).await {
                         Ok(changed) => changed,
@@ -120,7 +120,7 @@ impl Consensus {
             match changed {
                 ChangeResponse::Done => return Ok(()),
                 ChangeResponse::Failed(error) => return Err(error),
-                ChangeResponse::NotLeader => hold.pause().await.map_err(|HoldTimeout| ChangeError::NoLeader)?,
+                ChangeResponse::NotLeader => hold.pause().await.map_err(|LeaderWaitTimeout| ChangeError::NoLeader)?,
             }
         }
     }
@@ -181,15 +181,15 @@ pub(crate) async fn initialize(raft: &Raft, servers: &[Server], cluster: u128) -
 }
 
 /// The reason that a step of a change was not completed.
-pub(crate) enum Stopped {
+pub(crate) enum ChangeStepError {
     NotLeader,
     Failed(ChangeError),
 }
 
-pub(crate) type Step = Result<(), Stopped>;
+pub(crate) type Step = Result<(), ChangeStepError>;
 
-fn refused(why: String) -> Stopped {
-    Stopped::Failed(ChangeError::Refused(why))
+fn refused(why: String) -> ChangeStepError {
+    ChangeStepError::Failed(ChangeError::Refused(why))
 }
 
 /// How long a leader waits for in-flight proposals before transferring leadership. Far longer than a successful commit
@@ -198,7 +198,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Inner {
     /// Applies a change, if this server is the leader.
-    pub(crate) async fn change_here(&self, change: &Change) -> ChangeResponse {
+    pub(crate) async fn change_as_leader(&self, change: &Change) -> ChangeResponse {
         let changing = async {
             let _one_at_a_time = self.changing.lock().await;
             self.finish_joint().await?;
@@ -212,8 +212,8 @@ impl Inner {
         };
         match tokio::time::timeout(CHANGE_TIMEOUT, changing).await {
             Ok(Ok(())) => ChangeResponse::Done,
-            Ok(Err(Stopped::NotLeader)) => ChangeResponse::NotLeader,
-            Ok(Err(Stopped::Failed(error))) => ChangeResponse::Failed(error),
+            Ok(Err(ChangeStepError::NotLeader)) => ChangeResponse::NotLeader,
+            Ok(Err(ChangeStepError::Failed(error))) => ChangeResponse::Failed(error),
             Err(_) => ChangeResponse::Failed(ChangeError::Unknown),
         }
     }
@@ -228,8 +228,8 @@ impl Inner {
         let voters = membership.membership().get_joint_config();
         let (true, Some(last)) = (voters.len() > 1, voters.last()) else { return Ok(()) };
         if !last.contains(&self.raft_id) {
-            self.hand_over(last.iter().copied().next()).await?;
-            return Err(Stopped::NotLeader);
+            self.hand_over_leadership(last.iter().copied().next()).await?;
+            return Err(ChangeStepError::NotLeader);
         }
         self.propose_change(&membership, ChangeMembers::ReplaceAllVoters(last.clone()), true).await
     }
@@ -277,16 +277,16 @@ impl Inner {
     /// Waits until a server has the whole current log. Before that it abstains, so as a voter it would raise the quorum
     /// without contributing to it. Autopilot's `max_trailing_logs` accepts even an empty server while the log is short.
     async fn wait_for_replication(&self, id: u64, name: &str) -> Step {
-        let (target, mut hold) = (self.log.last(), Hold::new(4 * self.timing.election_max));
+        let (target, mut hold) = (self.log.last(), LeaderWait::new(4 * self.timing.election_max));
         loop {
             let metrics = self.raft.metrics();
             let matched = metrics.borrow_watched().replication.as_ref().map(|all| all.get(&id).copied().flatten());
-            if matched.ok_or(Stopped::NotLeader)? >= target {
+            if matched.ok_or(ChangeStepError::NotLeader)? >= target {
                 return Ok(());
             }
             hold.pause()
                 .await
-                .map_err(|HoldTimeout| refused(format!("server {name} has not caught up with the log yet")))?;
+                .map_err(|LeaderWaitTimeout| refused(format!("server {name} has not caught up with the log yet")))?;
         }
     }
 
@@ -295,7 +295,7 @@ impl Inner {
         if !is_voter(stored.membership(), id) {
             return Ok(());
         }
-        self.spare(&stored, id, name).await?;
+        self.prepare_voter_removal(&stored, id, name).await?;
         self.propose_change(&stored, ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await
     }
 
@@ -306,19 +306,19 @@ impl Inner {
         if !is_voter(stored.membership(), id) {
             return self.propose_change(&stored, ChangeMembers::RemoveNodes(ids), true).await;
         }
-        self.spare(&stored, id, &node.id).await?;
+        self.prepare_voter_removal(&stored, id, &node.id).await?;
         self.propose_change(&stored, ChangeMembers::RemoveVoters(ids), false).await
     }
 
     /// Prepares to remove a voter: rejects removing the last one, and transfers leadership if the voter is this server.
-    async fn spare(&self, stored: &StoredMembership, id: u64, name: &str) -> Step {
+    async fn prepare_voter_removal(&self, stored: &StoredMembership, id: u64, name: &str) -> Step {
         if stored.membership().voter_ids().count() < 2 {
             return Err(refused(format!("server {name} is the last voter; add another voting server first")));
         }
         if id == self.raft_id {
             self.transfer(None).await?;
             // The new leader makes the change.
-            return Err(Stopped::NotLeader);
+            return Err(ChangeStepError::NotLeader);
         }
         Ok(())
     }
@@ -334,12 +334,12 @@ impl Inner {
         {
             return Err(refused(format!("server {name} is not a voter")));
         }
-        self.hand_over(id).await
+        self.hand_over_leadership(id).await
     }
 
     /// Transfers leadership to `to`, or else to the most up-to-date voter, and waits for the new leader.
-    async fn hand_over(&self, to: Option<u64>) -> Step {
-        let Some(to) = to.or_else(|| self.furthest()) else {
+    async fn hand_over_leadership(&self, to: Option<u64>) -> Step {
+        let Some(to) = to.or_else(|| self.most_up_to_date_voter()) else {
             return Err(refused("there is no other voter to transfer leadership to".to_owned()));
         };
         // Drain in-flight proposals before the transfer; new ones go to the next leader. No write ends with an unknown
@@ -347,7 +347,7 @@ impl Inner {
         let _closed = self.proposals.close();
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.proposals.finished()).await;
         if self.raft.trigger().transfer_leader(to).await.is_err() {
-            return Err(Stopped::Failed(ChangeError::Unknown));
+            return Err(ChangeStepError::Failed(ChangeError::Unknown));
         }
         let mut metrics = self.raft.server_metrics();
         let ends = Instant::now() + 4 * self.timing.election_max;
@@ -358,14 +358,14 @@ impl Inner {
             }
             match tokio::time::timeout_at(ends, metrics.changed()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(Stopped::Failed(ChangeError::Unknown)),
+                Ok(Err(_)) => return Err(ChangeStepError::Failed(ChangeError::Unknown)),
                 Err(_) => return Err(refused("the leadership transfer timed out".to_owned())),
             }
         }
     }
 
     /// Returns the other voter with the most up-to-date log. Ties go to the most recently contacted.
-    fn furthest(&self) -> Option<u64> {
+    fn most_up_to_date_voter(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -376,7 +376,7 @@ impl Inner {
     }
 
     /// Disables the single-voter fast path, because other servers may count toward the quorum from now on.
-    fn end_alone(&self) {
+    fn disable_single_voter_fast_path(&self) {
         if self.alone.swap(false, Ordering::AcqRel) {
             self.raft.runtime_config().tick(true);
         }
@@ -389,20 +389,22 @@ impl Inner {
         change: ChangeMembers<u64, ServerNode>,
         retain: bool,
     ) -> Step {
-        self.end_alone();
+        self.disable_single_voter_fast_path();
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *from.log_id() };
         let change = self.raft.change_membership_if(change, retain, [unchanged]).await;
         match change {
             Ok(response) => self.wait_for_membership(response.log_id).await,
             Err(RaftError::Fatal(fatal)) => {
-                tracing::warn!("could not change the cluster membership: {}", explain(&fatal));
-                Err(Stopped::Failed(ChangeError::Unknown))
+                tracing::warn!("could not change the cluster membership: {}", describe_fatal_error(&fatal));
+                Err(ChangeStepError::Failed(ChangeError::Unknown))
             }
             Err(RaftError::APIError(error)) => Err(match error {
-                ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_) => Stopped::NotLeader,
-                ClientWriteError::LogEntryDiscarded(_) => Stopped::Failed(ChangeError::Unknown),
+                ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_) => {
+                    ChangeStepError::NotLeader
+                }
+                ClientWriteError::LogEntryDiscarded(_) => ChangeStepError::Failed(ChangeError::Unknown),
                 ClientWriteError::ChangeMembershipError(openraft::errors::ChangeMembershipError::InProgress(_)) => {
-                    Stopped::NotLeader
+                    ChangeStepError::NotLeader
                 }
                 ClientWriteError::ChangeMembershipError(error) => refused(error.to_string()),
             }),
@@ -414,7 +416,7 @@ impl Inner {
         let mut metrics = self.raft.server_metrics();
         while *metrics.borrow_and_update().membership_config.log_id() < Some(log_id) {
             if metrics.changed().await.is_err() {
-                return Err(Stopped::Failed(ChangeError::Unknown));
+                return Err(ChangeStepError::Failed(ChangeError::Unknown));
             }
         }
         Ok(())

@@ -10,9 +10,9 @@ use openraft::errors::RaftError;
 use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::time::Instant;
 
-use crate::consensus::{Inner, Leader, ReadError, ReadMode, explain};
+use crate::consensus::{Inner, Leader, ReadError, ReadMode, describe_fatal_error};
 use crate::types::LogId;
-use crate::wire::{ReadFrom, Rpc};
+use crate::wire::{ReadIndexResponse, Rpc};
 
 impl Inner {
     /// Implements [`crate::Consensus::barrier`] for a cluster with several servers.
@@ -50,18 +50,18 @@ impl Inner {
         }
         let patience = 2 * self.timing.election_max;
         let entry = match self.leader() {
-            Leader::Local => self.read_from(mode).await,
+            Leader::Local => self.read_index(mode).await,
             Leader::Remote(id, server) => {
                 let is_quorum = mode == ReadMode::Quorum;
                 match self.call((id, &server), Rpc::ReadIndex, &is_quorum, patience).await {
-                    Ok(ReadFrom::Entry(entry)) => {
-                        self.hear();
+                    Ok(ReadIndexResponse::Entry(entry)) => {
+                        self.record_leader_contact();
                         Ok(Some(entry))
                     }
-                    Ok(ReadFrom::NotLeader) | Err(_) => Ok(None),
+                    Ok(ReadIndexResponse::NotLeader) | Err(_) => Ok(None),
                 }
             }
-            Leader::Unknown => self.still_runs().map(|()| None),
+            Leader::Unknown => self.check_running().map(|()| None),
         };
         let entry = match entry {
             Ok(entry) => entry?,
@@ -74,13 +74,13 @@ impl Inner {
                 Some(Ok(()))
             }
             // Raft stopped before it applied the entry, and may not have reported why yet.
-            Ok(Err(_)) => self.still_runs().err().map(Err),
+            Ok(Err(_)) => self.check_running().err().map(Err),
             Err(_) => None,
         }
     }
 
     /// Returns the read index, which a read that starts now must observe, if this server is the leader.
-    pub(crate) async fn read_from(&self, mode: ReadMode) -> Result<Option<LogId>, ReadError> {
+    pub(crate) async fn read_index(&self, mode: ReadMode) -> Result<Option<LogId>, ReadError> {
         let lease = self.timing.election_max;
         let option = match mode {
             // Use less than the lease that followers grant, to tolerate a 25% difference in clock rates.
@@ -89,15 +89,15 @@ impl Inner {
         };
         match self.raft.get_read_linearizer(option).await {
             Ok(linearizer) => Ok(Some(*linearizer.read_log_id().log_id())),
-            Err(RaftError::Fatal(fatal)) => Err(ReadError::Stopped(explain(&fatal))),
+            Err(RaftError::Fatal(fatal)) => Err(ReadError::Stopped(describe_fatal_error(&fatal))),
             Err(RaftError::APIError(_)) => Ok(None),
         }
     }
 
-    fn still_runs(&self) -> Result<(), ReadError> {
+    fn check_running(&self) -> Result<(), ReadError> {
         use openraft::async_runtime::WatchReceiver;
         match &self.raft.metrics().borrow_watched().running_state {
-            Err(fatal) => Err(ReadError::Stopped(explain(fatal))),
+            Err(fatal) => Err(ReadError::Stopped(describe_fatal_error(fatal))),
             Ok(()) => Ok(()),
         }
     }

@@ -20,7 +20,7 @@ use openraft::impls::leader_id_std::LeaderId;
 use openraft::storage::RaftLogStorage;
 
 use crate::Server;
-use crate::compaction::Meter;
+use crate::compaction::CompactionMeter;
 use crate::disk::{Disk, Integrity, Op, RoleState, snapshot_data, write_durably};
 use crate::log::LogStore;
 use crate::snapshot::SnapshotStore;
@@ -89,7 +89,7 @@ impl Survivor {
     /// # Errors
     /// [`RecoverError`].
     pub async fn examine(disk: Arc<dyn Disk>, node_id: &str) -> Result<Survivor, RecoverError> {
-        let meter = Arc::new(Meter::default());
+        let meter = Arc::new(CompactionMeter::default());
         let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await?;
         let mut log = LogStore::load(disk.clone(), meter).await?;
         let is_damaged = log.initial_standing.integrity == Integrity::Damaged;
@@ -139,7 +139,7 @@ impl Survivor {
     /// The disk failed: run the recovery again.
     pub async fn recover(self, cluster: u128) -> io::Result<()> {
         let (mut log, disk) = (self.log.clone(), self.disk.clone());
-        let at = self.stand_alone(cluster).await?;
+        let at = self.write_single_member_snapshot(cluster).await?;
         // A crash before this point is harmless, because startup also discards a log that ends before the snapshot.
         log.purge(at).await?;
         // Last, so that a damaged server never votes in its old cluster.
@@ -148,7 +148,7 @@ impl Survivor {
     }
 
     /// Writes the state as a snapshot whose only member is this server, and returns its log ID.
-    async fn stand_alone(self, cluster: u128) -> io::Result<LogId> {
+    async fn write_single_member_snapshot(self, cluster: u128) -> io::Result<LogId> {
         let Survivor { server, state, last, mut log, snapshots, .. } = self;
         let own = raft_id(&server.id);
         let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
@@ -159,7 +159,7 @@ impl Survivor {
         let membership = Membership::new(vec![BTreeSet::from([own])], nodes).map_err(io::Error::other)?;
         let meta = SnapshotMeta { last_log_id: Some(at), last_membership: StoredMembership::new(Some(at), membership) };
         log.save_vote(&Vote { leader_id: LeaderId { term, voted_for: own }, committed: false }).await?;
-        snapshots.keep_state(&meta, state).await?;
+        snapshots.store_state_snapshot(&meta, state).await?;
         Ok(at)
     }
 }

@@ -14,13 +14,14 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, V
 use tokio::time::Instant;
 
 use crate::catch_up::is_probe;
-use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, explain};
+use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
 use crate::disk::{SnapshotData, Spool};
 use crate::snapshot::{SPARE_BYTES, off_runtime};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
-    Chunk, ChunkResponse, Envelope, ForwardResponse, ReadFrom, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX, open, read, write,
+    Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX, open,
+    read, write,
 };
 use crate::writes::Outcome;
 
@@ -58,9 +59,9 @@ impl Consensus {
     pub async fn handle(&self, rpc: Rpc, message: &[u8]) -> Result<Vec<u8>, RpcRejection> {
         let (envelope, body) = open(message)?;
         self.inner.check(envelope)?;
-        self.inner.runs()?;
+        self.inner.reject_if_stopped()?;
         self.inner.check_disk(rpc, body)?;
-        self.inner.answer(rpc, envelope, body).await
+        self.inner.dispatch_rpc(rpc, envelope, body).await
     }
 }
 
@@ -77,13 +78,13 @@ impl Inner {
     }
 
     /// Rejects immediately if Raft has stopped, so that the caller knows the request had no effect.
-    pub(crate) fn runs(&self) -> Result<(), RpcRejection> {
+    pub(crate) fn reject_if_stopped(&self) -> Result<(), RpcRejection> {
         if self.shut_down.load(Ordering::Acquire) {
             return Err(RpcRejection::Stopped("the agent is shutting down".to_owned()));
         }
         match &self.raft.metrics().borrow_watched().running_state {
             Ok(()) => Ok(()),
-            Err(fatal) => Err(RpcRejection::Stopped(explain(fatal))),
+            Err(fatal) => Err(RpcRejection::Stopped(describe_fatal_error(fatal))),
         }
     }
 
@@ -99,7 +100,7 @@ impl Inner {
             if falls_behind {
                 self.store.fall_behind();
             }
-            self.hear_leader(&vote);
+            self.record_contact_if_current(&vote);
             self.leader_hint.send_if_modified(|hint| {
                 let is_newer = Some(vote) > *hint;
                 if is_newer {
@@ -111,7 +112,12 @@ impl Inner {
         Err(RpcRejection::Stopped(fault))
     }
 
-    async fn answer(self: &Arc<Self>, rpc: Rpc, envelope: Envelope, body: &[u8]) -> Result<Vec<u8>, RpcRejection> {
+    async fn dispatch_rpc(
+        self: &Arc<Self>,
+        rpc: Rpc,
+        envelope: Envelope,
+        body: &[u8],
+    ) -> Result<Vec<u8>, RpcRejection> {
         let raft = &self.raft;
         match rpc {
             Rpc::Append | Rpc::Heartbeat => {
@@ -121,10 +127,10 @@ impl Inner {
                 self.note_first_leader(known).await.map_err(disk_failed)?;
                 // Record contact first, so that it is current when watchers learn of the leader, and again afterwards,
                 // because the disk may be slow.
-                self.hear_leader(&vote);
+                self.record_contact_if_current(&vote);
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 self.abstention().is_matched |= matches!(answer, AppendEntriesResponse::Success);
-                self.hear_leader(&vote);
+                self.record_contact_if_current(&vote);
                 Ok(write(&answer))
             }
             Rpc::Vote => {
@@ -147,26 +153,26 @@ impl Inner {
             Rpc::TransferLeader if !self.may_campaign() => Err(RpcRejection::Abstains),
             Rpc::TransferLeader => match raft.handle_transfer_leader(read(body)?).await {
                 Ok(answer) => Ok(write(&answer)),
-                Err(fatal) => Err(RpcRejection::Stopped(explain(&fatal))),
+                Err(fatal) => Err(RpcRejection::Stopped(describe_fatal_error(&fatal))),
             },
             Rpc::Snapshot => {
                 let chunk: Chunk = read(body)?;
                 self.note_first_leader(chunk.meta.last_log_id).await.map_err(disk_failed)?;
-                self.hear_leader(&chunk.vote);
+                self.record_contact_if_current(&chunk.vote);
                 self.receive(envelope.from, chunk).await.map(|answer| write(&answer))
             }
-            Rpc::Forward => Ok(write(&self.propose_for(read(body)?).await)),
+            Rpc::Forward => Ok(write(&self.propose_forwarded(read(body)?).await)),
             Rpc::ReadIndex => {
                 let mode = if read(body)? { ReadMode::Quorum } else { ReadMode::Lease };
-                match self.read_from(mode).await {
-                    Ok(entry) => Ok(write(&entry.map_or(ReadFrom::NotLeader, ReadFrom::Entry))),
+                match self.read_index(mode).await {
+                    Ok(entry) => Ok(write(&entry.map_or(ReadIndexResponse::NotLeader, ReadIndexResponse::Entry))),
                     Err(ReadError::Stopped(why)) => Err(RpcRejection::Stopped(why)),
-                    Err(ReadError::NoLeader) => Ok(write(&ReadFrom::NotLeader)),
+                    Err(ReadError::NoLeader) => Ok(write(&ReadIndexResponse::NotLeader)),
                 }
             }
             Rpc::Change => {
                 let change = read(body)?;
-                Ok(write(&self.change_here(&change).await))
+                Ok(write(&self.change_as_leader(&change).await))
             }
         }
     }
@@ -179,13 +185,13 @@ impl Inner {
     }
 
     /// Records contact with a leader, unless its vote shows that it was deposed.
-    fn hear_leader(&self, vote: &Vote) {
+    fn record_contact_if_current(&self, vote: &Vote) {
         if *vote >= self.raft.server_metrics().borrow_watched().vote {
-            self.hear();
+            self.record_leader_contact();
         }
     }
 
-    async fn propose_for(&self, proposal: Proposal) -> ForwardResponse {
+    async fn propose_forwarded(&self, proposal: Proposal) -> ForwardResponse {
         let trace = TraceId(proposal.id);
         tracing::debug!(
             trace_id = %trace, request_id = trace.request(),
@@ -206,17 +212,18 @@ impl Inner {
             self.disk.refresh().await;
         }
         let inner = Arc::clone(self);
-        let snapshot = match off_runtime(move || inner.collect(from, chunk)).await.map_err(disk_failed)?? {
-            Progress::Partial(offset) => return Ok(ChunkResponse::From(offset)),
-            Progress::Complete(snapshot) => snapshot,
-        };
+        let snapshot =
+            match off_runtime(move || inner.append_snapshot_chunk(from, chunk)).await.map_err(disk_failed)?? {
+                Progress::Partial(offset) => return Ok(ChunkResponse::From(offset)),
+                Progress::Complete(snapshot) => snapshot,
+            };
         let raft = self.raft.clone();
         // Install in a separate task, because it must not be canceled midway and Raft panics on an inconsistent
         // snapshot.
         let install = tokio::spawn(async move { raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await });
         match install.await {
             Ok(Ok(response)) => Ok(ChunkResponse::Whole(response)),
-            Ok(Err(fatal)) => Err(RpcRejection::Stopped(explain(&fatal))),
+            Ok(Err(fatal)) => Err(RpcRejection::Stopped(describe_fatal_error(&fatal))),
             Err(_) => {
                 Err(RpcRejection::Damaged("the received snapshot conflicts with this server's Raft log".to_owned()))
             }
@@ -230,7 +237,7 @@ impl Inner {
     }
 
     /// Appends a chunk to the partial snapshot. May block.
-    fn collect(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Progress, RpcRejection> {
+    fn append_snapshot_chunk(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Progress, RpcRejection> {
         let Chunk { vote, meta, size_bytes, offset, bytes } = chunk;
         if size_bytes > SNAPSHOT_BYTES_MAX || offset.saturating_add(bytes.len() as u64) > size_bytes {
             let piece = bytes.len();
@@ -240,7 +247,7 @@ impl Inner {
         }
         let mut receiving = self.receiving.lock();
         if receiving.is_none() {
-            tokio::spawn(forget(Arc::downgrade(self)));
+            tokio::spawn(expire_partial_snapshot(Arc::downgrade(self)));
         }
         let resumed = receiving.take().filter(|known| {
             known.from == from && known.vote == vote && known.meta == meta && known.size_bytes == size_bytes
@@ -266,7 +273,7 @@ impl Inner {
 }
 
 /// Discards a partial snapshot when its sender times out.
-async fn forget(inner: std::sync::Weak<Inner>) {
+async fn expire_partial_snapshot(inner: std::sync::Weak<Inner>) {
     loop {
         let until = {
             let Some(inner) = inner.upgrade() else { return };
@@ -289,7 +296,7 @@ fn disk_failed(error: std::io::Error) -> RpcRejection {
 
 fn stopped(error: RaftError<crate::types::TypeConfig>) -> RpcRejection {
     match error {
-        RaftError::Fatal(fatal) => RpcRejection::Stopped(explain(&fatal)),
+        RaftError::Fatal(fatal) => RpcRejection::Stopped(describe_fatal_error(&fatal)),
         RaftError::APIError(never) => match never {},
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 
-use crate::compaction::Meter;
+use crate::compaction::CompactionMeter;
 use crate::disk::snapshot_data::CHUNK_BYTES;
 use crate::disk::{Bytes, Disk, Op, SnapshotData, StoredSnapshot, closed, is_transient, write_durably};
 use crate::record::{SnapshotHead, decode_snapshot_head, encode_snapshot_head};
@@ -31,7 +31,7 @@ pub(crate) const SPARE_BYTES: u64 = 64 << 10;
 #[derive(Clone)]
 pub(crate) struct SnapshotStore {
     disk: Arc<dyn Disk>,
-    pub(crate) meter: Arc<Meter>,
+    pub(crate) meter: Arc<CompactionMeter>,
     head: Arc<Mutex<Option<SnapshotHead>>>,
     /// Held from checking the stored snapshot until the last op. Otherwise a snapshot received during a build could
     /// delete that build's chunks, or be replaced by it despite being newer.
@@ -41,7 +41,7 @@ pub(crate) struct SnapshotStore {
 }
 
 impl SnapshotStore {
-    pub(crate) async fn load(disk: Arc<dyn Disk>, meter: Arc<Meter>) -> io::Result<Self> {
+    pub(crate) async fn load(disk: Arc<dyn Disk>, meter: Arc<CompactionMeter>) -> io::Result<Self> {
         let head = disk.load().await?.snapshot.as_deref().map(decode_snapshot_head).transpose()?;
         meter.found(head.as_ref().map_or(0, |head| head.size_bytes));
         Ok(SnapshotStore {
@@ -63,12 +63,12 @@ impl SnapshotStore {
     }
 
     /// Stores the leader's snapshot, retrying until the disk accepts it.
-    pub(crate) async fn keep_received(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
+    pub(crate) async fn store_received_snapshot(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
         // At startup, Raft installs the stored snapshot.
-        while !self.reaches(meta) {
+        while !self.has_snapshot_covering(meta) {
             self.disk.refresh().await;
             let kept = match self.check_space(data.size_bytes()) {
-                Ok(()) => self.keep(meta, data).await,
+                Ok(()) => self.store_snapshot_data(meta, data).await,
                 Err(error) => Err(error),
             };
             match kept {
@@ -90,7 +90,7 @@ impl SnapshotStore {
     }
 
     /// Whether the stored snapshot is at least as recent as `meta`.
-    fn reaches(&self, meta: &SnapshotMeta) -> bool {
+    fn has_snapshot_covering(&self, meta: &SnapshotMeta) -> bool {
         let is_readable = !self.is_unreadable.load(Ordering::Acquire);
         let stored = self.head().as_ref().map(|head| head.meta.last_log_id);
         stored.is_some_and(|stored| stored > meta.last_log_id || stored == meta.last_log_id && is_readable)
@@ -119,12 +119,12 @@ impl SnapshotStore {
     }
 
     /// Stores `data` durably, unless a newer snapshot already exists.
-    pub(crate) async fn keep(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
+    pub(crate) async fn store_snapshot_data(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
         let _one_at_a_time = self.writing.lock().await;
-        if self.reaches(meta) {
+        if self.has_snapshot_covering(meta) {
             return Ok(());
         }
-        let mut draft = Draft::new(self, meta);
+        let mut draft = SnapshotDraft::new(self, meta);
         while draft.head.size_bytes < data.size_bytes() {
             let chunk = read_chunk(data, draft.head.size_bytes).await?;
             draft.append(chunk.into()).await?;
@@ -133,18 +133,18 @@ impl SnapshotStore {
     }
 
     /// Encodes and stores `state` in chunks, because encoding it all at once would double the memory use.
-    pub(crate) async fn keep_state(&self, meta: &SnapshotMeta, state: State) -> io::Result<()> {
+    pub(crate) async fn store_state_snapshot(&self, meta: &SnapshotMeta, state: State) -> io::Result<()> {
         let _one_at_a_time = self.writing.lock().await;
-        if self.reaches(meta) {
+        if self.has_snapshot_covering(meta) {
             return Ok(());
         }
         let (sender, mut pieces) = mpsc::channel(1);
         let encoded = tokio::task::spawn_blocking(move || {
-            let mut out = Pieces { piece: Vec::new(), sender };
+            let mut out = ChunkWriter { piece: Vec::new(), sender };
             encoding::write(&state, &mut out)?;
             out.flush()
         });
-        let mut draft = Draft::new(self, meta);
+        let mut draft = SnapshotDraft::new(self, meta);
         while let Some(piece) = pieces.recv().await {
             draft.append(piece).await?;
         }
@@ -158,21 +158,21 @@ impl SnapshotStore {
     }
 
     pub(crate) fn builder(&self, meta: SnapshotMeta, state: State) -> SnapshotBuilder {
-        SnapshotBuilder { store: self.clone(), meta, state, begun: self.meter.begun() }
+        SnapshotBuilder { store: self.clone(), meta, state, begun: self.meter.snapshot_started() }
     }
 }
 
 /// A snapshot that is being written.
-struct Draft<'a> {
+struct SnapshotDraft<'a> {
     store: &'a SnapshotStore,
     id: u64,
     head: SnapshotHead,
 }
 
-impl<'a> Draft<'a> {
+impl<'a> SnapshotDraft<'a> {
     fn new(store: &'a SnapshotStore, meta: &SnapshotMeta) -> Self {
         let id = meta.last_log_id.map_or(0, |id| id.index);
-        Draft { store, id, head: SnapshotHead { meta: meta.clone(), chunks: 0, size_bytes: 0 } }
+        SnapshotDraft { store, id, head: SnapshotHead { meta: meta.clone(), chunks: 0, size_bytes: 0 } }
     }
 
     async fn append(&mut self, bytes: Bytes) -> io::Result<()> {
@@ -192,12 +192,12 @@ impl<'a> Draft<'a> {
 }
 
 /// Splits written bytes into chunks and sends them to a channel. Must run on a thread that may block.
-struct Pieces {
+struct ChunkWriter {
     piece: Vec<u8>,
     sender: mpsc::Sender<Bytes>,
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.piece.len() == CHUNK_BYTES {
             self.flush()?;
@@ -233,9 +233,9 @@ impl SnapshotBuilder {
             store.check_space(off_runtime(move || encoding::size(&state)).await?)?;
         }
         if has_threads() {
-            store.keep_state(&self.meta, state).await
+            store.store_state_snapshot(&self.meta, state).await
         } else {
-            store.keep(&self.meta, &(Arc::new(encoding::encode(&state)) as SnapshotData)).await
+            store.store_snapshot_data(&self.meta, &(Arc::new(encoding::encode(&state)) as SnapshotData)).await
         }
     }
 }

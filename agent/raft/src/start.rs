@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 
 use crate::abstention::Abstention;
 use crate::admission::{self, Admission};
-use crate::compaction::Meter;
-use crate::consensus::{Consensus, Hold, HoldTimeout, Inner, Raft, Server, explain};
+use crate::compaction::CompactionMeter;
+use crate::consensus::{Consensus, Inner, LeaderWait, LeaderWaitTimeout, Raft, Server, describe_fatal_error};
 use crate::disk::{Completion, Disk, Integrity, Op};
 use crate::log::LogStore;
 use crate::machine::Machine;
@@ -33,7 +33,7 @@ use crate::types::{Membership, TypeConfig, is_quorum, raft_id};
 const SNAPSHOT_TIMEOUT_MS: u64 = 600_000;
 
 /// The timeout for a single voter to elect itself and apply its log. Only a hung disk exceeds it.
-const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
+const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long startup waits for Raft once the disk has stopped accepting writes.
 const BLOCKED_GRACE: Duration = Duration::from_millis(100);
@@ -110,7 +110,7 @@ pub enum StartError {
 
 impl From<Fatal<TypeConfig>> for StartError {
     fn from(fatal: Fatal<TypeConfig>) -> Self {
-        StartError::Stopped(explain(&fatal))
+        StartError::Stopped(describe_fatal_error(&fatal))
     }
 }
 
@@ -135,7 +135,7 @@ impl Consensus {
 async fn start(config: Config) -> Result<Consensus, StartError> {
     let Config { server, bootstrap, timing, hold_time, disk, transport, store, stamp } = config;
     let id = raft_id(&server.id);
-    let meter = Arc::new(Meter::new(disk.health()));
+    let meter = Arc::new(CompactionMeter::new(disk.health()));
     let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
     let log = LogStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
     if meter.health.fault().is_some() && is_only_member(&snapshots, &log, id).await.map_err(StartError::Disk)? {
@@ -143,7 +143,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         log.assume_committed();
     }
     let machine = Machine::new(store.clone(), snapshots.clone());
-    let reached = machine.reached();
+    let reached = machine.applied_meta();
     let settings = Arc::new(settings(timing)?);
     let network = Network { id, snapshots, transport: transport.clone() };
     let raft = Raft::build(id, settings, network, log.clone(), machine).await?;
@@ -175,7 +175,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let mut is_waiting_to_lead = false;
     tokio::select! {
         biased;
-        joined = take_part(&raft, is_new, alone, (&server, &stamp)) => joined?,
+        joined = join_or_form_cluster(&raft, is_new, alone, (&server, &stamp)) => joined?,
         fault = until_blocked(&meter) => match is_new {
             true => return Err(StartError::Stopped(fault)),
             false => is_waiting_to_lead = alone,
@@ -211,44 +211,44 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         shut_down: AtomicBool::new(false),
     });
     tokio::spawn(crate::catch_up::run(Arc::downgrade(&inner)));
-    tokio::spawn(note_lead(Arc::downgrade(&inner), inner.raft.server_metrics()));
-    tokio::spawn(attend(Arc::downgrade(&inner), inner.raft.server_metrics(), meter));
+    tokio::spawn(track_leadership_changes(Arc::downgrade(&inner), inner.raft.server_metrics()));
+    tokio::spawn(run_background_tasks(Arc::downgrade(&inner), inner.raft.server_metrics(), meter));
     if is_waiting_to_lead {
-        tokio::spawn(lead_later(Arc::clone(&inner)));
+        tokio::spawn(elect_after_disk_recovers(Arc::clone(&inner)));
     }
     Ok(Consensus { inner })
 }
 
 /// Forms the cluster or waits for the stored membership, and elects this server if it is `alone`.
-async fn take_part(
+async fn join_or_form_cluster(
     raft: &Raft,
     is_new: bool,
     alone: bool,
     (server, stamp): (&Server, &Stamp),
 ) -> Result<(), StartError> {
     if !is_new {
-        show_membership(raft).await?;
+        wait_for_stored_membership(raft).await?;
     } else if alone {
         initialize(raft, std::slice::from_ref(server), stamp().0).await.map_err(not_initialized)?;
     }
-    if alone { lead(raft).await } else { Ok(()) }
+    if alone { elect_single_voter(raft).await } else { Ok(()) }
 }
 
 /// Waits until the disk accepts no writes and returns the cause, after giving Raft time for work that needs no writes.
-async fn until_blocked(meter: &Meter) -> String {
+async fn until_blocked(meter: &CompactionMeter) -> String {
     let fault = meter.health.until_suspended().await;
     tokio::time::sleep(BLOCKED_GRACE).await;
     fault
 }
 
 /// Completes a single voter's election once its disk accepts writes again.
-async fn lead_later(inner: Arc<Inner>) {
+async fn elect_after_disk_recovers(inner: Arc<Inner>) {
     let _no_membership_change = inner.changing.lock().await;
-    while inner.runs().is_ok() {
-        match lead(&inner.raft).await {
+    while inner.reject_if_stopped().is_ok() {
+        match elect_single_voter(&inner.raft).await {
             Ok(()) => {
                 inner.store.advance_readiness(Readiness::Ready);
-                return inner.alone.store(inner.runs().is_ok(), Ordering::Release);
+                return inner.alone.store(inner.reject_if_stopped().is_ok(), Ordering::Release);
             }
             Err(_) => tokio::time::sleep(BLOCKED_GRACE).await,
         }
@@ -347,7 +347,7 @@ fn not_initialized(error: ChangeError) -> StartError {
 
 /// Waits until the metrics show the stored membership. Otherwise the next caller could find no cluster ID, and report
 /// that to other servers.
-async fn show_membership(raft: &Raft) -> Result<(), StartError> {
+async fn wait_for_stored_membership(raft: &Raft) -> Result<(), StartError> {
     let mut metrics = raft.server_metrics();
     while metrics.borrow_and_update().membership_config.membership().nodes().next().is_none() {
         metrics.changed().await.map_err(|_| StartError::Stopped("the raft task exited".to_owned()))?;
@@ -356,16 +356,16 @@ async fn show_membership(raft: &Raft) -> Result<(), StartError> {
 }
 
 /// Elects the single voter immediately, waits until it has applied its whole log, and stops Raft's ticker.
-async fn lead(raft: &Raft) -> Result<(), StartError> {
+async fn elect_single_voter(raft: &Raft) -> Result<(), StartError> {
     raft.trigger().elect(false).await?;
-    let mut hold = Hold::new(LEAD_TIMEOUT);
+    let mut hold = LeaderWait::new(SELF_ELECTION_TIMEOUT);
     loop {
         match raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(_) => break,
             Err(RaftError::Fatal(fatal)) => return Err(fatal.into()),
             Err(RaftError::APIError(error)) => {
                 let why = error.to_string();
-                hold.pause().await.map_err(|HoldTimeout| StartError::Stopped(why))?;
+                hold.pause().await.map_err(|LeaderWaitTimeout| StartError::Stopped(why))?;
             }
         }
     }
@@ -375,10 +375,10 @@ async fn lead(raft: &Raft) -> Result<(), StartError> {
 }
 
 /// Runs the background tasks until Raft stops, then disables the read fast path.
-async fn attend(
+async fn run_background_tasks(
     inner: Weak<Inner>,
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
-    meter: Arc<Meter>,
+    meter: Arc<CompactionMeter>,
 ) {
     let finish_changes = async {
         while metrics.changed().await.is_ok() {
@@ -396,7 +396,7 @@ async fn attend(
     }
 }
 
-async fn request_snapshots(inner: &Weak<Inner>, meter: &Meter) {
+async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
     loop {
         meter.due().await;
         // Raft ignores the request while it has not noticed yet that the last snapshot is done.
@@ -414,13 +414,16 @@ async fn request_snapshots(inner: &Weak<Inner>, meter: &Meter) {
 
 /// Records gaining or losing leadership as contact: a newly elected leader has no acknowledgments yet, and a former
 /// leader was in contact with other servers until then.
-async fn note_lead(inner: Weak<Inner>, mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) {
+async fn track_leadership_changes(
+    inner: Weak<Inner>,
+    mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+) {
     let mut led = false;
     while metrics.changed().await.is_ok() {
         let Some(inner) = inner.upgrade() else { return };
         let leads = metrics.borrow_watched().current_leader == Some(inner.raft_id);
         if leads != led {
-            inner.hear();
+            inner.record_leader_contact();
         }
         led = leads;
     }

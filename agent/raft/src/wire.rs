@@ -151,7 +151,7 @@ pub(crate) enum ForwardResponse {
 
 /// The response to [`Rpc::ReadIndex`].
 #[derive(Serialize, Deserialize)]
-pub(crate) enum ReadFrom {
+pub(crate) enum ReadIndexResponse {
     /// A read that observes this entry is as fresh as requested.
     Entry(LogId),
     NotLeader,

@@ -11,14 +11,14 @@ use agent_core::store::Readiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 
-use crate::consensus::{Consensus, Hold, HoldTimeout, Inner, Leader, WriteError, explain};
+use crate::consensus::{Consensus, Inner, Leader, LeaderWait, LeaderWaitTimeout, WriteError, describe_fatal_error};
 use crate::network::CallError;
 use crate::trace::{self, TraceId};
 use crate::types::{ApplyResponse, SharedProposal};
 use crate::wire::{ForwardResponse, Rpc};
 
 /// The timeout after which a proposal's outcome is reported as unknown, when the leader has a quorum but the disks
-/// accept no more entries. Without a leader or quorum, it fails earlier: see [`Inner::lost`].
+/// accept no more entries. Without a leader or quorum, it fails earlier: see [`Inner::wait_for_contact_loss`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of one attempt to propose.
@@ -41,12 +41,13 @@ impl Consensus {
         let (id, now_ms) = (self.inner.stamp)();
         let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
         trace::begin(&proposed.0);
-        let mut hold = Hold::new(self.inner.hold_time);
+        let mut hold = LeaderWait::new(self.inner.hold_time);
         loop {
             if let Outcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
                 return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
             }
-            let timed_out = |HoldTimeout| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
+            let timed_out =
+                |LeaderWaitTimeout| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
             hold.pause().await.map_err(timed_out)?;
         }
     }
@@ -59,7 +60,7 @@ impl Inner {
             let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(Outcome::NotProposed) };
             return tokio::select! {
                 biased;
-                outcome = self.propose_here(proposed) => outcome,
+                outcome = self.propose_locally(proposed) => outcome,
                 fault = self.admission.meter.health.until_suspended() => Err(WriteError::Suspended(fault)),
             };
         }
@@ -75,12 +76,12 @@ impl Inner {
                 let answer = tokio::select! {
                     biased;
                     answer = self.call((id, &server), Rpc::Forward, &*proposed.0, WRITE_TIMEOUT) => answer,
-                    () = self.superseded(id) => Err(CallError::Timeout),
-                    () = self.lost() => Err(CallError::Timeout),
+                    () = self.wait_until_superseded(id) => Err(CallError::Timeout),
+                    () = self.wait_for_contact_loss() => Err(CallError::Timeout),
                 };
                 match answer {
                     Ok(ForwardResponse::Applied { index, reply }) => {
-                        self.hear();
+                        self.record_leader_contact();
                         Ok(Outcome::Applied(index, reply))
                     }
                     Ok(ForwardResponse::NotLeader) | Err(CallError::NotSent(_) | CallError::Refused(_)) => {
@@ -93,7 +94,7 @@ impl Inner {
                 }
             }
             Leader::Unknown => match &self.raft.metrics().borrow_watched().running_state {
-                Err(fatal) => Err(WriteError::Stopped(explain(fatal))),
+                Err(fatal) => Err(WriteError::Stopped(describe_fatal_error(fatal))),
                 Ok(()) => Ok(Outcome::NotProposed),
             },
         }
@@ -103,7 +104,7 @@ impl Inner {
     ///
     /// A frozen or partitioned leader never responds, and its connection stays open. A leader that transferred
     /// leadership still responds to earlier requests, so it gets this grace period.
-    async fn superseded(&self, leader: u64) {
+    async fn wait_until_superseded(&self, leader: u64) {
         let mut metrics = self.raft.server_metrics();
         while self.current_leader(&metrics.borrow_and_update()).is_none_or(|now| now == leader) {
             if metrics.changed().await.is_err() {
@@ -114,9 +115,9 @@ impl Inner {
     }
 
     /// Waits until this server has been without a leader, or as leader without a quorum, for the hold time or
-    /// [`Inner::silence_max`], whichever is longer.
-    async fn lost(&self) {
-        let patience = self.hold_time.max(self.silence_max());
+    /// [`Inner::contact_timeout`], whichever is longer.
+    async fn wait_for_contact_loss(&self) {
+        let patience = self.hold_time.max(self.contact_timeout());
         let mut left = patience;
         while !left.is_zero() {
             tokio::time::sleep(left).await;
@@ -132,13 +133,13 @@ impl Inner {
         let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(Outcome::NotProposed) };
         tokio::select! {
             biased;
-            answer = self.propose_here(proposed) => answer,
-            () = self.lost() => Err(WriteError::Unknown),
+            answer = self.propose_locally(proposed) => answer,
+            () = self.wait_for_contact_loss() => Err(WriteError::Unknown),
         }
     }
 
     /// Makes one attempt to append a proposal to this server's log.
-    async fn propose_here(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
+    async fn propose_locally(&self, proposed: &SharedProposal) -> Result<Outcome, WriteError> {
         let Some(_under_way) = self.proposals.begin() else { return Ok(Outcome::NotProposed) };
         match self.raft.client_write(proposed.clone()).await {
             Ok(response) => match response.data {
@@ -148,7 +149,7 @@ impl Inner {
                 }
                 ApplyResponse(None) => Err(WriteError::Unknown),
             },
-            Err(RaftError::Fatal(fatal)) => Err(WriteError::Stopped(explain(&fatal))),
+            Err(RaftError::Fatal(fatal)) => Err(WriteError::Stopped(describe_fatal_error(&fatal))),
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(WriteError::Unknown),
             Err(RaftError::APIError(_)) => Ok(Outcome::NotProposed),
         }

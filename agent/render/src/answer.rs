@@ -150,7 +150,7 @@ pub struct ApiQuery {
 
 /// Returns the request for a dependency, or `None` for a file or Vault. `node` is the agent's node name.
 #[must_use]
-pub fn question(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
+pub fn api_query_for(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
     let mut query = Vec::new();
     let mut add = |name: &str, value: &str| {
         if !value.is_empty() {
@@ -173,7 +173,7 @@ pub fn question(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
             add("near", &asked.near);
             add("peer", &asked.peer);
             add("tag", &asked.tag);
-            add("passing", if asked.are_passing() { "1" } else { "" });
+            add("passing", if asked.is_passing_only() { "1" } else { "" });
             let family = if asked.is_mesh { "connect" } else { "service" };
             format!("/v1/health/{family}/{}", escape_path(&asked.name))
         }
@@ -227,7 +227,9 @@ pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, 
         Dependency::Service(asked) => instances(asked, items()),
         Dependency::Services { .. } => {
             let services = json.as_object().into_iter().flatten();
-            Value::list(services.map(|(name, tags)| Value::record(&SNIPPET, vec![Value::from(name), sorted(tags)])))
+            Value::list(
+                services.map(|(name, tags)| Value::record(&SNIPPET, vec![Value::from(name), sorted_tags(tags)])),
+            )
         }
         Dependency::Nodes { near, .. } => {
             let mut nodes: Vec<Value> = items().iter().map(node_of).collect();
@@ -299,14 +301,14 @@ fn instances(asked: &Instances, entries: &[Json]) -> Value {
                 text(&node["Node"]),
                 text(&node["ID"]),
                 text(&node["Address"]),
-                texts_by_name(&node["TaggedAddresses"]),
-                texts_by_name(&node["Meta"]),
-                texts_by_name(&service["Meta"]),
+                string_map(&node["TaggedAddresses"]),
+                string_map(&node["Meta"]),
+                string_map(&service["Meta"]),
                 address,
                 addresses(&service["TaggedAddresses"]),
                 text(&service["ID"]),
                 text(&service["Service"]),
-                sorted(&service["Tags"]),
+                sorted_tags(&service["Tags"]),
                 Value::list(checks.as_array().into_iter().flatten().map(check)),
                 Value::from(status),
                 int(&service["Port"]),
@@ -344,7 +346,7 @@ pub fn worst_status(checks: impl Iterator<Item = (String, String)>) -> &'static 
 
 fn check(check: &Json) -> Value {
     let fields = CHECK.fields.iter().map(|name| match *name {
-        "ServiceTags" => sorted(&check[*name]),
+        "ServiceTags" => sorted_tags(&check[*name]),
         "ExposedPort" => int(&check[*name]),
         "Definition" => definition(&check[*name]),
         "CreateIndex" | "ModifyIndex" => Value::Uint(check[*name].as_u64().unwrap_or(0)),
@@ -393,7 +395,7 @@ fn peering(peering: &Json) -> Value {
     });
     let remote = PEERING_REMOTE.fields.iter().map(|name| text(&peering["Remote"][*name]));
     let fields = PEERING.fields.iter().map(|name| match *name {
-        "Meta" => texts_by_name(&peering["Meta"]),
+        "Meta" => string_map(&peering["Meta"]),
         "PeeringState" => text(&peering["State"]),
         "PeerServerAddresses" => strings(&peering[*name]),
         "StreamStatus" => Value::record(&PEERING_STREAM, stream.clone().collect()),
@@ -409,8 +411,8 @@ fn node_of(node: &Json) -> Value {
         text(&node["Node"]),
         text(&node["Address"]),
         text(&node["Datacenter"]),
-        texts_by_name(&node["TaggedAddresses"]),
-        texts_by_name(&node["Meta"]),
+        string_map(&node["TaggedAddresses"]),
+        string_map(&node["Meta"]),
     ];
     Value::record(&NODE, fields)
 }
@@ -419,8 +421,8 @@ fn node_service(service: &Json) -> Value {
     let fields = vec![
         text(&service["ID"]),
         text(&service["Service"]),
-        sorted(&service["Tags"]),
-        texts_by_name(&service["Meta"]),
+        sorted_tags(&service["Tags"]),
+        string_map(&service["Meta"]),
         int(&service["Port"]),
         text(&service["Address"]),
         Value::Bool(service["EnableTagOverride"].as_bool().unwrap_or(false)),
@@ -437,13 +439,13 @@ fn int(json: &Json) -> Value {
 }
 
 /// Converts tags to a sorted list.
-fn sorted(tags: &Json) -> Value {
+fn sorted_tags(tags: &Json) -> Value {
     let mut tags: Vec<&str> = tags.as_array().into_iter().flatten().filter_map(Json::as_str).collect();
     tags.sort();
     Value::texts(tags)
 }
 
-fn texts_by_name(json: &Json) -> Value {
+fn string_map(json: &Json) -> Value {
     let members = json.as_object().into_iter().flatten();
     let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), text(item))).collect();
     Value::map_of(entries, Value::from(""))

@@ -6,7 +6,7 @@ use std::fmt;
 
 use agent_compat::go;
 
-use super::language::Refusal;
+use super::language::FunctionError;
 use super::vault::VaultQuery;
 
 /// A data source that a template reads.
@@ -94,7 +94,7 @@ pub struct Instances {
 impl Instances {
     /// Whether only passing instances are selected, which the server can filter itself.
     #[must_use]
-    pub fn are_passing(&self) -> bool {
+    pub fn is_passing_only(&self) -> bool {
         self.statuses == ["passing"]
     }
 }
@@ -107,7 +107,7 @@ impl Dependency {
     ///
     /// # Errors
     /// The syntax is invalid. The messages match consul-template's.
-    pub fn key(written: &str) -> Result<Dependency, Refusal> {
+    pub fn key(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("kv.get", written, "", is_key)?;
         Ok(Dependency::Key { path: parts.name, datacenter: parts.datacenter })
     }
@@ -116,7 +116,7 @@ impl Dependency {
     ///
     /// # Errors
     /// As [`Dependency::key`].
-    pub fn keys(written: &str) -> Result<Dependency, Refusal> {
+    pub fn keys(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("kv.list", written, "", is_key)?;
         Ok(Dependency::Keys { prefix: parts.name, datacenter: parts.datacenter })
     }
@@ -125,7 +125,7 @@ impl Dependency {
     ///
     /// # Errors
     /// As [`Dependency::key`], or a status is unknown.
-    pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, Refusal> {
+    pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, FunctionError> {
         let what = "health.service";
         let parts = Parts::read(what, written, "~|?", |letter| is_word(letter) || matches!(letter, '.' | '=' | ':'))?;
         let (tag, name) = parts.name.rsplit_once('.').unwrap_or(("", &parts.name));
@@ -157,7 +157,7 @@ impl Dependency {
     ///
     /// # Errors
     /// As [`Dependency::key`].
-    pub fn services(written: &str) -> Result<Dependency, Refusal> {
+    pub fn services(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("catalog.services", written, "", |_| false)?;
         Ok(Dependency::Services { datacenter: parts.datacenter })
     }
@@ -166,7 +166,7 @@ impl Dependency {
     ///
     /// # Errors
     /// As [`Dependency::key`].
-    pub fn nodes(written: &str) -> Result<Dependency, Refusal> {
+    pub fn nodes(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("catalog.nodes", written, "~", |_| false)?;
         Ok(Dependency::Nodes { datacenter: parts.datacenter, near: parts.near })
     }
@@ -175,7 +175,7 @@ impl Dependency {
     ///
     /// # Errors
     /// As [`Dependency::key`].
-    pub fn peerings(written: &str) -> Result<Dependency, Refusal> {
+    pub fn peerings(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("list.peerings", written, "", |_| false)?;
         if parts.datacenter.is_empty() { Ok(Dependency::Peerings) } else { Err(invalid("list.peerings", written)) }
     }
@@ -184,7 +184,7 @@ impl Dependency {
     ///
     /// # Errors
     /// As [`Dependency::key`].
-    pub fn node(written: &str) -> Result<Dependency, Refusal> {
+    pub fn node(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("catalog.node", written, "", |letter| is_word(letter) || letter == '.')?;
         Ok(Dependency::Node { name: parts.name, datacenter: parts.datacenter })
     }
@@ -235,7 +235,7 @@ struct Parts {
 
 impl Parts {
     /// `signs` lists which of `~` and `|` are separators here, and includes `?` if the query may name a peer.
-    fn read(what: &str, written: &str, signs: &str, may_be_in_name: fn(char) -> bool) -> Result<Parts, Refusal> {
+    fn read(what: &str, written: &str, signs: &str, may_be_in_name: fn(char) -> bool) -> Result<Parts, FunctionError> {
         let mut parts = Parts::default();
         let mut rest = written;
         if signs.contains('|')
@@ -256,7 +256,7 @@ impl Parts {
         }
         if let Some((before, query)) = rest.split_once('?') {
             rest = before;
-            parts.peer = tenancy(what, query, signs.contains('?'))?;
+            parts.peer = parse_tenancy_query(what, query, signs.contains('?'))?;
         }
         parts.name = rest.strip_prefix('/').filter(|rest| !rest.is_empty()).unwrap_or(rest).to_owned();
         let is_place = |text: &str| text.chars().all(|letter| is_word(letter) || letter == '.');
@@ -271,7 +271,7 @@ impl Parts {
 
 /// Parses the query and returns the peer. Rejects any namespace or partition but the default, rather than silently
 /// reading the default.
-fn tenancy(what: &str, query: &str, accepts_peer: bool) -> Result<String, Refusal> {
+fn parse_tenancy_query(what: &str, query: &str, accepts_peer: bool) -> Result<String, FunctionError> {
     let mut peer = String::new();
     for (name, value) in go::parse_query(query).unwrap_or_default() {
         match (name.as_str(), value.as_str()) {
@@ -301,7 +301,7 @@ fn tenancy(what: &str, query: &str, accepts_peer: bool) -> Result<String, Refusa
     Ok(peer)
 }
 
-fn invalid(what: &str, written: &str) -> Refusal {
+fn invalid(what: &str, written: &str) -> FunctionError {
     format!("{what}: invalid format: {}", go::quote(written)).into()
 }
 
@@ -343,7 +343,7 @@ mod tests {
         ] {
             let said = match given {
                 Ok(dependency) => dependency.to_string(),
-                Err(Refusal::Failed(reason) | Refusal::Call(reason)) => reason,
+                Err(FunctionError::Failed(reason) | FunctionError::Call(reason)) => reason,
             };
             assert_eq!(said, expected);
         }

@@ -91,7 +91,7 @@ impl Renderer {
     }
 
     /// Records a dependency's value. The value is ignored if no template reads the dependency.
-    pub fn learn(&mut self, dependency: &Dependency, value: Value) {
+    pub fn set_dependency_value(&mut self, dependency: &Dependency, value: Value) {
         let Some((dependency, readers)) = self.readers.get_key_value(dependency) else { return };
         if self.facts.get(dependency) == Some(&value) {
             return;
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
     use crate::functions::Dialect;
     use crate::language::Delimiters;
-    use crate::tests::Machine;
+    use crate::tests::FakeHost;
 
     fn renderer(sources: &[&str], wait: Option<Wait>) -> Renderer {
         let source = |text: &&str| Source {
@@ -241,7 +241,7 @@ mod tests {
 
     /// Runs a step and summarizes its rendered outputs and its added and removed dependencies.
     fn step(renderer: &mut Renderer, now: Instant) -> (Vec<String>, String, String) {
-        let step = renderer.step(now, &Machine);
+        let step = renderer.step(now, &FakeHost);
         assert!(step.failed.is_empty(), "{:?}", step.failed);
         let rendered = step.rendered.into_iter();
         let printed = rendered.map(|(place, done)| format!("{place}:{}", String::from_utf8_lossy(&done.printed)));
@@ -254,8 +254,8 @@ mod tests {
         let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(8) };
         let mut renderer = renderer(&["disabled", r#"{{ key "a" }}"#], Some(wait));
         let mut rendered = |value: &str| {
-            renderer.learn(&key("a"), Value::from(value));
-            renderer.step_guarded(at(0), &Machine, |place| (place == 1).then_some(())).rendered.len()
+            renderer.set_dependency_value(&key("a"), Value::from(value));
+            renderer.step_guarded(at(0), &FakeHost, |place| (place == 1).then_some(())).rendered.len()
         };
         assert_eq!(["", "first", "second"].map(&mut rendered), [0, 1, 0]);
     }
@@ -272,21 +272,21 @@ mod tests {
             step(&mut renderer, at(0)),
             (vec!["2:fixed".to_owned()], "kv.get(a) kv.get(b)".into(), String::new())
         );
-        renderer.learn(&key("b"), Value::Nil);
+        renderer.set_dependency_value(&key("b"), Value::Nil);
         assert_eq!(step(&mut renderer, at(0)).0, ["1:-"]);
-        renderer.learn(&key("a"), Value::from("x"));
+        renderer.set_dependency_value(&key("a"), Value::from("x"));
         assert_eq!(step(&mut renderer, at(0)), (Vec::new(), "kv.get(x)".into(), String::new()), "the second pass");
-        renderer.learn(&key("x"), Value::Nil);
+        renderer.set_dependency_value(&key("x"), Value::Nil);
         assert_eq!(step(&mut renderer, at(0)), nothing, "it waits until the key is there");
         assert!(!renderer.is_complete());
-        renderer.learn(&key("x"), Value::from("1"));
+        renderer.set_dependency_value(&key("x"), Value::from("1"));
         assert_eq!(step(&mut renderer, at(0)).0, ["0:1"]);
         assert!(renderer.is_complete());
-        renderer.learn(&key("x"), Value::from("1"));
+        renderer.set_dependency_value(&key("x"), Value::from("1"));
         assert_eq!(step(&mut renderer, at(0)), nothing, "nothing has changed");
-        renderer.learn(&key("a"), Value::from("y"));
+        renderer.set_dependency_value(&key("a"), Value::from("y"));
         assert_eq!(step(&mut renderer, at(0)), (Vec::new(), "kv.get(y)".into(), "kv.get(x)".into()));
-        renderer.learn(&key("x"), Value::from("late"));
+        renderer.set_dependency_value(&key("x"), Value::from("late"));
         assert_eq!(step(&mut renderer, at(0)), nothing, "nobody reads it any more");
     }
 
@@ -295,16 +295,16 @@ mod tests {
         let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
         let mut renderer = renderer(&["{{ key \"a\" }}"], Some(wait));
         step(&mut renderer, at(0));
-        renderer.learn(&key("a"), Value::from("0"));
+        renderer.set_dependency_value(&key("a"), Value::from("0"));
         assert_eq!(step(&mut renderer, at(1)).0, ["0:0"], "the first file is not put off");
         for second in 2..7 {
-            renderer.learn(&key("a"), Value::from(second.to_string()));
+            renderer.set_dependency_value(&key("a"), Value::from(second.to_string()));
             assert_eq!(step(&mut renderer, at(second)).0, [""; 0]);
         }
         assert_eq!(renderer.next_step(), Some(at(7)), "five seconds after the first change");
         assert_eq!(step(&mut renderer, at(7)).0, ["0:6"]);
         assert_eq!(renderer.next_step(), None);
-        renderer.learn(&key("a"), Value::from("last"));
+        renderer.set_dependency_value(&key("a"), Value::from("last"));
         step(&mut renderer, at(20));
         assert_eq!(renderer.next_step(), Some(at(22)));
         assert_eq!(step(&mut renderer, at(21)).0, [""; 0]);
@@ -316,11 +316,11 @@ mod tests {
         let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
         let mut renderer = renderer(&["{{ key \"a\" | parseInt }}"], Some(wait));
         for value in ["1", "2", "x"] {
-            renderer.step(at(0), &Machine);
-            renderer.learn(&key("a"), Value::from(value));
+            renderer.step(at(0), &FakeHost);
+            renderer.set_dependency_value(&key("a"), Value::from(value));
         }
         assert_eq!(renderer.next_step(), Some(at(2)));
-        assert_eq!(renderer.step(at(2), &Machine).failed.len(), 1);
+        assert_eq!(renderer.step(at(2), &FakeHost).failed.len(), 1);
         assert_eq!(renderer.next_step(), None);
     }
 
@@ -328,10 +328,10 @@ mod tests {
     fn a_failed_template_reruns_when_its_data_changes() {
         let mut renderer = renderer(&["{{ key \"a\" | parseInt }}", "{{ key \"a\" }}"], None);
         step(&mut renderer, at(0));
-        renderer.learn(&key("a"), Value::from("x"));
-        let wrong = renderer.step(at(0), &Machine);
+        renderer.set_dependency_value(&key("a"), Value::from("x"));
+        let wrong = renderer.step(at(0), &FakeHost);
         assert_eq!((wrong.failed.len(), wrong.rendered.len()), (1, 1), "the other one goes on");
-        renderer.learn(&key("a"), Value::from("5"));
+        renderer.set_dependency_value(&key("a"), Value::from("5"));
         assert_eq!(step(&mut renderer, at(0)).0, ["0:5", "1:5"]);
     }
 }

@@ -41,15 +41,15 @@ const SPRIG: &str = include_str!("../../../tests/cases/template/sprig.txt");
 const ANSWERS: &str = include_str!("../../../tests/cases/template/answers.json");
 
 /// Recorded responses from a real Consul, by path and query.
-struct Answers(BTreeMap<String, (u16, serde_json::Value)>);
+struct RecordedResponses(BTreeMap<String, (u16, serde_json::Value)>);
 
-impl Answers {
-    fn read() -> Answers {
-        Answers(serde_json::from_str(ANSWERS).expect("answers.json is JSON"))
+impl RecordedResponses {
+    fn read() -> RecordedResponses {
+        RecordedResponses(serde_json::from_str(ANSWERS).expect("answers.json is JSON"))
     }
 
-    fn fact(&self, dependency: &Dependency) -> Value {
-        let asked = answer::question(dependency, "n1").expect("no case reads a file");
+    fn dependency_value(&self, dependency: &Dependency) -> Value {
+        let asked = answer::api_query_for(dependency, "n1").expect("no case reads a file");
         let query = encode_query(&asked.query);
         let target = format!("{}{}{query}", asked.path, if query.is_empty() { "" } else { "?" });
         let (status, body) = self.0.get(&target).unwrap_or_else(|| panic!("answers.json lacks {target}"));
@@ -61,9 +61,9 @@ impl Answers {
     }
 }
 
-pub struct Machine;
+pub struct FakeHost;
 
-impl Host for Machine {
+impl Host for FakeHost {
     fn variable(&self, name: &str) -> Option<String> {
         match name {
             "CASE" => Some("value".to_owned()),
@@ -114,18 +114,18 @@ impl Host for Machine {
 }
 
 /// Renders a template repeatedly until no dependency is missing.
-fn rendered(source: &str, answers: &Answers) -> Result<String, String> {
+fn rendered(source: &str, answers: &RecordedResponses) -> Result<String, String> {
     let template = Template::parse("", source, &Delimiters::default(), &Dialect::ConsulTemplate)
         .map_err(|error| error.to_string())?;
     let mut facts = DependencyValues::new();
     for _ in 0..10 {
-        let rendering = render(&template, None, &facts, &Machine, &Options::default());
+        let rendering = render(&template, None, &facts, &FakeHost, &Options::default());
         let rendering = rendering.map_err(|(error, _)| error.to_string())?;
         if rendering.missing.is_empty() {
             return Ok(String::from_utf8_lossy(&rendering.printed).into_owned());
         }
         for dependency in rendering.missing {
-            let fact = answers.fact(&dependency);
+            let fact = answers.dependency_value(&dependency);
             facts.insert(Arc::new(dependency), fact);
         }
     }
@@ -134,7 +134,7 @@ fn rendered(source: &str, answers: &Answers) -> Result<String, String> {
 
 #[test]
 fn function_results_match_consul_template() {
-    let answers = Answers::read();
+    let answers = RecordedResponses::read();
     let mut wrong = Vec::new();
     for case in [FUNCTIONS, NEWER, SPRIG].into_iter().flat_map(cases) {
         let got = rendered(&case.template, &answers);
@@ -156,7 +156,7 @@ fn errors_are_deferred_while_a_dependency_is_missing() {
     let template = template.expect("it can be read");
     let key = Arc::new(Dependency::key("a").expect("it is a key"));
     let missing = |facts: &DependencyValues| {
-        let rendering = render(&template, None, facts, &Machine, &Options::default());
+        let rendering = render(&template, None, facts, &FakeHost, &Options::default());
         rendering.map(|rendering| rendering.missing.len()).map_err(|(error, used)| (error.to_string(), used.len()))
     };
     assert_eq!(missing(&DependencyValues::new()), Ok(1), "nothing is known");
@@ -176,7 +176,7 @@ fn functions_can_be_denied() {
     let template = Template::parse("", "{{ env \"CASE\" }}", &Delimiters::default(), &Dialect::ConsulTemplate)
         .expect("it can be read");
     let options = Options { denied: vec!["e*v".to_owned()], ..Options::default() };
-    let denied = render(&template, None, &DependencyValues::new(), &Machine, &options);
+    let denied = render(&template, None, &DependencyValues::new(), &FakeHost, &options);
     let error = denied.expect_err("env is denied").0.to_string();
     assert!(error.ends_with("error calling env: function is disabled"), "{error}");
 }
@@ -199,7 +199,7 @@ fn function_results_match_confd() {
     let keys: Keys = keys.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
     let run = |source: &str| {
         let template = Template::parse("t", source, &Delimiters::default(), &Dialect::Confd)?;
-        render_keys(&template, &keys, &Machine).map(|text| String::from_utf8_lossy(&text).into_owned())
+        render_keys(&template, &keys, &FakeHost).map(|text| String::from_utf8_lossy(&text).into_owned())
     };
     let mut wrong = Vec::new();
     for case in cases(CONFD) {
@@ -213,7 +213,7 @@ fn function_results_match_confd() {
 
 #[test]
 fn an_excessively_nested_value_is_rejected() {
-    let answers = Answers::read();
+    let answers = RecordedResponses::read();
     for source in [
         "{{ $l := sprig_list }}{{ range loop 300000 }}{{ $l = sprig_list $l }}{{ end }}",
         "{{ range loop 300000 }}{{ scratch.MapSet \"m\" \"k\" (scratch.Get \"m\") }}{{ end }}",

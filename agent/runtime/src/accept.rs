@@ -15,7 +15,7 @@ use crate::env::{Listener, Stream};
 use crate::exhaustion;
 
 /// The delay after a failed accept. The usual cause is a lack of file descriptors, which closing connections free up.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Passes each connection and the set of open ones to `admit` until `stop` resolves, then waits up to `drain` for them
 /// to finish. `what` names the connections in the log.
@@ -41,7 +41,7 @@ pub async fn connections(
                 if !exhaustion::report(&error) {
                     tracing::warn!(error = %error, "could not accept {what}");
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }

@@ -5,7 +5,7 @@
 use tokio::sync::{mpsc, oneshot};
 
 /// The capacity of the request queue. Senders wait when it is full.
-const QUEUE: usize = 16;
+const CONTROL_QUEUE_MAX: usize = 16;
 
 /// A request to the main loop.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub enum ControlError {
 
 /// Creates a handle and its receiver.
 pub fn channel() -> (ControlHandle, mpsc::Receiver<Control>) {
-    let (requests, receiver) = mpsc::channel(QUEUE);
+    let (requests, receiver) = mpsc::channel(CONTROL_QUEUE_MAX);
     (ControlHandle { requests }, receiver)
 }
 

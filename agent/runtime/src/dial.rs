@@ -12,7 +12,7 @@ use crate::env::{Env, Stream};
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Formats `HOST:PORT`, with brackets if the host contains colons.
-pub fn joined(host: &str, port: impl std::fmt::Display) -> String {
+pub fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
@@ -41,7 +41,7 @@ pub fn is_local(address: IpAddr) -> bool {
 }
 
 /// The error message for a denied connection to a closed port of this host.
-pub fn closed_port(port: u16) -> String {
+pub fn closed_port_message(port: u16) -> String {
     format!(
         "port {port} of this host belongs to the agent's API or to another service of the mesh: add it to shared_ports \
          to allow the connection"
@@ -59,19 +59,19 @@ pub async fn connect_unless_closed(
     limit: Duration,
 ) -> Result<Box<dyn Stream>, String> {
     if !is_closed {
-        return connect(env, &joined(host, port), limit).await;
+        return connect(env, &join_host_port(host, port), limit).await;
     }
     let connecting = async {
         let mut addresses = env.network.look_up(host, port).await?;
         addresses.retain(|address| !is_local(address.ip()));
         if addresses.is_empty() {
-            Err(io::Error::other(closed_port(port)))
+            Err(io::Error::other(closed_port_message(port)))
         } else {
             connect_to_any(env, &addresses).await
         }
     };
     let connected = timeout(limit, connecting).await.map_err(|_| "the connection timed out".to_owned())?;
-    connected.map_err(|error| format!("{}: {error}", joined(host, port)))
+    connected.map_err(|error| format!("{}: {error}", join_host_port(host, port)))
 }
 
 /// Tries each address of a host: `localhost` often resolves to an IPv6 address on which the server does not listen.

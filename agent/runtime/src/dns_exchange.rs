@@ -27,7 +27,7 @@ pub async fn query_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<
     let mut reply = vec![0; MESSAGE_BYTES_MAX];
     loop {
         let length = socket.recv(&mut reply).await?;
-        if belongs(question, &reply[..length]) {
+        if is_reply_to(question, &reply[..length]) {
             reply.truncate(length);
             return Ok(reply);
         }
@@ -43,11 +43,15 @@ pub async fn query_tcp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<
     let length = stream.read_u16().await?;
     let mut reply = vec![0; usize::from(length)];
     stream.read_exact(&mut reply).await?;
-    if belongs(question, &reply) { Ok(reply) } else { Err(io::Error::other("the DNS reply does not match the query")) }
+    if is_reply_to(question, &reply) {
+        Ok(reply)
+    } else {
+        Err(io::Error::other("the DNS reply does not match the query"))
+    }
 }
 
 /// Whether `reply` is a response with the ID of `question`.
-fn belongs(question: &[u8], reply: &[u8]) -> bool {
+fn is_reply_to(question: &[u8], reply: &[u8]) -> bool {
     reply.len() >= HEADER_BYTES && reply[..2] == question[..2] && reply[2] & 0x80 != 0
 }
 

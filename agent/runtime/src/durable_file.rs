@@ -18,7 +18,7 @@ pub enum Durability {
 }
 
 /// Adds the file's name to an error.
-pub fn named(path: &Path, error: &io::Error) -> io::Error {
+pub fn with_file_name(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -73,7 +73,7 @@ pub fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 /// Removes a file if it exists.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Err(error) if !was_absent(path, &error) => Err(named(path, &error)),
+        Err(error) if !was_absent(path, &error) => Err(with_file_name(path, &error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -82,7 +82,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
 pub fn remove_durably(path: &Path) -> io::Result<()> {
     let directory = path.parent().expect("a stored file is in a directory");
     match fs::remove_file(path).and_then(|()| fs::File::open(directory)?.sync_all()) {
-        Err(error) if !was_absent(path, &error) => Err(named(path, &error)),
+        Err(error) if !was_absent(path, &error) => Err(with_file_name(path, &error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }

@@ -24,7 +24,7 @@ pub struct FileWatch {
 }
 
 /// The symlink that Kubernetes replaces when a volume's files change. The files point through it.
-const REPLACED: &[u8] = b"..data";
+const KUBERNETES_DATA_LINK: &[u8] = b"..data";
 
 impl FileWatch {
     /// Watches the file at `path`. The file need not exist yet, but its directory must.
@@ -44,7 +44,7 @@ impl FileWatch {
     ///
     /// # Errors
     /// The directory does not exist or cannot be watched.
-    pub fn below(folder: &Path) -> io::Result<FileWatch> {
+    pub fn for_directory(folder: &Path) -> io::Result<FileWatch> {
         FileWatch::of(folder, None)
     }
 
@@ -90,7 +90,7 @@ impl FileWatch {
         loop {
             let event = reader.next()?;
             let changed = event.file_name().map(CStr::to_bytes).unwrap_or_default();
-            ours |= self.name.as_ref().is_none_or(|name| changed == name.as_bytes() || changed == REPLACED);
+            ours |= self.name.as_ref().is_none_or(|name| changed == name.as_bytes() || changed == KUBERNETES_DATA_LINK);
             if reader.is_buffer_empty() {
                 return Ok(ours);
             }

@@ -74,7 +74,7 @@ impl ServiceManager {
     }
 
     /// Sends a notification. A failure is only logged.
-    pub fn tell(&self, state: State) {
+    pub fn notify_state(&self, state: State) {
         if let Some((socket, address)) = &self.socket
             && let Err(error) = socket.send_to_addr(state.message().as_bytes(), address)
         {
@@ -83,7 +83,7 @@ impl ServiceManager {
     }
 
     /// The interval at which to send [`State::Beat`]: half the watchdog timeout. `None` if the watchdog is disabled.
-    pub fn beats(&self) -> Option<Interval> {
+    pub fn watchdog_interval(&self) -> Option<Interval> {
         self.socket.as_ref()?;
         let number = |name| env::var(name).ok()?.parse::<u64>().ok();
         let mine = number("WATCHDOG_PID").is_none_or(|id| id == u64::from(std::process::id()));
@@ -109,7 +109,7 @@ mod tests {
             (UnixDatagram::bind_addr(&abstract_address).unwrap(), format!("@{name}")),
         ] {
             let manager = ServiceManager::at(&at).unwrap();
-            manager.tell(State::Ready);
+            manager.notify_state(State::Ready);
             let mut heard = [0; 64];
             let count = listener.recv(&mut heard).unwrap();
             assert_eq!(&heard[..count], b"READY=1\n");
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn a_missing_manager_socket_is_ignored() {
         let manager = ServiceManager::at("/nonexistent/notify").unwrap();
-        manager.tell(State::Stopping);
-        assert!(ServiceManager { socket: None }.beats().is_none());
+        manager.notify_state(State::Stopping);
+        assert!(ServiceManager { socket: None }.watchdog_interval().is_none());
     }
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 
 /// mimalloc settings, which it reads once at startup: how long freed memory is retained, in milliseconds (default 10),
 /// and after how many allocations a thread collects its blocks that other threads freed (default 10000).
-const GIVE_BACK: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
+const EAGER_RELEASE_VARIABLES: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
 
 /// Re-executes with the allocator set to return freed memory to the OS immediately, unless it is already configured.
 ///
@@ -17,12 +17,12 @@ const GIVE_BACK: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_
 /// # Errors
 /// The binary could not be re-executed.
 pub fn with_eager_memory_release() -> io::Result<()> {
-    if GIVE_BACK.iter().any(|(name, _)| std::env::var_os(name).is_some()) {
+    if EAGER_RELEASE_VARIABLES.iter().any(|(name, _)| std::env::var_os(name).is_some()) {
         return Ok(());
     }
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    Err(this_program(name, arguments)?.envs(GIVE_BACK).exec())
+    Err(this_program(name, arguments)?.envs(EAGER_RELEASE_VARIABLES).exec())
 }
 
 /// Re-executes with the same arguments. Returns only on failure.

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use super::interfaces::Interface;
-use choose::{UP, criteria, is_forwardable, is_special, regex};
+use choose::{UP, is_forwardable, is_special, regex, selector_predicates};
 use order::{by_default, by_size, by_type, order, sort};
 
 /// Replaces every `{{ ... }}` in an address; several results are separated by spaces.
@@ -153,12 +153,12 @@ fn by_type_and_size(mut found: Vec<&Interface>) -> Vec<&Interface> {
 fn apply<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>, String> {
     match words {
         ["include", key, wanted] => {
-            let tests = criteria(key, wanted)?;
+            let tests = selector_predicates(key, wanted)?;
             let chosen = tests.iter().flat_map(|test| found.iter().copied().filter(move |one| test(one)));
             return Ok(Value::Interfaces(chosen.collect()));
         }
         ["exclude", key, wanted] => {
-            let tests = criteria(key, wanted)?;
+            let tests = selector_predicates(key, wanted)?;
             found.retain(|one| !tests.iter().any(|test| test(one)));
         }
         ["sort", keys] => {

@@ -33,7 +33,7 @@ impl Block {
         self.keys.remove(key).filter(|value| !value.is_null())
     }
 
-    fn wrong<T>(&self, key: &str, expected: &str, got: &Value) -> Result<T, String> {
+    fn type_error<T>(&self, key: &str, expected: &str, got: &Value) -> Result<T, String> {
         Err(format!("{} must be {expected}, not {got}", self.name(key)))
     }
 
@@ -46,7 +46,7 @@ impl Block {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
             Some(value @ (Value::Number(_) | Value::Bool(_))) => Ok(Some(value.to_string())),
-            Some(other) => self.wrong(key, "a string", &other),
+            Some(other) => self.type_error(key, "a string", &other),
         }
     }
 
@@ -59,7 +59,7 @@ impl Block {
             None => Ok(None),
             Some(Value::Bool(on)) => Ok(Some(on)),
             Some(Value::String(text)) if parse_bool(&text).is_some() => Ok(parse_bool(&text)),
-            Some(other) => self.wrong(key, "true or false", &other),
+            Some(other) => self.type_error(key, "true or false", &other),
         }
     }
 
@@ -72,7 +72,7 @@ impl Block {
             None => Ok(None),
             Some(Value::Number(number)) if number.is_u64() => Ok(number.as_u64()),
             Some(Value::String(text)) if text.parse::<u64>().is_ok() => Ok(text.parse().ok()),
-            Some(other) => self.wrong(key, "a whole number", &other),
+            Some(other) => self.type_error(key, "a whole number", &other),
         }
     }
 
@@ -89,7 +89,7 @@ impl Block {
         };
         match mode.filter(|mode| *mode <= 0o7777) {
             Some(mode) => Ok(Some(mode)),
-            None => self.wrong(key, "a mode such as 0644", &value),
+            None => self.type_error(key, "a mode such as 0644", &value),
         }
     }
 
@@ -101,7 +101,7 @@ impl Block {
         let Some(digits) = self.text(key)?.filter(|digits| !digits.is_empty()) else { return Ok(None) };
         match u32::from_str_radix(digits.trim_start_matches("0o"), 8) {
             Ok(mode) if mode <= 0o7777 => Ok(Some(mode)),
-            _ => self.wrong(key, "a mode such as \"0644\"", &Value::String(digits)),
+            _ => self.type_error(key, "a mode such as \"0644\"", &Value::String(digits)),
         }
     }
 
@@ -117,7 +117,7 @@ impl Block {
                 Ok(ms) => Ok(Some(Duration::from_millis(ms))),
                 Err(error) => Err(format!("{}: {error}", self.name(key))),
             },
-            Some(other) => self.wrong(key, "a duration such as \"5s\"", &other),
+            Some(other) => self.type_error(key, "a duration such as \"5s\"", &other),
         }
     }
 
@@ -133,10 +133,10 @@ impl Block {
                 let texts: Option<Vec<String>> = items.iter().map(|item| item.as_str().map(str::to_owned)).collect();
                 match texts {
                     Some(texts) => Ok(Some(texts)),
-                    None => self.wrong(key, "a list of strings", &Value::Array(items)),
+                    None => self.type_error(key, "a list of strings", &Value::Array(items)),
                 }
             }
-            Some(other) => self.wrong(key, "a list of strings", &other),
+            Some(other) => self.type_error(key, "a list of strings", &other),
         }
     }
 
@@ -147,10 +147,10 @@ impl Block {
     pub fn block(&mut self, key: &'static str) -> Result<Option<Block>, String> {
         let Some(value) = self.take(key) else { return Ok(None) };
         let mut keys = Map::new();
-        for part in parts(&value) {
+        for part in block_occurrences(&value) {
             match part {
                 Value::Object(part) => merge(&mut keys, part.clone()),
-                other => return self.wrong(key, "a block", other),
+                other => return self.type_error(key, "a block", other),
             }
         }
         Ok(Some(Block { path: self.name(key), keys, known: Vec::new() }))
@@ -163,9 +163,9 @@ impl Block {
     pub fn blocks(&mut self, key: &'static str) -> Result<Vec<Block>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
         let path = self.name(key);
-        let blocks = parts(&value).iter().map(|part| match part {
+        let blocks = block_occurrences(&value).iter().map(|part| match part {
             Value::Object(keys) => Ok(Block { path: path.clone(), keys: keys.clone(), known: Vec::new() }),
-            other => self.wrong(key, "a block", other),
+            other => self.type_error(key, "a block", other),
         });
         blocks.collect()
     }
@@ -177,12 +177,12 @@ impl Block {
     pub fn labeled(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
         let mut found = Vec::new();
-        for part in parts(&value) {
-            let Value::Object(labels) = part else { return self.wrong(key, "a block with a name", part) };
+        for part in block_occurrences(&value) {
+            let Value::Object(labels) = part else { return self.type_error(key, "a block with a name", part) };
             for (label, inner) in labels {
                 let mut keys = Map::new();
-                for part in parts(inner) {
-                    let Value::Object(part) = part else { return self.wrong(key, "a block with a name", &value) };
+                for part in block_occurrences(inner) {
+                    let Value::Object(part) = part else { return self.type_error(key, "a block with a name", &value) };
                     merge(&mut keys, part.clone());
                 }
                 found.push((label.clone(), Block { path: self.name(key), keys, known: Vec::new() }));
@@ -200,7 +200,7 @@ impl Block {
             None => Ok("{}".to_owned()),
             Some(Value::Array(items)) if items.len() == 1 && items[0].is_object() => Ok(items[0].to_string()),
             Some(value @ Value::Object(_)) => Ok(value.to_string()),
-            Some(other) => self.wrong(key, "an object", &other),
+            Some(other) => self.type_error(key, "an object", &other),
         }
     }
 
@@ -220,15 +220,18 @@ impl Block {
     /// Names the first unknown key and suggests a similar known one.
     pub fn finish(self) -> Result<(), String> {
         let Some(key) = self.keys.iter().find(|(_, value)| !value.is_null()).map(|(key, _)| key) else { return Ok(()) };
-        let close =
-            self.known.iter().filter(|known| distance(known, key) <= 2).min_by_key(|known| distance(known, key));
+        let close = self
+            .known
+            .iter()
+            .filter(|known| edit_distance(known, key) <= 2)
+            .min_by_key(|known| edit_distance(known, key));
         let hint = close.map_or(String::new(), |known| format!("; did you mean {known}?"));
         Err(format!("{} is not a known setting{hint}", self.name(key)))
     }
 }
 
 /// Returns the occurrences of a block. HCL yields an array if a block is repeated.
-fn parts(value: &Value) -> &[Value] {
+fn block_occurrences(value: &Value) -> &[Value] {
     match value {
         Value::Array(items) => items,
         single => std::slice::from_ref(single),
@@ -240,11 +243,11 @@ pub fn merge(keys: &mut Map<String, Value>, more: Map<String, Value>) {
     for (key, value) in more {
         let merged = match (keys.remove(&key), value) {
             (Some(known), value) if key == "template" => {
-                Value::Array([parts(&known).to_vec(), parts(&value).to_vec()].concat())
+                Value::Array([block_occurrences(&known).to_vec(), block_occurrences(&value).to_vec()].concat())
             }
             (Some(known), value) if is_block(&known) && is_block(&value) => {
                 let mut inner = Map::new();
-                for part in parts(&known).iter().chain(parts(&value)) {
+                for part in block_occurrences(&known).iter().chain(block_occurrences(&value)) {
                     merge(&mut inner, part.as_object().cloned().unwrap_or_default());
                 }
                 Value::Object(inner)
@@ -256,11 +259,11 @@ pub fn merge(keys: &mut Map<String, Value>, more: Map<String, Value>) {
 }
 
 fn is_block(value: &Value) -> bool {
-    parts(value).iter().all(Value::is_object)
+    block_occurrences(value).iter().all(Value::is_object)
 }
 
 /// Returns the Levenshtein distance between two words.
-fn distance(one: &str, other: &str) -> usize {
+fn edit_distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();
     for (place, letter) in one.chars().enumerate() {

@@ -94,7 +94,7 @@ pub fn signal(block: &mut Block, key: &'static str, usual: Option<Signal>) -> Re
     match block.text(key)?.as_deref() {
         None => Ok(usual),
         Some("" | "SIGNULL") => Ok(None),
-        Some(name) => match signal_of(name) {
+        Some(name) => match parse_signal_name(name) {
             Some(signal) => Ok(Some(signal)),
             None => Err(format!("{}: unknown signal {name:?}; use a name such as \"SIGHUP\"", block.name(key))),
         },
@@ -102,7 +102,7 @@ pub fn signal(block: &mut Block, key: &'static str, usual: Option<Signal>) -> Re
 }
 
 /// Parses a signal name, with or without the `SIG` prefix.
-fn signal_of(name: &str) -> Option<Signal> {
+fn parse_signal_name(name: &str) -> Option<Signal> {
     let name = name.to_uppercase();
     Some(match name.strip_prefix("SIG").unwrap_or(&name) {
         "ABRT" => Signal::ABORT,

@@ -13,7 +13,7 @@ use agent_runtime::accounts;
 use super::switch::ReplacedFile;
 
 /// The default mode of a new file.
-const USUAL_MODE: u32 = 0o644;
+const DEFAULT_FILE_MODE: u32 = 0o644;
 
 /// A destination file and its attributes.
 #[derive(Clone, Debug)]
@@ -80,15 +80,19 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
             return Ok(None);
         }
     }
-    let folder = folder_of(&path);
+    let folder = parent_directory(&path);
     if !folder.exists() {
         match target.create_dirs {
             true => fs::create_dir_all(folder).map_err(said)?,
             false => return Err(format!("{shown}: the parent directory does not exist and create_dest_dirs is false")),
         }
     }
-    let staged =
-        StagedFile { target: target.clone(), beside: beside(&path), path: path.clone(), replaces: before.is_some() };
+    let staged = StagedFile {
+        target: target.clone(),
+        beside: temporary_sibling_path(&path),
+        path: path.clone(),
+        replaces: before.is_some(),
+    };
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&staged.beside).map_err(said)?;
     file.write_all(text).map_err(said)?;
     let owner = user.or(before.as_ref().map(MetadataExt::uid));
@@ -99,7 +103,7 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
             return Err(said(error));
         }
     }
-    let mode = target.mode.or(before.as_ref().map(|before| before.mode() & 0o7777)).unwrap_or(USUAL_MODE);
+    let mode = target.mode.or(before.as_ref().map(|before| before.mode() & 0o7777)).unwrap_or(DEFAULT_FILE_MODE);
     file.set_permissions(Permissions::from_mode(mode)).map_err(said)?;
     file.sync_all().map_err(said)?;
     Ok(Some(staged))
@@ -141,7 +145,7 @@ impl StagedFile {
             done => done.map_err(said)?,
         }
         // Sync the directory to make the rename durable. Some file systems can't, and persist it anyway.
-        let _ = File::open(folder_of(&self.path)).and_then(|folder| folder.sync_all());
+        let _ = File::open(parent_directory(&self.path)).and_then(|folder| folder.sync_all());
         Ok(())
     }
 }
@@ -155,12 +159,12 @@ impl Drop for StagedFile {
     }
 }
 
-fn folder_of(path: &Path) -> &Path {
+fn parent_directory(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Returns a unique temporary path in the same directory as `path`.
-fn beside(path: &Path) -> PathBuf {
+fn temporary_sibling_path(path: &Path) -> PathBuf {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -171,7 +175,7 @@ fn beside(path: &Path) -> PathBuf {
 fn back_up(path: &Path) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".bak");
-    let beside = beside(path);
+    let beside = temporary_sibling_path(path);
     fs::hard_link(path, &beside)?;
     fs::rename(&beside, PathBuf::from(name))
 }
@@ -181,12 +185,12 @@ fn back_up(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// As [`write`].
-pub fn extra(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), String> {
+pub fn prepare_extra_file(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), String> {
     let path = Path::new(&file.path);
     if fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink()) {
         return Err(format!("{}: refusing to write through a symbolic link", file.path));
     }
-    within(&file.path, sandbox)?;
+    resolve_in_sandbox(&file.path, sandbox)?;
     let mut text = Vec::new();
     if file.appends {
         match fs::read(path) {
@@ -211,7 +215,7 @@ pub fn extra(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), Str
 ///
 /// # Errors
 /// The path escapes the sandbox, or the sandbox directory does not exist.
-pub fn within(path: &str, sandbox: &str) -> Result<PathBuf, String> {
+pub fn resolve_in_sandbox(path: &str, sandbox: &str) -> Result<PathBuf, String> {
     let path = Path::new(path);
     if sandbox.is_empty() {
         return Ok(path.to_owned());
@@ -300,7 +304,7 @@ mod tests {
         fs::create_dir(&outside).expect("a new folder");
         symlink(&outside, inside.join("link")).expect("a new link");
         let sandbox = inside.display().to_string();
-        let allowed = |path: &Path| within(&path.display().to_string(), &sandbox).is_ok();
+        let allowed = |path: &Path| resolve_in_sandbox(&path.display().to_string(), &sandbox).is_ok();
         assert!(allowed(&inside.join("a")) && allowed(&inside.join("new/a")));
         for path in ["link/a", "../out/a", "link/../../out/a", "new/../../out/a"] {
             assert!(!allowed(&inside.join(path)), "{path}");

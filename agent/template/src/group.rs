@@ -17,11 +17,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::product::{Changes, Product, as_file_name, base_directory, check_staged, stage_all};
+use super::product::{Changes, RenderedOutput, as_file_name, base_directory, check_staged, stage_all};
 use super::program::{Variables, run_line};
 use super::runner::{Report, Runner};
 use super::settings::{Group, TemplateSettings};
-use super::switch::{ReplacedFile, Switch, recover};
+use super::switch::{FileTransaction, ReplacedFile, recover};
 
 /// The interval at which the health check is polled after a reload.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,17 +34,17 @@ const LOCK_PREFIX: &str = "lictor/reload";
 
 /// The latest rendered output of each template in a group.
 #[derive(Debug, Default)]
-struct Latest {
-    products: BTreeMap<usize, Product>,
+struct LatestOutputs {
+    products: BTreeMap<usize, RenderedOutput>,
     /// Whether there is output that no task has picked up yet.
     is_new: bool,
 }
 
 /// The runtime state of a group.
-struct Running {
+struct GroupState {
     /// The indexes of the group's templates in the configuration.
     places: Vec<usize>,
-    latest: Arc<Mutex<Latest>>,
+    latest: Arc<Mutex<LatestOutputs>>,
     /// Whether a reload is needed even if no file changes, because the previous run was interrupted.
     owes_reload: bool,
     is_busy: bool,
@@ -62,7 +62,7 @@ pub struct Replacement {
 
 /// The groups of a session.
 pub struct Groups {
-    groups: BTreeMap<String, Running>,
+    groups: BTreeMap<String, GroupState>,
     tasks: JoinSet<(String, Result<bool, String>)>,
     stopping: watch::Sender<bool>,
 }
@@ -78,23 +78,23 @@ impl Groups {
             let of_group = |place: &usize| runner.settings.templates[*place].group == *name;
             let places: Vec<usize> = (0..runner.settings.templates.len()).filter(of_group).collect();
             let Some(first) = places.first() else { continue };
-            let journal = journal(&runner.settings.templates[*first], name);
+            let journal = journal_path(&runner.settings.templates[*first], name);
             let recovered = spawn_blocking(move || recover(&journal)).await;
             let owes_reload = recovered.map_err(|error| error.to_string())??;
             if owes_reload {
-                let called = called(name);
+                let called = group_display_name(name);
                 (runner.report)(
                     Level::Warn,
                     &format!("{called}: an earlier update was interrupted; restored the previous files"),
                 );
             }
-            groups.insert(name.clone(), Running { places, latest: Arc::default(), owes_reload, is_busy: false });
+            groups.insert(name.clone(), GroupState { places, latest: Arc::default(), owes_reload, is_busy: false });
         }
         Ok(Groups { groups, tasks: JoinSet::new(), stopping: watch::Sender::new(false) })
     }
 
     /// Records a template's output. The group's files are replaced once all of its templates have output.
-    pub fn take(&mut self, runner: &Runner, name: &str, place: usize, product: Product) {
+    pub fn take(&mut self, runner: &Runner, name: &str, place: usize, product: RenderedOutput) {
         if let Some(running) = self.groups.get(name) {
             let mut latest = running.latest.lock();
             latest.products.insert(place, product);
@@ -124,8 +124,8 @@ impl Groups {
         let settings = &runner.settings;
         let member = |place: &usize| (*place, settings.templates[*place].clone());
         let members: Vec<(usize, TemplateSettings)> = running.places.iter().map(member).collect();
-        let work = Work {
-            journal: journal(&members[0].1, name),
+        let work = ReplacementTask {
+            journal: journal_path(&members[0].1, name),
             name: name.to_owned(),
             group: settings.groups.get(name).cloned().unwrap_or_default(),
             members,
@@ -163,12 +163,12 @@ impl Groups {
 }
 
 /// Returns a group's name for use in messages. A `for_each` template may form its own group.
-pub fn called(name: &str) -> String {
+pub fn group_display_name(name: &str) -> String {
     if name.starts_with("for_each ") { name.to_owned() } else { format!("group {name}") }
 }
 
 /// Returns the path of a group's replacement journal, which is next to the group's first file.
-fn journal(first: &TemplateSettings, group: &str) -> PathBuf {
+fn journal_path(first: &TemplateSettings, group: &str) -> PathBuf {
     let name = format!(".{}.template-group", as_file_name(group));
     match base_directory(&first.destination) {
         Some((folder, _)) if !first.for_each.is_empty() => Path::new(folder).join(name),
@@ -177,12 +177,12 @@ fn journal(first: &TemplateSettings, group: &str) -> PathBuf {
 }
 
 /// A task that replaces a group's files.
-struct Work {
+struct ReplacementTask {
     name: String,
     group: Group,
     members: Vec<(usize, TemplateSettings)>,
     journal: PathBuf,
-    latest: Arc<Mutex<Latest>>,
+    latest: Arc<Mutex<LatestOutputs>>,
     owes_reload: bool,
     client: Client,
     variables: Variables,
@@ -190,7 +190,7 @@ struct Work {
     stopping: watch::Receiver<bool>,
 }
 
-impl Work {
+impl ReplacementTask {
     /// Replaces the files. Returns whether any changed.
     async fn run(&self) -> Result<bool, String> {
         let Some(limit) = self.group.reload_limit else { return self.replace().await };
@@ -198,18 +198,18 @@ impl Work {
         if self.stage().await?.iter().all(Changes::is_empty) && !self.owes_reload {
             return Ok(false);
         }
-        self.in_turn(limit).await
+        self.replace_with_lock(limit).await
     }
 
     /// Replaces the files while holding one of the `limit` slots of the reload lock.
-    async fn in_turn(&self, limit: usize) -> Result<bool, String> {
+    async fn replace_with_lock(&self, limit: usize) -> Result<bool, String> {
         let prefix = format!("{LOCK_PREFIX}/{}", self.name);
         let mut stopping = self.stopping.clone();
         let keys = loop {
             let taken = tokio::select! {
                 biased;
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => return Ok(false),
-                taken = self.turn(&prefix, limit) => taken,
+                taken = self.acquire_reload_lock(&prefix, limit) => taken,
             };
             match taken {
                 Ok(keys) => break keys,
@@ -241,8 +241,9 @@ impl Work {
         replaced
     }
 
-    async fn turn(&self, prefix: &str, limit: usize) -> Result<Lock, String> {
-        let keys = Lock::open(&self.client, prefix, limit, &format!("reload of {}", called(&self.name))).await;
+    async fn acquire_reload_lock(&self, prefix: &str, limit: usize) -> Result<Lock, String> {
+        let keys =
+            Lock::open(&self.client, prefix, limit, &format!("reload of {}", group_display_name(&self.name))).await;
         let keys = keys.map_err(|error| error.to_string())?;
         let taken = tokio::select! {
             biased;
@@ -260,7 +261,7 @@ impl Work {
     }
 
     fn warn(&self, message: &str) {
-        (self.report)(Level::Warn, &format!("{}: {message}", called(&self.name)));
+        (self.report)(Level::Warn, &format!("{}: {message}", group_display_name(&self.name)));
     }
 
     /// Stages the latest output and runs the check commands. Returns the pending changes.
@@ -289,17 +290,17 @@ impl Work {
         if files.is_empty() && !self.owes_reload {
             return Ok(false);
         }
-        let switch = Arc::new(Switch::new(self.journal.clone(), files));
-        let on_disk = |act: fn(&Switch) -> Result<(), String>| {
+        let switch = Arc::new(FileTransaction::new(self.journal.clone(), files));
+        let on_disk = |act: fn(&FileTransaction) -> Result<(), String>| {
             let switch = Arc::clone(&switch);
             async move { spawn_blocking(move || act(&switch)).await.map_err(|error| error.to_string())? }
         };
-        on_disk(Switch::execute).await?;
+        on_disk(FileTransaction::execute).await?;
         let Err(reason) = self.reload().await else {
-            on_disk(Switch::finish).await?;
+            on_disk(FileTransaction::finish).await?;
             return Ok(true);
         };
-        on_disk(Switch::roll_back).await?;
+        on_disk(FileTransaction::roll_back).await?;
         let after = match &self.group.reload {
             Some(reload) => match run_line(reload, self.group.timeout, &self.variables).await {
                 Ok(()) => "restored the previous files".to_owned(),

@@ -28,7 +28,7 @@ const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a plugin's output, in bytes.
-const PRINTED_MAX: u64 = 16 << 20;
+const PLUGIN_OUTPUT_MAX: u64 = 16 << 20;
 
 /// The real host. Its methods block.
 #[derive(Clone)]
@@ -112,8 +112,8 @@ impl Host for SystemHost {
         let status = child.wait().map_err(|error| failed(&io_error(&error)))?;
         let errors = readers.map_err(|error| failed(&io_error(&error)))?;
         let Ok(printed) = printed else { return Err(failed("the command did not finish in 30s")) };
-        if printed.len() as u64 > PRINTED_MAX {
-            return Err(failed(&format!("the command's output exceeds {PRINTED_MAX} bytes")));
+        if printed.len() as u64 > PLUGIN_OUTPUT_MAX {
+            return Err(failed(&format!("the command's output exceeds {PLUGIN_OUTPUT_MAX} bytes")));
         }
         match status.success() {
             true => Ok(printed),
@@ -176,7 +176,7 @@ fn read(from: Option<impl Read>) -> Vec<u8> {
     let mut read = Vec::new();
     if let Some(from) = from {
         // Treat a read error as the end of the output.
-        let _ = from.take(PRINTED_MAX + 1).read_to_end(&mut read);
+        let _ = from.take(PLUGIN_OUTPUT_MAX + 1).read_to_end(&mut read);
     }
     read
 }

@@ -9,8 +9,10 @@ use agent_runtime::telemetry::Level;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
-use super::group::{Groups, Replacement, called};
-use super::product::{Product, check_file, check_staged, shown, stage_own, write, write_others};
+use super::group::{Groups, Replacement, group_display_name};
+use super::product::{
+    RenderedOutput, check_file, check_staged, describe_template, stage_destination_files, write, write_extra_files,
+};
 use super::program;
 use super::receipts;
 use super::retries::{Retries, is_shortage};
@@ -30,7 +32,7 @@ pub struct Output<'a> {
     /// The writes to retry. A group's write is tracked under its first template.
     rewrites: Retries,
     /// The output for those retries, except for groups.
-    unwritten: BTreeMap<usize, Arc<Product>>,
+    unwritten: BTreeMap<usize, Arc<RenderedOutput>>,
     /// The receipts of files that are in place, but whose command has not succeeded yet.
     pending_receipts: BTreeMap<usize, Digest>,
 }
@@ -63,7 +65,7 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// A template with `error_fatal` failed.
-    pub async fn take(&mut self, made: Vec<(usize, Product)>) -> Result<bool, String> {
+    pub async fn take(&mut self, made: Vec<(usize, RenderedOutput)>) -> Result<bool, String> {
         if self.runner.states.as_ref().is_some_and(|states| states.is_frozen()) {
             return Ok(false);
         }
@@ -146,13 +148,13 @@ impl<'a> Output<'a> {
 
     fn note_changed(&self, place: usize) {
         let template = &self.runner.settings.templates[place];
-        (self.runner.report)(Level::Info, &format!("rendered {}", shown(template)));
+        (self.runner.report)(Level::Info, &format!("rendered {}", describe_template(template)));
         if let Some(states) = &self.runner.states {
             states.note(place, |state| state.changed = now());
         }
     }
 
-    async fn write(&mut self, made: BTreeMap<usize, Arc<Product>>) -> Result<bool, String> {
+    async fn write(&mut self, made: BTreeMap<usize, Arc<RenderedOutput>>) -> Result<bool, String> {
         let mut changed = Vec::new();
         let mut writing: JoinSet<(usize, Result<bool, String>)> = JoinSet::new();
         let templates = &self.runner.settings.templates;
@@ -171,7 +173,7 @@ impl<'a> Output<'a> {
                     true => product.print(),
                     false if template.check.is_some() => {
                         let is_owed = owed.contains_key(&place);
-                        writing.spawn(async move { (place, checked(template, product, is_owed).await) });
+                        writing.spawn(async move { (place, write_with_check(template, product, is_owed).await) });
                         continue;
                     }
                     false => _ = writing.spawn_blocking(move || (place, write(&template, &product))),
@@ -195,7 +197,7 @@ impl<'a> Output<'a> {
                 }
                 Err(reason) => {
                     let template = &self.runner.settings.templates[place];
-                    self.failed(place, format!("error rendering {}: {reason}", shown(template)))?;
+                    self.failed(place, format!("error rendering {}: {reason}", describe_template(template)))?;
                 }
             }
         }
@@ -250,7 +252,7 @@ impl<'a> Output<'a> {
                 None => Ok(()),
                 Some(exec) if let Some(result) = ran.get(&exec.command[..]) => result.clone(),
                 Some(exec) => {
-                    let command = format!("{:?} from {}", exec.command, shown(template));
+                    let command = format!("{:?} from {}", exec.command, describe_template(template));
                     (runner.report)(Level::Info, &format!("executing command {command}"));
                     let result = program::run(exec, &runner.variables).await;
                     let result = result.map_err(|reason| format!("failed to execute command {command}: {reason}"));
@@ -292,7 +294,7 @@ impl<'a> Output<'a> {
                 is_changed
             }
             Err(reason) => {
-                self.failed(places[0], format!("{}: {reason}", called(&name)))?;
+                self.failed(places[0], format!("{}: {reason}", group_display_name(&name)))?;
                 false
             }
         };
@@ -314,10 +316,15 @@ fn now() -> String {
 
 /// Replaces a template's file once its check passes. Returns whether any file changed. If `is_owed` is set, the check
 /// also runs on an unchanged file.
-async fn checked(template: TemplateSettings, product: Arc<Product>, is_owed: bool) -> Result<bool, String> {
+async fn write_with_check(
+    template: TemplateSettings,
+    product: Arc<RenderedOutput>,
+    is_owed: bool,
+) -> Result<bool, String> {
     let (check, destination) = (template.check.clone().unwrap_or_default(), template.destination.clone());
-    let staged =
-        spawn_blocking(move || Ok::<_, String>((write_others(&template, &product)?, stage_own(&template, &product)?)));
+    let staged = spawn_blocking(move || {
+        Ok::<_, String>((write_extra_files(&template, &product)?, stage_destination_files(&template, &product)?))
+    });
     let (mut changed, staged) = staged.await.map_err(|error| error.to_string())??;
     if is_owed && staged.is_empty() {
         check_file(&check, &destination, &destination).await?;

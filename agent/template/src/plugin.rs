@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::data_errors::DataErrors;
-use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
+use super::watcher::{DataSource, QueryOptions, Task, Update, watch_dependency};
 
 /// A template that a plugin renders.
 pub struct PluginTemplate {
@@ -70,8 +70,12 @@ pub async fn render(
         known.retain(|followed| reads.contains(followed));
         publish(None, &reads);
         for new in reads.iter().filter(|read| !tasks.contains_key(*read)).cloned().collect::<Vec<_>>() {
-            let task =
-                tokio::spawn(follow(Arc::clone(&data), Arc::clone(&new), Arc::clone(&options), updates_tx.clone()));
+            let task = tokio::spawn(watch_dependency(
+                Arc::clone(&data),
+                Arc::clone(&new),
+                Arc::clone(&options),
+                updates_tx.clone(),
+            ));
             tasks.insert(new, Task(task.abort_handle()));
         }
         // Data may change before its watch starts, so send a result only once every dependency is watched.

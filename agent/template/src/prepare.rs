@@ -48,7 +48,8 @@ pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -
                 }
                 Ok(())
             }),
-            _ => by_plugin(place, template, identity.clone()).map(|template| prepared.by_plugin.push(template)),
+            _ => prepare_plugin_template(place, template, identity.clone())
+                .map(|template| prepared.by_plugin.push(template)),
         };
         match read {
             Err(reason) if template.error_fatal => return Err(reason),
@@ -76,7 +77,7 @@ fn parse(settings: &TemplateSettings, text: &str) -> Result<Source, String> {
 }
 
 /// Prepares a template that a plugin renders.
-fn by_plugin(
+fn prepare_plugin_template(
     place: usize,
     settings: &TemplateSettings,
     identity: Option<(String, String)>,

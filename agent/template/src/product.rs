@@ -12,36 +12,36 @@ use agent_core::plugin::digest::Digest;
 use agent_core::plugin::render::File;
 use agent_render::{FileToWrite, Rendering};
 
-use super::files::{StagedFile, Target, extra, stage, within};
-use super::program::{filled, run_line};
+use super::files::{StagedFile, Target, prepare_extra_file, resolve_in_sandbox, stage};
+use super::program::{expand_command, run_line};
 use super::settings::TemplateSettings;
 use super::switch::ReplacedFile;
 
 /// The mode of additional plugin files and of `for_each` file lists.
-const USUAL_MODE: u32 = 0o644;
+const DEFAULT_FILE_MODE: u32 = 0o644;
 
 /// The timeout of a template's check command.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rendered output of a template.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Product {
+pub struct RenderedOutput {
     /// The paths and contents of the template's destination files.
     own: Vec<(String, Vec<u8>)>,
     /// Additional files that the template writes.
     files: Vec<FileToWrite>,
 }
 
-impl Product {
+impl RenderedOutput {
     /// Converts a template's output: one file, or one per `for_each` element.
-    pub fn of_template(rendering: Rendering, destination: &str) -> Product {
+    pub fn of_template(rendering: Rendering, destination: &str) -> RenderedOutput {
         let own = rendering.each.unwrap_or_else(|| vec![(destination.to_owned(), rendering.printed)]);
-        Product { own, files: rendering.files }
+        RenderedOutput { own, files: rendering.files }
     }
 
     /// Converts a plugin's output. A file without a path goes to `destination`, and the others go under it.
-    pub fn of_plugin(made: Vec<File>, destination: &str) -> Product {
-        let mut product = Product::default();
+    pub fn of_plugin(made: Vec<File>, destination: &str) -> RenderedOutput {
+        let mut product = RenderedOutput::default();
         for file in made {
             if file.path.is_empty() {
                 product.own.push((destination.to_owned(), file.content));
@@ -49,7 +49,14 @@ impl Product {
             }
             let path = Path::new(destination).join(file.path).display().to_string();
             let (user, group) = (String::new(), String::new());
-            product.files.push(FileToWrite { path, user, group, mode: USUAL_MODE, appends: false, text: file.content });
+            product.files.push(FileToWrite {
+                path,
+                user,
+                group,
+                mode: DEFAULT_FILE_MODE,
+                appends: false,
+                text: file.content,
+            });
         }
         product
     }
@@ -78,7 +85,7 @@ impl Product {
 }
 
 /// Formats a template's source and destination for messages.
-pub fn shown(template: &TemplateSettings) -> String {
+pub fn describe_template(template: &TemplateSettings) -> String {
     format!("{:?} => {:?}", template.name(), template.destination)
 }
 
@@ -98,8 +105,8 @@ fn target(template: &TemplateSettings, path: &str) -> Target {
 ///
 /// # Errors
 /// A file can't be written. The message includes the path.
-pub fn write(template: &TemplateSettings, product: &Product) -> Result<bool, String> {
-    let mut changed = write_others(template, product)?;
+pub fn write(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
+    let mut changed = write_extra_files(template, product)?;
     for (path, text) in product.own() {
         changed |= super::files::write(&target(template, path), text)?;
     }
@@ -108,7 +115,7 @@ pub fn write(template: &TemplateSettings, product: &Product) -> Result<bool, Str
 
 /// Rejects the output of a confined template if a file would leave the sandbox, be hidden or keep a setuid bit. Hidden
 /// names are reserved for staged files and group journals.
-fn confine(template: &TemplateSettings, product: &Product) -> Result<(), String> {
+fn confine(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
     if !template.is_confined {
         return Ok(());
     }
@@ -119,7 +126,7 @@ fn confine(template: &TemplateSettings, product: &Product) -> Result<(), String>
     }
     let root = fs::canonicalize(sandbox).map_err(named)?;
     for path in product.own().map(|(path, _)| path).chain(product.files.iter().map(|file| &file.path)) {
-        let real = within(path, sandbox).map_err(|_| format!("{path}: the path leads out of {sandbox}"))?;
+        let real = resolve_in_sandbox(path, sandbox).map_err(|_| format!("{path}: the path leads out of {sandbox}"))?;
         let below = real.strip_prefix(&root).unwrap_or(&real);
         if below.as_os_str().is_empty() || below.iter().any(|name| name.as_encoded_bytes().starts_with(b".")) {
             return Err(format!("{path}: a template from the hub cannot write a hidden file"));
@@ -132,18 +139,21 @@ fn confine(template: &TemplateSettings, product: &Product) -> Result<(), String>
 }
 
 /// Writes a template's additional files. This is the first step of every write outside a group.
-pub fn write_others(template: &TemplateSettings, product: &Product) -> Result<bool, String> {
+pub fn write_extra_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
     confine(template, product)?;
     let mut changed = false;
     for file in &product.files {
-        let (target, text) = extra(file, &template.options.sandbox)?;
+        let (target, text) = prepare_extra_file(file, &template.options.sandbox)?;
         changed |= super::files::write(&target, &text)?;
     }
     Ok(changed)
 }
 
 /// Stages a template's destination files, skipping those that are unchanged.
-pub fn stage_own(template: &TemplateSettings, product: &Product) -> Result<Vec<StagedFile>, String> {
+pub fn stage_destination_files(
+    template: &TemplateSettings,
+    product: &RenderedOutput,
+) -> Result<Vec<StagedFile>, String> {
     let mut staged = Vec::new();
     for (path, text) in product.own() {
         staged.extend(stage(&target(template, path), text)?);
@@ -165,7 +175,7 @@ pub async fn check_staged(check: &str, staged: &StagedFile) -> Result<(), String
 /// # Errors
 /// The check failed.
 pub async fn check_file(check: &str, new: &str, path: &str) -> Result<(), String> {
-    let command = filled(check, new, path)?;
+    let command = expand_command(check, new, path)?;
     let done = run_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
     done.map_err(|reason| format!("check command {} failed for {path}: {reason}", quote(check)))
 }
@@ -198,18 +208,18 @@ impl Changes {
 ///
 /// # Errors
 /// A file can't be staged. The message includes the path.
-pub fn stage_all(template: &TemplateSettings, product: &Product) -> Result<Changes, String> {
+pub fn stage_all(template: &TemplateSettings, product: &RenderedOutput) -> Result<Changes, String> {
     let mut changes = Changes::default();
     if !template.for_each.is_empty() {
-        stay_in_folder(template, product)?;
+        check_base_directory(template, product)?;
     }
-    changes.own = stage_own(template, product)?;
+    changes.own = stage_destination_files(template, product)?;
     for file in &product.files {
-        let (target, text) = extra(file, &template.options.sandbox)?;
+        let (target, text) = prepare_extra_file(file, &template.options.sandbox)?;
         changes.others.extend(stage(&target, &text)?);
     }
     if !template.for_each.is_empty() {
-        let (list, gone) = gone(template, product)?;
+        let (list, gone) = find_obsolete_files(template, product)?;
         changes.others.extend(list);
         changes.gone = gone;
     }
@@ -224,20 +234,24 @@ pub fn base_directory(destination: &str) -> Option<(&str, &str)> {
 }
 
 /// Rejects paths that escape the base directory through an element's name.
-fn stay_in_folder(template: &TemplateSettings, product: &Product) -> Result<(), String> {
+fn check_base_directory(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
     let (folder, _) = base_directory(&template.destination).unwrap_or((".", ""));
     if template.create_dest_dirs {
         fs::create_dir_all(folder).map_err(|error| format!("{folder}: {}", io_error(&error)))?;
     }
     for (path, _) in product.own() {
-        within(path, folder).map_err(|_| format!("{path}: the path is outside the for_each directory {folder}"))?;
+        resolve_in_sandbox(path, folder)
+            .map_err(|_| format!("{path}: the path is outside the for_each directory {folder}"))?;
     }
     Ok(())
 }
 
 /// Returns the staged list of generated files if it changed, and the files of elements that no longer exist. The list
 /// is stored next to the generated files.
-fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<StagedFile>, Vec<PathBuf>), String> {
+fn find_obsolete_files(
+    template: &TemplateSettings,
+    product: &RenderedOutput,
+) -> Result<(Option<StagedFile>, Vec<PathBuf>), String> {
     let (folder, rest) = base_directory(&template.destination).unwrap_or((".", &template.destination));
     // Other templates may write to the same directory.
     let name = as_file_name(&format!("{rest} {}", template.for_each));
@@ -256,12 +270,12 @@ fn gone(template: &TemplateSettings, product: &Product) -> Result<(Option<Staged
     if before == now {
         return Ok((None, Vec::new()));
     }
-    let is_ours = |path: &&String| within(path, folder).is_ok() && fs::symlink_metadata(path).is_ok();
+    let is_ours = |path: &&String| resolve_in_sandbox(path, folder).is_ok() && fs::symlink_metadata(path).is_ok();
     let gone = before.difference(&now).filter(is_ours).map(PathBuf::from).collect();
     let text = serde_json::to_vec(&now).map_err(|error| said(error.to_string()))?;
     let target = Target {
         path: list.clone(),
-        mode: Some(USUAL_MODE),
+        mode: Some(DEFAULT_FILE_MODE),
         user: String::new(),
         group: String::new(),
         create_dirs: true,
@@ -286,7 +300,7 @@ mod tests {
 
     use super::*;
     use crate::settings::of_agent;
-    use crate::switch::Switch;
+    use crate::switch::FileTransaction;
 
     /// Stages one file per element in `folder`, as an agent's `for_each` template would.
     fn staged(folder: &Path, for_each: &str, names: &[&str], others: Vec<FileToWrite>) -> Vec<ReplacedFile> {
@@ -294,7 +308,7 @@ mod tests {
         let keys = json!({"template": {"contents": "x", "for_each": for_each, "destination": destination}});
         let settings = of_agent(keys.as_object().cloned().expect("an object")).expect("it is right");
         let path = |name: &&str| (folder.join(name).display().to_string(), b"x".to_vec());
-        let product = Product { own: names.iter().map(path).collect(), files: others };
+        let product = RenderedOutput { own: names.iter().map(path).collect(), files: others };
         stage_all(&settings.templates[0], &product).expect("nothing is in the way").into_replaced().collect()
     }
 
@@ -303,7 +317,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let folder = folder.path();
         let replace = |for_each: &str, names: &[&str]| {
-            let switch = Switch::new(folder.join("journal"), staged(folder, for_each, names, Vec::new()));
+            let switch = FileTransaction::new(folder.join("journal"), staged(folder, for_each, names, Vec::new()));
             switch.execute().and_then(|()| switch.finish()).expect("nothing is in the way");
         };
         replace("services", &["a", "b"]);
@@ -320,7 +334,8 @@ mod tests {
         fs::write(&path, "1").expect("a new file");
         let (user, group) = (String::new(), String::new());
         let shown = path.display().to_string();
-        let added = FileToWrite { path: shown, user, group, mode: USUAL_MODE, appends: true, text: b"2".to_vec() };
+        let added =
+            FileToWrite { path: shown, user, group, mode: DEFAULT_FILE_MODE, appends: true, text: b"2".to_vec() };
         let all = staged(folder.path(), "services", &[], vec![added]);
         let new = all.iter().find(|file| file.path == path).and_then(|file| file.new.clone());
         assert_eq!(fs::read_to_string(new.expect("it is staged")).ok().as_deref(), Some("12"));

@@ -28,7 +28,7 @@ pub async fn run_line(line: &str, timeout: Duration, variables: &Variables) -> R
 ///
 /// # Errors
 /// The command is not a valid template.
-pub fn filled(command: &str, src: &str, dest: &str) -> Result<String, String> {
+pub fn expand_command(command: &str, src: &str, dest: &str) -> Result<String, String> {
     let template = Template::parse("command", command, &Delimiters::default(), &Dialect::Confd);
     let data = [("src", src), ("dest", dest)].map(|(name, value)| (Key::from(name), Value::from(value)));
     let data = Value::map(data.into_iter().collect());
@@ -114,13 +114,13 @@ pub async fn run(exec: &Exec, variables: &Variables) -> Result<(), String> {
     group.detach();
     match status {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("command exited with a non-zero exit status: {}", code_of(status))),
+        Ok(status) => Err(format!("command exited with a non-zero exit status: {}", exit_code_of(status))),
         Err(error) => Err(io_error(&error)),
     }
 }
 
 /// Returns the exit code of a process, or 128 plus the signal number if a signal killed it, as in a shell.
-pub fn code_of(status: ExitStatus) -> u8 {
+pub fn exit_code_of(status: ExitStatus) -> u8 {
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
     u8::try_from(code).unwrap_or(u8::MAX)
 }

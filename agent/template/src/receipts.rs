@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use agent_core::plugin::digest::Digest;
 use tokio::sync::watch;
 
-use super::product::Product;
+use super::product::RenderedOutput;
 use super::settings::TemplateSettings;
 
 /// The digest of each template's last successful run, by destination. Clones share their content.
@@ -22,7 +22,7 @@ impl PartialEq for Receipts {
 }
 
 /// Returns the receipt that a product still has to earn, and withdraws the template's previous one.
-pub(crate) fn owed(template: &TemplateSettings, product: &Product) -> Option<Digest> {
+pub(crate) fn owed(template: &TemplateSettings, product: &RenderedOutput) -> Option<Digest> {
     let TemplateSettings { renderer, config, contents, perms, check, exec, destination, .. } = template;
     let receipts = template.receipts.as_ref()?;
     let command = exec.as_ref().map(|exec| (&exec.command, exec.timeout));

@@ -19,13 +19,13 @@ use super::notices::Notices;
 use super::output::Output;
 use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
 use super::prepare::{Prepared, prepare};
-use super::product::Product;
+use super::product::RenderedOutput;
 use super::program::Variables;
 use super::quarantine::Quarantines;
 use super::settings::Settings;
 use super::supervised::SupervisedProcess;
 use super::vault::Vault;
-use super::watcher::{DataSource, QueryOptions, Task, Update, follow};
+use super::watcher::{DataSource, QueryOptions, Task, Update, watch_dependency};
 
 /// The capacity of the update queues.
 const UPDATES_MAX: usize = 1_024;
@@ -91,7 +91,7 @@ pub struct Runner {
 }
 
 /// The renderer and dependency watches of a running session.
-struct Followed {
+struct SessionWatches {
     renderer: Renderer,
     /// As in [`Prepared`].
     places: Vec<usize>,
@@ -130,7 +130,7 @@ impl Runner {
             return Exit::Done;
         }
         let mut program = None;
-        let ended = self.follow_all(prepared, &mut program, controls).await.unwrap_or_else(Exit::Failed);
+        let ended = self.run_templates(prepared, &mut program, controls).await.unwrap_or_else(Exit::Failed);
         let Some(program) = &mut program else { return ended };
         if !program.end(controls).await.stop {
             return ended;
@@ -142,7 +142,7 @@ impl Runner {
         Exit::Stopped
     }
 
-    async fn follow_all(
+    async fn run_templates(
         &self,
         prepared: Prepared,
         program: &mut Option<SupervisedProcess>,
@@ -172,20 +172,20 @@ impl Runner {
         let settings = &self.settings;
         let options = QueryOptions::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
         let _plugin_tasks = self.start_plugins(std::mem::take(&mut prepared.by_plugin), &options, &results_tx);
-        let mut followed = self.followed(prepared, options, tx);
+        let mut followed = self.start_watches(prepared, options, tx);
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
         let mut notices = Notices::new(&self.report);
         loop {
             let mut products = self.step(&mut followed, output, &mut notices).await?;
             while let Ok((place, made)) = made.try_recv() {
-                self.add_made(place, made, &mut products, output)?;
+                self.add_plugin_result(place, made, &mut products, output)?;
             }
             is_changed |= output.take(products).await?;
             if output.is_complete() {
                 if let Some(manager) = untold.take() {
-                    manager.tell(State::Ready);
+                    manager.notify_state(State::Ready);
                 }
-                if let Some(ended) = self.tell_program(program, std::mem::take(&mut is_changed))? {
+                if let Some(ended) = self.start_or_reload_process(program, std::mem::take(&mut is_changed))? {
                     return Ok(ended);
                 }
             }
@@ -197,7 +197,7 @@ impl Runner {
                                true => return Ok(Exit::Stopped),
                                false => None,
                            },
-                           code = ended(program) => return Ok(Exit::ChildExited(code)),
+                           code = wait_for_process_exit(program) => return Ok(Exit::ChildExited(code)),
                            () = sleep_until(reload_at) => match reload(program, controls).await? {
                                Some(exit) => return Ok(exit),
                                None => None,
@@ -214,7 +214,7 @@ impl Runner {
                            first = updates.recv(), if !(settings.once && program.is_some()) => first,
                            Some((place, made)) = made.recv() => {
                                let mut products = Vec::new();
-                               self.add_made(place, made, &mut products, output)?;
+                               self.add_plugin_result(place, made, &mut products, output)?;
                                is_changed |= output.take(products).await?;
                                None
                            }
@@ -227,30 +227,45 @@ impl Runner {
                        };
             while let Some(told) = next {
                 followed.data_errors.observe(&told, TokioInstant::now());
-                self.take_in(&mut followed.renderer, told, &mut notices)?;
+                self.apply_update(&mut followed.renderer, told, &mut notices)?;
                 next = updates.try_recv().ok();
             }
         }
     }
 
     /// Creates the watch state for the first render.
-    fn followed(&self, prepared: Prepared, options: Arc<QueryOptions>, tx: mpsc::Sender<Update>) -> Followed {
+    fn start_watches(
+        &self,
+        prepared: Prepared,
+        options: Arc<QueryOptions>,
+        tx: mpsc::Sender<Update>,
+    ) -> SessionWatches {
         let vault = self.settings.vault.clone().map(Vault::new).map(|vault| {
             let task = tokio::spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
             (vault, Task(task.abort_handle()))
         });
         let (tasks, data_errors) = Default::default();
         let Prepared { renderer, places, quarantines, .. } = prepared;
-        Followed { renderer, places, quarantines, tasks, data_errors, options, vault, tx, begun: TokioInstant::now() }
+        SessionWatches {
+            renderer,
+            places,
+            quarantines,
+            tasks,
+            data_errors,
+            options,
+            vault,
+            tx,
+            begun: TokioInstant::now(),
+        }
     }
 
     /// Renders the templates that are due and updates their watches. Returns the output.
     async fn step(
         &self,
-        followed: &mut Followed,
+        followed: &mut SessionWatches,
         output: &Output<'_>,
         notices: &mut Notices,
-    ) -> Result<Vec<(usize, Product)>, String> {
+    ) -> Result<Vec<(usize, RenderedOutput)>, String> {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
         let (host, now) = (self.host.clone(), Instant::from_start(followed.begun.elapsed()));
         let mut quarantines = std::mem::take(&mut followed.quarantines);
@@ -271,7 +286,7 @@ impl Runner {
             let (data, options) = (Arc::clone(&self.data), Arc::clone(&followed.options));
             let task = match followed.vault.as_ref().filter(|_| matches!(*new, Dependency::Vault(_))) {
                 Some((vault, _)) => tokio::spawn(Arc::clone(vault).follow(Arc::clone(&new), followed.tx.clone())),
-                None => tokio::spawn(follow(data, Arc::clone(&new), options, followed.tx.clone())),
+                None => tokio::spawn(watch_dependency(data, Arc::clone(&new), options, followed.tx.clone())),
             };
             followed.tasks.insert(new, Task(task.abort_handle()));
         }
@@ -288,12 +303,12 @@ impl Runner {
                 states.note(places[place], |state| (state.waits_for, state.waits_for_vault) = (waits_for, needs_vault));
             }
         }
-        Ok(step.rendered.into_iter().map(|(place, rendering)| self.made(places[place], rendering)).collect())
+        Ok(step.rendered.into_iter().map(|(place, rendering)| self.to_product(places[place], rendering)).collect())
     }
 
     /// Sets each template's data error to that of its first failing dependency, or clears it.
-    fn publish_data_errors(&self, followed: &mut Followed) {
-        let Followed { renderer, places, data_errors, .. } = followed;
+    fn publish_data_errors(&self, followed: &mut SessionWatches) {
+        let SessionWatches { renderer, places, data_errors, .. } = followed;
         data_errors.retain(|dependency| !renderer.readers_of(dependency).is_empty());
         let Some(states) = &self.states else { return };
         let mut errors = vec![None; places.len()];
@@ -307,7 +322,11 @@ impl Runner {
 
     /// Starts the supervised process once all files exist, or schedules a reload if they changed. Returns the exit
     /// reason if the session is over.
-    fn tell_program(&self, program: &mut Option<SupervisedProcess>, is_changed: bool) -> Result<Option<Exit>, String> {
+    fn start_or_reload_process(
+        &self,
+        program: &mut Option<SupervisedProcess>,
+        is_changed: bool,
+    ) -> Result<Option<Exit>, String> {
         if let Some(exec) = self.settings.exec.as_ref().filter(|_| program.is_none() && !self.is_dry) {
             *program = Some(SupervisedProcess::start(exec, &self.variables, &self.report)?);
         } else if let Some(program) = program.as_mut().filter(|_| is_changed) {
@@ -332,28 +351,28 @@ impl Runner {
         templates.into_iter().map(start).collect()
     }
 
-    fn made(&self, place: usize, rendering: Rendering) -> (usize, Product) {
-        (place, Product::of_template(rendering, &self.settings.templates[place].destination))
+    fn to_product(&self, place: usize, rendering: Rendering) -> (usize, RenderedOutput) {
+        (place, RenderedOutput::of_template(rendering, &self.settings.templates[place].destination))
     }
 
-    fn add_made(
+    fn add_plugin_result(
         &self,
         place: usize,
         made: PluginResult,
-        products: &mut Vec<(usize, Product)>,
+        products: &mut Vec<(usize, RenderedOutput)>,
         output: &Output<'_>,
     ) -> Result<(), String> {
         let template = &self.settings.templates[place];
         match made {
-            Ok(files) => products.push((place, Product::of_plugin(files, &template.destination))),
+            Ok(files) => products.push((place, RenderedOutput::of_plugin(files, &template.destination))),
             Err(reason) => output.failed(place, format!("{}: {reason}", template.name()))?,
         }
         Ok(())
     }
 
-    fn take_in(&self, renderer: &mut Renderer, updates: Update, notices: &mut Notices) -> Result<(), String> {
+    fn apply_update(&self, renderer: &mut Renderer, updates: Update, notices: &mut Notices) -> Result<(), String> {
         match updates {
-            Update::Known(dependency, value) => renderer.learn(&dependency, value),
+            Update::Known(dependency, value) => renderer.set_dependency_value(&dependency, value),
             Update::Recovered(_) => {}
             Update::Failed(dependency, reason, _)
                 if self.settings.once && matches!(*dependency, Dependency::File { .. }) =>
@@ -385,7 +404,7 @@ async fn reload(
 }
 
 /// Waits for the supervised process to exit and returns its exit code.
-async fn ended(program: &mut Option<SupervisedProcess>) -> u8 {
+async fn wait_for_process_exit(program: &mut Option<SupervisedProcess>) -> u8 {
     match program {
         Some(program) => program.ended().await,
         None => std::future::pending().await,

@@ -145,7 +145,7 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
             let read = hcl::parse(&text).map_err(|error| format!("{shown}: {error}"))?;
             let read = read.as_object().cloned().unwrap_or_default();
             // Validate each file on its own first, so that errors can name the file.
-            decode(read.clone()).map_err(|reason| located(&shown.to_string(), &text, &reason))?;
+            decode(read.clone()).map_err(|reason| with_error_location(&shown.to_string(), &text, &reason))?;
             merge(&mut keys, read);
         }
     }
@@ -154,7 +154,7 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
 }
 
 /// Prefixes an error with the file name and the line of the key that the error starts with.
-fn located(file: &str, text: &str, reason: &str) -> String {
+fn with_error_location(file: &str, text: &str, reason: &str) -> String {
     let path = reason.split([' ', ':']).next().unwrap_or_default();
     let key = path.rsplit('.').next().unwrap_or_default();
     let is_there = |line: &str| {
@@ -293,7 +293,7 @@ fn log(all: &mut Block) -> Result<LogOptions, String> {
 fn wait(block: &mut Block) -> Result<Option<Wait>, String> {
     if block.is_plain("wait") {
         let written = block.text("wait")?.unwrap_or_default();
-        return wait_of(&written).map_err(|reason| format!("{}: {reason}", block.name("wait")));
+        return parse_wait(&written).map_err(|reason| format!("{}: {reason}", block.name("wait")));
     }
     let Some(mut wait) = block.block("wait")? else { return Ok(None) };
     let enabled = wait.bool("enabled")?.unwrap_or(true);
@@ -310,7 +310,7 @@ fn wait(block: &mut Block) -> Result<Option<Wait>, String> {
 ///
 /// # Errors
 /// A duration is invalid, or the maximum is less than the minimum.
-fn wait_of(written: &str) -> Result<Option<Wait>, String> {
+fn parse_wait(written: &str) -> Result<Option<Wait>, String> {
     let (min, max) = written.split_once(':').map_or((written, None), |(min, max)| (min, Some(max)));
     let read =
         |text: &str| duration::parse_ms(text.trim()).map(Duration::from_millis).map_err(|error| error.to_string());

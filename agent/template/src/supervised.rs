@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::exec::Exec;
-use super::program::{Variables, code_of, spawn};
+use super::program::{Variables, exit_code_of, spawn};
 use super::runner::{Control, Exit, Report, STOP_SIGNALS};
 
 /// How often a stopping process group is checked.
@@ -84,7 +84,7 @@ impl SupervisedProcess {
 
     /// Waits until the process exits, and returns its exit code. The future may be dropped.
     pub async fn ended(&mut self) -> u8 {
-        self.child.wait().await.map_or(1, code_of)
+        self.child.wait().await.map_or(1, exit_code_of)
     }
 
     /// Sends a signal to the process. Its group receives it for a command line, or once the process has exited.

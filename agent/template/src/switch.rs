@@ -50,15 +50,15 @@ enum Step {
 }
 
 /// A transaction that replaces several files.
-pub struct Switch {
+pub struct FileTransaction {
     journal: PathBuf,
     files: Vec<ReplacedFile>,
 }
 
-impl Switch {
+impl FileTransaction {
     /// Creates a transaction without touching the disk.
-    pub fn new(journal: PathBuf, files: Vec<ReplacedFile>) -> Switch {
-        Switch { journal, files }
+    pub fn new(journal: PathBuf, files: Vec<ReplacedFile>) -> FileTransaction {
+        FileTransaction { journal, files }
     }
 
     /// Moves all new files into place.
@@ -66,7 +66,7 @@ impl Switch {
     /// # Errors
     /// A file operation failed. The transaction is then rolled back.
     pub fn execute(&self) -> Result<(), String> {
-        self.run(self.forward()).map_err(|reason| match self.roll_back() {
+        self.run(self.install_steps()).map_err(|reason| match self.roll_back() {
             Ok(()) => reason,
             Err(also) => format!("{reason}; the rollback also failed: {also}"),
         })
@@ -77,7 +77,7 @@ impl Switch {
     /// # Errors
     /// A file operation failed. The journal remains, so the rollback is retried at the next start.
     pub fn roll_back(&self) -> Result<(), String> {
-        self.run(self.back())
+        self.run(self.rollback_steps())
     }
 
     /// Commits the transaction by removing the journal and the backups.
@@ -85,21 +85,21 @@ impl Switch {
     /// # Errors
     /// The journal can't be removed.
     pub fn finish(&self) -> Result<(), String> {
-        self.run(self.end())
+        self.run(self.commit_steps())
     }
 
-    fn forward(&self) -> Vec<Step> {
+    fn install_steps(&self) -> Vec<Step> {
         let keep = self.files.iter().cloned().map(Step::Keep);
         let place = self.files.iter().cloned().map(Step::Install);
         [Step::Note].into_iter().chain(keep).chain(place).collect()
     }
 
-    fn back(&self) -> Vec<Step> {
+    fn rollback_steps(&self) -> Vec<Step> {
         let restore = self.files.iter().cloned().map(Step::Restore);
         restore.chain([Step::Forget]).chain(self.files.iter().cloned().map(Step::Clean)).collect()
     }
 
-    fn end(&self) -> Vec<Step> {
+    fn commit_steps(&self) -> Vec<Step> {
         [Step::Forget].into_iter().chain(self.files.iter().cloned().map(Step::Clean)).collect()
     }
 
@@ -127,7 +127,7 @@ impl Switch {
             }
             Step::Keep(file) => {
                 let Some(old) = &file.old else { return Ok(()) };
-                missing_is_fine(fs::remove_file(old))?;
+                ignore_not_found(fs::remove_file(old))?;
                 // Some file systems do not support hard links.
                 if fs::hard_link(&file.path, old).is_err() {
                     fs::copy(&file.path, old)?;
@@ -138,28 +138,28 @@ impl Switch {
             Step::Install(file) => {
                 match &file.new {
                     Some(new) => fs::rename(new, &file.path)?,
-                    None => missing_is_fine(fs::remove_file(&file.path))?,
+                    None => ignore_not_found(fs::remove_file(&file.path))?,
                 }
                 sync_folder(&file.path)
             }
             Step::Restore(file) => {
                 match &file.old {
                     // If the backup is missing, the previous file is still in place.
-                    Some(old) => missing_is_fine(fs::rename(old, &file.path))?,
+                    Some(old) => ignore_not_found(fs::rename(old, &file.path))?,
                     // There was no previous file, so remove the new one if it has been installed.
                     None if !file.new.as_ref().is_some_and(|new| new.exists()) => {
-                        missing_is_fine(fs::remove_file(&file.path))?
+                        ignore_not_found(fs::remove_file(&file.path))?
                     }
                     None => {}
                 }
                 sync_folder(&file.path)
             }
             Step::Forget => {
-                missing_is_fine(fs::remove_file(&self.journal))?;
+                ignore_not_found(fs::remove_file(&self.journal))?;
                 sync_folder(&self.journal)
             }
             Step::Clean(file) => {
-                file.new.iter().chain(&file.old).try_for_each(|path| missing_is_fine(fs::remove_file(path)))
+                file.new.iter().chain(&file.old).try_for_each(|path| ignore_not_found(fs::remove_file(path)))
             }
         }
     }
@@ -177,11 +177,11 @@ pub fn recover(journal: &Path) -> Result<bool, String> {
         Err(error) => return Err(said(io_error(&error))),
     };
     let files = serde_json::from_slice(&text).map_err(|error| said(error.to_string()))?;
-    Switch::new(journal.to_owned(), files).roll_back()?;
+    FileTransaction::new(journal.to_owned(), files).roll_back()?;
     Ok(true)
 }
 
-fn missing_is_fine(done: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(done: io::Result<()>) -> io::Result<()> {
     match done {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         done => done,
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     /// Creates a transaction that replaces two files, creates one and removes one.
-    fn begun() -> (TempDir, Switch) {
+    fn staged_switch() -> (TempDir, FileTransaction) {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let file = |name: &str, is_there: bool| {
             let place = |ending: &str| folder.path().join(format!("{name}{ending}"));
@@ -215,12 +215,12 @@ mod tests {
         fs::write(folder.path().join("d"), "before").expect("a new file");
         let gone = ReplacedFile::gone(folder.path().join("d"));
         let files = vec![file("a", true), file("b", false), file("c", true), gone];
-        let switch = Switch::new(folder.path().join("journal"), files);
+        let switch = FileTransaction::new(folder.path().join("journal"), files);
         (folder, switch)
     }
 
     /// Returns the contents of the four files and the number of directory entries.
-    fn found(folder: &TempDir) -> (Vec<Option<String>>, usize) {
+    fn directory_state(folder: &TempDir) -> (Vec<Option<String>>, usize) {
         let text = |name: &&str| fs::read_to_string(folder.path().join(name)).ok();
         let count = fs::read_dir(folder.path()).expect("it is there").count();
         (["a", "b", "c", "d"].iter().map(text).collect(), count)
@@ -238,50 +238,50 @@ mod tests {
 
     #[test]
     fn a_switch_killed_at_any_step_is_rolled_back() {
-        let steps = begun().1.forward().len();
+        let steps = staged_switch().1.install_steps().len();
         for killed in 1..=steps {
-            let (folder, switch) = begun();
-            switch.run(switch.forward()[..killed].to_vec()).expect("nothing is in the way");
+            let (folder, switch) = staged_switch();
+            switch.run(switch.install_steps()[..killed].to_vec()).expect("nothing is in the way");
             assert_eq!(recover(&folder.path().join("journal")), Ok(true), "after {killed} steps");
-            assert_eq!(found(&folder), before(), "after {killed} steps");
+            assert_eq!(directory_state(&folder), before(), "after {killed} steps");
             assert_eq!(recover(&folder.path().join("journal")), Ok(false));
         }
     }
 
     #[test]
     fn a_rollback_killed_at_any_step_is_completed_by_recovery() {
-        let steps = begun().1.back().len();
+        let steps = staged_switch().1.rollback_steps().len();
         for killed in 0..=steps {
-            let (folder, switch) = begun();
+            let (folder, switch) = staged_switch();
             switch.execute().expect("nothing is in the way");
-            switch.run(switch.back()[..killed].to_vec()).expect("nothing is in the way");
+            switch.run(switch.rollback_steps()[..killed].to_vec()).expect("nothing is in the way");
             recover(&folder.path().join("journal")).expect("nothing is in the way");
-            assert_eq!(found(&folder).0, before().0, "after {killed} steps");
+            assert_eq!(directory_state(&folder).0, before().0, "after {killed} steps");
         }
     }
 
     #[test]
     fn a_finished_switch_keeps_the_new_files() {
-        let steps = begun().1.end().len();
+        let steps = staged_switch().1.commit_steps().len();
         for killed in 1..=steps {
-            let (folder, switch) = begun();
+            let (folder, switch) = staged_switch();
             switch.execute().expect("nothing is in the way");
-            switch.run(switch.end()[..killed].to_vec()).expect("nothing is in the way");
+            switch.run(switch.commit_steps()[..killed].to_vec()).expect("nothing is in the way");
             assert_eq!(recover(&folder.path().join("journal")), Ok(false));
-            assert_eq!(found(&folder).0, after().0, "after {killed} steps");
+            assert_eq!(directory_state(&folder).0, after().0, "after {killed} steps");
         }
-        let (folder, switch) = begun();
+        let (folder, switch) = staged_switch();
         switch.execute().expect("nothing is in the way");
         switch.finish().expect("nothing is in the way");
-        assert_eq!(found(&folder), after(), "nothing is left beside them");
+        assert_eq!(directory_state(&folder), after(), "nothing is left beside them");
     }
 
     #[test]
     fn a_failed_switch_restores_the_previous_files() {
-        let (folder, switch) = begun();
+        let (folder, switch) = staged_switch();
         fs::remove_file(folder.path().join("c.new")).expect("it is there");
         let reason = switch.execute().expect_err("a file is missing");
         assert!(reason.ends_with("/c: no such file or directory"), "{reason}");
-        assert_eq!(found(&folder), before());
+        assert_eq!(directory_state(&folder), before());
     }
 }

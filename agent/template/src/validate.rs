@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use agent_render::language::{Functions, Refusal};
+use agent_render::language::{FunctionError, Functions};
 use agent_render::{Delimiters, Dialect, Template, Value};
 
 use super::prepare::{contents, source};
@@ -47,7 +47,7 @@ impl Functions for VaultCalls {
         Dialect::ConsulTemplate.knows(name)
     }
 
-    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError> {
         Dialect::ConsulTemplate.call(name, arguments)
     }
 

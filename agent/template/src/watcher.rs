@@ -12,7 +12,7 @@ use std::time::Duration;
 use agent_api::{BlockingQuery, Call, ChangeStreams, Client, Error, Request};
 use agent_compat::go::io_error;
 use agent_core::store::Watch;
-use agent_render::answer::{question, read};
+use agent_render::answer::{api_query_for, read};
 use agent_render::{Dependency, Value};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::file_watch::FileWatch;
@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
 use super::consul::Retry;
-use super::files::within;
+use super::files::resolve_in_sandbox;
 
 /// The polling interval for endpoints that do not support blocking.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
@@ -149,7 +149,7 @@ pub enum Update {
 /// Reports the value of a dependency and each change, until the receiver closes or the retries are exhausted.
 ///
 /// Thousands of these futures can be idle at once, so the query state is boxed and freed between queries.
-pub async fn follow(
+pub async fn watch_dependency(
     data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
     options: Arc<QueryOptions>,
@@ -159,12 +159,12 @@ pub async fn follow(
         tokio::select! {
             biased;
             () = data.token_changed() => {}
-            () = follow_with_token(Arc::clone(&data), Arc::clone(&dependency), Arc::clone(&options), &updates) => return,
+            () = watch_with_token(Arc::clone(&data), Arc::clone(&dependency), Arc::clone(&options), &updates) => return,
         }
     }
 }
 
-async fn follow_with_token(
+async fn watch_with_token(
     data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
     options: Arc<QueryOptions>,
@@ -186,7 +186,7 @@ async fn follow_with_token(
             Some(_) => turns.turns.acquire().await.ok(),
             None => None,
         };
-        let goes_on = Box::pin(watcher.turn(updates)).await;
+        let goes_on = Box::pin(watcher.query_once(updates)).await;
         drop(turn);
         if !goes_on {
             return;
@@ -212,7 +212,7 @@ struct Watcher {
 
 impl Watcher {
     /// Runs one query and reports the result. Returns whether to continue.
-    async fn turn(&mut self, updates: &mpsc::Sender<Update>) -> bool {
+    async fn query_once(&mut self, updates: &mpsc::Sender<Update>) -> bool {
         let reason = match self.next().await {
             Ok(value) => {
                 self.failures = 0;
@@ -313,7 +313,7 @@ pub async fn request(client: &Client, dependency: &Arc<Dependency>) -> Result<Re
         Dependency::Node { name, .. } if name.is_empty() => client.agent().info().await?.node_name,
         _ => String::new(),
     };
-    let Some(endpoint) = question(dependency, &node) else {
+    let Some(endpoint) = api_query_for(dependency, &node) else {
         return Err(Error::Config("internal error: the template's query has no API endpoint".to_owned()));
     };
     let (call, dependency) = (Call { query: endpoint.query, ..Call::get(endpoint.path) }, Arc::clone(dependency));
@@ -324,7 +324,7 @@ pub async fn request(client: &Client, dependency: &Arc<Dependency>) -> Result<Re
 }
 
 fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {
-    let found = within(path, sandbox)?;
+    let found = resolve_in_sandbox(path, sandbox)?;
     let size = fs::metadata(&found).map_err(|error| format!("stat {path}: {}", io_error(&error)))?.len();
     if size > FILE_BYTES_MAX {
         return Err(format!("read {path}: the file size of {size} bytes exceeds the limit of {FILE_BYTES_MAX} bytes"));

@@ -85,12 +85,12 @@ impl InboundStream {
     }
 
     /// Returns a handle to the client's verified names, which the handshake fills in.
-    pub fn proof(&self) -> VerifiedNames {
+    pub fn verified_names(&self) -> VerifiedNames {
         self.proof.clone()
     }
 
     /// Selects the next state from the client's first byte.
-    fn begun(&mut self, begun: PrefixedStream) -> io::Result<State> {
+    fn state_for_first_byte(&mut self, begun: PrefixedStream) -> io::Result<State> {
         Ok(match (begun.first.first().copied(), self.config.take()) {
             (None, _) => State::Plain(begun),
             (Some(HANDSHAKE), Some(config)) => State::Handshake(Box::new(TlsAcceptor::from(config).accept(begun))),
@@ -124,7 +124,7 @@ impl InboundStream {
                     ready!(Pin::new(stream).poll_read(context, &mut buffer))?;
                     let first = Bytes::copy_from_slice(buffer.filled());
                     let State::Silent(stream) = std::mem::replace(&mut self.state, State::Over) else { unreachable!() };
-                    self.state = self.begun(PrefixedStream { first, stream })?;
+                    self.state = self.state_for_first_byte(PrefixedStream { first, stream })?;
                     if matches!(self.state, State::Plain(_)) {
                         self.deadline = None;
                     }

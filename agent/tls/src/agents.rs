@@ -27,7 +27,7 @@ use sources::{ActiveTls, NO_SERVER_CA, Outgoing, Sources};
 
 /// The authentication required of incoming connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Demand {
+enum ClientAuthRequirement {
     /// No authentication. Plaintext connections are also accepted.
     #[default]
     Nothing,
@@ -124,7 +124,7 @@ impl AgentTls {
     ///
     /// # Errors
     /// The certificate is unusable. The old configuration stays in use.
-    pub async fn hold(&self, issued: IssuedCertificate) -> Result<(), String> {
+    pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), String> {
         let _changing = self.changing.lock().await;
         self.publish(build(Sources { issued: Some(issued), ..self.current().sources.clone() }).await?);
         Ok(())
@@ -216,23 +216,25 @@ impl AgentTls {
         let AgentTlsSettings { datacenter, domain, .. } = &in_use.sources.settings;
         let names = proof.names().map(|names| names.iter().map(|name| Name::from(&**name)));
         match (in_use.demand, names) {
-            (Demand::Nothing, _) => None,
-            (Demand::Certificate | Demand::Role, None) => Some(Principal::Anonymous),
-            (Demand::Certificate, Some(names)) if !is_never_server(names.clone()) => None,
-            (Demand::Certificate | Demand::Role, Some(names)) => Some(Principal::of_caller(names, domain, datacenter)),
+            (ClientAuthRequirement::Nothing, _) => None,
+            (ClientAuthRequirement::Certificate | ClientAuthRequirement::Role, None) => Some(Principal::Anonymous),
+            (ClientAuthRequirement::Certificate, Some(names)) if !is_never_server(names.clone()) => None,
+            (ClientAuthRequirement::Certificate | ClientAuthRequirement::Role, Some(names)) => {
+                Some(Principal::of_caller(names, domain, datacenter))
+            }
         }
     }
 
     /// Subscribes to TLS configuration changes, which make open connections outdated.
-    pub fn changes(&self) -> Changes {
-        Changes(self.in_use.subscribe(), Arc::clone(&self.changed))
+    pub fn changes(&self) -> TlsChanges {
+        TlsChanges(self.in_use.subscribe(), Arc::clone(&self.changed))
     }
 
     /// Wraps an incoming TLS or plaintext connection. The verified names are available after the first read.
     pub fn accept(&self, stream: Box<dyn Stream>) -> (Box<dyn Stream>, VerifiedNames) {
         let Some(config) = self.current().incoming.clone() else { return (stream, VerifiedNames::default()) };
         let accepted = InboundStream::new(stream, Some(config), self.limits().handshake_timeout, PlainText::Served);
-        let proof = accepted.proof();
+        let proof = accepted.verified_names();
         (Box::new(accepted), proof)
     }
 
@@ -296,9 +298,9 @@ async fn connect(
 
 /// Signals when connections should be reopened to use a new TLS configuration.
 #[derive(Clone, Debug)]
-pub struct Changes(watch::Receiver<Arc<ActiveTls>>, Arc<Notify>);
+pub struct TlsChanges(watch::Receiver<Arc<ActiveTls>>, Arc<Notify>);
 
-impl Changes {
+impl TlsChanges {
     /// Returns whether the configuration has changed.
     pub fn has_changed(&self) -> bool {
         // An error means that the sender is gone, so nothing can change anymore.

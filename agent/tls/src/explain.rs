@@ -28,7 +28,7 @@ impl From<HandshakeError> for String {
 const EXPIRED: &str = "x509: certificate has expired or is not yet valid";
 
 /// The offset of the chosen version in a `ServerHello`, after the record and handshake headers.
-const VERSION_AT: usize = 9;
+const SERVER_VERSION_OFFSET: usize = 9;
 
 /// Describes a failed handshake with the server `name`. `first` holds the first bytes of its response.
 pub fn explain(error: &io::Error, first: &[u8], name: &ServerName<'_>) -> HandshakeError {
@@ -37,18 +37,18 @@ pub fn explain(error: &io::Error, first: &[u8], name: &ServerName<'_>) -> Handsh
         return HandshakeError::Failed(cause);
     };
     HandshakeError::Failed(match inner {
-        Error::InvalidCertificate(error) => refused(error, name),
+        Error::InvalidCertificate(error) => describe_certificate_error(error, name),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => return HandshakeError::NotTls,
         Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13) => {
             format!("tls: the server offers only {}, which lictor does not support", version(first))
         }
-        Error::AlertReceived(alert) => format!("remote error: tls: {}", told(*alert)),
+        Error::AlertReceived(alert) => format!("remote error: tls: {}", describe_alert(*alert)),
         Error::General(text) => text.clone(),
         other => format!("tls: {other}"),
     })
 }
 
-fn refused(error: &CertificateError, name: &ServerName<'_>) -> String {
+fn describe_certificate_error(error: &CertificateError, name: &ServerName<'_>) -> String {
     use CertificateError::{
         BadSignature, Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet,
         NotValidYetContext, Other, UnknownIssuer,
@@ -84,7 +84,7 @@ fn date(time: UnixTime) -> Timestamp {
 }
 
 fn version(first: &[u8]) -> String {
-    match first.get(VERSION_AT..VERSION_AT + 2) {
+    match first.get(SERVER_VERSION_OFFSET..SERVER_VERSION_OFFSET + 2) {
         Some([3, 0]) => "SSL 3.0".to_owned(),
         Some([3, minor]) => format!("TLS 1.{}", minor - 1),
         _ => "an old version of TLS".to_owned(),
@@ -92,7 +92,7 @@ fn version(first: &[u8]) -> String {
 }
 
 /// Describes an alert from the server. The two negotiation alerts also explain what lictor supports.
-fn told(alert: AlertDescription) -> String {
+fn describe_alert(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::ProtocolVersion => {
             "protocol version not supported: the server supports neither TLS 1.2 nor TLS 1.3".to_owned()

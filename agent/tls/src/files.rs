@@ -84,7 +84,7 @@ pub fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> 
 }
 
 /// Explains why a certificate cannot be presented.
-pub(super) fn unusable(error: &Error, cert_file: &str, key_file: &str) -> String {
+pub(super) fn describe_key_error(error: &Error, cert_file: &str, key_file: &str) -> String {
     match error {
         Error::InconsistentKeys(_) => {
             format!("the key in {key_file} does not belong to the certificate in {cert_file}")

@@ -9,7 +9,7 @@ use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 
-use super::files::unusable;
+use super::files::describe_key_error;
 use super::mesh::{provider, versions};
 use super::trusted_server::TrustedServer;
 use super::{OwnCertificate, TrustedRoots};
@@ -39,7 +39,7 @@ pub fn certificate(chain: &str, key: &str) -> Result<OwnCertificate, String> {
 }
 
 fn resolver(own: &OwnCertificate) -> Result<Arc<SingleCertAndKey>, String> {
-    own.resolver().map_err(|error| unusable(&error, "Certificate", "PrivateKey"))
+    own.resolver().map_err(|error| describe_key_error(&error, "Certificate", "PrivateKey"))
 }
 
 /// The configuration of a listener that offers the protocols in `alpn`.

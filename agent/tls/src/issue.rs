@@ -64,7 +64,7 @@ impl NewKey {
     /// # Errors
     /// The system random number generator failed.
     pub fn generate() -> Result<NewKey, String> {
-        KeyPair::generate().map(NewKey).map_err(words)
+        KeyPair::generate().map(NewKey).map_err(rcgen_error_message)
     }
 
     /// Parses a PEM private key.
@@ -72,7 +72,7 @@ impl NewKey {
     /// # Errors
     /// The text is not a valid key.
     pub fn of_pem(text: &str) -> Result<NewKey, String> {
-        KeyPair::from_pem(text).map(NewKey).map_err(words)
+        KeyPair::from_pem(text).map(NewKey).map_err(rcgen_error_message)
     }
 
     /// Returns the private key as PEM. The result is secret.
@@ -90,7 +90,7 @@ impl NewKey {
     /// # Errors
     /// The system random number generator failed.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, String> {
-        self.0.sign(message).map_err(words)
+        self.0.sign(message).map_err(rcgen_error_message)
     }
 }
 
@@ -98,15 +98,15 @@ impl NewKey {
 ///
 /// # Errors
 /// A domain is invalid.
-pub fn authority(name: &str, domains: &[String], validity: Validity) -> Result<CertificateWithKey, String> {
-    authority_with_uri(name, None, domains, validity)
+pub fn create_ca(name: &str, domains: &[String], validity: Validity) -> Result<CertificateWithKey, String> {
+    create_ca_with_uri(name, None, domains, validity)
 }
 
-/// As [`authority`], with a URI as the subject alternative name.
+/// As [`create_ca`], with a URI as the subject alternative name.
 ///
 /// # Errors
 /// A domain or the URI is invalid.
-pub fn authority_with_uri(
+pub fn create_ca_with_uri(
     name: &str,
     uri: Option<&str>,
     domains: &[String],
@@ -122,8 +122,8 @@ pub fn authority_with_uri(
         let permitted_subtrees = domains.iter().cloned().map(GeneralSubtree::DnsName).collect();
         wanted.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
     }
-    let key = KeyPair::generate().map_err(words)?;
-    let certificate = wanted.self_signed(&key).map_err(words)?;
+    let key = KeyPair::generate().map_err(rcgen_error_message)?;
+    let certificate = wanted.self_signed(&key).map_err(rcgen_error_message)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
@@ -158,7 +158,7 @@ impl SigningCa {
     /// # Errors
     /// A name is invalid or not permitted for this CA, or the CA's key does not match its certificate.
     pub fn issue(&self, names: &Names, validity: Validity) -> Result<CertificateWithKey, String> {
-        let key = KeyPair::generate().map_err(words)?;
+        let key = KeyPair::generate().map_err(rcgen_error_message)?;
         Ok(CertificateWithKey { certificate: self.certify(&key, names, validity)?, key: key.serialize_pem() })
     }
 
@@ -198,7 +198,7 @@ impl SigningCa {
         key: &impl PublicKeyData,
         subject: Option<&[u8]>,
     ) -> Result<CertificateDer<'static>, String> {
-        let draft = wanted.signed_by(key, &self.issuer).map_err(words)?;
+        let draft = wanted.signed_by(key, &self.issuer).map_err(rcgen_error_message)?;
         let signed = with_names(draft.der(), &self.subject, subject, self.issuer.key());
         signed.map(CertificateDer::from).ok_or_else(|| "the certificate could not be signed".to_owned())
     }
@@ -256,7 +256,7 @@ fn date(at_ms: UnixMs) -> Result<OffsetDateTime, String> {
     OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| "the certificate's expiry date is out of range".to_owned())
 }
 
-fn words(error: rcgen::Error) -> String {
+fn rcgen_error_message(error: rcgen::Error) -> String {
     format!("could not issue the certificate: {error}")
 }
 

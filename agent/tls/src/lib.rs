@@ -56,7 +56,7 @@ mod validate;
 mod version1;
 
 pub use accepted::VerifiedNames;
-pub use agents::{AgentTls, AgentTlsSettings, CaCoverage, Changes, IssuedCertificate, RpcLimits};
+pub use agents::{AgentTls, AgentTlsSettings, CaCoverage, IssuedCertificate, RpcLimits, TlsChanges};
 pub use begun::PrefixedStream;
 pub use certificate::{Expiry, may_sign, validity_of};
 pub use connector::{Session, TlsConnector, handshake};

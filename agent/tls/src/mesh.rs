@@ -12,7 +12,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 
 use super::clock::now;
-use super::sites::{AnyAgent, names_by, names_on};
+use super::sites::{AnyAgent, unverified_names, verified_leaf_names};
 use super::{OwnCertificate, TrustedRoots, validity_of};
 
 /// A service's mTLS configuration and trusted roots.
@@ -53,7 +53,7 @@ impl MeshRoots {
         let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
         let mut verified = Err("every root certificate of the mesh has expired".to_owned());
         for (root, _) in current {
-            verified = verified.or_else(|_| names_by(root, chain, now(clock)));
+            verified = verified.or_else(|_| verified_leaf_names(root, chain, now(clock)));
         }
         verified
     }
@@ -88,7 +88,7 @@ impl MeshTls {
 
 /// Returns the leaf's names without verifying the chain. They must not be trusted.
 pub fn claimed_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
-    chain.first().and_then(|first| names_on(first).ok()).unwrap_or_default()
+    chain.first().and_then(|first| unverified_names(first).ok()).unwrap_or_default()
 }
 
 fn incoming(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ServerConfig, rustls::Error> {

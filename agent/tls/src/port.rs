@@ -11,7 +11,7 @@ use rustls::{Error, ServerConfig};
 use tokio::sync::Mutex;
 
 use super::accepted::{InboundStream, PlainText};
-use super::files::unusable;
+use super::files::describe_key_error;
 use super::trusted_client::TrustedClient;
 use super::{Defect, Expiry, IssuedCertificate, OwnCertificate, Protocols, TrustedRoots};
 
@@ -40,7 +40,7 @@ pub struct PortTlsSettings {
 #[derive(Debug, Default)]
 pub struct PortTls {
     /// `None` while there is no usable certificate, in which case all clients are rejected.
-    in_use: ArcSwapOption<InUse>,
+    in_use: ArcSwapOption<ActivePortTls>,
     /// Locked during a change, so that a reload and a renewal cannot undo each other.
     /// `None` until settings were loaded: an issued certificate must not open the port without `verify_incoming`.
     sources: Mutex<Option<Sources>>,
@@ -54,14 +54,14 @@ struct Sources {
 }
 
 #[derive(Debug)]
-struct InUse {
+struct ActivePortTls {
     config: Arc<ServerConfig>,
     expiry: Expiry,
     defect: Option<Defect>,
 }
 
 impl PortTls {
-    /// Loads the TLS files for new connections. Without a certificate, the port stays closed until [`PortTls::hold`].
+    /// Loads the TLS files for new connections. Without a certificate, the port stays closed until [`PortTls::install_issued`].
     ///
     /// # Errors
     /// A file is unusable. The old configuration stays in use.
@@ -84,7 +84,7 @@ impl PortTls {
     ///
     /// # Errors
     /// As [`PortTls::load`].
-    pub async fn hold(&self, issued: IssuedCertificate) -> Result<(), String> {
+    pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), String> {
         let mut sources = self.sources.lock().await;
         let settings = sources.as_ref().ok_or("the HTTPS settings could not be loaded")?.settings.clone();
         self.replace(&mut sources, Sources { settings, issued: Some(issued) }).await
@@ -101,11 +101,11 @@ impl PortTls {
         Ok(())
     }
 
-    async fn build(&self, sources: Sources) -> Result<Option<InUse>, String> {
+    async fn build(&self, sources: Sources) -> Result<Option<ActivePortTls>, String> {
         let built = tokio::task::spawn_blocking(move || sources.build()).await;
         match (built.map_err(|error| error.to_string())??, self.in_use.load().is_some()) {
             (None, true) => Err(NO_CERTIFICATE.to_owned()),
-            (Some(InUse { defect: Some(defect), .. }), true) => Err(defect.to_string()),
+            (Some(ActivePortTls { defect: Some(defect), .. }), true) => Err(defect.to_string()),
             (built, _) => Ok(built),
         }
     }
@@ -125,7 +125,11 @@ impl PortTls {
     ///
     /// # Errors
     /// rustls supports none of these versions.
-    pub fn beside(self: &Arc<Self>, protocol: &[u8], protocols: &Protocols) -> Result<Arc<ServerConfig>, Error> {
+    pub fn config_sharing_certificate(
+        self: &Arc<Self>,
+        protocol: &[u8],
+        protocols: &Protocols,
+    ) -> Result<Arc<ServerConfig>, Error> {
         let builder = protocols.server()?.with_no_client_auth();
         let certificate: Arc<dyn ResolvesServerCert> = Arc::<PortTls>::clone(self);
         let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(certificate));
@@ -170,7 +174,7 @@ pub(super) fn inspect(settings: &PortTlsSettings) -> Result<(), String> {
 
 impl Sources {
     /// Reads the files that the settings name; `None` when there is no certificate.
-    fn build(&self) -> Result<Option<InUse>, String> {
+    fn build(&self) -> Result<Option<ActivePortTls>, String> {
         let PortTlsSettings { cert_file, key_file, ca_file, ca_path, verify_incoming, protocols, .. } = &self.settings;
         let own = match (cert_file.is_empty(), key_file.is_empty(), &self.issued) {
             (false, false, _) => OwnCertificate::read(cert_file, key_file)?,
@@ -188,11 +192,11 @@ impl Sources {
         } else {
             builder.with_no_client_auth()
         };
-        let resolver = own.resolver().map_err(|error| unusable(&error, cert_file, key_file))?;
+        let resolver = own.resolver().map_err(|error| describe_key_error(&error, cert_file, key_file))?;
         let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(resolver));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let defect = Defect::of_dates(&own, cert_file).filter(|_| !cert_file.is_empty());
-        Ok(Some(InUse { config: Arc::new(config), expiry, defect }))
+        Ok(Some(ActivePortTls { config: Arc::new(config), expiry, defect }))
     }
 }
 

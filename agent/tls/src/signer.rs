@@ -34,12 +34,12 @@ pub fn names_of_signer(authority: &str, pem: &str, message: &[u8], signature: &[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::issue::{Names, NewKey, SigningCa, Validity, authority};
+    use crate::issue::{Names, NewKey, SigningCa, Validity, create_ca};
 
     #[test]
     fn a_signature_identifies_the_owner_of_an_expired_certificate() {
         let long = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
-        let [ours, theirs] = [authority("ours", &[], long).unwrap(), authority("theirs", &[], long).unwrap()];
+        let [ours, theirs] = [create_ca("ours", &[], long).unwrap(), create_ca("theirs", &[], long).unwrap()];
         let (key, other_key) = (NewKey::generate().unwrap(), NewKey::generate().unwrap());
         let names = Names {
             common_name: "client.dc1.consul".to_owned(),

@@ -122,7 +122,7 @@ impl WanTls {
     /// # Errors
     /// No trusted CA has signed the certificate, or it has expired.
     pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
-        names_by(&self.roots, chain, now(clock))
+        verified_leaf_names(&self.roots, chain, now(clock))
     }
 }
 
@@ -166,21 +166,21 @@ pub fn verify_with_ca(
 ) -> Result<Vec<String>, String> {
     let mut roots = TrustedRoots::none();
     roots.add(authority).map_err(|error| error.to_string())?;
-    names_by(&roots, chain, now(clock))
+    verified_leaf_names(&roots, chain, now(clock))
 }
 
-pub(super) fn names_by(
+pub(super) fn verified_leaf_names(
     roots: &TrustedRoots,
     chain: &[CertificateDer<'_>],
     now: UnixTime,
 ) -> Result<Vec<String>, String> {
     let (first, intermediates) = chain.split_first().ok_or("no certificate was presented")?;
     roots.verify_server(first, intermediates, now).map_err(|error| error.to_string())?;
-    names_on(first)
+    unverified_names(first)
 }
 
 /// The names in a certificate, unverified.
-pub(super) fn names_on(certificate: &CertificateDer<'_>) -> Result<Vec<String>, String> {
+pub(super) fn unverified_names(certificate: &CertificateDer<'_>) -> Result<Vec<String>, String> {
     let read = webpki::EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
     Ok(read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect())
 }

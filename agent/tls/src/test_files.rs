@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use agent_runtime::env::Env;
 
-use super::issue::{CertificateWithKey, Names, SigningCa, Validity, authority};
+use super::issue::{CertificateWithKey, Names, SigningCa, Validity, create_ca};
 
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
@@ -23,15 +23,15 @@ impl Default for Files {
 
 impl Files {
     pub fn new() -> Files {
-        let ca = authority("test", &[], Files::validity()).expect("an authority");
+        let ca = create_ca("test", &[], Files::validity()).expect("an authority");
         let files = Files { folder: tempfile::tempdir().expect("a folder"), ca };
         files.write("ca.pem", &files.ca.certificate);
-        files.keep("leaf", &files.issue("localhost"));
+        files.write_certificate("leaf", &files.issue("localhost"));
         files
     }
 
     /// Writes a certificate to `NAME.pem` and its key to `NAME.key`.
-    pub fn keep(&self, name: &str, made: &CertificateWithKey) {
+    pub fn write_certificate(&self, name: &str, made: &CertificateWithKey) {
         self.write(&format!("{name}.pem"), &made.certificate);
         self.write(&format!("{name}.key"), &made.key);
     }

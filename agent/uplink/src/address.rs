@@ -74,7 +74,7 @@ impl From<SocketAddr> for HostPort {
 
 impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&agent_runtime::dial::joined(&self.host.to_str(), self.port))
+        f.write_str(&agent_runtime::dial::join_host_port(&self.host.to_str(), self.port))
     }
 }
 

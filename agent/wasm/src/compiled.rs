@@ -3,13 +3,13 @@
 //! wasmtime cannot validate native code, so its author controls this process. Each loader is sound because it accepts
 //! only code of known origin:
 //!
-//! - [`own`] takes the compiler's output directly from memory.
+//! - [`load_own_output`] takes the compiler's output directly from memory.
 //! - [`Cache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
 //!   content. The key is in the same directory, readable only by this user. The MAC is verified and the code is mapped
 //!   through the same open file, so a substituted file is never mapped. If it cannot be mapped, the same file is read.
 //!   Files are replaced by renaming, never written in place. An attacker who can modify this user's open files can
 //!   already trace the process.
-//! - [`trusted`] takes code that the operator trusts; see [`crate::Host::load_trusted`].
+//! - [`load_trusted_code`] takes code that the operator trusts; see [`crate::Host::load_trusted`].
 
 #![allow(unsafe_code)]
 
@@ -40,14 +40,14 @@ const SUFFIX: &str = ".cwasm";
 pub(crate) type Log<'a> = &'a dyn Fn(LogLevel, &str);
 
 /// Loads precompiled code that the operator trusts.
-pub(crate) fn trusted(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
+pub(crate) fn load_trusted_code(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
     // SAFETY: the caller of `load_trusted` guarantees that this program compiled the code.
     unsafe { Component::deserialize(engine, code) }
 }
 
 /// Loads code that this process has just compiled.
 #[cfg(feature = "compiler")]
-pub(crate) fn own(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
+pub(crate) fn load_own_output(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
     // SAFETY: `host::compile` passes the output of `Engine::precompile_component`.
     unsafe { Component::deserialize(engine, code) }
 }
@@ -83,10 +83,16 @@ impl Cache {
 
     /// Caches newly compiled code and maps it from the cache file. On failure, logs a warning and returns `None`; the
     /// code must then stay in memory.
-    pub(crate) fn keep(&self, digest: Digest, engine: &Engine, code: &[u8], log: Log<'_>) -> Option<Component> {
+    pub(crate) fn store_and_load(
+        &self,
+        digest: Digest,
+        engine: &Engine,
+        code: &[u8],
+        log: Log<'_>,
+    ) -> Option<Component> {
         let name = self.name(digest);
         let kept = self.write(&name, code).and_then(|()| self.open(&name, engine));
-        self.tidy(digest, log);
+        self.remove_stale_entries(digest, log);
         kept.inspect_err(|error| log(LogLevel::Warn, &format!("could not cache compiled code in file {name}: {error}")))
             .ok()
     }
@@ -112,7 +118,7 @@ impl Cache {
     }
 
     fn open(&self, name: &str, engine: &Engine) -> io::Result<Component> {
-        let mut file = open_own(&self.folder.join(name))?;
+        let mut file = open_private_file(&self.folder.join(name))?;
         let key = self.key(false)?;
         check_mac(&key, name, &mut file)?;
         let same = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -150,11 +156,11 @@ impl Cache {
     /// Loads the directory's MAC key. If `make` is set, creates the directory and the key as needed.
     fn key(&self, make: bool) -> io::Result<hmac::Key> {
         if make {
-            own_folder(&self.folder)?;
+            create_private_directory(&self.folder)?;
         }
         let path = self.folder.join("key");
         let (mut bytes, mut was_there) = (Vec::new(), true);
-        match open_own(&path) {
+        match open_private_file(&path) {
             Ok(file) => {
                 file.take(MAC_BYTES as u64 + 1).read_to_end(&mut bytes)?;
             }
@@ -176,7 +182,7 @@ impl Cache {
     }
 
     /// Removes the oldest unused entries over the limit, and temporary files left by crashed writers.
-    fn tidy(&self, just_kept: Digest, log: Log<'_>) {
+    fn remove_stale_entries(&self, just_kept: Digest, log: Log<'_>) {
         let Ok(entries) = fs::read_dir(&self.folder) else { return };
         let used: Vec<String> = {
             let counts = self.lock();
@@ -236,7 +242,7 @@ impl Hasher for Sha256 {
 }
 
 /// Creates the directory if needed, and restricts it to this user.
-fn own_folder(folder: &Path) -> io::Result<()> {
+fn create_private_directory(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let metadata = fs::metadata(folder)?;
     if metadata.uid() != rustix::process::geteuid().as_raw() {
@@ -249,7 +255,7 @@ fn own_folder(folder: &Path) -> io::Result<()> {
 }
 
 /// Opens a regular file, checking that only this user can write it.
-fn open_own(path: &Path) -> io::Result<File> {
+fn open_private_file(path: &Path) -> io::Result<File> {
     let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK;
     let file = OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path)?;
     let metadata = file.metadata()?;

@@ -6,7 +6,7 @@ use agent_core::plugin::Schema;
 
 /// The maximum length of a summary or of one requested grant, in characters.
 const SUMMARY_MAX: usize = 1024;
-const WISHES_MAX: usize = 64;
+const REQUESTED_GRANTS_MAX: usize = 64;
 
 /// A plugin's self-description.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct RequestedGrants {
     pub environment: Vec<String>,
 }
 
-pub(crate) fn checked(said: about::Description) -> Result<Description, LoadError> {
+pub(crate) fn validate_description(said: about::Description) -> Result<Description, LoadError> {
     let about::Description { name, version, summary, config_schema, wants } = said;
     let about::Wants { network, urls, directories, environment } = wants;
     let wants = RequestedGrants { network, urls, directories, environment };
@@ -59,11 +59,11 @@ pub(crate) fn checked(said: about::Description) -> Result<Description, LoadError
     };
     let RequestedGrants { network, urls, directories, environment } = &wants;
     for wishes in [network, urls, directories, environment] {
-        if wishes.len() > WISHES_MAX || !wishes.iter().all(|wish| is_line(wish)) {
+        if wishes.len() > REQUESTED_GRANTS_MAX || !wishes.iter().all(|wish| is_line(wish)) {
             return bad(
                 "wants",
                 format!(
-                    "must have at most {WISHES_MAX} entries per list. Each entry is limited to {SUMMARY_MAX} \
+                    "must have at most {REQUESTED_GRANTS_MAX} entries per list. Each entry is limited to {SUMMARY_MAX} \
                      printable characters"
                 ),
             );

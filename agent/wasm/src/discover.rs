@@ -9,7 +9,7 @@ use crate::{FailureKind, results};
 const SERVICES_MAX: usize = 1024;
 
 pub(crate) fn from_guest(found: Result<Vec<Service>, String>) -> Result<Vec<DiscoveredService>, FailureKind> {
-    let services = found.map_err(results::reported)?;
+    let services = found.map_err(results::reported_failure)?;
     if services.len() > SERVICES_MAX {
         let count = services.len();
         return Err(FailureKind::InvalidResult(format!("found {count} services, but the limit is {SERVICES_MAX}")));

@@ -68,7 +68,7 @@ fn denials_suffix(denied: &[String]) -> String {
 
 impl Failure {
     /// Creates a failure, keeping only the denials that its message does not already mention.
-    pub(crate) fn after(kind: FailureKind, denied: &[String]) -> Failure {
+    pub(crate) fn with_denials(kind: FailureKind, denied: &[String]) -> Failure {
         let text = kind.to_string();
         Failure { kind, denied: denied.iter().filter(|clause| !text.contains(*clause)).cloned().collect() }
     }

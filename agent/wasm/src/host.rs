@@ -5,7 +5,7 @@ use crate::compiled::{self, Cache};
 use crate::engine::{self, Ticker};
 use crate::error::{HostError, LoadError, is_out_of_memory};
 use crate::limits::Budget;
-use crate::load::{self, Template};
+use crate::load::{self, LinkedComponent};
 use crate::log::{LogLine, PluginLog};
 use crate::lookup::Lookup;
 use crate::plugin::Plugin;
@@ -49,23 +49,23 @@ pub(crate) struct Shared {
     pub(crate) ticker: Ticker,
     /// The configured TLS settings without ALPN, because requests use HTTP/1.1.
     pub(crate) tls: Arc<rustls::ClientConfig>,
-    native: Machine,
-    portable: OnceLock<Machine>,
+    native: LinkedEngine,
+    portable: OnceLock<LinkedEngine>,
     cache: Option<Cache>,
     /// Allows one compilation at a time, because its memory use is proportional to the component's size.
     compiling: Arc<Semaphore>,
 }
 
 /// An engine with its linker.
-struct Machine {
+struct LinkedEngine {
     engine: Engine,
     linker: Linker<RunState>,
 }
 
-impl Machine {
-    fn new(engine: Engine) -> wasmtime::Result<Machine> {
+impl LinkedEngine {
+    fn new(engine: Engine) -> wasmtime::Result<LinkedEngine> {
         let linker = state::linker(&engine)?;
-        Ok(Machine { engine, linker })
+        Ok(LinkedEngine { engine, linker })
     }
 }
 
@@ -96,7 +96,7 @@ impl Host {
     /// Creates a host. Starts one thread, which sleeps unless a plugin is executing for a long time.
     pub fn new(settings: HostSettings) -> Result<Host, HostError> {
         let failed = |error: wasmtime::Error| HostError(format!("{error:#}"));
-        let native = engine::native().and_then(Machine::new).map_err(failed)?;
+        let native = engine::native().and_then(LinkedEngine::new).map_err(failed)?;
         let ticker =
             Ticker::start().map_err(|error| HostError(format!("could not start a thread to run plugins: {error}")))?;
         ticker.add(&native.engine);
@@ -119,7 +119,7 @@ impl Host {
     /// function without grants, and validates the description. Rejects precompiled files, because their origin is
     /// unknown.
     pub async fn load(&self, component: Vec<u8>) -> Result<Plugin, LoadError> {
-        load::is_component(&component)?;
+        load::check_component_header(&component)?;
         let (begun, (digest, template)) = self.load_code(component, Shared::load_component).await?;
         self.plugin(digest, self.shared.native.engine.clone(), template, begun).await
     }
@@ -153,9 +153,9 @@ impl Host {
     ) -> Result<(Instant, (Digest, T)), LoadError> {
         let file = Arc::new(file);
         loop {
-            let one = self.shared.turn_to_compile(&file).await;
+            let one = self.shared.acquire_compile_permit(&file).await;
             let (begun, shared, file) = (Instant::now(), self.shared.clone(), file.clone());
-            let loaded = off_the_runtime(move || {
+            let loaded = run_blocking_load(move || {
                 // Hold the permit until the work finishes, even if the caller has been canceled.
                 let _one = one;
                 let digest = Digest::of(&file);
@@ -191,7 +191,7 @@ impl Host {
     /// Precompiles a component for a target. This takes seconds for large components, so call it on a blocking thread.
     /// Without the `compiler` feature, returns an error that explains how to compile.
     pub fn compile(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
-        load::is_component(component)?;
+        load::check_component_header(component)?;
         ahead(component, target).map(checksum::append)
     }
 
@@ -199,7 +199,7 @@ impl Host {
         &self,
         digest: Digest,
         engine: Engine,
-        template: Template,
+        template: LinkedComponent,
         begun: Instant,
     ) -> Result<Plugin, LoadError> {
         let description = load::describe(&self.shared, digest, &engine, &template).await?;
@@ -219,17 +219,17 @@ impl Host {
 
 impl Shared {
     /// Waits for the compilation permit. Precompiled files do not need it.
-    async fn turn_to_compile(&self, file: &[u8]) -> Option<OwnedSemaphorePermit> {
+    async fn acquire_compile_permit(&self, file: &[u8]) -> Option<OwnedSemaphorePermit> {
         if Host::is_compiled(file) { None } else { self.compiling.clone().acquire_owned().await.ok() }
     }
 
-    fn load_component(&self, digest: Digest, component: &[u8]) -> Result<Template, LoadError> {
-        load::template(&self.native.engine, &self.native.linker, &self.compiled(digest, component)?)
+    fn load_component(&self, digest: Digest, component: &[u8]) -> Result<LinkedComponent, LoadError> {
+        load::link_component(&self.native.engine, &self.native.linker, &self.compiled(digest, component)?)
     }
 
-    fn load_precompiled(&self, _: Digest, file: &[u8]) -> Result<(Engine, Template), LoadError> {
+    fn load_precompiled(&self, _: Digest, file: &[u8]) -> Result<(Engine, LinkedComponent), LoadError> {
         let image = checksum::verify(file)?;
-        let (code, machine) = match compiled::trusted(&self.native.engine, image) {
+        let (code, machine) = match compiled::load_trusted_code(&self.native.engine, image) {
             Ok(code) => (code, &self.native),
             Err(error) => {
                 let machine = self.portable()?;
@@ -237,10 +237,10 @@ impl Shared {
                     true => LoadError::NoSystemMemory,
                     false => LoadError::IncompatiblePrecompiled(error.root_cause().to_string()),
                 };
-                (compiled::trusted(&machine.engine, image).map_err(failed)?, machine)
+                (compiled::load_trusted_code(&machine.engine, image).map_err(failed)?, machine)
             }
         };
-        Ok((machine.engine.clone(), load::template(&machine.engine, &machine.linker, &code)?))
+        Ok((machine.engine.clone(), load::link_component(&machine.engine, &machine.linker, &code)?))
     }
 
     fn compiled(&self, digest: Digest, component: &[u8]) -> Result<Component, LoadError> {
@@ -253,16 +253,16 @@ impl Shared {
             return Ok(code);
         }
         compile(&self.native.engine, component, |code| match &self.cache {
-            Some(cache) => cache.keep(digest, &self.native.engine, code, &log),
+            Some(cache) => cache.store_and_load(digest, &self.native.engine, code, &log),
             None => None,
         })
     }
 
-    fn portable(&self) -> Result<&Machine, LoadError> {
+    fn portable(&self) -> Result<&LinkedEngine, LoadError> {
         if let Some(machine) = self.portable.get() {
             return Ok(machine);
         }
-        let made = engine::portable().and_then(Machine::new);
+        let made = engine::portable().and_then(LinkedEngine::new);
         let made = made.map_err(|error| LoadError::IncompatiblePrecompiled(format!("{error:#}")))?;
         let machine = self.portable.get_or_init(|| {
             self.ticker.add(&made.engine);
@@ -293,7 +293,7 @@ fn compile(
     let code = engine.precompile_component(component).map_err(failed)?;
     match keep(&code) {
         Some(kept) => Ok(kept),
-        None => compiled::own(engine, &code).map_err(failed),
+        None => compiled::load_own_output(engine, &code).map_err(failed),
     }
 }
 
@@ -315,7 +315,7 @@ fn ahead(_: &[u8], _: Target) -> Result<Vec<u8>, LoadError> {
     Err(LoadError::NeedsCompiler)
 }
 
-async fn off_the_runtime<T: Send + 'static>(
+async fn run_blocking_load<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LoadError> + Send + 'static,
 ) -> Result<T, LoadError> {
     let done = tokio::task::spawn_blocking(work).await;

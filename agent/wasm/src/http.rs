@@ -30,7 +30,7 @@ const BODY_BYTES_MAX: u64 = 4 << 20;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The default and maximum for the connect (including TLS), first-byte and between-bytes timeouts. The run's wall time
 /// limit also applies.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const HTTP_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The HTTP client of a run.
 pub(crate) struct Http {
@@ -42,7 +42,7 @@ pub(crate) struct Http {
 }
 
 type Done = Box<dyn Future<Output = Result<(), Error>> + Send>;
-type Sent = Result<(Response<WasiBody>, Done), Error>;
+type SendResult = Result<(Response<WasiBody>, Done), Error>;
 
 impl WasiHttpHooks for Http {
     fn send_request(
@@ -50,15 +50,15 @@ impl WasiHttpHooks for Http {
         request: Request<WasiBody>,
         options: Option<RequestOptions>,
         _processed: Done,
-    ) -> Box<dyn Future<Output = Sent> + Send> {
+    ) -> Box<dyn Future<Output = SendResult> + Send> {
         // A tunnel through a granted server could reach any destination.
         if request.method() == Method::CONNECT {
             return Box::new(std::future::ready(Err(Error::HttpRequestMethodInvalid)));
         }
-        match self.granted(request.uri()) {
+        match self.authorize_destination(request.uri()) {
             Err(error) => Box::new(std::future::ready(Err(error))),
             Ok(to) => {
-                let waits = Waits::new(options);
+                let waits = RequestTimeouts::new(options);
                 Box::new(exchange(to, request, waits, self.grants.clone(), self.denials.clone()))
             }
         }
@@ -75,14 +75,14 @@ struct Destination {
 }
 
 impl Http {
-    fn granted(&self, uri: &Uri) -> Result<Destination, Error> {
+    fn authorize_destination(&self, uri: &Uri) -> Result<Destination, Error> {
         let scheme = uri.scheme_str().ok_or(Error::HttpRequestUriInvalid)?;
         let authority = uri.authority().ok_or(Error::HttpRequestUriInvalid)?;
         let https = uri.scheme() == Some(&Scheme::HTTPS);
         let port = port_of(authority, if https { 443 } else { 80 }).ok_or(Error::HttpRequestUriInvalid)?;
         let host = authority.host();
         if authority.as_str().contains('@') || !self.grants.url_allows(scheme, host, port, uri.path()) {
-            let shown = crate::lines::clean(&format!("{scheme}://{host}:{port}{}", uri.path()));
+            let shown = crate::lines::sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
             self.denials.add(|| format!("was not allowed to request {shown} because allow.urls does not grant it"));
             return Err(Error::HttpRequestDenied);
         }
@@ -94,17 +94,17 @@ impl Http {
     }
 }
 
-struct Waits {
+struct RequestTimeouts {
     connect: Duration,
     first_byte: Duration,
     between_bytes: Duration,
 }
 
-impl Waits {
-    fn new(options: Option<RequestOptions>) -> Waits {
+impl RequestTimeouts {
+    fn new(options: Option<RequestOptions>) -> RequestTimeouts {
         let options = options.unwrap_or_default();
-        let bounded = |wait: Option<Duration>| wait.unwrap_or(WAIT_MAX).min(WAIT_MAX);
-        Waits {
+        let bounded = |wait: Option<Duration>| wait.unwrap_or(HTTP_TIMEOUT_MAX).min(HTTP_TIMEOUT_MAX);
+        RequestTimeouts {
             connect: bounded(options.connect_timeout),
             first_byte: bounded(options.first_byte_timeout),
             between_bytes: bounded(options.between_bytes_timeout),
@@ -115,10 +115,10 @@ impl Waits {
 async fn exchange(
     to: Destination,
     mut request: Request<WasiBody>,
-    waits: Waits,
+    waits: RequestTimeouts,
     grants: Arc<Grants>,
     denials: Arc<Denials>,
-) -> Sent {
+) -> SendResult {
     let connecting = async {
         let stream = connect(&to, &grants, &denials).await?;
         let stream: Box<dyn Stream> = match to.https {
@@ -134,12 +134,12 @@ async fn exchange(
     let driver = wasmtime_wasi::runtime::spawn(connection);
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse().map_err(|_| Error::HttpRequestUriInvalid)?;
-    let request = request.map(|body| Counted::new(body, None, Error::HttpRequestBodySize).boxed_unsync());
+    let request = request.map(|body| LimitedBody::new(body, None, Error::HttpRequestBodySize).boxed_unsync());
     let response = timeout(waits.first_byte, sender.send_request(request)).await;
     let response = response.map_err(|_| Error::ConnectionReadTimeout)??;
     let response = response.map(|body| {
         let body = body.map_err(Error::from);
-        Counted::new(body, Some(waits.between_bytes), Error::HttpResponseBodySize).boxed_unsync()
+        LimitedBody::new(body, Some(waits.between_bytes), Error::HttpResponseBodySize).boxed_unsync()
     });
     Ok((response, Box::new(async move { Ok(driver.await?) })))
 }
@@ -157,7 +157,7 @@ async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result
     let mut last = Error::DestinationNotFound;
     for ip in addresses {
         let address = SocketAddr::new(ip.to_canonical(), to.port);
-        if let Some(why) = refused(&to.host, address, grants) {
+        if let Some(why) = denial_reason(&to.host, address, grants) {
             denials.add(|| format!("was not allowed to connect to {}: its address {address} {why}", to.host));
             last = Error::DestinationIpProhibited;
             continue;
@@ -172,9 +172,9 @@ async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result
 
 /// Returns the reason that a request to `host` must not use `address`, if any. If there are network grants, only they
 /// apply. Otherwise, special addresses such as loopback and cloud metadata are allowed only if the URL names them.
-fn refused(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
+fn denial_reason(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
     if grants.is_closed(address) {
-        return Some(crate::sockets::CLOSED);
+        return Some(crate::sockets::CLOSED_PORT_REASON);
     }
     if !grants.network.is_empty() {
         return (!grants.network_allows_resolved(host, address)).then_some("is not within allow.network");
@@ -191,21 +191,21 @@ async fn encrypt(to: &Destination, stream: TcpStream) -> Result<tokio_rustls::cl
 }
 
 /// A body limited to [`BODY_BYTES_MAX`], with an optional idle timeout.
-struct Counted<B> {
+struct LimitedBody<B> {
     body: B,
     left: u64,
     pause: Option<(Duration, Pin<Box<Sleep>>)>,
     too_large: fn(Option<u64>) -> Error,
 }
 
-impl<B> Counted<B> {
-    fn new(body: B, pause: Option<Duration>, too_large: fn(Option<u64>) -> Error) -> Counted<B> {
+impl<B> LimitedBody<B> {
+    fn new(body: B, pause: Option<Duration>, too_large: fn(Option<u64>) -> Error) -> LimitedBody<B> {
         let pause = pause.map(|pause| (pause, Box::pin(tokio::time::sleep(pause))));
-        Counted { body, left: BODY_BYTES_MAX, pause, too_large }
+        LimitedBody { body, left: BODY_BYTES_MAX, pause, too_large }
     }
 }
 
-impl<B: Body<Data = Bytes, Error = Error> + Unpin> Body for Counted<B> {
+impl<B: Body<Data = Bytes, Error = Error> + Unpin> Body for LimitedBody<B> {
     type Data = Bytes;
     type Error = Error;
 

@@ -89,7 +89,7 @@ fn kib(bytes: u64) -> u32 {
 /// The maximum total number of table elements in a run. CPython and SpiderMonkey need on the order of 10,000.
 const TABLE_ELEMENTS_MAX: usize = 100_000;
 /// The maximum number of core instances, of memories and of tables in one component instance.
-const PARTS_MAX: usize = 64;
+const CORE_ITEMS_MAX: usize = 64;
 
 /// Tracks the memory of one run, and returns it to the budget when dropped with the run's store.
 pub(crate) struct Meter {
@@ -172,14 +172,14 @@ impl ResourceLimiter for Meter {
     }
 
     fn instances(&self) -> usize {
-        PARTS_MAX
+        CORE_ITEMS_MAX
     }
 
     fn tables(&self) -> usize {
-        PARTS_MAX
+        CORE_ITEMS_MAX
     }
 
     fn memories(&self) -> usize {
-        PARTS_MAX
+        CORE_ITEMS_MAX
     }
 }

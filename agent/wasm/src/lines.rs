@@ -14,7 +14,7 @@ const LINES_MAX: u64 = 64;
 /// The maximum length of a line, in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 1024;
 /// The number of recent output lines kept to explain a guest's crash.
-const LAST_MAX: usize = 3;
+const RECENT_LINES_MAX: usize = 3;
 /// The maximum size of one write to standard output or error, in bytes.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
@@ -51,7 +51,7 @@ impl Lines {
             }
             state.written += 1;
         }
-        let message = clean(message);
+        let message = sanitize_line(message);
         self.log.line(&LogLine { plugin: &self.plugin, subject: &self.subject, level, message: &message });
     }
 
@@ -63,10 +63,10 @@ impl Lines {
         }
         {
             let mut state = self.lock();
-            if state.last_printed.len() == LAST_MAX {
+            if state.last_printed.len() == RECENT_LINES_MAX {
                 state.last_printed.remove(0);
             }
-            state.last_printed.push(clean(line));
+            state.last_printed.push(sanitize_line(line));
         }
         self.write(LogLevel::Debug, line);
     }
@@ -96,7 +96,7 @@ impl Lines {
 
 /// Truncates `text` to [`LINE_BYTES_MAX`] at a character boundary and replaces control characters, so that a plugin
 /// can't forge log lines.
-pub(crate) fn clean(text: &str) -> String {
+pub(crate) fn sanitize_line(text: &str) -> String {
     let end = text.floor_char_boundary(LINE_BYTES_MAX);
     text[..end].chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

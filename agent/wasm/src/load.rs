@@ -5,7 +5,7 @@ use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifie
 use crate::description::{self, Description};
 use crate::error::LoadError;
 use crate::host::{Host, Shared};
-use crate::run::{Run, Start, not_started, until_not_starved};
+use crate::run::{Run, RunParams, not_started, until_not_starved};
 use crate::state::RunState;
 use crate::{Failure, Grants, Limits, RunReport};
 use agent_core::plugin::digest::Digest;
@@ -20,14 +20,14 @@ pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
 pub const COMPILED_BYTES_MAX: u64 = 256 << 20;
 
 /// The interface version that this agent provides.
-const OURS: &str = "1.1.0";
+const INTERFACE_VERSION: &str = "1.1.0";
 const PACKAGE: &str = "lictor:plugin/";
 /// The WASI packages that are linked. Any 0.2 release is accepted.
 const WASI: [&str; 7] =
     ["wasi:cli/", "wasi:clocks/", "wasi:filesystem/", "wasi:http/", "wasi:io/", "wasi:random/", "wasi:sockets/"];
 
 /// A linked and type-checked component, which each run instantiates.
-pub(crate) struct Template {
+pub(crate) struct LinkedComponent {
     pub(crate) pre: InstancePre<RunState>,
     about: about::GuestIndices,
     pub(crate) check: Option<check::GuestIndices>,
@@ -37,7 +37,7 @@ pub(crate) struct Template {
 }
 
 /// Checks the size and the header of a component file.
-pub(crate) fn is_component(bytes: &[u8]) -> Result<(), LoadError> {
+pub(crate) fn check_component_header(bytes: &[u8]) -> Result<(), LoadError> {
     let not = |what: &str| Err(LoadError::NotAComponent(what.to_owned()));
     if bytes.len() as u64 > COMPONENT_BYTES_MAX {
         return Err(LoadError::TooLarge(COMPONENT_BYTES_MAX));
@@ -57,16 +57,16 @@ pub(crate) fn is_component(bytes: &[u8]) -> Result<(), LoadError> {
 }
 
 /// Determines a component's world, checks its interface versions and links it.
-pub(crate) fn template(
+pub(crate) fn link_component(
     engine: &Engine,
     linker: &Linker<RunState>,
     component: &Component,
-) -> Result<Template, LoadError> {
+) -> Result<LinkedComponent, LoadError> {
     let ty = component.component_type();
     let exports: Vec<String> = ty.exports(engine).map(|(name, _)| name.to_owned()).collect();
     let imports: Vec<String> = ty.imports(engine).map(|(name, _)| name.to_owned()).collect();
     for name in exports.iter().chain(&imports) {
-        is_not_newer(name)?;
+        check_interface_version(name)?;
     }
     let has = |interface: &str| {
         exports.iter().any(|name| name.strip_prefix(PACKAGE).and_then(|n| n.split('@').next()) == Some(interface))
@@ -80,8 +80,8 @@ pub(crate) fn template(
         return Err(LoadError::MissingImport(missing.clone()));
     }
     let wrong = |error: wasmtime::Error| LoadError::WrongType(format!("{error:#}"));
-    let pre = linker.instantiate_pre(component).map_err(|error| missing_or(&error, wrong))?;
-    Ok(Template {
+    let pre = linker.instantiate_pre(component).map_err(|error| classify_link_error(&error, wrong))?;
+    Ok(LinkedComponent {
         about: about::GuestIndices::new(&pre).map_err(wrong)?,
         check: has("check").then(|| check::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         notifier: has("notifier").then(|| notifier::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
@@ -92,19 +92,22 @@ pub(crate) fn template(
 }
 
 /// Checks that a lictor interface has our major version and no newer minor version. See `wit/README.md`.
-fn is_not_newer(name: &str) -> Result<(), LoadError> {
+fn check_interface_version(name: &str) -> Result<(), LoadError> {
     let Some((_, version)) = name.strip_prefix(PACKAGE).and_then(|rest| rest.split_once('@')) else { return Ok(()) };
     let parts = |version: &str| -> Option<(u64, u64)> {
         let mut parts = version.split(['.', '-', '+']).map(|part| part.parse().ok());
         Some((parts.next()??, parts.next()??))
     };
-    let fits = match (parts(version), parts(OURS)) {
+    let fits = match (parts(version), parts(INTERFACE_VERSION)) {
         (Some((major, minor)), Some((our_major, our_minor))) => major == our_major && minor <= our_minor,
         _ => false,
     };
     match fits {
         true => Ok(()),
-        false => Err(LoadError::NewerInterface { asked: name.to_owned(), ours: format!("lictor:plugin@{OURS}") }),
+        false => Err(LoadError::NewerInterface {
+            asked: name.to_owned(),
+            ours: format!("lictor:plugin@{INTERFACE_VERSION}"),
+        }),
     }
 }
 
@@ -121,7 +124,7 @@ fn is_offered(name: &str, renders: bool) -> bool {
 }
 
 /// Detects a missing import. wasmtime has no error type for it, so the name is parsed from the message.
-fn missing_or(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Error) -> LoadError) -> LoadError {
+fn classify_link_error(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Error) -> LoadError) -> LoadError {
     let text = format!("{error:#}");
     let named = text.split('`').nth(1).filter(|_| text.contains("was not found in the linker"));
     match named {
@@ -135,17 +138,20 @@ pub(crate) async fn describe(
     shared: &Arc<Shared>,
     digest: Digest,
     engine: &Engine,
-    template: &Template,
+    template: &LinkedComponent,
 ) -> Result<(Description, u64), LoadError> {
     let report = until_not_starved(shared, || run_describe(shared, digest, engine, template)).await;
-    Ok((description::checked(report.result.map_err(LoadError::Describe)?)?, report.usage.memory_bytes_peak))
+    Ok((
+        description::validate_description(report.result.map_err(LoadError::Describe)?)?,
+        report.usage.memory_bytes_peak,
+    ))
 }
 
 async fn run_describe(
     shared: &Arc<Shared>,
     digest: Digest,
     engine: &Engine,
-    template: &Template,
+    template: &LinkedComponent,
 ) -> RunReport<Result<about::Description, Failure>> {
     let limits = Limits {
         memory_bytes: 128 << 20,
@@ -154,7 +160,7 @@ async fn run_describe(
         sockets: 0,
         ..Limits::default()
     };
-    let start = Start {
+    let start = RunParams {
         shared,
         engine,
         digest,

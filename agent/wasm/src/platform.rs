@@ -19,7 +19,7 @@ pub const PLATFORM: Platform =
 /// The file is damaged, or was compiled for another CPU or engine version.
 pub fn check_precompiled(file: &[u8]) -> Result<(), LoadError> {
     let file = checksum::verify(file)?;
-    let load = |engine: wasmtime::Result<wasmtime::Engine>| compiled::trusted(&engine?, file).map(drop);
+    let load = |engine: wasmtime::Result<wasmtime::Engine>| compiled::load_trusted_code(&engine?, file).map(drop);
     load(engine::native())
         .or_else(|error| load(engine::portable()).map_err(|_| error))
         .map_err(|error| LoadError::IncompatiblePrecompiled(error.root_cause().to_string()))

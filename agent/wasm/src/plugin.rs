@@ -5,8 +5,8 @@ use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
 use crate::description::Description;
 use crate::host::Shared;
-use crate::load::Template;
-use crate::run::{Interruption, Run, Start, not_started, until_not_starved};
+use crate::load::LinkedComponent;
+use crate::run::{Interruption, Run, RunParams, not_started, until_not_starved};
 use crate::{
     CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
 };
@@ -55,7 +55,7 @@ pub struct Plugin {
 struct Inner {
     shared: Arc<Shared>,
     engine: Engine,
-    template: Template,
+    template: LinkedComponent,
     name: Arc<str>,
     digest: Digest,
     description: Description,
@@ -75,7 +75,7 @@ impl Plugin {
         shared: Arc<Shared>,
         digest: Digest,
         engine: Engine,
-        template: Template,
+        template: LinkedComponent,
         (description, initial_bytes): (Description, u64),
         loaded_in: Duration,
     ) -> Plugin {
@@ -185,7 +185,7 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
-        let Template { pre, check: Some(export), .. } = &self.inner.template else {
+        let LinkedComponent { pre, check: Some(export), .. } = &self.inner.template else {
             return not_started(self.wrong_world(World::HealthCheck));
         };
         let (mut run, key) = match self.prepare(World::HealthCheck, grants, limits, subject, config).await {
@@ -209,7 +209,7 @@ impl Plugin {
         config: &str,
         notification: &Notification,
     ) -> RunReport<Result<(), Failure>> {
-        let Template { pre, notifier: Some(export), .. } = &self.inner.template else {
+        let LinkedComponent { pre, notifier: Some(export), .. } = &self.inner.template else {
             return not_started(self.wrong_world(World::Notifier));
         };
         let (mut run, key) = match self.prepare(World::Notifier, grants, limits, subject, config).await {
@@ -225,7 +225,7 @@ impl Plugin {
         if let Ok(Ok(Ok(()))) = ended {
             run.keep_result();
         }
-        self.finish(run, key, ended).map(|sent| sent.map_err(results::reported))
+        self.finish(run, key, ended).map(|sent| sent.map_err(results::reported_failure))
     }
 
     async fn discover_once(
@@ -235,7 +235,7 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
-        let Template { pre, discoverer: Some(export), .. } = &self.inner.template else {
+        let LinkedComponent { pre, discoverer: Some(export), .. } = &self.inner.template else {
             return not_started(self.wrong_world(World::Discoverer));
         };
         let (mut run, key) = match self.prepare(World::Discoverer, grants, limits, subject, config).await {
@@ -259,7 +259,7 @@ impl Plugin {
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
-        let Template { pre, renderer: Some(export), .. } = &self.inner.template else {
+        let LinkedComponent { pre, renderer: Some(export), .. } = &self.inner.template else {
             return not_started(self.wrong_world(World::TemplateRenderer));
         };
         let mut run = match Run::prepare(self.start(grants, limits, subject, Some(catalog))).await {
@@ -313,9 +313,9 @@ impl Plugin {
         limits: &'a Limits,
         subject: &'a str,
         catalog: Option<Arc<dyn Catalog>>,
-    ) -> Start<'a> {
+    ) -> RunParams<'a> {
         let Inner { shared, engine, name, .. } = &*self.inner;
-        Start {
+        RunParams {
             shared,
             engine,
             digest: self.inner.digest,

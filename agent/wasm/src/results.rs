@@ -21,7 +21,7 @@ impl<T> RunReport<Result<T, Failure>> {
     /// Maps a successful result. If `f` fails, the run's denials are attached to the failure.
     pub(crate) fn map<U>(self, f: impl FnOnce(T) -> Result<U, FailureKind>) -> RunReport<Result<U, Failure>> {
         let RunReport { result, usage, reads, denied } = self;
-        let result = result.and_then(|value| f(value).map_err(|kind| Failure::after(kind, &denied)));
+        let result = result.and_then(|value| f(value).map_err(|kind| Failure::with_denials(kind, &denied)));
         RunReport { result, usage, reads, denied }
     }
 }
@@ -61,7 +61,7 @@ fn is_name(text: &str, max: usize) -> bool {
 }
 
 /// Converts a notifier's or discoverer's error to one line, because it is shown in logs and terminals.
-pub(crate) fn reported(text: String) -> FailureKind {
+pub(crate) fn reported_failure(text: String) -> FailureKind {
     FailureKind::Reported(truncated(text).replace(char::is_control, " "))
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn files(rendered: Result<Vec<renderer::File>, String>, limits: &Limi
         if !is_plain_path(path) {
             return broken(format!(
                 "the file path {:?} must be relative and must not contain . or .. segments",
-                crate::lines::clean(path)
+                crate::lines::sanitize_line(path)
             ));
         }
         if !paths.insert(path) {

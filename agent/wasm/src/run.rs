@@ -33,14 +33,14 @@ use wasmtime_wasi_http::WasiHttpCtx;
 /// The maximum number of host resources (streams, sockets, files, pollables) that a run can hold at once.
 const RESOURCES_MAX: usize = 1024;
 /// The maximum number of bytes that one call can pass from guest to host, in addition to a renderer's files.
-const HANDED_BYTES_MAX: u64 = 8 << 20;
+const HOSTCALL_BYTES_MAX: u64 = 8 << 20;
 /// The maximum number of random bytes per call.
 const RANDOM_BYTES_MAX: u64 = 1 << 20;
 /// The delay after the system has denied memory.
 pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The parameters of a run.
-pub(crate) struct Start<'a> {
+pub(crate) struct RunParams<'a> {
     pub(crate) shared: &'a Arc<Shared>,
     pub(crate) engine: &'a Engine,
     pub(crate) digest: Digest,
@@ -70,8 +70,8 @@ pub(crate) enum Interruption {
 }
 
 impl Run {
-    pub(crate) async fn prepare(start: Start<'_>) -> Result<Run, Failure> {
-        let Start { shared, engine, digest, plugin, subject, grants, limits, catalog, initial_bytes } = start;
+    pub(crate) async fn prepare(start: RunParams<'_>) -> Result<Run, Failure> {
+        let RunParams { shared, engine, digest, plugin, subject, grants, limits, catalog, initial_bytes } = start;
         let (denials, job) = (Arc::new(Denials::default()), format!("{plugin}/{subject}"));
         let meter =
             Meter::acquire(shared.budget.clone(), denials.clone(), job, initial_bytes, limits.memory_bytes).await;
@@ -136,7 +136,7 @@ impl Run {
             _ if denials.is_starved() => Err(FailureKind::Starved),
             Ok(Err(error)) if is_out_of_memory(&error) => Err(FailureKind::NoSystemMemory),
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) => Err(why(&error, &limits, &denials, &lines)),
+            Ok(Err(error)) => Err(classify_engine_error(&error, &limits, &denials, &lines)),
             Err(Interruption::Cpu) => Err(FailureKind::OutOfCpu(limits.cpu)),
             Err(Interruption::Wall) => Err(FailureKind::TimedOut(limits.wall)),
         };
@@ -174,7 +174,7 @@ pub(crate) fn not_started<T>(failure: Failure) -> RunReport<Result<T, Failure>> 
 fn store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<CpuClock>) -> Store<RunState> {
     let mut store = Store::new(engine, state);
     store.limiter(|state| &mut state.meter);
-    let handed = usize::try_from(HANDED_BYTES_MAX + limits.files_bytes).unwrap_or(usize::MAX);
+    let handed = usize::try_from(HOSTCALL_BYTES_MAX + limits.files_bytes).unwrap_or(usize::MAX);
     store.set_hostcall_fuel(handed);
     store.set_epoch_deadline(1);
     let clock = clock.clone();
@@ -200,7 +200,7 @@ async fn context(
     if !grants.network.is_empty() {
         let (grants, names, denials) = (grants.clone(), names.clone(), denials.clone());
         wasi.allow_tcp(true).allow_udp(true).socket_addr_check(move |address, used| {
-            let allowed = crate::sockets::allowed(&grants, &names, &denials, address, used);
+            let allowed = crate::sockets::is_socket_use_allowed(&grants, &names, &denials, address, used);
             Box::pin(std::future::ready(allowed))
         });
     }
@@ -223,7 +223,7 @@ async fn context(
 }
 
 /// Classifies an engine error.
-fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Lines) -> FailureKind {
+fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Lines) -> FailureKind {
     let trap = error.downcast_ref::<Trap>();
     if trap == Some(&Trap::Interrupt) {
         return FailureKind::OutOfCpu(limits.cpu);
@@ -236,7 +236,7 @@ fn why(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Line
     let text = error.root_cause().to_string();
     // wasmtime does not export the type of this error. A host test detects a change of its message.
     if text.contains("fuel allocated for hostcalls") {
-        let max = crate::failure::bytes(HANDED_BYTES_MAX + limits.files_bytes);
+        let max = crate::failure::bytes(HOSTCALL_BYTES_MAX + limits.files_bytes);
         return FailureKind::InvalidResult(format!("the plugin passed more than {max} to the agent in one call"));
     }
     let what = match (trap, error.downcast_ref::<I32Exit>()) {

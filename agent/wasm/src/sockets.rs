@@ -25,7 +25,7 @@ pub(crate) const ADDRESSES_MAX: usize = 64;
 pub(crate) const NAMES_MAX: u32 = 16;
 
 /// The denial reason for a connection to a closed port.
-pub(crate) const CLOSED: &str = "is the agent's own API and is not listed in shared_ports";
+pub(crate) const CLOSED_PORT_REASON: &str = "is the agent's own API and is not listed in shared_ports";
 
 /// Tracks a run's remaining socket and DNS lookup quotas.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl ResolvedNames {
 
 /// Returns whether a guest may use `address` for this operation. Binding is allowed only to the unspecified address and
 /// port 0, as connecting and sending require. Listening is never allowed.
-pub(crate) fn allowed(
+pub(crate) fn is_socket_use_allowed(
     grants: &Grants,
     names: &ResolvedNames,
     denials: &Denials,
@@ -94,7 +94,7 @@ pub(crate) fn allowed(
         }
         SocketAddrUse::TcpListen | SocketAddrUse::TcpAccept => (false, "listen on"),
         SocketAddrUse::TcpConnect if grants.is_closed(address) => {
-            denials.add(|| format!("was not allowed to connect to {address}, which {CLOSED}"));
+            denials.add(|| format!("was not allowed to connect to {address}, which {CLOSED_PORT_REASON}"));
             return false;
         }
         SocketAddrUse::TcpConnect => (names.is_granted(grants, address), "connect to"),
@@ -183,12 +183,12 @@ impl udp_create_socket::Host for Sockets<'_> {
 
 /// A pending or completed lookup. It replaces wasmtime-wasi's resource type in the table, and only this module accesses
 /// it.
-struct Found {
+struct NameLookup {
     pending: Option<Addresses>,
     found: Result<std::vec::IntoIter<IpAddr>, ErrorCode>,
 }
 
-impl Found {
+impl NameLookup {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(pending) = &mut self.pending else { return Poll::Ready(()) };
         let Poll::Ready(result) = pending.as_mut().poll(cx) else { return Poll::Pending };
@@ -198,7 +198,7 @@ impl Found {
     }
 }
 
-impl Pollable for Found {
+impl Pollable for NameLookup {
     fn ready<'life, 'future>(&'life mut self) -> Pin<Box<dyn Future<Output = ()> + Send + 'future>>
     where
         'life: 'future,
@@ -215,22 +215,25 @@ impl ip_name_lookup::Host for Sockets<'_> {
         self.wasi.table.get(&network)?;
         if self.grants.network.is_empty() {
             self.denials.add(|| {
-                format!("was not allowed to resolve {} because allow.network is empty", crate::lines::clean(&name))
+                format!(
+                    "was not allowed to resolve {} because allow.network is empty",
+                    crate::lines::sanitize_line(&name)
+                )
             });
             return Err(ErrorCode::AccessDenied.into());
         }
         let literal = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
         let found = match literal {
-            Ok(ip) => Found { pending: None, found: Ok(vec![ip].into_iter()) },
+            Ok(ip) => NameLookup { pending: None, found: Ok(vec![ip].into_iter()) },
             Err(_) if name.is_empty() || name.len() > 255 => return Err(ErrorCode::InvalidArgument.into()),
             Err(_) if !self.grants.network_allows_lookup(&canonical_host(&name)) => {
-                let name = crate::lines::clean(&name);
+                let name = crate::lines::sanitize_line(&name);
                 self.denials
                     .add(|| format!("was not allowed to resolve {name} because allow.network does not grant it"));
                 return Err(ErrorCode::AccessDenied.into());
             }
             Err(_) if !self.opened.take_name(self.denials) => return Err(ErrorCode::AccessDenied.into()),
-            Err(_) => Found { pending: Some(self.look_up(&name)), found: Err(ErrorCode::WouldBlock) },
+            Err(_) => NameLookup { pending: Some(self.look_up(&name)), found: Err(ErrorCode::WouldBlock) },
         };
         let found = self.wasi.table.push(found)?;
         Ok(Resource::new_own(found.rep()))
@@ -239,7 +242,7 @@ impl ip_name_lookup::Host for Sockets<'_> {
 
 impl ip_name_lookup::HostResolveAddressStream for Sockets<'_> {
     fn resolve_next_address(&mut self, stream: Stream) -> Result<Option<IpAddress>, SocketError> {
-        let found = self.wasi.table.get_mut(&Resource::<Found>::new_borrow(stream.rep()))?;
+        let found = self.wasi.table.get_mut(&Resource::<NameLookup>::new_borrow(stream.rep()))?;
         if found.poll(&mut Context::from_waker(Waker::noop())).is_pending() {
             return Err(ErrorCode::WouldBlock.into());
         }
@@ -250,11 +253,11 @@ impl ip_name_lookup::HostResolveAddressStream for Sockets<'_> {
     }
 
     fn subscribe(&mut self, stream: Stream) -> wasmtime::Result<Resource<DynPollable>> {
-        wasmtime_wasi::p2::subscribe(self.wasi.table, Resource::<Found>::new_borrow(stream.rep()))
+        wasmtime_wasi::p2::subscribe(self.wasi.table, Resource::<NameLookup>::new_borrow(stream.rep()))
     }
 
     fn drop(&mut self, stream: Stream) -> wasmtime::Result<()> {
-        self.wasi.table.delete(Resource::<Found>::new_own(stream.rep()))?;
+        self.wasi.table.delete(Resource::<NameLookup>::new_own(stream.rep()))?;
         Ok(())
     }
 }

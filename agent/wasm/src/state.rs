@@ -127,7 +127,7 @@ impl logging::Host for RunState {
     }
 }
 
-type Answered<T> = wasmtime::Result<Result<T, catalog::Failure>>;
+type CatalogResult<T> = wasmtime::Result<Result<T, catalog::Failure>>;
 
 impl catalog::Host for RunState {
     async fn instances(
@@ -136,7 +136,7 @@ impl catalog::Host for RunState {
         tag: String,
         passing: bool,
         datacenter: String,
-    ) -> Answered<Vec<catalog::Instance>> {
+    ) -> CatalogResult<Vec<catalog::Instance>> {
         let read =
             Read::Instances { service: service.clone(), tag: tag.clone(), passing, datacenter: datacenter.clone() };
         match self.read(read) {
@@ -145,28 +145,28 @@ impl catalog::Host for RunState {
         }
     }
 
-    async fn services(&mut self, datacenter: String) -> Answered<Vec<(String, Vec<String>)>> {
+    async fn services(&mut self, datacenter: String) -> CatalogResult<Vec<(String, Vec<String>)>> {
         match self.read(Read::Services { datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.services(&datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
-    async fn nodes(&mut self, datacenter: String) -> Answered<Vec<catalog::Node>> {
+    async fn nodes(&mut self, datacenter: String) -> CatalogResult<Vec<catalog::Node>> {
         match self.read(Read::Nodes { datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.nodes(&datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
-    async fn key(&mut self, path: String, datacenter: String) -> Answered<Option<catalog::Entry>> {
+    async fn key(&mut self, path: String, datacenter: String) -> CatalogResult<Option<catalog::Entry>> {
         match self.read(Read::Key { path: path.clone(), datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.key(&path, &datacenter).await),
             Err(failure) => Ok(Err(failure)),
         }
     }
 
-    async fn tree(&mut self, prefix: String, datacenter: String) -> Answered<Vec<catalog::Entry>> {
+    async fn tree(&mut self, prefix: String, datacenter: String) -> CatalogResult<Vec<catalog::Entry>> {
         match self.read(Read::Tree { prefix: prefix.clone(), datacenter: datacenter.clone() }) {
             Ok(from) => Ok(from.tree(&prefix, &datacenter).await),
             Err(failure) => Ok(Err(failure)),

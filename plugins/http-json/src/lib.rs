@@ -54,24 +54,30 @@ fn run(config: Config) -> Result<Outcome> {
     }
     let answer = request.body(config.body.clone()).send()?;
     if answer.status != config.status {
-        bail!("{} answered {}, not {}: {}", config.url, answer.status, config.status, start_of(&answer.text()));
+        bail!(
+            "{} answered {}, not {}: {}",
+            config.url,
+            answer.status,
+            config.status,
+            truncate_for_display(&answer.text())
+        );
     }
     let Some(pointer) = &config.pointer else {
         return Ok(Outcome::passing(format!("{} answered {}", config.url, answer.status)));
     };
     let document: Value = serde_json::from_slice(&answer.body)
         .with_context(|| format!("the response from {} is not valid JSON", config.url))?;
-    judge(&config, pointer, &document)
+    check_json_value(&config, pointer, &document)
 }
 
 /// Checks the value at `pointer` (RFC 6901) against the configured conditions.
-fn judge(config: &Config, pointer: &str, document: &Value) -> Result<Outcome> {
+fn check_json_value(config: &Config, pointer: &str, document: &Value) -> Result<Outcome> {
     let value = document.pointer(pointer).with_context(|| format!("the JSON response has no value at {pointer}"))?;
-    let shown = start_of(&value.to_string());
-    if let Some(wanted) = config.equals.as_ref().filter(|wanted| !same(wanted, value)) {
+    let shown = truncate_for_display(&value.to_string());
+    if let Some(wanted) = config.equals.as_ref().filter(|wanted| !json_equals(wanted, value)) {
         bail!("{pointer} is {shown}, not {wanted}");
     }
-    if config.not_equals.as_ref().is_some_and(|unwanted| same(unwanted, value)) {
+    if config.not_equals.as_ref().is_some_and(|unwanted| json_equals(unwanted, value)) {
         bail!("{pointer} is {shown}");
     }
     let Thresholds { warning_above, critical_above, warning_below, critical_below } = config.thresholds;
@@ -84,14 +90,14 @@ fn judge(config: &Config, pointer: &str, document: &Value) -> Result<Outcome> {
 }
 
 /// Compares JSON values. Numbers are compared numerically, because servers may write either 3 or 3.0.
-fn same(one: &Value, other: &Value) -> bool {
+fn json_equals(one: &Value, other: &Value) -> bool {
     match (one.as_f64(), other.as_f64()) {
         (Some(one), Some(other)) => one == other,
         _ => one == other,
     }
 }
 
-fn start_of(text: &str) -> String {
+fn truncate_for_display(text: &str) -> String {
     text.chars().take(200).collect()
 }
 
@@ -120,8 +126,9 @@ mod tests {
             fields["url"] = "http://a/".into();
             let config: Config = serde_json::from_value(fields).expect("a config");
             let pointer = config.pointer.clone().expect("a pointer");
-            let found =
-                judge(&config, &pointer, &document).map(|outcome| outcome.status).map_err(|error| error.to_string());
+            let found = check_json_value(&config, &pointer, &document)
+                .map(|outcome| outcome.status)
+                .map_err(|error| error.to_string());
             assert_eq!(found, expected.map_err(str::to_owned), "{pointer}");
         }
     }

@@ -79,12 +79,14 @@ fn sign_in<S: Read + Write>(broker: &mut tcp::Bounded<S>, config: &Config, stamp
     broker.write_all(&packet(CONNECT, &body))?;
     match receive(broker)? {
         (CONNACK, answer) if answer.len() == 2 && answer[1] == 0 => Ok(()),
-        (CONNACK, answer) if answer.len() == 2 => bail!("the broker refused the connection: {}", refusal(answer[1])),
+        (CONNACK, answer) if answer.len() == 2 => {
+            bail!("the broker refused the connection: {}", connack_error_message(answer[1]))
+        }
         _ => bail!("the broker's response is not MQTT"),
     }
 }
 
-fn refusal(code: u8) -> String {
+fn connack_error_message(code: u8) -> String {
     match code {
         1 => "the broker does not support MQTT 3.1.1".into(),
         2 => "client ID rejected".into(),

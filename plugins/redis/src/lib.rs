@@ -36,16 +36,16 @@ fn run(config: Config) -> Result<Outcome> {
         let mut words = vec!["AUTH"];
         words.extend(config.username.as_deref());
         words.push(&password);
-        ask(&mut server, &words).context("could not log in to Redis")?;
+        send_command(&mut server, &words).context("could not log in to Redis")?;
     }
-    let pong = ask(&mut server, &["PING"]).context("PING failed")?;
+    let pong = send_command(&mut server, &["PING"]).context("PING failed")?;
     if pong != "PONG" {
         bail!("unexpected response to PING: {pong:?}");
     }
     let took = began.elapsed().as_secs_f64();
     let outcome = match &config.field {
         Some(field) => {
-            let info = ask(&mut server, &["INFO", "everything"]).context("INFO failed")?;
+            let info = send_command(&mut server, &["INFO", "everything"]).context("INFO failed")?;
             config.demands.outcome(field, field_of(&info, field)?)?
         }
         None => Outcome::passing(format!("PONG from {}", config.address)),
@@ -54,7 +54,7 @@ fn run(config: Config) -> Result<Outcome> {
 }
 
 /// Sends a command and reads its reply as text.
-fn ask<S: Read + Write>(server: &mut tcp::Bounded<S>, words: &[&str]) -> Result<String> {
+fn send_command<S: Read + Write>(server: &mut tcp::Bounded<S>, words: &[&str]) -> Result<String> {
     let mut command = format!("*{}\r\n", words.len());
     for word in words {
         command.push_str(&format!("${}\r\n{word}\r\n", word.len()));
@@ -100,7 +100,7 @@ mod tests {
         ];
         for (said, expected) in cases {
             let mut server = tcp::Bounded::new(tcp::Script::new(said), READ_MAX);
-            let found = ask(&mut server, &["PING"]).map_err(|error| error.to_string());
+            let found = send_command(&mut server, &["PING"]).map_err(|error| error.to_string());
             assert_eq!(found, expected.map(str::to_owned).map_err(str::to_owned), "{said:?}");
         }
     }

@@ -48,7 +48,7 @@ lictor_plugin::check! {
 fn run(config: Config) -> Result<Outcome> {
     let host = config.address.rsplit_once(':').context("address must be host:port")?.0.trim_matches(['[', ']']);
     let name = config.server_name.as_deref().unwrap_or(host).to_owned();
-    let chain = shown_by(&config.address, name)?;
+    let chain = fetch_certificate_chain(&config.address, name)?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs() as i64;
     let mut validities = Vec::new();
     for certificate in &chain {
@@ -59,10 +59,10 @@ fn run(config: Config) -> Result<Outcome> {
         bail!("a certificate is not valid yet: its validity starts in {:.1} days", (start - now) as f64 / DAY);
     }
     let first = validities.iter().map(|(_, end)| *end).min().context("the server presented no certificate")?;
-    Ok(judge(&config, (first - now) as f64 / DAY))
+    Ok(expiry_outcome(&config, (first - now) as f64 / DAY))
 }
 
-fn judge(config: &Config, days: f64) -> Outcome {
+fn expiry_outcome(config: &Config, days: f64) -> Outcome {
     let text =
         if days < 0.0 { format!("expired {:.1} days ago", -days) } else { format!("valid for {days:.1} more days") };
     let outcome = match days {
@@ -74,9 +74,9 @@ fn judge(config: &Config, days: f64) -> Outcome {
 }
 
 /// Performs the TLS handshake and returns the chain that the server presented.
-fn shown_by(address: &str, name: String) -> Result<Vec<CertificateDer<'static>>> {
+fn fetch_certificate_chain(address: &str, name: String) -> Result<Vec<CertificateDer<'static>>> {
     let provider = Arc::new(rustls_rustcrypto::provider());
-    let witness = Arc::new(Witness { provider: provider.clone(), chain: Mutex::new(Vec::new()) });
+    let witness = Arc::new(RecordingVerifier { provider: provider.clone(), chain: Mutex::new(Vec::new()) });
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -100,12 +100,12 @@ fn shown_by(address: &str, name: String) -> Result<Vec<CertificateDer<'static>>>
 
 /// A verifier that accepts any chain and records it.
 #[derive(Debug)]
-struct Witness {
+struct RecordingVerifier {
     provider: Arc<CryptoProvider>,
     chain: Mutex<Vec<CertificateDer<'static>>>,
 }
 
-impl ServerCertVerifier for Witness {
+impl ServerCertVerifier for RecordingVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,

@@ -58,7 +58,7 @@ impl<S: Read + Write> Bounded<S> {
     /// The peer closes the connection first, or the read would exceed the limit.
     pub fn exactly(&mut self, length: usize) -> io::Result<Vec<u8>> {
         if length > self.left {
-            return Err(too_much());
+            return Err(read_limit_error());
         }
         let mut bytes = vec![0; length];
         self.read_exact(&mut bytes)?;
@@ -88,7 +88,7 @@ impl<S: Read + Write> Bounded<S> {
 impl<S: Read> Read for Bounded<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.left == 0 && !buffer.is_empty() {
-            return Err(too_much());
+            return Err(read_limit_error());
         }
         let length = buffer.len().min(self.left);
         let read = self.stream.read(&mut buffer[..length])?;
@@ -133,7 +133,7 @@ impl Write for Script {
     }
 }
 
-fn too_much() -> io::Error {
+fn read_limit_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the server's response exceeds this check's size limit")
 }
 

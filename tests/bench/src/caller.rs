@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::wire::{self, Connection, Head};
 
 /// The timeout for an agent to start, become the leader or respond.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A blocking client that reconnects when its connection is lost.
 pub struct Caller {
@@ -80,20 +80,20 @@ impl Caller {
             *connection = Some(open);
             Ok((head, body))
         };
-        runtime.block_on(async { timeout(PATIENCE, exchange).await })?
+        runtime.block_on(async { timeout(AGENT_TIMEOUT, exchange).await })?
     }
 
     /// Polls every millisecond until the response has the status 200 and satisfies `enough`.
     ///
     /// # Errors
-    /// [`PATIENCE`] elapsed, or `running` returned `false`. The error includes the last result.
+    /// [`AGENT_TIMEOUT`] elapsed, or `running` returned `false`. The error includes the last result.
     pub fn get_until(
         &mut self,
         path: &str,
         mut running: impl FnMut() -> bool,
         enough: impl Fn(&[u8]) -> bool,
     ) -> io::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + AGENT_TIMEOUT;
         loop {
             let met = match self.get(path) {
                 Ok(body) if enough(&body) => return Ok(()),

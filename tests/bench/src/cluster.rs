@@ -4,7 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use real::address::own_address;
+use real::address::unique_address;
 
 use crate::options::{Kind, Options};
 use crate::process::Usage;
@@ -27,7 +27,7 @@ impl Cluster {
     /// # Errors
     /// A process cannot be started, or the wait times out.
     pub fn ready(options: &Options, kind: Kind, mode: Mode, clients: usize) -> io::Result<Cluster> {
-        let addresses: Vec<Ipv4Addr> = (0..SERVERS).map(|_| own_address()).collect();
+        let addresses: Vec<Ipv4Addr> = (0..SERVERS).map(|_| unique_address()).collect();
         let server =
             |address: &Ipv4Addr| Subject::start_at(*address, Role::Server(addresses.clone()), &[], options, kind, mode);
         let servers = addresses.iter().map(server).collect::<io::Result<Vec<_>>>()?;
@@ -45,7 +45,7 @@ impl Cluster {
         }
         for _ in 0..clients {
             let role = Role::Client(addresses.clone());
-            cluster.clients.push(Subject::start_at(own_address(), role, &[], options, kind, mode)?);
+            cluster.clients.push(Subject::start_at(unique_address(), role, &[], options, kind, mode)?);
         }
         cluster.clients.iter_mut().try_for_each(Subject::wait_for_leadership)?;
         Ok(cluster)
@@ -71,18 +71,18 @@ impl Cluster {
     }
 
     /// Returns a load target that sends requests to one member and measures the whole cluster.
-    pub fn by_way_of<'a>(&'a self, asked: &'a Subject) -> ByWayOf<'a> {
-        ByWayOf { cluster: self, asked }
+    pub fn via_member<'a>(&'a self, asked: &'a Subject) -> ClusterViaMember<'a> {
+        ClusterViaMember { cluster: self, asked }
     }
 }
 
 /// A cluster that receives requests through one member.
-pub struct ByWayOf<'a> {
+pub struct ClusterViaMember<'a> {
     cluster: &'a Cluster,
     asked: &'a Subject,
 }
 
-impl Target for ByWayOf<'_> {
+impl Target for ClusterViaMember<'_> {
     fn api(&self) -> SocketAddr {
         self.asked.api()
     }

@@ -14,12 +14,12 @@ use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
-use crate::caller::PATIENCE;
+use crate::caller::AGENT_TIMEOUT;
 use crate::wire::{self, Connection};
 
 /// The mechanism by which watchers receive changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum WatchMethod {
     /// Repeated blocking queries.
     Queries,
     /// One streaming response with an event for each change.
@@ -27,7 +27,7 @@ pub enum Way {
 }
 
 /// A set of watchers. They run until the agent exits, or until their first response after this is dropped.
-pub struct Crowd {
+pub struct WatcherPool {
     count: usize,
     /// The number of responses waited for so far.
     counted: usize,
@@ -38,12 +38,12 @@ pub struct Crowd {
 /// third thread for each of 10,000 responses would take CPU time from the two cores being measured.
 #[derive(Default)]
 struct Tally {
-    seen: Mutex<Seen>,
+    seen: Mutex<ResponseCounts>,
     enough: Condvar,
 }
 
 #[derive(Default)]
-struct Seen {
+struct ResponseCounts {
     answers: usize,
     wanted: usize,
     last: Option<Instant>,
@@ -52,12 +52,12 @@ struct Seen {
 }
 
 impl Tally {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, ResponseCounts> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts a response. Returns whether the watcher should continue.
-    fn answered(&self) -> bool {
+    fn record_response(&self) -> bool {
         let now = Instant::now();
         let mut seen = self.seen();
         seen.answers += 1;
@@ -74,25 +74,30 @@ impl Tally {
     }
 }
 
-impl Crowd {
+impl WatcherPool {
     /// Starts `count` watchers on the paths that `path` returns, and waits for each one's first response.
     ///
     /// # Errors
     /// A watcher cannot connect or gets no response.
-    pub fn gather(address: SocketAddr, way: Way, count: usize, path: fn(usize) -> String) -> io::Result<Crowd> {
-        let mut crowd = Crowd { count, counted: 0, tally: Arc::default() };
+    pub fn start_watchers(
+        address: SocketAddr,
+        way: WatchMethod,
+        count: usize,
+        path: fn(usize) -> String,
+    ) -> io::Result<WatcherPool> {
+        let mut crowd = WatcherPool { count, counted: 0, tally: Arc::default() };
         let threads = thread::available_parallelism().map_or(1, NonZero::get);
         for first in 0..threads {
             let tally = Arc::clone(&crowd.tally);
             let paths: Vec<String> = (first..count).step_by(threads).map(path).collect();
             thread::Builder::new().name("watchers".to_owned()).spawn(move || {
-                if let Err(error) = share(address, way, paths, &tally) {
+                if let Err(error) = run_watcher_thread(address, way, paths, &tally) {
                     // The error is ignored if the agent was stopped on purpose.
                     tally.failed(error);
                 }
             })?;
         }
-        crowd.all_awake()?;
+        crowd.wait_for_all_responses()?;
         Ok(crowd)
     }
 
@@ -100,21 +105,21 @@ impl Crowd {
     ///
     /// # Errors
     /// Some responses did not arrive in time.
-    pub fn all_awake(&mut self) -> io::Result<Instant> {
-        self.awake(self.count)
+    pub fn wait_for_all_responses(&mut self) -> io::Result<Instant> {
+        self.wait_for_responses(self.count)
     }
 
     /// Waits for `count` responses, and returns the arrival time of the last.
     ///
     /// # Errors
     /// Some responses did not arrive in time.
-    pub fn awake(&mut self, count: usize) -> io::Result<Instant> {
+    pub fn wait_for_responses(&mut self, count: usize) -> io::Result<Instant> {
         let mut seen = self.tally.seen();
         let before = self.counted;
         self.counted += count;
         seen.wanted = self.counted;
-        let missing = |seen: &Seen| seen.answers < self.counted && seen.error.is_none();
-        let waited = self.tally.enough.wait_timeout_while(seen, PATIENCE, |seen| missing(seen));
+        let missing = |seen: &ResponseCounts| seen.answers < self.counted && seen.error.is_none();
+        let waited = self.tally.enough.wait_timeout_while(seen, AGENT_TIMEOUT, |seen| missing(seen));
         seen = waited.unwrap_or_else(PoisonError::into_inner).0;
         if let Some(error) = seen.error.take() {
             return Err(error);
@@ -126,14 +131,14 @@ impl Crowd {
     }
 }
 
-impl Drop for Crowd {
+impl Drop for WatcherPool {
     fn drop(&mut self) {
         self.tally.seen().is_over = true;
     }
 }
 
 /// Runs one thread's watchers. They fail when the agent exits, which is how every benchmark run ends.
-fn share(address: SocketAddr, way: Way, paths: Vec<String>, tally: &Arc<Tally>) -> io::Result<()> {
+fn run_watcher_thread(address: SocketAddr, way: WatchMethod, paths: Vec<String>, tally: &Arc<Tally>) -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let tasks = LocalSet::new();
     tasks.block_on(&runtime, async {
@@ -143,8 +148,8 @@ fn share(address: SocketAddr, way: Way, paths: Vec<String>, tally: &Arc<Tally>) 
             let connection = Connection::open(address).await?;
             let tally = Arc::clone(tally);
             running.push(match way {
-                Way::Queries => tokio::task::spawn_local(watch(connection, path, tally)),
-                Way::Events => tokio::task::spawn_local(listen(connection, path, tally)),
+                WatchMethod::Queries => tokio::task::spawn_local(watch(connection, path, tally)),
+                WatchMethod::Events => tokio::task::spawn_local(listen(connection, path, tally)),
             });
         }
         for watcher in running {
@@ -160,7 +165,7 @@ async fn watch(mut connection: Connection, path: String, tally: Arc<Tally>) -> i
     let joint = if path.contains('?') { '&' } else { '?' };
     loop {
         let head = connection.exchange(&request).await?;
-        if !tally.answered() {
+        if !tally.record_response() {
             return Ok(());
         }
         let index = head.index.ok_or_else(|| io::Error::other("an answer without an index"))?;
@@ -172,11 +177,11 @@ async fn watch(mut connection: Connection, path: String, tally: Arc<Tally>) -> i
 async fn listen(mut connection: Connection, path: String, tally: Arc<Tally>) -> io::Result<()> {
     let mut request = Vec::new();
     wire::get(&mut request, format_args!("{path}"));
-    connection.follow(&request).await?;
+    connection.open_event_stream(&request).await?;
     drop((request, path));
     loop {
         connection.event().await?;
-        if !tally.answered() {
+        if !tally.record_response() {
             return Ok(());
         }
     }

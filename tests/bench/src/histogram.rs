@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 /// The base-2 logarithm of the number of buckets per power of two.
-const FINENESS: u32 = 8;
+const PRECISION_BITS: u32 = 8;
 /// Enough buckets for 2^42 nanoseconds, which is over an hour. Longer latencies go into the last bucket.
-const BUCKETS: usize = ((42 - FINENESS as usize) + 1) << FINENESS;
+const BUCKETS: usize = ((42 - PRECISION_BITS as usize) + 1) << PRECISION_BITS;
 
 /// A latency histogram.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ impl Histogram {
         for (index, count) in self.counts.iter().enumerate() {
             seen += count;
             if seen >= wanted {
-                return Duration::from_nanos(upper(index)).min(self.longest);
+                return Duration::from_nanos(bucket_upper_bound(index)).min(self.longest);
             }
         }
         self.longest
@@ -68,16 +68,16 @@ impl Histogram {
 /// Returns the bucket index of a latency. Values below 2^FINENESS are exact; others keep their top FINENESS + 1 bits.
 fn bucket(nanoseconds: u64) -> usize {
     let magnitude = nanoseconds.checked_ilog2().unwrap_or(0);
-    let shift = magnitude.saturating_sub(FINENESS);
-    let index = ((shift as usize) << FINENESS) + (nanoseconds >> shift) as usize;
+    let shift = magnitude.saturating_sub(PRECISION_BITS);
+    let index = ((shift as usize) << PRECISION_BITS) + (nanoseconds >> shift) as usize;
     index.min(BUCKETS - 1)
 }
 
 /// Returns the largest latency in a bucket.
-fn upper(index: usize) -> u64 {
+fn bucket_upper_bound(index: usize) -> u64 {
     let index = index as u64;
-    let shift = (index >> FINENESS).saturating_sub(1);
-    ((index - (shift << FINENESS) + 1) << shift) - 1
+    let shift = (index >> PRECISION_BITS).saturating_sub(1);
+    ((index - (shift << PRECISION_BITS) + 1) << shift) - 1
 }
 
 #[cfg(test)]
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn every_latency_lies_in_its_bucket() {
         for nanoseconds in (0..200).chain([1_000, 65_535, 65_536, 1_234_567, 999_999_999, 60_000_000_000]) {
-            let top = upper(bucket(nanoseconds));
+            let top = bucket_upper_bound(bucket(nanoseconds));
             assert!(top >= nanoseconds, "{nanoseconds} is above its bucket's {top}");
             assert!(top - nanoseconds <= nanoseconds / 64, "{nanoseconds} is far below its bucket's {top}");
         }

@@ -11,31 +11,31 @@ use crate::wire::Connection;
 
 /// Identifies a request by its client and sequence number.
 #[derive(Clone, Copy, Debug)]
-pub struct Turn {
+pub struct RequestSequence {
     /// The client's index.
     pub client: usize,
     /// The client's request counter, starting at 0.
     pub turn: u64,
 }
 
-impl Turn {
+impl RequestSequence {
     /// Returns a number below `count`, evenly distributed and in a different sequence for each client.
     pub fn pick(self, count: u64) -> u64 {
         (self.client as u64 * 7_919 + self.turn * 104_729) % count
     }
 }
 
-struct Asker<R> {
+struct HttpLoadClient<R> {
     number: usize,
     connection: Connection,
     request: Vec<u8>,
     render: R,
 }
 
-impl<R: Fn(Turn, &mut Vec<u8>) + 'static> Client for Asker<R> {
+impl<R: Fn(RequestSequence, &mut Vec<u8>) + 'static> Client for HttpLoadClient<R> {
     async fn exchange(&mut self, turn: u64) -> io::Result<()> {
         self.request.clear();
-        (self.render)(Turn { client: self.number, turn }, &mut self.request);
+        (self.render)(RequestSequence { client: self.number, turn }, &mut self.request);
         let head = self.connection.exchange(&self.request).await?;
         if head.status == 200 && self.connection.body != b"false" {
             return Ok(());
@@ -51,12 +51,12 @@ impl<R: Fn(Turn, &mut Vec<u8>) + 'static> Client for Asker<R> {
 /// A client cannot connect, or the agent has exited. Request errors are reported in the outcome.
 pub fn load<R>(plan: Plan, target: &impl Target, render: R) -> io::Result<Outcome>
 where
-    R: Fn(Turn, &mut Vec<u8>) + Copy + Sync + 'static,
+    R: Fn(RequestSequence, &mut Vec<u8>) + Copy + Sync + 'static,
 {
     let address = target.api();
     run(plan, target, |number| async move {
         let connection = Connection::open(address).await?;
-        Ok(Asker { number, connection, request: Vec::new(), render })
+        Ok(HttpLoadClient { number, connection, request: Vec::new(), render })
     })
 }
 
@@ -64,15 +64,15 @@ where
 ///
 /// # Errors
 /// A request fails.
-pub fn each<R>(subject: &Subject, clients: usize, count: u64, render: R) -> io::Result<()>
+pub fn send_each_once<R>(subject: &Subject, clients: usize, count: u64, render: R) -> io::Result<()>
 where
     R: Fn(u64, &mut Vec<u8>) + Copy + 'static,
 {
     let address = subject.api();
     let share = move |number: usize| async move {
         let connection = Connection::open(address).await?;
-        let render = move |turn: Turn, request: &mut Vec<u8>| render(turn.turn, request);
-        let mut asker = Asker { number, connection, request: Vec::new(), render };
+        let render = move |turn: RequestSequence, request: &mut Vec<u8>| render(turn.turn, request);
+        let mut asker = HttpLoadClient { number, connection, request: Vec::new(), render };
         for turn in (number as u64..count).step_by(clients) {
             asker.exchange(turn).await?;
         }

@@ -53,7 +53,7 @@ impl Plan {
 
 /// The client-side measurements.
 #[derive(Debug)]
-pub struct Seen {
+pub struct ClientStats {
     /// The latencies of the requests that completed within the window.
     pub latency: Histogram,
     /// The number of clients that stopped on an error.
@@ -65,7 +65,7 @@ pub struct Seen {
 /// The result of a load.
 pub struct Outcome {
     /// The client-side measurements.
-    pub seen: Seen,
+    pub seen: ClientStats,
     /// The agent's resource usage at the start of the window.
     pub before: Usage,
     /// The agent's resource usage at the end of the window.
@@ -97,7 +97,7 @@ impl Outcome {
     }
 
     /// Merges this with a later load on the same agent, excluding the agent's activity between the two.
-    pub fn and(mut self, later: Outcome) -> Outcome {
+    pub fn merge_later(mut self, later: Outcome) -> Outcome {
         self.seen.latency.add(&later.seen.latency);
         self.seen.errors += later.seen.errors;
         self.seen.first_error = self.seen.first_error.or(later.seen.first_error);
@@ -138,7 +138,9 @@ where
     thread::scope(|scope| {
         let (open, connected) = (&open, &connected);
         let workers: Vec<_> = (0..threads)
-            .map(|thread| scope.spawn(move || work(plan, (thread..plan.clients).step_by(threads), open, connected)))
+            .map(|thread| {
+                scope.spawn(move || run_load_thread(plan, (thread..plan.clients).step_by(threads), open, connected))
+            })
             .collect();
         connected.wait();
         let window = Window::from_now(plan);
@@ -146,7 +148,7 @@ where
         let (before, own_before) = (target.usage()?, own_usage()?);
         target.pause(window.end.saturating_duration_since(Instant::now()));
         let (after, own_after) = (target.usage()?, own_usage()?);
-        let mut seen = Seen { latency: Histogram::new(), errors: 0, first_error: None };
+        let mut seen = ClientStats { latency: Histogram::new(), errors: 0, first_error: None };
         for worker in workers {
             let part = worker.join().map_err(|_| io::Error::other("a load thread panicked"))??;
             seen.latency.add(&part.latency);
@@ -171,7 +173,12 @@ impl Window {
 }
 
 /// Runs one thread's share of the clients.
-fn work<C, O, F>(plan: Plan, numbers: impl Iterator<Item = usize>, open: &O, connected: &Barrier) -> io::Result<Seen>
+fn run_load_thread<C, O, F>(
+    plan: Plan,
+    numbers: impl Iterator<Item = usize>,
+    open: &O,
+    connected: &Barrier,
+) -> io::Result<ClientStats>
 where
     C: Client,
     O: Fn(usize) -> F,
@@ -193,7 +200,7 @@ where
     let window = Window::from_now(plan);
     let tasks = LocalSet::new();
     let running: Vec<_> = clients?.into_iter().map(|client| tasks.spawn_local(repeat(client, window))).collect();
-    let mut seen = Seen { latency: Histogram::new(), errors: 0, first_error: None };
+    let mut seen = ClientStats { latency: Histogram::new(), errors: 0, first_error: None };
     tasks.block_on(&runtime, async {
         for client in running {
             let (latency, result) = client.await.map_err(io::Error::other)?;

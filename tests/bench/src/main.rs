@@ -44,7 +44,7 @@ fn main() -> ExitCode {
     } else if arguments.next_if_eq("serve-sites").is_some() {
         parts::fleet::serve_sites(arguments)
     } else {
-        match Options::parse(arguments).and_then(chosen) {
+        match Options::parse(arguments).and_then(select_parts) {
             Ok((options, parts)) => measure(&options, &parts),
             Err(error) => {
                 eprintln!("{error}\n{USAGE}");
@@ -72,7 +72,7 @@ fn serve_limit(address: Option<String>) -> io::Result<bool> {
 
 /// Selects the requested parts. A group name such as `churn` selects all `churn-*` parts. The default is all parts that
 /// are not long-running.
-fn chosen(options: Options) -> Result<(Options, Vec<&'static Part>), String> {
+fn select_parts(options: Options) -> Result<(Options, Vec<&'static Part>), String> {
     let find = |name: &String| {
         let in_group = |part: &&Part| part.name.split_once('-').is_some_and(|(group, _)| group == name);
         let found: Vec<&Part> = match PARTS.iter().find(|part| part.name == name) {

@@ -77,13 +77,13 @@ impl Options {
         while let Some(argument) = arguments.next() {
             let mut value = || arguments.next().ok_or(format!("{argument} needs a value"));
             match argument.as_str() {
-                "--rounds" => options.rounds = whole(&value()?)? as usize,
-                "--seconds" => options.length = Duration::from_secs(whole(&value()?)?),
-                "--soak-seconds" => options.soak = Duration::from_secs(whole(&value()?)?),
-                "--followers" => options.followers = whole(&value()?)? as usize,
-                "--sites" => options.sites = whole(&value()?)? as usize,
-                "--nodes" => options.nodes = whole(&value()?)?.max(NODES_MIN),
-                "--agents" => options.agents = whole(&value()?)? as usize,
+                "--rounds" => options.rounds = parse_positive_integer(&value()?)? as usize,
+                "--seconds" => options.length = Duration::from_secs(parse_positive_integer(&value()?)?),
+                "--soak-seconds" => options.soak = Duration::from_secs(parse_positive_integer(&value()?)?),
+                "--followers" => options.followers = parse_positive_integer(&value()?)? as usize,
+                "--sites" => options.sites = parse_positive_integer(&value()?)? as usize,
+                "--nodes" => options.nodes = parse_positive_integer(&value()?)?.max(NODES_MIN),
+                "--agents" => options.agents = parse_positive_integer(&value()?)? as usize,
                 "--only" => options.only = Some(kind(&value()?)?),
                 flag if flag.starts_with('-') => return Err(format!("unknown flag {flag}")),
                 name => options.parts.push(name.to_owned()),
@@ -118,7 +118,7 @@ impl Options {
     }
 }
 
-fn whole(text: &str) -> Result<u64, String> {
+fn parse_positive_integer(text: &str) -> Result<u64, String> {
     text.parse().ok().filter(|number| *number > 0).ok_or(format!("{text:?} is not a whole number above zero"))
 }
 

@@ -44,7 +44,7 @@ impl Relay {
             for turn in 0..self.runners {
                 if turn == place {
                     sum = Some(match sum.take() {
-                        Some(Ok(before)) => load(plan, number).map(|outcome| before.and(outcome)),
+                        Some(Ok(before)) => load(plan, number).map(|outcome| before.merge_later(outcome)),
                         Some(error) => error,
                         None => load(plan, number),
                     });

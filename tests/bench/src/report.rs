@@ -42,11 +42,11 @@ pub const TIME: Metric = metric("time", "ms");
 /// The disk usage of the data directory.
 pub const DISK: Metric = metric("on disk", "MiB");
 /// The CPU utilization over a period.
-pub const SHARE: Metric = metric("CPU", "% of a core");
+pub const CPU_PERCENT: Metric = metric("CPU", "% of a core");
 /// The total bytes written to disk over a period.
 pub const TOTAL_WRITTEN: Metric = metric("written in all", "KiB");
 /// The resident memory per additional item, such as a watcher or a plugin.
-pub const EACH: Metric = metric("memory", "KiB each");
+pub const MEMORY_PER_ITEM: Metric = metric("memory", "KiB each");
 /// The number of connections.
 pub const COUNT: Metric = metric("connections", "in all");
 /// The anonymous memory per watcher.
@@ -54,7 +54,7 @@ pub const WATCHER_ANONYMOUS: Metric = metric("anonymous memory", "KiB each");
 /// The number of clients that failed.
 pub const ERRORS: Metric = metric("errors", "clients");
 /// The maximum latency.
-pub const WORST: Metric = metric("worst latency", "ms");
+pub const WORST_LATENCY: Metric = metric("worst latency", "ms");
 /// The growth of anonymous memory from start to end.
 pub const GROWTH: Metric = metric("anonymous memory's growth", "%");
 
@@ -110,7 +110,7 @@ impl Report {
         println!("\n| line | figure | lictor | Consul | lictor / Consul | limit or etcd |");
         println!("|---|---|---|---|---|---|");
         for row in &self.rows[from..] {
-            let cell = |kind| row.values.get(&kind).map_or("–".to_owned(), |values| spread(values));
+            let cell = |kind| row.values.get(&kind).map_or("–".to_owned(), |values| format_median_and_range(values));
             let median_of = |kind| row.values.get(&kind).map(|values| median(values));
             let ratio = match (median_of(Kind::Lictor), median_of(Kind::Consul)) {
                 (Some(ours), Some(theirs)) if ours < theirs / 10.0 => format!("{:.3}", ours / theirs),
@@ -135,7 +135,7 @@ pub fn median(values: &[f64]) -> f64 {
 }
 
 /// Formats the median, with the range if the values differ.
-fn spread(values: &[f64]) -> String {
+fn format_median_and_range(values: &[f64]) -> String {
     let least = values.iter().copied().fold(f64::INFINITY, f64::min);
     let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
     if least == most {

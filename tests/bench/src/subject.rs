@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use real::address::own_address;
+use real::address::unique_address;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -86,7 +86,7 @@ limits { http_max_conns_per_client = 15000 }
 const OUTPUT: &str = "output";
 
 /// The file in the agent's directory that holds its additional configuration.
-const MORE: &str = "more.hcl";
+const EXTRA_CONFIG_FILE: &str = "more.hcl";
 
 /// A running process. Dropping it kills the process and removes its directory.
 pub struct Subject {
@@ -110,18 +110,18 @@ impl Subject {
     /// # Errors
     /// The binary cannot be started, or its directory cannot be created.
     pub fn start(options: &Options, kind: Kind, mode: Mode) -> io::Result<Subject> {
-        Subject::start_below(&[], options, kind, mode)
+        Subject::start_with_wrapper(&[], options, kind, mode)
     }
 
     /// As [`Subject::start`], but under a wrapper command, such as a tracer that execs the agent.
     ///
     /// # Errors
     /// The command cannot be started, or its directory cannot be created.
-    pub fn start_below(prefix: &[&str], options: &Options, kind: Kind, mode: Mode) -> io::Result<Subject> {
-        Subject::start_at(own_address(), Role::Alone, prefix, options, kind, mode)
+    pub fn start_with_wrapper(prefix: &[&str], options: &Options, kind: Kind, mode: Mode) -> io::Result<Subject> {
+        Subject::start_at(unique_address(), Role::Alone, prefix, options, kind, mode)
     }
 
-    /// As [`Subject::start_below`], with the given address and role.
+    /// As [`Subject::start_with_wrapper`], with the given address and role.
     ///
     /// # Errors
     /// The command cannot be started, or its directory cannot be created.
@@ -180,7 +180,7 @@ impl Subject {
     /// # Errors
     /// The agent cannot be stopped or started, or reports no leader in time.
     pub fn configure(&mut self, options: &Options, more: &str) -> io::Result<()> {
-        fs::write(self.folder.path().join(MORE), more)?;
+        fs::write(self.folder.path().join(EXTRA_CONFIG_FILE), more)?;
         self.restart(options)?;
         self.wait_for_leadership()
     }
@@ -224,14 +224,14 @@ impl Subject {
     /// # Errors
     /// The process has exited.
     pub fn settle_within(&self, limit: Duration) -> io::Result<()> {
-        const LOOK: Duration = Duration::from_millis(250);
+        const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
         let deadline = Instant::now() + limit;
         let mut calm = 0;
         let mut before = self.usage()?.cpu;
         while calm < 2 && Instant::now() < deadline {
-            self.caller.pause(LOOK);
+            self.caller.pause(SETTLE_POLL_INTERVAL);
             let after = self.usage()?.cpu;
-            calm = if after - before <= LOOK / 25 { calm + 1 } else { 0 };
+            calm = if after - before <= SETTLE_POLL_INTERVAL / 25 { calm + 1 } else { 0 };
             before = after;
         }
         Ok(())
@@ -332,7 +332,7 @@ fn arguments(mode: Mode, role: &Role, address: Ipv4Addr, folder: &Path) -> io::R
     fs::write(&file, format!("{CONFIGURATION}{performance}"))?;
     let mut words = vec!["agent".to_owned(), format!("-bind={address}"), format!("-client={address}")];
     words.push(format!("-config-file={}", file.display()));
-    let more = folder.join(MORE);
+    let more = folder.join(EXTRA_CONFIG_FILE);
     if more.exists() {
         words.push(format!("-config-file={}", more.display()));
     }

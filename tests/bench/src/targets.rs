@@ -7,8 +7,8 @@ use crate::parts::{
     sites, snapshot, soak, start, streams, template, tls, token, watch,
 };
 use crate::report::{
-    ANONYMOUS, CPU, DISK, EACH, ERRORS, GROWTH, Metric, P50, P99, RATE, RESIDENT, Report, SHARE, TIME, TOTAL_WRITTEN,
-    WORST, WRITTEN, number,
+    ANONYMOUS, CPU, CPU_PERCENT, DISK, ERRORS, GROWTH, MEMORY_PER_ITEM, Metric, P50, P99, RATE, RESIDENT, Report, TIME,
+    TOTAL_WRITTEN, WORST_LATENCY, WRITTEN, number,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +36,7 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (key::GET, RATE, Bound::Times(3.0)),
     (key::STALE, RATE, Bound::Times(3.0)),
     (token::TOKEN, RATE, Bound::Times(3.0)),
-    (token::TOKEN, CPU, Bound::ShareOfLine(1.03, token::OPEN)),
+    (token::TOKEN, CPU, Bound::ShareOfLine(1.03, token::ACLS_DISABLED_LINE)),
     (catalog::HEALTH, RATE, Bound::Times(8.0)),
     (catalog::SERVICES, RATE, Bound::Times(8.0)),
     (reads::PASSING.large, CPU, Bound::Share(0.05)),
@@ -72,17 +72,17 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (snapshot::RESTORE, TIME, Bound::Share(1.0 / 3.0)),
     (idle::IDLE, RESIDENT, Bound::Share(1.0 / 3.0)),
     (idle::IDLE, ANONYMOUS, Bound::Share(0.5)),
-    (idle::IDLE, SHARE, Bound::Share(1.0 / 3.0)),
+    (idle::IDLE, CPU_PERCENT, Bound::Share(1.0 / 3.0)),
     (idle::IDLE, TOTAL_WRITTEN, Bound::AtMost(0.0)),
-    (watch::ONE_KEY, EACH, Bound::Share(1.0 / 3.0)),
-    (watch::ONE_KEY, EACH, Bound::AtMost(25.0)),
+    (watch::ONE_KEY, MEMORY_PER_ITEM, Bound::Share(1.0 / 3.0)),
+    (watch::ONE_KEY, MEMORY_PER_ITEM, Bound::AtMost(25.0)),
     (watch::ONE_KEY_AWAKE, TIME, Bound::AtMost(150.0)),
-    (watch::MANY_KEYS, EACH, Bound::Share(1.0 / 3.0)),
-    (watch::MANY_KEYS, EACH, Bound::AtMost(25.0)),
+    (watch::MANY_KEYS, MEMORY_PER_ITEM, Bound::Share(1.0 / 3.0)),
+    (watch::MANY_KEYS, MEMORY_PER_ITEM, Bound::AtMost(25.0)),
     (watch::MANY_KEYS_AWAKE, TIME, Bound::AtMost(150.0)),
     (watch::ALL_KEYS_AWAKE, TIME, Bound::AtMost(150.0)),
-    (streams::FOLLOWED, EACH, Bound::AtMost(16.0)),
-    (streams::TOLD, TIME, Bound::AtMost(150.0)),
+    (streams::SUBSCRIBER_MEMORY_LINE, MEMORY_PER_ITEM, Bound::AtMost(16.0)),
+    (streams::LAST_NOTIFIED_LINE, TIME, Bound::AtMost(150.0)),
     (cluster::PUT, RATE, Bound::Times(3.0)),
     (cluster::PUT, RATE, Bound::TimesEtcd(2.0)),
     (cluster::LONE_PUT, RATE, Bound::Times(2.5)),
@@ -97,34 +97,34 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (failover::HEALTH_QUICK, TIME, Bound::Share(1.0)),
     (pool::SERVER, RESIDENT, Bound::AtMost(20.0)),
     (pool::CLIENT, RESIDENT, Bound::AtMost(14.0)),
-    (pool::SERVER, SHARE, Bound::Share(0.5)),
-    (pool::CLIENT, SHARE, Bound::Share(0.5)),
+    (pool::SERVER, CPU_PERCENT, Bound::Share(0.5)),
+    (pool::CLIENT, CPU_PERCENT, Bound::Share(0.5)),
     (pool::SERVER, TOTAL_WRITTEN, Bound::AtMost(0.0)),
     (pool::CLIENT, TOTAL_WRITTEN, Bound::AtMost(0.0)),
     (plugin::CHECKS, CPU, Bound::Share(0.05)),
     (plugin::WARM, CPU, Bound::AtMost(80.0)),
-    (plugin::CHECKS, SHARE, Bound::AtMost(5.0)),
-    (plugin::NATIVE, WORST, Bound::AtMost(100.0)),
+    (plugin::CHECKS, CPU_PERCENT, Bound::AtMost(5.0)),
+    (plugin::NATIVE, WORST_LATENCY, Bound::AtMost(100.0)),
     (plugin::LOAD, TIME, Bound::AtMost(20.0)),
-    (plugin::LOADED, EACH, Bound::AtMost(2048.0)),
-    (ping::PING, SHARE, Bound::Share(0.1)),
+    (plugin::LOADED, MEMORY_PER_ITEM, Bound::AtMost(2048.0)),
+    (ping::PING, CPU_PERCENT, Bound::Share(0.1)),
     (ping::PING, RESIDENT, Bound::AtMost(ping::RESIDENT_MIB_MAX)),
-    (mesh::CARRIED, RATE, Bound::Times(1.0)),
-    (mesh::CONNECTED, RATE, Bound::Times(1.0)),
-    (mesh::CONNECTED, CPU, Bound::Share(0.5)),
-    (mesh::SIDECARS, EACH, Bound::AtMost(512.0)),
+    (mesh::PERSISTENT_CONNECTIONS_LINE, RATE, Bound::Times(1.0)),
+    (mesh::NEW_CONNECTIONS_LINE, RATE, Bound::Times(1.0)),
+    (mesh::NEW_CONNECTIONS_LINE, CPU, Bound::Share(0.5)),
+    (mesh::SIDECARS, MEMORY_PER_ITEM, Bound::AtMost(512.0)),
     (mesh_http::ROUTED, RATE, Bound::TimesLine(0.8, mesh_http::HAPROXY)),
-    (mesh_http::IDLE, EACH, Bound::AtMost(1024.0)),
+    (mesh_http::IDLE, MEMORY_PER_ITEM, Bound::AtMost(1024.0)),
     (mesh_http::LARGE, ANONYMOUS, Bound::AtMost(8.0)),
     (template::START, TIME, Bound::AtMost(2_000.0)),
     (template::CHANGE, P99, Bound::AtMost(20_000.0)),
-    (template::IDLE, EACH, Bound::AtMost(30.0)),
+    (template::IDLE, MEMORY_PER_ITEM, Bound::AtMost(30.0)),
     // The link's own round trip takes 201 ms.
-    (sites::FAR, P50, Bound::AtMost(204_000.0)),
-    (sites::FAR, P99, Bound::AtMost(500_000.0)),
-    (sites::FAR, P99, Bound::Share(1.0)),
+    (sites::REMOTE_READ_LINE, P50, Bound::AtMost(204_000.0)),
+    (sites::REMOTE_READ_LINE, P99, Bound::AtMost(500_000.0)),
+    (sites::REMOTE_READ_LINE, P99, Bound::Share(1.0)),
     (fleet::IDLE, RESIDENT, Bound::AtMost(400.0)),
-    (fleet::IDLE, SHARE, Bound::AtMost(5.0)),
+    (fleet::IDLE, CPU_PERCENT, Bound::AtMost(5.0)),
     (fleet::IDLE, fleet::DROPPED, Bound::AtMost(0.0)),
     (fleet::operate::CHANGE, TIME, Bound::AtMost(5_000.0)),
     (fleet::operate::CHANGE, fleet::operate::WAN_BYTES, Bound::AtMost(3_072.0)),
@@ -138,7 +138,7 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (fleet::LOSS, TIME, Bound::AtMost(60_000.0)),
     (fleet::LOSS, fleet::DROPPED, Bound::AtMost(0.0)),
     (soak::SOAK, ERRORS, Bound::AtMost(0.0)),
-    (soak::SOAK, WORST, Bound::AtMost(1000.0)),
+    (soak::SOAK, WORST_LATENCY, Bound::AtMost(1000.0)),
     (soak::SOAK, GROWTH, Bound::AtMost(10.0)),
 ];
 
@@ -153,7 +153,7 @@ pub fn print(report: &Report) -> bool {
             Bound::TimesLine(_, other) | Bound::ShareOfLine(_, other) => report.median(other, *metric, Kind::Lictor),
             Bound::Times(_) | Bound::Share(_) | Bound::AtMost(_) => report.median(line, *metric, Kind::Consul),
         };
-        let Some((promise, measured, met)) = judge(*bound, *metric, ours, theirs) else { continue };
+        let Some((promise, measured, met)) = evaluate_target(*bound, *metric, ours, theirs) else { continue };
         let verdict = if met { "met" } else { "NOT MET" };
         rows.push(format!("| {line} | {} | {promise} | {measured} | {verdict} |", metric.name));
         all &= met;
@@ -167,7 +167,12 @@ pub fn print(report: &Report) -> bool {
 
 /// Returns a description of the target, the measurement and whether the target was met. Returns `None` if a required
 /// measurement is missing.
-fn judge(bound: Bound, metric: Metric, ours: Option<f64>, theirs: Option<f64>) -> Option<(String, String, bool)> {
+fn evaluate_target(
+    bound: Bound,
+    metric: Metric,
+    ours: Option<f64>,
+    theirs: Option<f64>,
+) -> Option<(String, String, bool)> {
     let ours = ours?;
     Some(match bound {
         Bound::Times(times) => {
@@ -200,7 +205,7 @@ mod tests {
 
     #[test]
     fn a_target_is_evaluated_against_its_reference() {
-        let met = |bound, ours, theirs| judge(bound, RATE, Some(ours), theirs).map(|(_, _, met)| met);
+        let met = |bound, ours, theirs| evaluate_target(bound, RATE, Some(ours), theirs).map(|(_, _, met)| met);
         assert_eq!(met(Bound::Times(3.0), 30.0, Some(10.0)), Some(true));
         assert_eq!(met(Bound::Times(3.0), 29.0, Some(10.0)), Some(false));
         assert_eq!(met(Bound::Share(0.25), 2.5, Some(10.0)), Some(true));

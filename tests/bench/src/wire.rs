@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// The maximum size of a response.
-const ANSWER_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum size of a response head.
 const HEAD_MAX: usize = 64 << 10;
 
@@ -110,7 +110,7 @@ impl Connection {
     ///
     /// # Errors
     /// The connection closed, or the response is not a stream.
-    pub async fn follow(&mut self, request: &[u8]) -> io::Result<()> {
+    pub async fn open_event_stream(&mut self, request: &[u8]) -> io::Result<()> {
         self.send(request).await?;
         self.received.clear();
         self.body.clear();
@@ -132,14 +132,14 @@ impl Connection {
     /// # Errors
     /// The connection closed, or an unexpected event arrived.
     pub async fn event(&mut self) -> io::Result<()> {
-        while !take_news(&mut self.received, &mut self.body)? {
+        while !take_change_event(&mut self.received, &mut self.body)? {
             self.receive().await?;
         }
         Ok(())
     }
 
     async fn receive(&mut self) -> io::Result<()> {
-        if self.received.len() > ANSWER_MAX {
+        if self.received.len() > RESPONSE_BYTES_MAX {
             return Err(invalid("the answer is too long"));
         }
         let room = self.received.capacity() - self.received.len();
@@ -232,14 +232,14 @@ fn unchunk(mut framed: &[u8], body: &mut Vec<u8>) -> io::Result<bool> {
 fn first_chunk(framed: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
     let Some(end) = find(framed, b"\r\n") else { return Ok(None) };
     let size = std::str::from_utf8(&framed[..end]).ok().and_then(|digits| usize::from_str_radix(digits, 16).ok());
-    let size = size.filter(|size| *size <= ANSWER_MAX).ok_or_else(|| invalid("not the size of a chunk"))?;
+    let size = size.filter(|size| *size <= RESPONSE_BYTES_MAX).ok_or_else(|| invalid("not the size of a chunk"))?;
     let after = &framed[end + 2..];
     Ok(after.get(size + 2..).map(|rest| (&after[..size], rest)))
 }
 
 /// Moves complete chunks from `received` to `text`, and consumes events up to the first change event. Returns whether
 /// there was one.
-fn take_news(received: &mut Vec<u8>, text: &mut Vec<u8>) -> io::Result<bool> {
+fn take_change_event(received: &mut Vec<u8>, text: &mut Vec<u8>) -> io::Result<bool> {
     while let Some((chunk, rest)) = first_chunk(received)? {
         text.extend_from_slice(chunk);
         let taken = received.len() - rest.len();
@@ -301,12 +301,12 @@ mod tests {
         let (mut received, mut text, mut seen) = (Vec::new(), Vec::new(), Vec::new());
         for (place, byte) in stream.bytes().enumerate() {
             received.push(byte);
-            if take_news(&mut received, &mut text).unwrap() {
+            if take_change_event(&mut received, &mut text).unwrap() {
                 seen.push(place + 1);
             }
         }
         assert_eq!(seen, [27, stream.len()]);
-        assert!(take_news(&mut b"E\r\nevent: error\n\n\r\n".to_vec(), &mut text).is_err());
+        assert!(take_change_event(&mut b"E\r\nevent: error\n\n\r\n".to_vec(), &mut text).is_err());
     }
 
     #[test]

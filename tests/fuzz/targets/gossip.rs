@@ -26,7 +26,7 @@ fuzz_target!(|bytes: &[u8]| {
     let bytes = [b"L\x01\x00\x01l", body].concat();
     let mut gossip = member(0);
     let others = [1, 2].map(|number| member(number).me().profile);
-    gossip.assume(Instant::START, &others);
+    gossip.assume_alive(Instant::START, &others);
     let from = address(1);
     let outputs = match kind % 3 {
         0 => gossip.step(Instant::START, Input::Datagram { from, bytes }),

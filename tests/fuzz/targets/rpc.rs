@@ -3,7 +3,7 @@
 #![no_main]
 
 use agent_cluster::rpc::frame::{self, FrameError, Head, ReplyHead};
-use agent_cluster::rpc::wire::{self, Kind, Partial};
+use agent_cluster::rpc::wire::{self, Kind, PartialMessage};
 use agent_core::acl::{Access, Resource};
 use agent_core::fleet::wire::{Hello, RuleSet, SiteRequest};
 use agent_raft::{Rpc, wire as raft};
@@ -27,7 +27,7 @@ const KINDS: [Rpc; 9] = [
 const BODY_BYTES_MAX: usize = 64;
 const MESSAGE_BYTES_MAX: usize = wire::BODY_BYTES_MAX + 256;
 
-fn refused(error: &FrameError) {
+fn assert_has_message(error: &FrameError) {
     assert!(!error.to_string().is_empty());
 }
 
@@ -35,9 +35,9 @@ fn refused(error: &FrameError) {
 fn connection(bytes: &[u8]) {
     match wire::check_preamble(bytes) {
         Ok(_) => {}
-        Err(error) => refused(&error),
+        Err(error) => assert_has_message(&error),
     }
-    let (mut rest, mut partial) = (bytes, None::<Partial>);
+    let (mut rest, mut partial) = (bytes, None::<PartialMessage>);
     loop {
         match wire::parse(rest, BODY_BYTES_MAX) {
             Ok(Some((frame, size))) => {
@@ -45,18 +45,18 @@ fn connection(bytes: &[u8]) {
                 assert_eq!(wire::parse(&rest[..size - 1], BODY_BYTES_MAX), Ok(None));
                 let added = match (frame.kind, &mut partial) {
                     (Kind::Begin, _) => {
-                        Partial::begin(frame.body, MESSAGE_BYTES_MAX).map(|begun| partial = Some(begun))
+                        PartialMessage::begin(frame.body, MESSAGE_BYTES_MAX).map(|begun| partial = Some(begun))
                     }
                     (Kind::More, Some(partial)) => partial.add(frame.body),
                     _ => Ok(()),
                 };
                 if let Err(error) = added {
-                    return refused(&error);
+                    return assert_has_message(&error);
                 }
                 rest = &rest[size..];
             }
             Ok(None) => break,
-            Err(error) => return refused(&error),
+            Err(error) => return assert_has_message(&error),
         }
     }
     if let Some(partial) = partial {
@@ -71,7 +71,7 @@ fn check<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
             Some(head)
         }
         Err(error) => {
-            refused(&error);
+            assert_has_message(&error);
             None
         }
     }

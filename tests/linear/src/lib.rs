@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An operation on a key. Each value is written at most once, so a value identifies its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum KeyOperation {
     /// Reads the key.
     Get,
     /// Writes the key.
@@ -26,7 +26,7 @@ pub enum Asked {
 
 /// The response to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answered {
+pub enum KeyResponse {
     /// The result of a read.
     Read(Key),
     /// Whether a write succeeded.
@@ -44,30 +44,30 @@ pub struct Key {
 
 impl Key {
     /// Applies an operation, and returns the new state and the response.
-    fn ask(self, asked: Asked) -> (Key, Answered) {
+    fn ask(self, asked: KeyOperation) -> (Key, KeyResponse) {
         let is_free_for = |session| self.holder.is_none_or(|holder| holder == session);
         let (after, done) = match asked {
-            Asked::Get => return (self, Answered::Read(self)),
-            Asked::Put(value) => (Key { value: Some(value), ..self }, true),
-            Asked::Cas(expected, value) if self.value == expected => (Key { value: Some(value), ..self }, true),
-            Asked::Lock(session, value) if is_free_for(session) => {
+            KeyOperation::Get => return (self, KeyResponse::Read(self)),
+            KeyOperation::Put(value) => (Key { value: Some(value), ..self }, true),
+            KeyOperation::Cas(expected, value) if self.value == expected => (Key { value: Some(value), ..self }, true),
+            KeyOperation::Lock(session, value) if is_free_for(session) => {
                 (Key { value: Some(value), holder: Some(session) }, true)
             }
-            Asked::Unlock(session, value) if self.holder == Some(session) => {
+            KeyOperation::Unlock(session, value) if self.holder == Some(session) => {
                 (Key { value: Some(value), holder: None }, true)
             }
-            Asked::Delete => (Key::default(), true),
-            Asked::Cas(..) | Asked::Lock(..) | Asked::Unlock(..) => (self, false),
+            KeyOperation::Delete => (Key::default(), true),
+            KeyOperation::Cas(..) | KeyOperation::Lock(..) | KeyOperation::Unlock(..) => (self, false),
         };
-        (after, Answered::Done(done))
+        (after, KeyResponse::Done(done))
     }
 }
 
 /// An operation with the logical times of its call and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Operation {
-    asked: Asked,
-    answered: Option<Answered>,
+    asked: KeyOperation,
+    answered: Option<KeyResponse>,
     called_at: u64,
     answered_at: u64,
 }
@@ -87,7 +87,7 @@ pub struct Call {
 
 impl Histories {
     /// Records the start of an operation. Its outcome is unknown unless one is recorded later.
-    pub fn called(&mut self, key: &str, asked: Asked) -> Call {
+    pub fn called(&mut self, key: &str, asked: KeyOperation) -> Call {
         self.events += 1;
         let history = self.keys.entry(key.to_owned()).or_default();
         history.push(Operation { asked, answered: None, called_at: self.events, answered_at: u64::MAX });
@@ -95,7 +95,7 @@ impl Histories {
     }
 
     /// Records the response to an operation.
-    pub fn answered(&mut self, call: &Call, answered: Answered) {
+    pub fn answered(&mut self, call: &Call, answered: KeyResponse) {
         self.events += 1;
         if let Some(operation) = self.keys.get_mut(&call.key).and_then(|history| history.get_mut(call.place)) {
             operation.answered = Some(answered);
@@ -107,7 +107,7 @@ impl Histories {
     pub fn refused(&mut self, call: &Call) {
         // Turn it into a read without a response, which is consistent with any order.
         if let Some(operation) = self.keys.get_mut(&call.key).and_then(|history| history.get_mut(call.place)) {
-            operation.asked = Asked::Get;
+            operation.asked = KeyOperation::Get;
         }
     }
 
@@ -140,11 +140,11 @@ struct Step {
 fn is_linearizable(history: &[Operation]) -> bool {
     // A read without a response imposes no constraint.
     let mut left: Vec<Operation> =
-        history.iter().copied().filter(|op| op.answered.is_some() || op.asked != Asked::Get).collect();
+        history.iter().copied().filter(|op| op.answered.is_some() || op.asked != KeyOperation::Get).collect();
     left.sort_by_key(|operation| operation.called_at);
-    let mut taken = Taken(vec![0; left.len().div_ceil(64)]);
+    let mut taken = OperationSet(vec![0; left.len().div_ceil(64)]);
     let mut key = Key::default();
-    let mut seen: BTreeSet<(Taken, Key)> = BTreeSet::new();
+    let mut seen: BTreeSet<(OperationSet, Key)> = BTreeSet::new();
     let mut steps: Vec<Step> = Vec::new();
     let mut from = 0;
     loop {
@@ -182,20 +182,20 @@ fn is_linearizable(history: &[Operation]) -> bool {
 
 /// A bit set of operations.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Taken(Vec<u64>);
+struct OperationSet(Vec<u64>);
 
-impl Taken {
+impl OperationSet {
     fn has(&self, place: usize) -> bool {
         self.0[place / 64] >> (place % 64) & 1 == 1
     }
 
-    fn with(&self, place: usize) -> Taken {
+    fn with(&self, place: usize) -> OperationSet {
         let mut taken = self.clone();
         taken.0[place / 64] |= 1 << (place % 64);
         taken
     }
 
-    fn without(&self, place: usize) -> Taken {
+    fn without(&self, place: usize) -> OperationSet {
         let mut taken = self.clone();
         taken.0[place / 64] &= !(1 << (place % 64));
         taken
@@ -208,12 +208,12 @@ mod tests {
 
     const ABSENT: Key = Key { value: None, holder: None };
 
-    fn read(value: u64) -> Answered {
-        Answered::Read(Key { value: Some(value), holder: None })
+    fn read(value: u64) -> KeyResponse {
+        KeyResponse::Read(Key { value: Some(value), holder: None })
     }
 
     /// Builds a history of sequential operations.
-    fn in_turn(operations: &[(Asked, Answered)]) -> Histories {
+    fn sequential_history(operations: &[(KeyOperation, KeyResponse)]) -> Histories {
         let mut histories = Histories::default();
         for (asked, answered) in operations {
             let call = histories.called("k", *asked);
@@ -224,19 +224,19 @@ mod tests {
 
     #[test]
     fn a_valid_sequential_history_is_linearizable() {
-        let done = Answered::Done;
-        let histories = in_turn(&[
-            (Asked::Get, Answered::Read(ABSENT)),
-            (Asked::Put(1), done(true)),
-            (Asked::Cas(Some(1), 2), done(true)),
-            (Asked::Cas(Some(1), 3), done(false)),
-            (Asked::Lock(7, 4), done(true)),
-            (Asked::Lock(8, 5), done(false)),
-            (Asked::Unlock(8, 6), done(false)),
-            (Asked::Unlock(7, 7), done(true)),
-            (Asked::Get, read(7)),
-            (Asked::Delete, done(true)),
-            (Asked::Get, Answered::Read(ABSENT)),
+        let done = KeyResponse::Done;
+        let histories = sequential_history(&[
+            (KeyOperation::Get, KeyResponse::Read(ABSENT)),
+            (KeyOperation::Put(1), done(true)),
+            (KeyOperation::Cas(Some(1), 2), done(true)),
+            (KeyOperation::Cas(Some(1), 3), done(false)),
+            (KeyOperation::Lock(7, 4), done(true)),
+            (KeyOperation::Lock(8, 5), done(false)),
+            (KeyOperation::Unlock(8, 6), done(false)),
+            (KeyOperation::Unlock(7, 7), done(true)),
+            (KeyOperation::Get, read(7)),
+            (KeyOperation::Delete, done(true)),
+            (KeyOperation::Get, KeyResponse::Read(ABSENT)),
         ]);
 
         assert_eq!(histories.check(), Ok(()));
@@ -244,10 +244,10 @@ mod tests {
 
     #[test]
     fn a_stale_read_is_detected() {
-        let stale = in_turn(&[
-            (Asked::Put(1), Answered::Done(true)),
-            (Asked::Put(2), Answered::Done(true)),
-            (Asked::Get, read(1)),
+        let stale = sequential_history(&[
+            (KeyOperation::Put(1), KeyResponse::Done(true)),
+            (KeyOperation::Put(2), KeyResponse::Done(true)),
+            (KeyOperation::Get, read(1)),
         ]);
 
         assert!(stale.check().is_err());
@@ -255,7 +255,10 @@ mod tests {
 
     #[test]
     fn two_holders_of_a_lock_are_detected() {
-        let twice = in_turn(&[(Asked::Lock(1, 1), Answered::Done(true)), (Asked::Lock(2, 2), Answered::Done(true))]);
+        let twice = sequential_history(&[
+            (KeyOperation::Lock(1, 1), KeyResponse::Done(true)),
+            (KeyOperation::Lock(2, 2), KeyResponse::Done(true)),
+        ]);
 
         assert!(twice.check().is_err());
     }
@@ -263,10 +266,10 @@ mod tests {
     #[test]
     fn a_write_of_unknown_outcome_may_happen_late_or_never_but_not_twice() {
         let with_unknown = |reads: &[u64]| {
-            let mut histories = in_turn(&[(Asked::Put(1), Answered::Done(true))]);
-            histories.called("k", Asked::Put(2));
+            let mut histories = sequential_history(&[(KeyOperation::Put(1), KeyResponse::Done(true))]);
+            histories.called("k", KeyOperation::Put(2));
             for value in reads {
-                let call = histories.called("k", Asked::Get);
+                let call = histories.called("k", KeyOperation::Get);
                 histories.answered(&call, read(*value));
             }
             histories.check()
@@ -279,19 +282,19 @@ mod tests {
     #[test]
     fn concurrent_operations_may_take_effect_in_any_order() {
         let mut histories = Histories::default();
-        let (put, get) = (histories.called("k", Asked::Put(1)), histories.called("k", Asked::Get));
-        histories.answered(&put, Answered::Done(true));
-        histories.answered(&get, Answered::Read(ABSENT));
+        let (put, get) = (histories.called("k", KeyOperation::Put(1)), histories.called("k", KeyOperation::Get));
+        histories.answered(&put, KeyResponse::Done(true));
+        histories.answered(&get, KeyResponse::Read(ABSENT));
 
         assert_eq!(histories.check(), Ok(()));
     }
 
     #[test]
     fn a_rejected_write_must_have_no_effect() {
-        let mut histories = in_turn(&[(Asked::Put(1), Answered::Done(true))]);
-        let refused = histories.called("k", Asked::Put(2));
+        let mut histories = sequential_history(&[(KeyOperation::Put(1), KeyResponse::Done(true))]);
+        let refused = histories.called("k", KeyOperation::Put(2));
         histories.refused(&refused);
-        let get = histories.called("k", Asked::Get);
+        let get = histories.called("k", KeyOperation::Get);
         histories.answered(&get, read(2));
 
         assert!(histories.check().is_err());

@@ -39,7 +39,7 @@ impl Block {
 ///
 /// # Panics
 /// If all blocks are reserved, which takes thousands of processes.
-pub fn own_address() -> Ipv4Addr {
+pub fn unique_address() -> Ipv4Addr {
     static BLOCKS: Mutex<Vec<Block>> = Mutex::new(Vec::new());
     let mut blocks = BLOCKS.lock().unwrap_or_else(PoisonError::into_inner);
     if blocks.last().is_none_or(|block| block.next == u8::MAX) {
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn addresses_are_unique_and_have_equal_length() {
-        let many: BTreeSet<Ipv4Addr> = (0..400).map(|_| own_address()).collect();
+        let many: BTreeSet<Ipv4Addr> = (0..400).map(|_| unique_address()).collect();
         assert_eq!(many.len(), 400);
         assert!(many.iter().all(|address| address.to_string().len() == 15), "{many:?}");
     }

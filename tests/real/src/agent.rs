@@ -10,13 +10,13 @@ use std::{env, fs, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::address::own_address;
+use crate::address::unique_address;
 use crate::namespaces::Host;
 use crate::pool::until;
-use crate::tools::{peers_folder, programs_folder};
+use crate::tools::{binaries_dir, peers_dir};
 
 /// The timeout for an agent to become leader, exit, or log an expected line.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Which agent to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,9 +38,9 @@ impl Binary {
         let path = match self {
             Binary::Lictor | Binary::Peer => {
                 let named = if self == Binary::Peer { "LICTOR_PEER" } else { "LICTOR" };
-                env::var_os(named).map_or_else(|| programs_folder().join("lictor"), PathBuf::from)
+                env::var_os(named).map_or_else(|| binaries_dir().join("lictor"), PathBuf::from)
             }
-            Binary::Consul => peers_folder().join("consul/usr/bin/consul"),
+            Binary::Consul => peers_dir().join("consul/usr/bin/consul"),
         };
         let cure = if self == Binary::Consul { "tests/setup" } else { "cargo build --workspace" };
         assert!(path.exists(), "{} is not there: run `{cure}` first", path.display());
@@ -60,7 +60,7 @@ pub struct Agent {
 impl Agent {
     /// Starts `binary agent` on a unique address with these arguments.
     pub fn start(binary: Binary, arguments: &[&str]) -> Agent {
-        Agent::start_at(own_address(), binary, arguments)
+        Agent::start_at(unique_address(), binary, arguments)
     }
 
     /// Starts `binary agent` on `address` with these arguments.
@@ -84,7 +84,7 @@ impl Agent {
     pub fn start_with(binary: Binary, variables: &[(&str, String)], arguments: &[&str]) -> Agent {
         let mut command = Command::new(binary.path());
         command.envs(variables.iter().map(|(name, value)| (name, value)));
-        Agent::spawn(command, own_address(), arguments)
+        Agent::spawn(command, unique_address(), arguments)
     }
 
     /// Starts `lictor agent` on a host of a private network, with these environment variables and arguments.
@@ -105,13 +105,13 @@ impl Agent {
     }
 
     /// Starts `lictor agent` pinned to one CPU.
-    pub fn start_on_one_processor(arguments: &[&str]) -> Agent {
+    pub fn start_on_one_cpu(arguments: &[&str]) -> Agent {
         let status = fs::read_to_string("/proc/self/status").expect("Linux tells a process about itself");
         let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).map(str::trim);
         let first = allowed.and_then(|list| list.split(['-', ',']).next()).expect("it runs somewhere");
         let mut command = Command::new("taskset");
         command.args(["-c", first]).arg(Binary::Lictor.path());
-        Agent::spawn(command, own_address(), arguments)
+        Agent::spawn(command, unique_address(), arguments)
     }
 
     /// Starts the agent through `command`, which runs the binary with the arguments that are appended to it.
@@ -136,10 +136,10 @@ impl Agent {
     /// Reads the agent's output until a line contains `text`, and returns that line.
     ///
     /// # Panics
-    /// If the agent exits or is silent for [`PATIENCE`] first. The message includes all its output.
+    /// If the agent exits or is silent for [`AGENT_TIMEOUT`] first. The message includes all its output.
     pub fn wait_for_line(&mut self, text: &str) -> String {
         loop {
-            match self.lines.recv_timeout(PATIENCE) {
+            match self.lines.recv_timeout(AGENT_TIMEOUT) {
                 Ok(line) => {
                     let found = line.contains(text).then(|| line.clone());
                     self.said.push(line);
@@ -178,22 +178,23 @@ impl Agent {
     /// Waits for the agent to exit, and returns its exit code and output.
     ///
     /// # Panics
-    /// If the agent is killed by a signal or does not exit within [`PATIENCE`].
+    /// If the agent is killed by a signal or does not exit within [`AGENT_TIMEOUT`].
     pub fn wait(mut self) -> (i32, String) {
-        let status =
-            until(PATIENCE, "end of the agent", || self.process.try_wait().expect("our own child can be waited for"));
+        let status = until(AGENT_TIMEOUT, "end of the agent", || {
+            self.process.try_wait().expect("our own child can be waited for")
+        });
         let code = status.code().expect("it exited by itself");
         self.said.extend(self.lines.iter());
         (code, self.said.join("\n"))
     }
 
     /// Returns whether the process has exited, without blocking.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         self.process.try_wait().expect("our own child can be waited for").is_some()
     }
 
     /// Returns the agent's output so far.
-    pub fn said(&mut self) -> &[String] {
+    pub fn output_lines(&mut self) -> &[String] {
         self.said.extend(self.lines.try_iter());
         &self.said
     }

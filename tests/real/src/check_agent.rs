@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::address::own_address;
+use crate::address::unique_address;
 use crate::agent::{Agent, config_file};
 use crate::http::{get, request};
 use crate::plugins::{Case, component};
@@ -52,7 +52,7 @@ impl CheckAgent {
     pub fn start(command: Command, plugin: &'static str, configuration: &str) -> CheckAgent {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let file = config_file(directory.path(), "agent.hcl", configuration);
-        let mut agent = Agent::spawn(command, own_address(), &["-dev", &format!("-config-file={file}")]);
+        let mut agent = Agent::spawn(command, unique_address(), &["-dev", &format!("-config-file={file}")]);
         agent.wait_for_leadership();
         let is_loaded = || get(agent.address, "/v1/agent/plugins")[0]["Serving"].is_object();
         until(TIMEOUT, "loaded plugin", || is_loaded().then_some(()));

@@ -34,7 +34,7 @@ struct Run {
 }
 
 /// The environment that cases run in: a binary named `consul`, an agent and a private directory.
-pub struct Bench {
+pub struct CliHarness {
     /// The agent that commands talk to.
     pub address: Ipv4Addr,
     /// The working directory of commands, which also holds the files that cases create.
@@ -43,9 +43,9 @@ pub struct Bench {
     variables: Vec<(String, String)>,
 }
 
-impl Bench {
+impl CliHarness {
     /// Sets up the environment in `folder`, which must be empty and writable.
-    pub fn new(binary: Binary, address: Ipv4Addr, folder: &Path) -> Bench {
+    pub fn new(binary: Binary, address: Ipv4Addr, folder: &Path) -> CliHarness {
         let tools = folder.join("bin");
         fs::create_dir(&tools).expect("the folder is empty and writable");
         symlink(binary.path(), tools.join("consul")).expect("the folder is writable");
@@ -57,11 +57,11 @@ impl Bench {
             ("address", address.to_string()),
         ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value)).into();
-        Bench { address, folder: folder.to_owned(), binary, variables }
+        CliHarness { address, folder: folder.to_owned(), binary, variables }
     }
 
     /// Adds an environment variable for the commands.
-    pub fn with(mut self, name: &str, value: &str) -> Bench {
+    pub fn with(mut self, name: &str, value: &str) -> CliHarness {
         self.variables.push((name.to_owned(), value.to_owned()));
         self
     }
@@ -116,7 +116,7 @@ impl Bench {
             return None;
         }
         let (wanted, shown) = (expected.join("\n"), got.join("\n"));
-        *expected = got.iter().map(|line| self.generalized(line)).collect();
+        *expected = got.iter().map(|line| self.with_placeholders(line)).collect();
         Some(format!("$ {}\n--- expected\n{wanted}\n--- got\n{shown}\n", run.line))
     }
 
@@ -173,7 +173,7 @@ impl Bench {
     }
 
     /// Replaces the parts of an output line that vary between runs with placeholders.
-    fn generalized(&self, line: &str) -> String {
+    fn with_placeholders(&self, line: &str) -> String {
         let line = line.replace(&self.folder.display().to_string(), "«folder»");
         let line = line.replace(&self.address.to_string(), "«address»");
         let replaced = |line: String, pattern: &str, mark: &str| {
@@ -231,10 +231,10 @@ impl Step {
             }
             Step::Run(Run { line, ours_alone, expected, ours }) => {
                 text.push_str(&format!("{} {line}\n", if *ours_alone { '%' } else { '$' }));
-                expected.iter().for_each(|line| text.push_str(&visible(line)));
+                expected.iter().for_each(|line| text.push_str(&mark_trailing_whitespace(line)));
                 if let Some((reason, lines)) = ours {
                     text.push_str(&format!("~ {reason}\n"));
-                    lines.iter().for_each(|line| text.push_str(&visible(line)));
+                    lines.iter().for_each(|line| text.push_str(&mark_trailing_whitespace(line)));
                 }
             }
         }
@@ -242,6 +242,6 @@ impl Step {
 }
 
 /// Formats an output line, marking its end if it has trailing whitespace.
-fn visible(line: &str) -> String {
+fn mark_trailing_whitespace(line: &str) -> String {
     format!("{line}{}\n", if line.ends_with([' ', '\t']) { "«»" } else { "" })
 }

@@ -8,9 +8,9 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::agent::PATIENCE;
+use crate::agent::AGENT_TIMEOUT;
 use crate::pool::until;
-use crate::tools::{installed, tools_folder};
+use crate::tools::{installed, tools_dir};
 
 /// A running peer.
 pub struct Device {
@@ -45,7 +45,7 @@ impl Device {
     /// Starts `peers/modbus_rtu.py`, whose serial port is the file `port`.
     pub fn modbus_rtu(delay_seconds: f64) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let mut command = Command::new(tools_folder().join("python/bin/python"));
+        let mut command = Command::new(tools_dir().join("python/bin/python"));
         command.arg(script("modbus_rtu.py")).arg(directory.path().join("port")).arg(delay_seconds.to_string());
         Device::start(command, directory, false, |device| device.output().contains("ready"))
     }
@@ -68,7 +68,7 @@ impl Device {
         command.stdin(Stdio::piped()).stderr(output.try_clone().expect("a file descriptor")).stdout(output);
         let process = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}; run tests/setup first"));
         let mut device = Device { process, directory, exits_by_itself };
-        until(2 * PATIENCE, "device that is ready", || {
+        until(2 * AGENT_TIMEOUT, "device that is ready", || {
             let status = device.process.try_wait().expect("the child can be waited for");
             assert!(status.is_none(), "{command:?} exited: {}", device.output());
             is_ready(&device).then_some(())

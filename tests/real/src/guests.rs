@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use serde_json::Value;
 
 use crate::http::{get, get_until};
-use crate::tools::target_folder;
+use crate::tools::target_dir;
 
 /// Returns the bytes of a guest component.
 ///
@@ -77,7 +77,7 @@ pub fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> String
 
 /// Builds the guests. Tests run as concurrent processes; cargo's lock ensures that only one of them builds.
 fn build() -> PathBuf {
-    let target = target_folder().join("guests");
+    let target = target_dir().join("guests");
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../guests/Cargo.toml");
     let built = Command::new(env!("CARGO"))
         .args(["build", "--quiet", "--locked", "--release", "--target", "wasm32-wasip2", "--manifest-path"])

@@ -57,7 +57,7 @@ impl Connection {
     ///
     /// # Errors
     /// Any I/O error.
-    pub fn with_patience(self, patience: Duration) -> io::Result<Connection> {
+    pub fn with_read_timeout(self, patience: Duration) -> io::Result<Connection> {
         self.stream.get_ref().set_read_timeout(Some(patience))?;
         Ok(self)
     }

@@ -26,7 +26,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::http::Connection;
 use crate::tools::installed;
 
-/// The percentage of packets that [`Network::lose`] drops in each direction.
+/// The percentage of packets that [`Network::enable_packet_loss`] drops in each direction.
 pub const LOSS_PERCENT: u8 = 20;
 
 /// The maximum number of hosts in a network.
@@ -36,10 +36,10 @@ pub const HOSTS_MAX: usize = 100;
 const PREFIX: &str = "lictor-";
 
 /// The directory where `ip netns` stores named namespaces.
-const NAMES: &str = "/run/netns";
+const NETNS_DIR: &str = "/run/netns";
 
 /// The timeout for connecting to an agent on the same host.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Hosts and their switch. Dropping it removes them.
 pub struct Network {
@@ -62,7 +62,7 @@ impl Network {
     /// If the namespaces cannot be created.
     pub fn of(count: usize) -> Network {
         assert!(count <= HOSTS_MAX, "at most {HOSTS_MAX} hosts, not {count}");
-        remove_what_is_left_behind();
+        remove_orphans();
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let prefix = format!("{PREFIX}{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let host = |number: usize| Host {
@@ -133,13 +133,13 @@ impl Network {
     }
 
     /// Drops each packet between two hosts with a probability of [`LOSS_PERCENT`].
-    pub fn lose(&self) {
+    pub fn enable_packet_loss(&self) {
         let all: Vec<usize> = (0..self.hosts.len()).collect();
         all.iter().for_each(|place| self.drop_between("lossy", &[*place], true, false));
     }
 
     /// Puts a host behind a stateful firewall that blocks inbound connections.
-    pub fn let_nobody_in(&self, place: usize) {
+    pub fn block_inbound(&self, place: usize) {
         let rules = r#"table inet router {
             chain input {
                 type filter hook input priority 0; policy drop;
@@ -152,7 +152,7 @@ impl Network {
 
     /// Puts a host behind NAT with the external address 10.77.0.`number`. Calling this again changes the external
     /// address, and the previous one becomes unreachable.
-    pub fn appear_as(&self, place: usize, number: u8) {
+    pub fn set_nat_address(&self, place: usize, number: u8) {
         assert!(usize::from(number) > HOSTS_MAX, "up to {HOSTS_MAX} hosts may have that address");
         let Host { namespace, address } = &self.hosts[place];
         let outside = Ipv4Addr::new(10, 77, 0, number);
@@ -238,7 +238,7 @@ impl Host {
     /// # Panics
     /// When the host was removed.
     pub fn enter(&self) {
-        let name = File::open(Path::new(NAMES).join(&self.namespace)).expect("the host is there");
+        let name = File::open(Path::new(NETNS_DIR).join(&self.namespace)).expect("the host is there");
         move_into_link_name_space(name.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may enter namespaces");
     }
 
@@ -247,15 +247,15 @@ impl Host {
     /// # Errors
     /// Any I/O error.
     pub fn connect(&self) -> io::Result<Connection> {
-        Connection::over(self.reach(8500)?)
+        Connection::over(self.connect_to_port(8500)?)
     }
 
     /// Opens a connection to a port of this host, from this host.
     ///
     /// # Errors
     /// Any I/O error.
-    pub fn reach(&self, port: u16) -> io::Result<TcpStream> {
-        self.on(|| TcpStream::connect_timeout(&SocketAddr::from((self.address, port)), CONNECT_PATIENCE))
+    pub fn connect_to_port(&self, port: u16) -> io::Result<TcpStream> {
+        self.on(|| TcpStream::connect_timeout(&SocketAddr::from((self.address, port)), CONNECT_TIMEOUT))
     }
 
     /// Listens on a port of this host.
@@ -287,7 +287,7 @@ impl SmallDisk {
     /// # Panics
     /// If `mount` fails.
     pub fn of(mib: u32) -> SmallDisk {
-        remove_what_is_left_behind();
+        remove_orphans();
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let name = format!("{PREFIX}{}-disk{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let path = std::env::temp_dir().join(name);
@@ -302,7 +302,7 @@ impl SmallDisk {
         &self.path
     }
 
-    /// Fills the disk completely with a file that [`SmallDisk::make_room`] removes.
+    /// Fills the disk completely with a file that [`SmallDisk::free_space`] removes.
     pub fn fill(&self) {
         let mut filler = File::create(self.filler()).expect("a file can be made on it");
         let block = vec![0_u8; 64 * 1024];
@@ -311,7 +311,7 @@ impl SmallDisk {
     }
 
     /// Undoes [`SmallDisk::fill`].
-    pub fn make_room(&self) {
+    pub fn free_space(&self) {
         fs::remove_file(self.filler()).expect("the disk was filled");
     }
 
@@ -351,7 +351,7 @@ fn remove(namespace: &str) {
 }
 
 /// Removes the namespaces and disks of processes that no longer exist.
-fn remove_what_is_left_behind() {
+fn remove_orphans() {
     let is_orphan = |name: &str| {
         let process = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
         process.is_some_and(|process| !Path::new("/proc").join(process.to_string()).exists())
@@ -360,7 +360,7 @@ fn remove_what_is_left_behind() {
         let entries = fs::read_dir(folder).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| is_orphan(name)).collect()
     };
-    orphans(Path::new(NAMES)).iter().for_each(|name| remove(name));
+    orphans(Path::new(NETNS_DIR)).iter().for_each(|name| remove(name));
     let temporary = std::env::temp_dir();
     orphans(&temporary).iter().for_each(|name| unmount(&temporary.join(name)));
 }

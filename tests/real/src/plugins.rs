@@ -8,17 +8,17 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::agent::{Agent, Binary, PATIENCE, config_file};
+use crate::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use crate::http::{Response, get, request};
 use crate::pool::until;
-use crate::tools::{succeeded, target_folder};
+use crate::tools::{expect_success, target_dir};
 
 /// Returns the path of a component built by `just plugins`.
 ///
 /// # Panics
 /// If the component is missing. The message names the command that builds it.
 pub fn component(name: &str) -> PathBuf {
-    let folder = target_folder().join("plugins/wasm32-wasip2/release");
+    let folder = target_dir().join("plugins/wasm32-wasip2/release");
     let file = folder.join(format!("{}.wasm", name.replace('-', "_")));
     assert!(file.exists(), "{} is not there: run `just plugins` first", file.display());
     file
@@ -97,7 +97,7 @@ impl PluginAgent {
     /// # Panics
     /// On timeout.
     pub fn wait_for(&self, name: &str, status: &str, part: &str) {
-        until(PATIENCE, &format!("check {name} that is {status} and says {part:?}"), || {
+        until(AGENT_TIMEOUT, &format!("check {name} that is {status} and says {part:?}"), || {
             let (found, output) = self.outcome(name);
             (found == status && output.contains(part)).then_some(())
         });
@@ -105,7 +105,7 @@ impl PluginAgent {
 
     /// Waits for a check to run, and returns its status and output.
     pub fn outcome(&self, name: &str) -> (String, String) {
-        until(PATIENCE, "outcome of the check", || {
+        until(AGENT_TIMEOUT, "outcome of the check", || {
             let checks = get(self.agent.address, "/v1/agent/checks");
             let field = |field: &str| checks[name][field].as_str().unwrap_or_default().to_owned();
             let (status, output) = (field("Status"), field("Output"));
@@ -127,7 +127,7 @@ impl PluginAgent {
             .arg(format!("-config={config}"))
             .arg(component(renderer))
             .output();
-        succeeded(done.expect("the binary can be started"));
+        expect_success(done.expect("the binary can be started"));
         fs::read_to_string(folder.path().join("out/out")).expect("the renderer's file")
     }
 }

@@ -14,13 +14,13 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::agent::{Agent, PATIENCE, config_file};
+use crate::agent::{AGENT_TIMEOUT, Agent, config_file};
 use crate::http::Response;
 use crate::namespaces::{Host, Network, SmallDisk};
 use crate::tools::faketime_library;
 
 /// The timeout for one response.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A cluster. Dropping it kills its agents and removes its network.
 pub struct Pool {
@@ -74,19 +74,19 @@ impl Pool {
         let members = (0..servers + clients).map(|place| member(plan, place, &network, folder.path())).collect();
         let agents = (0..servers + clients).map(|_| None).collect();
         let mut pool = Pool { agents, members, network, _folder: folder, servers };
-        (0..servers).for_each(|place| pool.begin(place));
+        (0..servers).for_each(|place| pool.start_agent(place));
         for place in 0..servers {
             pool.wait_for_peers(place, servers);
         }
-        (servers..servers + clients).for_each(|place| pool.begin(place));
+        (servers..servers + clients).for_each(|place| pool.start_agent(place));
         for place in servers..servers + clients {
-            until(PATIENCE, "client that reaches a leader", || pool.leader_seen_by(place));
+            until(AGENT_TIMEOUT, "client that reaches a leader", || pool.leader_seen_by(place));
         }
         pool
     }
 
     fn wait_for_peers(&self, place: usize, count: usize) {
-        until(PATIENCE, "a cluster with a leader", || {
+        until(AGENT_TIMEOUT, "a cluster with a leader", || {
             let peers = self.get(place, "/v1/status/peers")?;
             (peers.as_array()?.len() == count && self.leader_seen_by(place).is_some()).then_some(())
         });
@@ -126,7 +126,7 @@ impl Pool {
     }
 
     /// Starts a stopped agent.
-    pub fn begin(&mut self, place: usize) {
+    pub fn start_agent(&mut self, place: usize) {
         assert!(self.agents[place].is_none(), "{} runs already", self.members[place].name);
         let Member { arguments, variables, .. } = &self.members[place];
         self.agents[place] = Some(Agent::start_on(self.network.host(place), variables, arguments));
@@ -153,7 +153,7 @@ impl Pool {
     /// Kills an agent with `SIGKILL`.
     pub fn kill(&mut self, place: usize) {
         let mut agent = self.take(place);
-        self.members[place].said.extend_from_slice(agent.said());
+        self.members[place].said.extend_from_slice(agent.output_lines());
         agent.kill();
     }
 
@@ -177,7 +177,7 @@ impl Pool {
     pub fn write_logs(&mut self, folder: &Path) {
         fs::create_dir_all(folder).expect("the folder can be made");
         for (member, agent) in self.members.iter().zip(&mut self.agents) {
-            let now = agent.as_mut().map(Agent::said).unwrap_or_default();
+            let now = agent.as_mut().map(Agent::output_lines).unwrap_or_default();
             let all = [&member.said, now].concat().join("\n");
             fs::write(folder.join(format!("{}.log", member.name)), all).expect("the folder can be written");
         }
@@ -190,7 +190,7 @@ impl Pool {
         agent.signal(signal);
         if signal == Signal::STOP {
             let id = agent.id();
-            until(PATIENCE, "agent that stands still", || is_stopped(id).then_some(()));
+            until(AGENT_TIMEOUT, "agent that stands still", || is_stopped(id).then_some(()));
         }
     }
 
@@ -199,7 +199,7 @@ impl Pool {
     /// # Errors
     /// The request fails or times out.
     pub fn request(&self, place: usize, method: &str, path: &str, body: &[u8]) -> io::Result<Response> {
-        self.host(place).connect()?.with_patience(ANSWER_PATIENCE)?.request(method, path, body)
+        self.host(place).connect()?.with_read_timeout(RESPONSE_TIMEOUT)?.request(method, path, body)
     }
 
     /// Returns the JSON body of a GET request, or `None` unless the status is 200.
@@ -230,7 +230,7 @@ impl Pool {
 
     /// Waits until all running servers agree on the leader, and returns it.
     pub fn leader(&self) -> usize {
-        until(PATIENCE, "servers that agree on a leader", || {
+        until(AGENT_TIMEOUT, "servers that agree on a leader", || {
             let mut running = self.servers().filter(|place| self.agents[*place].is_some());
             let leader = self.leader_seen_by(running.next()?)?;
             (self.agents[leader].is_some() && running.all(|place| self.leader_seen_by(place) == Some(leader)))
@@ -300,7 +300,7 @@ fn is_stopped(id: u32) -> bool {
 
 /// Calls `act` repeatedly for this duration.
 #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "processes run in real time")]
-pub fn throughout(time: Duration, mut act: impl FnMut()) {
+pub fn repeat_for(time: Duration, mut act: impl FnMut()) {
     let began = std::time::Instant::now();
     while began.elapsed() < time {
         act();

@@ -2,19 +2,19 @@
 
 use serde_json::Value;
 
-use crate::agent::{Agent, PATIENCE};
+use crate::agent::{AGENT_TIMEOUT, Agent};
 use crate::namespaces::Network;
 use crate::pool::until;
 
 /// A hub and two datacenters behind NAT, each on its own host.
-pub struct Routed {
+pub struct NatDatacenters {
     /// The hosts. The first is the hub.
     pub network: Network,
     /// The agent on each host.
     pub agents: [Agent; 3],
 }
 
-impl Routed {
+impl NatDatacenters {
     /// The datacenter names.
     pub const NAMES: [&str; 3] = ["hub", "east", "west"];
 
@@ -22,11 +22,11 @@ impl Routed {
     ///
     /// # Panics
     /// If an agent fails to start.
-    pub fn start() -> Routed {
+    pub fn start() -> NatDatacenters {
         let network = Network::of(Self::NAMES.len());
         for place in [1, 2] {
-            network.let_nobody_in(place);
-            network.appear_as(place, 200 + u8::try_from(place).expect("a small number"));
+            network.block_inbound(place);
+            network.set_nat_address(place, 200 + u8::try_from(place).expect("a small number"));
         }
         let start = |place: usize, more: &[String]| {
             let datacenter = format!("-datacenter={}", Self::NAMES[place]);
@@ -38,32 +38,32 @@ impl Routed {
         };
         let hub = start(0, &[]);
         let invited = || {
-            let made = ask(&network, 0, "PUT", "/v1/operator/invitation", br#"{"Wan":true}"#);
+            let made = request_on_host(&network, 0, "PUT", "/v1/operator/invitation", br#"{"Wan":true}"#);
             let made: Value = serde_json::from_str(&made).expect("JSON");
             vec![format!("-retry-join-wan={}", made["Invitation"].as_str().expect("a line"))]
         };
         let agents = [hub, start(1, &invited()), start(2, &invited())];
         for (place, name) in Self::NAMES.iter().enumerate() {
-            ask(&network, place, "PUT", "/v1/kv/where", name.as_bytes());
+            request_on_host(&network, place, "PUT", "/v1/kv/where", name.as_bytes());
         }
-        let sites = Routed { network, agents };
-        sites.until_all_answer();
+        let sites = NatDatacenters { network, agents };
+        sites.wait_until_all_reachable();
         sites
     }
 
     /// Returns whether one datacenter can read from another.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
         let name = Self::NAMES[to];
-        ask(&self.network, from, "GET", &format!("/v1/kv/where?raw&dc={name}"), b"") == name
+        request_on_host(&self.network, from, "GET", &format!("/v1/kv/where?raw&dc={name}"), b"") == name
     }
 
     /// Waits until all datacenters can reach each other.
     ///
     /// # Panics
     /// On timeout.
-    pub fn until_all_answer(&self) {
+    pub fn wait_until_all_reachable(&self) {
         for (from, to) in (0..3).flat_map(|from| (0..3).map(move |to| (from, to))) {
-            until(PATIENCE, Self::NAMES[to], || self.reaches(from, to).then_some(()));
+            until(AGENT_TIMEOUT, Self::NAMES[to], || self.reaches(from, to).then_some(()));
         }
     }
 }
@@ -72,7 +72,7 @@ impl Routed {
 ///
 /// # Panics
 /// If the agent does not respond.
-pub fn ask(network: &Network, place: usize, method: &str, path: &str, body: &[u8]) -> String {
+pub fn request_on_host(network: &Network, place: usize, method: &str, path: &str, body: &[u8]) -> String {
     let mut connection = network.host(place).connect().expect("the agent accepts connections");
     connection.request(method, path, body).expect("the agent answers").text()
 }

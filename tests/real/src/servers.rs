@@ -11,10 +11,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
-use crate::address::own_address;
-use crate::agent::PATIENCE;
+use crate::address::unique_address;
+use crate::agent::AGENT_TIMEOUT;
 use crate::pool::until;
-use crate::tools::{installed, succeeded};
+use crate::tools::{expect_success, installed};
 
 /// A process that listens on loopback.
 pub struct Server {
@@ -37,7 +37,7 @@ const PORT: u16 = 7100;
 
 /// Returns an unused address that stays reserved however long the server takes to start listening.
 pub fn free_address() -> SocketAddr {
-    SocketAddr::from((own_address(), PORT))
+    SocketAddr::from((unique_address(), PORT))
 }
 
 impl Server {
@@ -53,7 +53,7 @@ impl Server {
         let process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let process = process.unwrap_or_else(|error| panic!("{command:?}: {error}; run tests/setup first"));
         let server = Server { address, process, folder };
-        until(PATIENCE, "server that accepts", || TcpStream::connect(address).ok());
+        until(AGENT_TIMEOUT, "server that accepts", || TcpStream::connect(address).ok());
         server
     }
 
@@ -78,7 +78,7 @@ pub fn mosquitto() -> Server {
     Server::start(|folder, address| {
         let passwords = folder.join("passwords");
         let made = installed("mosquitto_passwd").args(["-b", "-c"]).arg(&passwords).args(["edge", "secret"]).output();
-        succeeded(made.expect("mosquitto_passwd runs"));
+        expect_success(made.expect("mosquitto_passwd runs"));
         let config = folder.join("mosquitto.conf");
         let (ip, port) = (address.ip(), address.port());
         let text =
@@ -108,7 +108,7 @@ pub fn tls(days: u32, arguments: &[&str]) -> Server {
             .arg(&key)
             .arg("-out")
             .arg(&certificate);
-        succeeded(make.output().expect("openssl runs"));
+        expect_success(make.output().expect("openssl runs"));
         let mut command = installed("openssl");
         command.args(["s_server", "-quiet", "-accept", &address.to_string()]).args(arguments);
         command.arg("-key").arg(key).arg("-cert").arg(certificate);
@@ -117,7 +117,7 @@ pub fn tls(days: u32, arguments: &[&str]) -> Server {
 }
 
 /// Starts an in-process server that handles each connection with `answer`.
-pub fn ours(answer: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
+pub fn mock_server(answer: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("an address");
     thread::spawn(move || listener.incoming().flatten().for_each(&answer));
@@ -126,7 +126,7 @@ pub fn ours(answer: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
 
 /// Starts a server that sends endless random bytes to each client.
 pub fn noise() -> SocketAddr {
-    ours(|mut stream| {
+    mock_server(|mut stream| {
         let mut random = StdRng::seed_from_u64(1);
         let mut noise = [0; 4096];
         loop {
@@ -141,7 +141,7 @@ pub fn noise() -> SocketAddr {
 /// Starts a Modbus TCP device. The holding registers contain `holding`, starting at 0, and every input register is 7.
 /// Reads past the holding registers fail as the standard specifies.
 pub fn modbus(holding: Vec<u16>) -> SocketAddr {
-    ours(move |mut stream| {
+    mock_server(move |mut stream| {
         let mut request = [0; 12];
         while stream.read_exact(&mut request).is_ok() {
             let word = |at: usize| usize::from(u16::from_be_bytes([request[at], request[at + 1]]));
@@ -170,7 +170,7 @@ pub fn modbus(holding: Vec<u16>) -> SocketAddr {
 
 /// An HTTP server that answers every request with this status line and body.
 pub fn http(status: &'static str, body: &'static str) -> SocketAddr {
-    ours(move |mut stream| {
+    mock_server(move |mut stream| {
         let mut head = [0; 4096];
         if stream.read(&mut head).is_ok_and(|read| read > 0) {
             let length = body.len();

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::json;
 
 use crate::agent::{Agent, Binary, config_file};
-use crate::tools::{installed, peers_folder, tools_folder};
+use crate::tools::{installed, peers_dir, tools_dir};
 
 /// The secret of the management token in ACL stories.
 const SECRET: &str = "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10";
@@ -32,19 +32,19 @@ pub enum Story {
 /// Runs a Go program against the client source that `get-consul --go` unpacks.
 fn go(program: &Path) -> Command {
     let mut command = installed("go");
-    command.arg("run").arg(program).env("GOPATH", peers_folder().join("go/usr/share/gocode"));
+    command.arg("run").arg(program).env("GOPATH", peers_dir().join("go/usr/share/gocode"));
     command.env("GO111MODULE", "off").env("CGO_ENABLED", "0");
     command
 }
 
 impl Story {
-    fn is_about_tokens(self) -> bool {
+    fn uses_acls(self) -> bool {
         !matches!(self, Story::Python | Story::Npm)
     }
 
     fn command(self, address: Ipv4Addr) -> Command {
         let clients = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("clients");
-        let tools = tools_folder();
+        let tools = tools_dir();
         let of = |program: PathBuf, file: &str| {
             let mut command = installed(&program.to_string_lossy());
             command.arg(clients.join(file));
@@ -65,7 +65,7 @@ impl Story {
             command.arg(tools.join("npm"));
         }
         command.arg(address.to_string());
-        if self.is_about_tokens() {
+        if self.uses_acls() {
             command.arg(SECRET);
         }
         command
@@ -74,7 +74,7 @@ impl Story {
     /// Returns the agent configuration for this story.
     fn config(self) -> String {
         let mut config = json!({"node_name": "story", "ports": {"grpc": -1}});
-        if self.is_about_tokens() {
+        if self.uses_acls() {
             config["primary_datacenter"] = "dc1".into();
             config["acl"] =
                 json!({"enabled": true, "default_policy": "deny", "tokens": {"master": SECRET, "agent": SECRET}});
@@ -86,7 +86,7 @@ impl Story {
     ///
     /// # Panics
     /// If the client fails. The message includes its output.
-    pub fn told_to(self, binary: Binary) -> String {
+    pub fn run_against(self, binary: Binary) -> String {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let agent = Agent::start(
             binary,

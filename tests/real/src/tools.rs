@@ -5,27 +5,27 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 /// Returns the cache directory that `tests/setup` fills.
-pub fn tools_folder() -> PathBuf {
+pub fn tools_dir() -> PathBuf {
     let home = PathBuf::from(env::var_os("HOME").expect("HOME is set"));
     env::var_os("LICTOR_TOOLS").map_or(home.join(".cache/lictor/tools"), PathBuf::from)
 }
 
 /// Returns the cache directory that `tests/real/get-consul` fills.
-pub fn peers_folder() -> PathBuf {
+pub fn peers_dir() -> PathBuf {
     let home = PathBuf::from(env::var_os("HOME").expect("HOME is set"));
     env::var_os("PEERS_CACHE").map_or(home.join(".cache/lictor-peers"), PathBuf::from)
 }
 
 /// The link or wrapper that `tests/setup` creates for a program of `tests/programs.txt`.
 pub fn tool(program: &str) -> PathBuf {
-    tools_folder().join("bin").join(program)
+    tools_dir().join("bin").join(program)
 }
 
 /// A command for a program that `tests/setup` provides. Its child processes find those programs too.
 pub fn installed(program: &str) -> Command {
     let mut command = Command::new(program);
     let inherited = env::var("PATH").unwrap_or_default();
-    command.env("PATH", format!("{}:{inherited}:/usr/sbin:/sbin", tools_folder().join("bin").display()));
+    command.env("PATH", format!("{}:{inherited}:/usr/sbin:/sbin", tools_dir().join("bin").display()));
     command
 }
 
@@ -34,7 +34,7 @@ pub fn installed(program: &str) -> Command {
 /// # Panics
 /// When the library is missing.
 pub fn faketime_library() -> String {
-    let library = tools_folder().join("lib/libfaketimeMT.so.1");
+    let library = tools_dir().join("lib/libfaketimeMT.so.1");
     assert!(library.exists(), "{} is missing: run tests/setup", library.display());
     library.display().to_string()
 }
@@ -43,14 +43,14 @@ pub fn faketime_library() -> String {
 ///
 /// # Panics
 /// If the process failed. The message includes its output.
-pub fn succeeded(done: Output) -> String {
+pub fn expect_success(done: Output) -> String {
     let said = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     assert!(done.status.success(), "{}: {said}", done.status);
     said
 }
 
 /// Returns the directory of this build's binaries, including the agent: `<target>/<profile>`.
-pub fn programs_folder() -> PathBuf {
+pub fn binaries_dir() -> PathBuf {
     let program = env::current_exe().expect("a running program has a path");
     let folder = program.parent().expect("a program lies in a folder");
     // Test binaries are in its `deps` subdirectory.
@@ -59,6 +59,6 @@ pub fn programs_folder() -> PathBuf {
 }
 
 /// Returns the target directory of this build.
-pub fn target_folder() -> PathBuf {
-    programs_folder().parent().expect("cargo builds into a target folder").to_owned()
+pub fn target_dir() -> PathBuf {
+    binaries_dir().parent().expect("cargo builds into a target folder").to_owned()
 }

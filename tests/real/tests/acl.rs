@@ -6,10 +6,10 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::cases;
-use real::command_case::Bench;
+use real::command_case::CliHarness;
 use real::http::{Connection, Response};
 use real::pool::until;
 use real::tools::installed;
@@ -23,13 +23,13 @@ fn send(address: Ipv4Addr, method: &str, path: &str, body: &str) -> Response {
     connection.request(method, path, body.as_bytes()).expect("the agent answers")
 }
 
-fn by(token: &str, path: &str) -> String {
+fn with_token_param(token: &str, path: &str) -> String {
     let separator = if path.contains('?') { '&' } else { '?' };
     if token.is_empty() { path.to_owned() } else { format!("{path}{separator}token={token}") }
 }
 
 /// Returns the argument for a configuration with a default ACL policy of `deny`.
-fn deny(folder: &Path) -> String {
+fn default_deny_argument(folder: &Path) -> String {
     let config = json!({
         "ports": {"grpc": -1}, "primary_datacenter": "dc1",
         "acl": {"enabled": true, "default_policy": "deny", "token_ttl": "1ms", "tokens": {"master": MASTER, "agent": MASTER}},
@@ -40,17 +40,18 @@ fn deny(folder: &Path) -> String {
 /// Starts a default-deny agent, and waits until its bootstrap token works and its node is in the catalog.
 fn start(binary: Binary, more: &[&str]) -> Agent {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let mut agent = Agent::start(binary, &[&["-dev", "-node=n1", &deny(folder.path())], more].concat());
+    let mut agent =
+        Agent::start(binary, &[&["-dev", "-node=n1", &default_deny_argument(folder.path())], more].concat());
     agent.wait_for_leadership();
-    until_known(agent)
+    wait_until_in_catalog(agent)
 }
 
 /// Waits until the agent's node is in the catalog.
-fn until_known(agent: Agent) -> Agent {
+fn wait_until_in_catalog(agent: Agent) -> Agent {
     let mut index = "0".to_owned();
     loop {
         // Until the token exists, the response is empty and its index is meaningless.
-        let path = by(MASTER, &format!("/v1/catalog/node/n1?wait=1s&index={index}"));
+        let path = with_token_param(MASTER, &format!("/v1/catalog/node/n1?wait=1s&index={index}"));
         let response = send(agent.address, "GET", &path, "");
         if response.status == 200 && response.text().contains("consul-network-segment") {
             return agent;
@@ -67,7 +68,7 @@ fn stories(binary: Binary) {
             let (path, body) = (request.path.replace("MASTER", MASTER), String::from_utf8_lossy(&request.body));
             send(agent.address, &request.method, &path, &body)
         };
-        differences.extend(cases::at_once(cases::http::replay(&file, tell)));
+        differences.extend(cases::expect_ready(cases::http::replay(&file, tell)));
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
@@ -76,7 +77,7 @@ fn stories(binary: Binary) {
 fn command_lines(program: Binary, binary: Binary) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let agent = start(binary, &[]);
-    let mut bench = Bench::new(program, agent.address, folder.path()).with("CONSUL_HTTP_TOKEN", MASTER);
+    let mut bench = CliHarness::new(program, agent.address, folder.path()).with("CONSUL_HTTP_TOKEN", MASTER);
     for file in cases::files("acl", "txt").into_iter().filter(|file| file.ends_with("cli.txt")) {
         let (differences, recorded) = bench.replay(&fs::read_to_string(&file).expect("cases are text"));
         if binary == Binary::Consul && env::var_os("RECORD").is_some() {
@@ -129,9 +130,9 @@ fn tokens(address: Ipv4Addr) -> Vec<(&'static str, String)> {
     ];
     let made = sets.map(|(name, rules)| {
         let policy = json!({"Name": name, "Rules": rules}).to_string();
-        assert_eq!(send(address, "PUT", &by(MASTER, "/v1/acl/policy"), &policy).status, 200);
+        assert_eq!(send(address, "PUT", &with_token_param(MASTER, "/v1/acl/policy"), &policy).status, 200);
         let token = json!({"Policies": [{"Name": name}]}).to_string();
-        let token = send(address, "PUT", &by(MASTER, "/v1/acl/token"), &token).text();
+        let token = send(address, "PUT", &with_token_param(MASTER, "/v1/acl/token"), &token).text();
         let token: Value = serde_json::from_str(&token).expect("a token");
         (name, token["SecretID"].as_str().expect("a secret").to_owned())
     });
@@ -139,7 +140,7 @@ fn tokens(address: Ipv4Addr) -> Vec<(&'static str, String)> {
 }
 
 /// The target of a matrix's requests.
-struct Asked {
+struct MatrixTarget {
     binary: Binary,
     /// The agent that holds the fixture.
     world: Ipv4Addr,
@@ -149,17 +150,17 @@ struct Asked {
     tokens: Vec<(&'static str, String)>,
 }
 
-impl Asked {
+impl MatrixTarget {
     /// Targets a single agent, with all tokens.
-    fn only(binary: Binary, agent: &Agent) -> Asked {
-        Asked { binary, world: agent.address, by: (agent.address, ""), tokens: tokens(agent.address) }
+    fn only(binary: Binary, agent: &Agent) -> MatrixTarget {
+        MatrixTarget { binary, world: agent.address, by: (agent.address, ""), tokens: tokens(agent.address) }
     }
 }
 
 /// Sends every request of a matrix with every token. Returns the differences, the number of responses, and the file
 /// re-recorded with this agent's responses.
-fn matrix(name: &str, asked: &Asked) -> (Vec<String>, usize, String) {
-    let Asked { binary, world, by: (address, parameter), tokens } = asked;
+fn matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
+    let MatrixTarget { binary, world, by: (address, parameter), tokens } = asked;
     let text = fs::read_to_string(file(name)).expect("the matrix is text");
     let (mut differences, mut count, mut recorded) = (Vec::new(), 0, String::new());
     for block in text.split("\n\n") {
@@ -170,7 +171,7 @@ fn matrix(name: &str, asked: &Asked) -> (Vec<String>, usize, String) {
                 line.split_once(" -> ").map_or((line.as_str(), None), |(line, name)| (line, Some(name)));
             let mut words = line.splitn(3, ' ');
             let (method, path) = words.next().zip(words.next()).expect("a method and a path");
-            let mut path = by(token, path);
+            let mut path = with_token_param(token, path);
             if !parameter.is_empty() {
                 path.push_str(if path.contains('?') { "&" } else { "?" });
                 path.push_str(parameter);
@@ -228,7 +229,7 @@ fn matrix(name: &str, asked: &Asked) -> (Vec<String>, usize, String) {
 }
 
 /// Runs a matrix file and compares the responses. With `RECORD` set, rewrites the file instead.
-fn compare(name: &str, asked: &Asked) {
+fn compare(name: &str, asked: &MatrixTarget) {
     let (differences, _, recorded) = matrix(name, asked);
     if env::var_os("RECORD").is_some() {
         return fs::write(file(name), recorded).expect("the tree is writable");
@@ -239,7 +240,7 @@ fn compare(name: &str, asked: &Asked) {
 #[test]
 fn lictor_enforces_acls_as_recorded() {
     let agent = start(Binary::Lictor, &[]);
-    let (differences, count, _) = matrix("matrix.txt", &Asked::only(Binary::Lictor, &agent));
+    let (differences, count, _) = matrix("matrix.txt", &MatrixTarget::only(Binary::Lictor, &agent));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
     let text = fs::read_to_string(file("matrix.txt")).expect("the matrix is text");
     let on_purpose = text.lines().filter(|line| line.contains(" ~ ")).count();
@@ -248,33 +249,33 @@ fn lictor_enforces_acls_as_recorded() {
 
 #[test]
 fn consul_enforces_acls_as_recorded() {
-    compare("matrix.txt", &Asked::only(Binary::Consul, &start(Binary::Consul, &[])));
+    compare("matrix.txt", &MatrixTarget::only(Binary::Consul, &start(Binary::Consul, &[])));
 }
 
 #[test]
 fn lictor_enforces_acls_on_its_own_endpoints() {
-    compare("own.txt", &Asked::only(Binary::Lictor, &start(Binary::Lictor, &[])));
+    compare("own.txt", &MatrixTarget::only(Binary::Lictor, &start(Binary::Lictor, &[])));
 }
 
 /// Starts a server and the client `n1`, both with a default ACL policy of `deny`.
-fn two(folder: &Path) -> (Agent, Agent) {
-    let (deny, address) = (deny(folder), own_address());
+fn start_server_and_client(folder: &Path) -> (Agent, Agent) {
+    let (deny, address) = (default_deny_argument(folder), unique_address());
     let data = |name: &str| format!("-data-dir={}", folder.join(name).display());
     let mesh = "-hcl=connect { enabled = true }";
     let server = ["-server", "-bootstrap-expect=1", "-node=s1", mesh, &deny, &data("s1")];
     let mut server = Agent::start_at(address, Binary::Lictor, &server);
     server.wait_for_leadership();
     let join = format!("-retry-join={address}");
-    let mut client = Agent::start_at(own_address(), Binary::Lictor, &["-node=n1", &deny, &data("n1"), &join]);
+    let mut client = Agent::start_at(unique_address(), Binary::Lictor, &["-node=n1", &deny, &data("n1"), &join]);
     client.wait_for_line("Adding server");
-    (server, until_known(client))
+    (server, wait_until_in_catalog(client))
 }
 
 #[test]
 fn a_client_agent_enforces_acls_like_a_server() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (_server, client) = two(folder.path());
-    let asked = Asked::only(Binary::Lictor, &client);
+    let (_server, client) = start_server_and_client(folder.path());
+    let asked = MatrixTarget::only(Binary::Lictor, &client);
     let mut differences = matrix("matrix.txt", &asked).0;
     differences.extend(matrix("own.txt", &asked).0);
     // These responses name the servers, depend on whether the agent is a server, or include data from the first matrix.
@@ -295,26 +296,27 @@ fn a_client_agent_enforces_acls_like_a_server() {
 #[test]
 fn a_client_agent_uses_cached_tokens_while_servers_are_down() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (server, client) = two(folder.path());
+    let (server, client) = start_server_and_client(folder.path());
     let [seen, never_seen] = [(); 2].map(|()| {
         let token = json!({"ServiceIdentities": [{"ServiceName": "web"}]}).to_string();
-        let token = send(server.address, "PUT", &by(MASTER, "/v1/acl/token"), &token).text();
+        let token = send(server.address, "PUT", &with_token_param(MASTER, "/v1/acl/token"), &token).text();
         let token: Value = serde_json::from_str(&token).expect("a token");
         token["SecretID"].as_str().expect("a secret").to_owned()
     });
     let register = |name: &str| {
         let body = json!({"Name": name, "Port": 80}).to_string();
-        send(client.address, "PUT", &by(&seen, "/v1/agent/service/register"), &body).status
+        send(client.address, "PUT", &with_token_param(&seen, "/v1/agent/service/register"), &body).status
     };
     assert_eq!((register("web"), register("db")), (200, 403));
-    until(PATIENCE, "the service in the catalog", || {
-        let found = send(server.address, "GET", &by(&seen, "/v1/catalog/service/web"), "").text();
+    until(AGENT_TIMEOUT, "the service in the catalog", || {
+        let found = send(server.address, "GET", &with_token_param(&seen, "/v1/catalog/service/web"), "").text();
         found.contains("\"n1\"").then_some(())
     });
 
     server.kill();
 
-    let status = |token: &str| send(client.address, "GET", &by(token, "/v1/agent/service/web"), "").status;
+    let status =
+        |token: &str| send(client.address, "GET", &with_token_param(token, "/v1/agent/service/web"), "").status;
     assert_eq!((status(&seen), status(&never_seen), status("")), (200, 403, 403));
     assert_eq!((register("web"), register("db")), (200, 403));
 }
@@ -326,12 +328,12 @@ fn anonymous_requests_to_a_remote_datacenter_are_subject_to_acls() {
     assert!(invited, "{line}");
     let line = line.lines().next().expect("it prints the invitation");
     let far = start(Binary::Lictor, &["-datacenter=far", "-retry-join-wan", line]);
-    until(PATIENCE, "the other data centre", || {
+    until(AGENT_TIMEOUT, "the other data centre", || {
         let known = send(hub.address, "GET", "/v1/catalog/datacenters", "").text();
         known.contains("far").then_some(())
     });
     let tokens = vec![("none", String::new())];
-    let asked = Asked { binary: Binary::Lictor, world: far.address, by: (hub.address, "dc=far"), tokens };
+    let asked = MatrixTarget { binary: Binary::Lictor, world: far.address, by: (hub.address, "dc=far"), tokens };
     let mut differences = matrix("matrix.txt", &asked).0;
     differences.extend(matrix("own.txt", &asked).0);
     // Some endpoints cannot be forwarded to another datacenter.
@@ -350,19 +352,23 @@ fn dns_uses_the_permissions_of_the_dns_token() {
     };
     let answers = || [["web.service.consul", "A"], ["n1.node.consul", "A"], ["7.0.0.10.in-addr.arpa", "PTR"]].map(ask);
     let service = r#"{"Name": "web", "Address": "10.0.0.7"}"#;
-    assert_eq!(send(agent.address, "PUT", &by(MASTER, "/v1/agent/service/register"), service).status, 200);
+    assert_eq!(
+        send(agent.address, "PUT", &with_token_param(MASTER, "/v1/agent/service/register"), service).status,
+        200
+    );
     assert_eq!(answers(), ["", "", ""]);
     let token = json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}).to_string();
-    let token: Value = serde_json::from_str(&send(agent.address, "PUT", &by(MASTER, "/v1/acl/token"), &token).text())
-        .expect("a token");
+    let token: Value =
+        serde_json::from_str(&send(agent.address, "PUT", &with_token_param(MASTER, "/v1/acl/token"), &token).text())
+            .expect("a token");
     // A prepared query with its own token runs with that token.
     for (name, token, expected) in [("shown", &token["SecretID"], "10.0.0.7"), ("hidden", &json!(""), "")] {
         let query = json!({"Name": name, "Token": token, "Service": {"Service": "web"}}).to_string();
-        assert_eq!(send(agent.address, "POST", &by(MASTER, "/v1/query"), &query).status, 200);
+        assert_eq!(send(agent.address, "POST", &with_token_param(MASTER, "/v1/query"), &query).status, 200);
         assert_eq!(ask([&format!("{name}.query.consul"), "A"]), expected);
     }
     let token = json!({"Token": token["SecretID"]}).to_string();
-    assert_eq!(send(agent.address, "PUT", &by(MASTER, "/v1/agent/token/dns"), &token).status, 200);
+    assert_eq!(send(agent.address, "PUT", &with_token_param(MASTER, "/v1/agent/token/dns"), &token).status, 200);
     assert_eq!(answers(), ["10.0.0.7", &agent.address.to_string(), "web.service.dc1.consul."]);
 }
 

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::thread;
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{get, request};
 use real::plugins::component;
 use real::pool::until;
@@ -22,7 +22,7 @@ fn put(agent: &Agent, path: &str, body: &[u8]) {
 }
 
 fn wait_for(file: &Path, text: &str) {
-    until(PATIENCE, &format!("{text:?} in {}", file.display()), || {
+    until(AGENT_TIMEOUT, &format!("{text:?} in {}", file.display()), || {
         fs::read_to_string(file).is_ok_and(|found| found == text).then_some(())
     });
 }
@@ -46,7 +46,7 @@ fn the_agent_renders_a_template_and_reports_its_status() {
     let config = config_file(folder, "agent.hcl", &text(""));
     let agent = start(&config, &[]);
     let states = || get(agent.address, "/v1/agent/templates");
-    until(PATIENCE, "what it waits for", || (states()[0]["WaitsFor"] == json!(["kv.get(colour)"])).then_some(()));
+    until(AGENT_TIMEOUT, "what it waits for", || (states()[0]["WaitsFor"] == json!(["kv.get(colour)"])).then_some(()));
     put(&agent, "/v1/kv/colour", b"red");
     wait_for(&folder.join("colour"), "red");
     wait_for(&folder.join("log"), "changed\n");
@@ -60,7 +60,7 @@ fn the_agent_renders_a_template_and_reports_its_status() {
     let broken = "template {\n  contents = \"{{ \\\"x\\\" | parseInt }}\"\n  destination = \"/nowhere/never\"\n}\n";
     config_file(folder, "agent.hcl", &text(broken));
     agent.signal(Signal::HUP);
-    until(PATIENCE, "the mistake of the second template", || {
+    until(AGENT_TIMEOUT, "the mistake of the second template", || {
         states()[1]["Error"].as_str().is_some_and(|error| error.contains("error calling parseInt")).then_some(())
     });
     put(&agent, "/v1/kv/colour", b"green");
@@ -81,7 +81,7 @@ fn reload_rereads_template_files_and_a_bad_template_does_not_block_others() {
     let agent = start(&config_file(folder, "agent.hcl", &["a", "b", "c"].map(template).concat()), &[]);
     wait_for(&folder.join("b"), "one");
     let error = |place: usize| get(agent.address, "/v1/agent/templates")[place]["Error"].to_string();
-    until(PATIENCE, "both mistakes", || {
+    until(AGENT_TIMEOUT, "both mistakes", || {
         (error(0).contains("function \\\"nope\\\" not defined") && error(2).contains("no such file")).then_some(())
     });
     config_file(folder, "a.ctmpl", "mended");
@@ -124,21 +124,23 @@ fn a_group_rolls_back_when_its_reload_fails() {
     let agent = start(&config, &[]);
     let error = || get(agent.address, "/v1/agent/templates")[0]["Error"].as_str().unwrap_or_default().to_owned();
     put(&agent, "/v1/kv/release", b"1;");
-    until(PATIENCE, "the first release", || (files(folder) == all("1;")).then_some(()));
+    until(AGENT_TIMEOUT, "the first release", || (files(folder) == all("1;")).then_some(()));
     put(&agent, "/v1/kv/release", b"bad;");
-    until(PATIENCE, "the refusal of the check", || error().contains("check command \"! grep -q bad").then_some(()));
+    until(AGENT_TIMEOUT, "the refusal of the check", || {
+        error().contains("check command \"! grep -q bad").then_some(())
+    });
     assert_eq!(files(folder), all("1;"));
     put(&agent, "/v1/kv/release", b"broken;");
-    until(PATIENCE, "the failed reload", || error().contains("restored the previous files").then_some(()));
+    until(AGENT_TIMEOUT, "the failed reload", || error().contains("restored the previous files").then_some(()));
     assert_eq!(files(folder), all("1;"));
     // The reload command ran with the new files, and again after the rollback.
     wait_for(&folder.join("log"), "1;broken;1;");
     put(&agent, "/v1/kv/release", b"2;");
-    until(PATIENCE, "the next release", || (files(folder) == all("2;")).then_some(()));
+    until(AGENT_TIMEOUT, "the next release", || (files(folder) == all("2;")).then_some(()));
     // Three files, the log and the configuration.
     let count = || fs::read_dir(folder).expect("it is there").count();
-    until(PATIENCE, "nothing else in the folder", || (count() == 5).then_some(()));
-    until(PATIENCE, "a status without the error", || error().is_empty().then_some(()));
+    until(AGENT_TIMEOUT, "nothing else in the folder", || (count() == 5).then_some(()));
+    until(AGENT_TIMEOUT, "a status without the error", || error().is_empty().then_some(()));
 }
 
 #[test]
@@ -166,8 +168,8 @@ fn a_group_is_consistent_after_kills_at_any_moment() {
     let mut agent =
         Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-node=n1", &data, &format!("-config-file={config}")]);
     agent.wait_for_leadership();
-    until(PATIENCE, "the last release", || (files(folder) == all(&format!("{release};"))).then_some(()));
-    until(PATIENCE, "nothing that is left", || {
+    until(AGENT_TIMEOUT, "the last release", || (files(folder) == all(&format!("{release};"))).then_some(()));
+    until(AGENT_TIMEOUT, "nothing that is left", || {
         let names = fs::read_dir(folder).expect("it is there").flatten().map(|entry| entry.file_name());
         (!names.into_iter().any(|name| name.to_string_lossy().ends_with("template-group"))).then_some(())
     });
@@ -201,7 +203,7 @@ fn for_each_creates_and_removes_one_file_per_element() {
         names
     };
     let wait_for_names =
-        |expected: &[&str]| until(PATIENCE, &format!("{expected:?}"), || (names() == expected).then_some(()));
+        |expected: &[&str]| until(AGENT_TIMEOUT, &format!("{expected:?}"), || (names() == expected).then_some(()));
     {
         let agent = start(&config, &[]);
         put(&agent, "/v1/kv/sites/a", b"1");
@@ -214,7 +216,7 @@ fn for_each_creates_and_removes_one_file_per_element() {
         wait_for(&folder.join("log"), "a.conf\na.conf\nb.conf\nb.conf\n");
         // An element's name cannot escape the directory.
         put(&agent, "/v1/kv/sites/b", b"../outside");
-        until(PATIENCE, "a refusal", || {
+        until(AGENT_TIMEOUT, "a refusal", || {
             let states = get(agent.address, "/v1/agent/templates");
             states[1]["Error"]
                 .as_str()
@@ -253,7 +255,7 @@ fn a_group_waits_while_its_reload_limit_is_reached() {
     let lock = |verb: &str| put(&agent, &format!("/v1/kv/lictor/reload/web/.lock?{verb}={id}&flags={LOCK_FLAGS}"), b"");
     lock("acquire");
     put(&agent, "/v1/kv/release", b"1");
-    until(PATIENCE, "the agent to ask for its turn", || {
+    until(AGENT_TIMEOUT, "the agent to ask for its turn", || {
         let sessions = get(agent.address, "/v1/session/list");
         sessions.as_array()?.iter().any(|session| session["Name"] == "reload of group web").then_some(())
     });
@@ -262,7 +264,7 @@ fn a_group_waits_while_its_reload_limit_is_reached() {
     put(&agent, "/v1/kv/release", b"2");
     lock("release");
     wait_for(&folder.join("release"), "2");
-    until(PATIENCE, "the end of its turn", || {
+    until(AGENT_TIMEOUT, "the end of its turn", || {
         let sessions = get(agent.address, "/v1/session/list");
         (sessions.as_array()?.len() == 1).then_some(())
     });
@@ -310,7 +312,7 @@ impl Drop for Daemon {
 
 /// Polls until 20 consecutive requests are served by exactly these instances.
 fn wait_for_instances(address: SocketAddr, expected: &[&str]) {
-    until(PATIENCE, &format!("{expected:?} behind {address}"), || {
+    until(AGENT_TIMEOUT, &format!("{expected:?} behind {address}"), || {
         let mut answers: Vec<String> = (0..20)
             .map(|_| {
                 let ran = Command::new("curl").args(["-s", "-m", "5", &format!("http://{address}/")]).output();
@@ -327,7 +329,7 @@ fn wait_for_instances(address: SocketAddr, expected: &[&str]) {
 fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
-    let (shown, address) = (folder.display(), own_address());
+    let (shown, address) = (folder.display(), unique_address());
     for (port, name) in [(9001, "one"), (9002, "two"), (9003, "three")] {
         instance(address, port, name);
     }
@@ -367,7 +369,7 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     };
     register("one", 9001);
     for file in ["upstreams.conf", "backends.cfg"] {
-        until(PATIENCE, file, || {
+        until(AGENT_TIMEOUT, file, || {
             fs::read_to_string(folder.join(file)).is_ok_and(|text| text.contains("9001")).then_some(())
         });
     }

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::{fs, thread};
 
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::cases;
 use real::http::{Connection, Response, get, request};
 use real::pool::until;
@@ -18,7 +18,7 @@ fn start(more: &[&str]) -> Agent {
     let acl = format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#);
     let mut agent = Agent::start(Binary::Lictor, &[&["-dev", "-node=n1", &acl], more].concat());
     agent.wait_for_leadership();
-    until(PATIENCE, "the node's registration", || {
+    until(AGENT_TIMEOUT, "the node's registration", || {
         let node = request(agent.address, "GET", "/v1/health/service/consul", b"").text();
         (node.contains("serfHealth") && node.contains("consul-network-segment")).then_some(())
     });
@@ -44,7 +44,7 @@ fn responses_follow_the_reference() {
     for file in cases::files("current", "json") {
         let agent = start(&[]);
         let send = async |step: cases::http::Request| request(agent.address, &step.method, &step.path, &step.body);
-        differences.extend(cases::at_once(cases::http::replay(&file, send)));
+        differences.extend(cases::expect_ready(cases::http::replay(&file, send)));
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
@@ -103,7 +103,7 @@ fn a_filtered_list_of_services_wakes_when_only_metadata_changes() {
         |line: &str| line.split_once("queries_blocking ").is_some_and(|(_, n)| n.parse().is_ok_and(|n: u32| n > 0));
     let second = thread::scope(|scope| {
         let second = scope.spawn(|| send(address, &blocking));
-        until(PATIENCE, "the blocking query", || {
+        until(AGENT_TIMEOUT, "the blocking query", || {
             let metrics = send(address, "GET agent/metrics?format=prometheus").text();
             let is_blocking = metrics.lines().any(is_positive);
             (is_blocking || second.is_finished()).then_some(())
@@ -126,7 +126,7 @@ fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
     let (is_registered, output) = agent.command(&["services", "register", &db, &api]);
     assert!(is_registered, "{output}");
     let instance = |name: &str| {
-        until(PATIENCE, name, || get(agent.address, &format!("/v1/catalog/service/{name}")).get(0).cloned())
+        until(AGENT_TIMEOUT, name, || get(agent.address, &format!("/v1/catalog/service/{name}")).get(0).cloned())
     };
     assert_eq!(instance("web")["ServicePorts"][0], json!({"Name": "http", "Port": 80, "Default": false}));
     assert_eq!(instance("api")["ServicePorts"], json!([{"Name": "a", "Port": 1, "Default": true}]));

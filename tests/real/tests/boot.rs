@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::thread;
 
-use real::agent::{Binary, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Binary};
 use real::http::{Connection, Response};
 use real::namespaces::{Host, Network};
 use real::pool::until;
@@ -51,7 +51,7 @@ impl Drop for Device<'_> {
 fn connect(host: &Host, address: SocketAddr) -> io::Result<TcpStream> {
     let connect = || {
         host.enter();
-        TcpStream::connect_timeout(&address, PATIENCE)
+        TcpStream::connect_timeout(&address, AGENT_TIMEOUT)
     };
     thread::scope(|scope| scope.spawn(connect).join().expect("connecting does not panic"))
 }
@@ -71,8 +71,8 @@ fn plug_in(host: &Host) {
     ip(host, &format!("address add {}/24 dev eth0", host.address));
 }
 
-fn writes(device: &Device, address: impl Into<SocketAddr> + Copy) {
-    until(PATIENCE, "write", || {
+fn wait_until_writable(device: &Device, address: impl Into<SocketAddr> + Copy) {
+    until(AGENT_TIMEOUT, "write", || {
         let answer = device.ask(address, "PUT", "/v1/kv/a").ok()?;
         (answer.text().trim_end() == "true").then_some(())
     });
@@ -84,15 +84,15 @@ fn boots_unplugged(arguments: &[&str]) {
     let host = network.host(0);
     unplug(host);
     let mut device = Device::boot(host, &[&["-server", "-bootstrap"], arguments].concat());
-    writes(&device, (Ipv4Addr::LOCALHOST, 8500));
+    wait_until_writable(&device, (Ipv4Addr::LOCALHOST, 8500));
 
     plug_in(host);
 
     let expected = format!("{}:8300", host.address);
-    until(PATIENCE, "leader at the new address", || {
+    until(AGENT_TIMEOUT, "leader at the new address", || {
         (device.get("/v1/status/leader")? == expected.as_str()).then_some(())
     });
-    until(PATIENCE, "catalog with the new address", || {
+    until(AGENT_TIMEOUT, "catalog with the new address", || {
         let nodes = device.get("/v1/catalog/nodes")?;
         (nodes[0]["Address"] == host.address.to_string().as_str()).then_some(())
     });
@@ -119,12 +119,12 @@ fn a_device_with_a_link_local_address_joins_once_it_gets_a_real_one() {
     let server = Device::boot(other, &["-node=server", "-server", "-bootstrap"]);
     let join = format!("-retry-join={}", other.address);
     let device = Device::boot(host, &["-node=device", "-retry-interval=1s", &join]);
-    until(PATIENCE, "agent that answers", || device.get("/v1/agent/self"));
+    until(AGENT_TIMEOUT, "agent that answers", || device.get("/v1/agent/self"));
 
     ip(host, &format!("address add {}/24 dev eth0", host.address));
 
     let expected = host.address.to_string();
-    until(PATIENCE, "member at its new address", || {
+    until(AGENT_TIMEOUT, "member at its new address", || {
         let members = server.get("/v1/agent/members")?;
         let is_there = |member: &Value| member["Name"] == "device" && member["Addr"] == expected.as_str();
         members.as_array()?.iter().any(is_there).then_some(())
@@ -147,10 +147,10 @@ fn resolves(host: &Host, address: impl Into<SocketAddr>) -> io::Result<bool> {
 fn localhost_is_served_over_ipv4_and_ipv6() {
     let network = Network::of(1);
     let device = Device::boot(network.host(0), &["-server", "-bootstrap"]);
-    writes(&device, (Ipv4Addr::LOCALHOST, 8500));
-    writes(&device, (Ipv6Addr::LOCALHOST, 8500));
+    wait_until_writable(&device, (Ipv4Addr::LOCALHOST, 8500));
+    wait_until_writable(&device, (Ipv6Addr::LOCALHOST, 8500));
     for address in [SocketAddr::from((Ipv4Addr::LOCALHOST, 8600)), (Ipv6Addr::LOCALHOST, 8600).into()] {
-        until(PATIENCE, "answer by DNS", || resolves(device.host, address).ok().filter(|found| *found));
+        until(AGENT_TIMEOUT, "answer by DNS", || resolves(device.host, address).ok().filter(|found| *found));
     }
 }
 
@@ -161,6 +161,6 @@ fn a_host_without_ipv6_is_served_over_ipv4() {
     let off = host.command(Path::new("sysctl")).args(["-qw", "net.ipv6.conf.all.disable_ipv6=1"]).status();
     assert!(off.expect("sysctl can be started").success());
     let device = Device::boot(host, &["-server", "-bootstrap"]);
-    writes(&device, (Ipv4Addr::LOCALHOST, 8500));
+    wait_until_writable(&device, (Ipv4Addr::LOCALHOST, 8500));
     assert!(device.ask((Ipv6Addr::LOCALHOST, 8500), "GET", "/").is_err());
 }

@@ -7,29 +7,29 @@ use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::cases;
 use real::http::{Connection, Response};
 
 #[test]
 fn lictor_answers_http_as_recorded() {
-    assert_same("http", "json", |file| told_http(Binary::Lictor, file));
+    assert_same("http", "json", |file| replay_http(Binary::Lictor, file));
 }
 
 #[test]
 fn consul_answers_http_as_recorded() {
-    assert_same("http", "json", |file| told_http(Binary::Consul, file));
+    assert_same("http", "json", |file| replay_http(Binary::Consul, file));
 }
 
 #[test]
 fn lictor_answers_dns_as_recorded() {
-    assert_same("dns", "txt", |file| told_dns(Binary::Lictor, file));
+    assert_same("dns", "txt", |file| replay_dns(Binary::Lictor, file));
 }
 
 /// With `RECORD` set, rewrites the files with Consul's answers.
 #[test]
 fn consul_answers_dns_as_recorded() {
-    assert_same("dns", "txt", |file| told_dns(Binary::Consul, file));
+    assert_same("dns", "txt", |file| replay_dns(Binary::Consul, file));
 }
 
 /// Replays each case file of a kind against its own agent. Several run concurrently, because startup is mostly idle
@@ -52,11 +52,11 @@ fn send(address: Ipv4Addr, method: &str, path: &str, body: &[u8]) -> Response {
     connection.request(method, path, body).expect("the agent answers")
 }
 
-fn told_http(binary: Binary, file: &Path) -> String {
+fn replay_http(binary: Binary, file: &Path) -> String {
     let mut agent = Agent::start(binary, &["-dev", "-node=n1", "-hcl=ports { grpc = -1 }"]);
     wait_until_registered(&mut agent);
     let tell = async |request: cases::http::Request| send(agent.address, &request.method, &request.path, &request.body);
-    cases::at_once(cases::http::replay(file, tell)).join("\n")
+    cases::expect_ready(cases::http::replay(file, tell)).join("\n")
 }
 
 /// Waits until the agent is the leader and its node is in the catalog, as the stories require.
@@ -73,7 +73,7 @@ fn wait_until_registered(agent: &mut Agent) {
     }
 }
 
-fn told_dns(binary: Binary, file: &Path) -> String {
+fn replay_dns(binary: Binary, file: &Path) -> String {
     let case = fs::read_to_string(file).expect("the case is readable");
     let folder = tempfile::tempdir().expect("a temporary folder");
     let dns = cases::dns::config(&case).unwrap_or("{}");
@@ -81,7 +81,7 @@ fn told_dns(binary: Binary, file: &Path) -> String {
         config_file(folder.path(), "dns.json", &format!(r#"{{"dns_config": {dns}, "ports": {{"grpc": -1}}}}"#));
     let mut agent = Agent::start(binary, &["-dev", "-node=agent", &format!("-config-file={config}")]);
     agent.wait_for_leadership();
-    let answered = cases::dns::answered(&case, &mut Sockets { address: agent.address });
+    let answered = cases::dns::with_actual_answers(&case, &mut Sockets { address: agent.address });
     if binary == Binary::Consul && std::env::var_os("RECORD").is_some() {
         fs::write(PathBuf::from(file), &answered).expect("the case is writable");
         return String::new();
@@ -94,7 +94,7 @@ struct Sockets {
     address: Ipv4Addr,
 }
 
-impl cases::dns::World for Sockets {
+impl cases::dns::DnsTarget for Sockets {
     fn register(&mut self, json: &str) {
         let response = send(self.address, "PUT", "/v1/catalog/register", json.as_bytes());
         assert_eq!(response.status, 200, "{json}: {}", response.text());
@@ -105,7 +105,7 @@ impl cases::dns::World for Sockets {
         let length = match tcp {
             false => {
                 let socket = UdpSocket::bind((self.address, 0)).expect("a free port");
-                socket.set_read_timeout(Some(PATIENCE)).expect("a good timeout");
+                socket.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a good timeout");
                 socket.send_to(packet, (self.address, 8600)).expect("the agent listens");
                 socket.recv(&mut reply).expect("a reply")
             }

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{get, request};
 use real::pool::until;
 use tempfile::TempDir;
@@ -120,7 +120,7 @@ fn checks_use_the_agents_certificates_only_if_enabled() {
     );
     let agent = site.start("agent", &[], &[&files, &check]);
     let wait_for_output = |text: &str| {
-        until(PATIENCE, text, || {
+        until(AGENT_TIMEOUT, text, || {
             get(agent.address, "/v1/agent/checks")["c"]["Output"].as_str()?.contains(text).then_some(())
         });
     };
@@ -143,7 +143,7 @@ fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
     let issuing = r#"auto_encrypt { allow_tls = true } connect { enabled = true }"#;
     let mut server =
         site.start("server", &[], &[ALONE, STRICT, issuing, &acl("initial_management"), &site.files("ca", "server")]);
-    let address = own_address();
+    let address = unique_address();
     let requesting = format!(
         r#"ca_file = "{}/ca.pem" auto_encrypt {{ tls = true, ip_san = ["{address}"], dns_san = ["*.example.test"] }}"#,
         site.0.path().display()
@@ -155,14 +155,14 @@ fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
         let client = start();
         server.wait_for_line("issued a certificate");
         site.write("roots.pem", &request(server.address, "GET", "/v1/connect/ca/roots?pem=true", b"").text());
-        until(PATIENCE, "HTTPS by ip_san", || site.curl(&client, "--cacert roots.pem").then_some(()));
+        until(AGENT_TIMEOUT, "HTTPS by ip_san", || site.curl(&client, "--cacert roots.pem").then_some(()));
     }
 
     server.kill();
     let _client = start();
     let by_name =
         format!("--cacert roots.pem --resolve web.example.test:8501:{address} https://web.example.test:8501/");
-    until(PATIENCE, "HTTPS by dns_san without a server", || {
+    until(AGENT_TIMEOUT, "HTTPS by dns_san without a server", || {
         site.run(Path::new("curl"), &format!("--noproxy * {by_name}")).0.then_some(())
     });
 }
@@ -196,12 +196,12 @@ fn a_server_without_a_leader_rejects_agents_without_a_certificate() {
     for (name, files) in [("files", site.files("ca", "server")), ("built-in", String::new())] {
         let mut server = site.start(name, &[], &["server = true bootstrap_expect = 2", STRICT, &files]);
         let _plain = site.start(&format!("plain-{name}"), &[server.address], &[]);
-        until(PATIENCE, "rejection", || {
-            server.said().iter().any(|line| line.contains("presented no certificate")).then_some(())
+        until(AGENT_TIMEOUT, "rejection", || {
+            server.output_lines().iter().any(|line| line.contains("presented no certificate")).then_some(())
         });
         if files.is_empty() {
-            until(PATIENCE, "remedy", || {
-                server.said().iter().any(|line| line.contains("lictor invite -server")).then_some(())
+            until(AGENT_TIMEOUT, "remedy", || {
+                server.output_lines().iter().any(|line| line.contains("lictor invite -server")).then_some(())
             });
         }
     }
@@ -210,7 +210,7 @@ fn a_server_without_a_leader_rejects_agents_without_a_certificate() {
 #[test]
 fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
     let site = Site::new();
-    let (names, addresses) = (["one", "two", "three"], [own_address(), own_address(), own_address()]);
+    let (names, addresses) = (["one", "two", "three"], [unique_address(), unique_address(), unique_address()]);
     let role = "server = true bootstrap_expect = 3";
     let start = |verify: &str| {
         [0, 1, 2].map(|place| site.start_at(addresses[place], names[place], &addresses, &[role, verify]))
@@ -227,13 +227,13 @@ fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
     let servers = start(STRICT);
     servers.iter().for_each(wait_for_write);
     let mut plain = site.start("plain", &addresses, &[]);
-    until(PATIENCE, "rejection", || {
-        plain.said().iter().any(|line| line.contains("presented no certificate")).then_some(())
+    until(AGENT_TIMEOUT, "rejection", || {
+        plain.output_lines().iter().any(|line| line.contains("presented no certificate")).then_some(())
     });
 }
 
 fn wait_for_write(agent: &Agent) {
-    until(PATIENCE, "successful write", || {
+    until(AGENT_TIMEOUT, "successful write", || {
         (request(agent.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
     });
 }
@@ -295,7 +295,7 @@ impl Site {
     }
 
     fn start(&self, name: &str, seeds: &[Ipv4Addr], settings: &[&str]) -> Agent {
-        self.start_at(own_address(), name, seeds, settings)
+        self.start_at(unique_address(), name, seeds, settings)
     }
 
     fn start_at(&self, address: Ipv4Addr, name: &str, seeds: &[Ipv4Addr], settings: &[&str]) -> Agent {

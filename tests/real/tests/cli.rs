@@ -4,9 +4,9 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary, config_file};
-use real::command_case::Bench;
+use real::command_case::CliHarness;
 use real::http::Connection;
 
 fn files() -> Vec<PathBuf> {
@@ -36,7 +36,7 @@ fn wait_for_registration(address: Ipv4Addr) {
 
 fn replay(binary: Binary) {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let address = own_address();
+    let address = unique_address();
     let socket = folder.path().join("agent.sock");
     let config = format!(
         r#"{{"node_name": "n1", "node_id": "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11", "ports": {{"grpc": -1}}, "performance": {{"leave_drain_time": "1ms"}},
@@ -47,7 +47,7 @@ fn replay(binary: Binary) {
     let mut agent = Agent::start_at(address, binary, &["-dev", &format!("-config-file={config}")]);
     agent.wait_for_leadership();
     wait_for_registration(address);
-    let mut bench = Bench::new(binary, address, folder.path());
+    let mut bench = CliHarness::new(binary, address, folder.path());
     let mut different = String::new();
     for file in files() {
         let text = fs::read_to_string(&file).expect("cases are text");

@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{Connection, get, get_until, request};
 use real::pool::until;
 use real::readme::blocks;
-use real::tools::tools_folder;
+use real::tools::tools_dir;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -33,12 +33,12 @@ fn client_that_joins(flag: &str, folder: &Path, name: &str, seeds: &[Ipv4Addr]) 
     let mut arguments = vec![format!("-node={name}"), data_dir, "-retry-interval=1s".to_owned()];
     arguments.extend(seeds.iter().map(|seed| format!("-{flag}={seed}")));
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    Agent::start_at(own_address(), Binary::Lictor, &arguments)
+    Agent::start_at(unique_address(), Binary::Lictor, &arguments)
 }
 
 /// Starts a server and a client that has joined it.
-fn two(folder: &Path) -> (Agent, Agent) {
-    let address = own_address();
+fn start_server_and_client(folder: &Path) -> (Agent, Agent) {
+    let address = unique_address();
     let mut server = server(folder, "s1", address, &[], 1);
     server.wait_for_leadership();
     let mut client = client(folder, "c1", &[address]);
@@ -55,7 +55,7 @@ fn put(agent: &Agent, path: &str, body: &str) -> String {
 #[test]
 fn a_client_forwards_requests_to_servers_transparently() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (server, client) = two(folder.path());
+    let (server, client) = start_server_and_client(folder.path());
 
     assert_eq!(put(&client, "/v1/kv/a%2Fb?flags=7", "value"), "true");
     assert_eq!(request(server.address, "GET", "/v1/kv/a/b?raw", b"").text(), "value");
@@ -75,7 +75,7 @@ fn a_client_forwards_requests_to_servers_transparently() {
 #[test]
 fn a_client_registers_services_in_the_catalog_under_its_own_node() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (server, client) = two(folder.path());
+    let (server, client) = start_server_and_client(folder.path());
 
     put(
         &client,
@@ -120,7 +120,7 @@ fn a_client_registers_services_in_the_catalog_under_its_own_node() {
 #[test]
 fn without_servers_a_client_serves_stale_queries_from_its_cache() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (server, client) = two(folder.path());
+    let (server, client) = start_server_and_client(folder.path());
     put(&client, "/v1/kv/a", "seen");
     let before = request(client.address, "GET", "/v1/kv/a?raw", b"");
     server.kill();
@@ -142,7 +142,7 @@ fn without_servers_a_client_serves_stale_queries_from_its_cache() {
 #[test]
 fn no_request_through_a_client_fails_while_every_server_is_restarted() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let addresses = [own_address(), own_address(), own_address()];
+    let addresses = [unique_address(), unique_address(), unique_address()];
     let names = ["one", "two", "three"];
     let start = |place: usize| server(folder.path(), names[place], addresses[place], &addresses, 3);
     let mut servers: Vec<Agent> = (0..3).map(start).collect();
@@ -167,7 +167,7 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
         count
     });
     let is_written = || (request(address, "GET", "/v1/kv/count", b"").status == 200).then_some(());
-    until(PATIENCE, "first write", is_written);
+    until(AGENT_TIMEOUT, "first write", is_written);
     let mut restarted = Vec::new();
     for (place, server) in servers.into_iter().enumerate() {
         server.signal(Signal::TERM);
@@ -187,37 +187,37 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
 /// Waits until the server's health response for a service satisfies `wanted`, and returns it.
 fn until_service(server: &Agent, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let path = format!("/v1/health/service/{name}?stale");
-    until(PATIENCE, "service as it should be", || {
+    until(AGENT_TIMEOUT, "service as it should be", || {
         let answer = request(server.address, "GET", &path, b"");
         let found: Value = serde_json::from_str(&answer.text()).ok()?;
         wanted(&found).then_some(found)
     })
 }
 
-fn is_there(found: &Value) -> bool {
+fn has_one_instance(found: &Value) -> bool {
     found.as_array().is_some_and(|list| list.len() == 1)
 }
 
 #[test]
 fn running_clients_resync_their_services_to_a_wiped_server() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (first, client) = two(folder.path());
+    let (first, client) = start_server_and_client(folder.path());
     put(&client, "/v1/agent/service/register", r#"{"Name": "door", "Check": {"TTL": "1h", "Status": "passing"}}"#);
-    until_service(&first, "door", is_there);
+    until_service(&first, "door", has_one_instance);
     let address = first.address;
     first.kill();
     std::fs::remove_dir_all(folder.path().join("s1")).expect("nobody uses it");
 
     let second = server(folder.path(), "s1", address, &[], 1);
 
-    until(PATIENCE, "new server that answers", || Connection::open(address).ok());
-    until_service(&second, "door", is_there);
+    until(AGENT_TIMEOUT, "new server that answers", || Connection::open(address).ok());
+    until_service(&second, "door", has_one_instance);
     assert_eq!(get(client.address, "/v1/catalog/node/c1")["Services"]["door"]["Service"], "door");
 }
 
 fn finds_its_only_server_at_another_address(flag: &str) {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (before, after) = (own_address(), own_address());
+    let (before, after) = (unique_address(), unique_address());
     let mut first = server(folder.path(), "s1", before, &[], 1);
     first.wait_for_leadership();
     let mut client = client_that_joins(flag, folder.path(), "c1", &[before, after]);
@@ -228,8 +228,8 @@ fn finds_its_only_server_at_another_address(flag: &str) {
     let second = server(folder.path(), "s1", after, &[], 1);
 
     client.wait_for_line(&format!("server={after}:8300"));
-    until_service(&second, "door", is_there);
-    until(PATIENCE, "answer through the client", || {
+    until_service(&second, "door", has_one_instance);
+    until(AGENT_TIMEOUT, "answer through the client", || {
         (request(client.address, "PUT", "/v1/kv/a", b"x").status == 200).then_some(())
     });
 }
@@ -247,17 +247,17 @@ fn a_client_started_with_join_finds_its_only_server_at_another_address() {
 #[test]
 fn replacing_a_client_host_leaves_no_stale_services() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (server, old) = two(folder.path());
+    let (server, old) = start_server_and_client(folder.path());
     put(&old, "/v1/agent/service/register", r#"{"Name": "old", "Check": {"TTL": "1h", "Status": "passing"}}"#);
     put(&old, "/v1/agent/service/register", r#"{"Name": "door", "Port": 1}"#);
-    until_service(&server, "old", is_there);
-    until_service(&server, "door", is_there);
+    until_service(&server, "old", has_one_instance);
+    until_service(&server, "door", has_one_instance);
     old.kill();
 
     // A replacement host with the same name, an empty disk and a different address.
     std::fs::remove_dir_all(folder.path().join("c1")).expect("nobody uses it");
     let new = client(folder.path(), "c1", &[server.address]);
-    until(PATIENCE, "new client that answers", || Connection::open(new.address).ok());
+    until(AGENT_TIMEOUT, "new client that answers", || Connection::open(new.address).ok());
     put(&new, "/v1/agent/service/register", r#"{"Name": "door", "Port": 2}"#);
 
     let at_new = |found: &Value| {
@@ -272,14 +272,14 @@ fn replacing_a_client_host_leaves_no_stale_services() {
 #[test]
 fn streams_survive_a_server_restart() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (server, client) = two(folder.path());
+    let (server, client) = start_server_and_client(folder.path());
     put(&server, "/v1/kv/app/a", "1");
     let page = include_str!("../../../docs/streams.md").replace("localhost:", &format!("{}:", client.address));
     let program = blocks(&page).into_iter().find(|block| block.language == "python").expect("it is in the manual");
     let url = format!("http://{}:8500/v1/kv/app/?recurse&stream", client.address);
     let mut curl = Command::new("curl");
     curl.args(["-sN", &url]);
-    let mut python = Command::new(tools_folder().join("python/bin/python"));
+    let mut python = Command::new(tools_dir().join("python/bin/python"));
     python.args(["-u", "-c", &program.text]);
     let mut running: Vec<(Child, Lines<BufReader<ChildStdout>>)> = [curl, python]
         .into_iter()

@@ -5,8 +5,8 @@ use real::story::Story;
 
 #[track_caller]
 fn assert_same_transcript(story: Story, lines_min: usize) {
-    let expected = story.told_to(Binary::Consul);
-    let told = story.told_to(Binary::Lictor);
+    let expected = story.run_against(Binary::Consul);
+    let told = story.run_against(Binary::Lictor);
     assert!(expected.lines().count() >= lines_min, "the story is too short to prove anything:\n{expected}");
     let differing: Vec<String> = expected
         .lines()

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{Connection, get, request};
 use real::pool::until;
 use rustix::process::Signal;
@@ -16,11 +16,11 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// The setting for the fastest elections.
-const QUICK: &str = "raft_multiplier = 1";
+const FAST_ELECTIONS: &str = "raft_multiplier = 1";
 
 /// Starts one of three servers, which listens on `address` and joins `seeds`.
 fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
-    server_with(QUICK, folder, name, address, seeds)
+    server_with(FAST_ELECTIONS, folder, name, address, seeds)
 }
 
 /// Like `server`, with these settings in the `performance` block.
@@ -35,12 +35,12 @@ fn server_with(performance: &str, folder: &Path, name: &str, address: Ipv4Addr, 
 }
 
 /// Starts three servers and waits until each has seen a leader.
-fn three(folder: &Path) -> Vec<Agent> {
-    three_with(QUICK, folder)
+fn start_three_servers(folder: &Path) -> Vec<Agent> {
+    start_three_servers_with(FAST_ELECTIONS, folder)
 }
 
-fn three_with(performance: &str, folder: &Path) -> Vec<Agent> {
-    let addresses = [own_address(), own_address(), own_address()];
+fn start_three_servers_with(performance: &str, folder: &Path) -> Vec<Agent> {
+    let addresses = [unique_address(), unique_address(), unique_address()];
     let start = |(name, address)| server_with(performance, folder, name, address, &addresses);
     let mut servers: Vec<Agent> = ["one", "two", "three"].into_iter().zip(addresses).map(start).collect();
     for server in &mut servers {
@@ -93,7 +93,7 @@ fn leader(address: Ipv4Addr) -> Option<Ipv4Addr> {
 
 /// Waits until all servers agree on the leader, and returns it and the followers.
 fn split(mut servers: Vec<Agent>) -> (Agent, Vec<Agent>) {
-    let leading = until(PATIENCE, "servers that agree on a leader", || {
+    let leading = until(AGENT_TIMEOUT, "servers that agree on a leader", || {
         let leading = leader(servers[0].address)?;
         servers.iter().all(|server| leader(server.address) == Some(leading)).then_some(leading)
     });
@@ -105,13 +105,13 @@ fn folder() -> TempDir {
     tempfile::tempdir().expect("a temporary folder")
 }
 
-const ALL_WELL: [(&str, &str); 3] = [("one", "passing"), ("three", "passing"), ("two", "passing")];
+const ALL_PASSING: [(&str, &str); 3] = [("one", "passing"), ("three", "passing"), ("two", "passing")];
 
 #[test]
 fn three_servers_form_a_cluster_and_any_of_them_answers() {
     let folder = folder();
-    let (leading, others) = split(three(folder.path()));
-    wait_for_health(others[0].address, &ALL_WELL);
+    let (leading, others) = split(start_three_servers(folder.path()));
+    wait_for_health(others[0].address, &ALL_PASSING);
 
     put(others[0].address, "by/a/follower", "1");
     put(leading.address, "by/the/leader", "2");
@@ -124,7 +124,7 @@ fn three_servers_form_a_cluster_and_any_of_them_answers() {
     let mut peers = Command::new(Binary::Lictor.path());
     peers.args(["operator", "raft", "list-peers"]).env("CONSUL_HTTP_ADDR", format!("{}:8500", others[1].address));
     // A server forgets the leader after a second without contact.
-    until(PATIENCE, "list of a leader and two followers", || {
+    until(AGENT_TIMEOUT, "list of a leader and two followers", || {
         let printed = String::from_utf8(peers.output().expect("the binary can be started").stdout).expect("text");
         (printed.lines().filter(|line| line.contains("follower")).count() == 2).then_some(())
     });
@@ -133,8 +133,8 @@ fn three_servers_form_a_cluster_and_any_of_them_answers() {
 #[test]
 fn a_session_can_be_renewed_through_a_follower() {
     let folder = folder();
-    let (leading, others) = split(three(folder.path()));
-    wait_for_health(others[0].address, &ALL_WELL);
+    let (leading, others) = split(start_three_servers(folder.path()));
+    wait_for_health(others[0].address, &ALL_PASSING);
     let created: Value = serde_json::from_str(
         &request(others[0].address, "PUT", "/v1/session/create", br#"{"TTL": "10s", "Node": "one"}"#).text(),
     )
@@ -148,8 +148,8 @@ fn a_session_can_be_renewed_through_a_follower() {
 #[test]
 fn a_cluster_survives_losing_its_leader_which_can_rejoin() {
     let folder = folder();
-    let (leading, others) = split(three(folder.path()));
-    wait_for_health(others[0].address, &ALL_WELL);
+    let (leading, others) = split(start_three_servers(folder.path()));
+    wait_for_health(others[0].address, &ALL_PASSING);
     put(others[0].address, "before", "1");
     let address = leading.address;
     let lost = text(&get(address, "/v1/agent/self")["Config"]["NodeName"]).to_owned();
@@ -160,21 +160,21 @@ fn a_cluster_survives_losing_its_leader_which_can_rejoin() {
     assert_eq!(value(others[0].address, "before"), "1");
     put(others[0].address, "after", "2");
     assert_eq!(value(others[1].address, "before"), "1");
-    let with_lost = |status| ALL_WELL.map(|(name, passing)| (name, if name == lost { status } else { passing }));
+    let with_lost = |status| ALL_PASSING.map(|(name, passing)| (name, if name == lost { status } else { passing }));
     wait_for_health(others[1].address, &with_lost("critical"));
 
     let seeds: Vec<Ipv4Addr> = others.iter().map(|other| other.address).collect();
     let mut back = server(folder.path(), &lost, address, &seeds);
     back.wait_for_line("New leader elected");
-    wait_for_health(others[1].address, &ALL_WELL);
+    wait_for_health(others[1].address, &ALL_PASSING);
     assert_eq!(value(address, "after"), "2");
 }
 
 #[test]
 fn a_server_that_leaves_is_no_longer_a_peer() {
     let folder = folder();
-    let (leading, mut others) = split(three(folder.path()));
-    wait_for_health(others[0].address, &ALL_WELL);
+    let (leading, mut others) = split(start_three_servers(folder.path()));
+    wait_for_health(others[0].address, &ALL_PASSING);
     let leaver = others.remove(0);
 
     assert_eq!(request(leaver.address, "PUT", "/v1/agent/leave", b"").status, 200);
@@ -189,8 +189,9 @@ fn a_server_that_leaves_is_no_longer_a_peer() {
 #[test]
 fn a_leaving_server_serves_requests_during_leave_drain_time() {
     let folder = folder();
-    let (leading, mut others) = split(three_with(&format!("{QUICK} leave_drain_time = \"1h\""), folder.path()));
-    wait_for_health(others[0].address, &ALL_WELL);
+    let (leading, mut others) =
+        split(start_three_servers_with(&format!("{FAST_ELECTIONS} leave_drain_time = \"1h\""), folder.path()));
+    wait_for_health(others[0].address, &ALL_PASSING);
     put(leading.address, "known", "1");
     let mut leaver = others.remove(0);
     assert_eq!(value(leaver.address, "known"), "1");
@@ -233,7 +234,7 @@ fn servers_of_two_clusters_do_not_merge_their_raft_state() {
 #[test]
 fn trace_logs_follow_a_write_and_a_check_across_servers() {
     let folder = folder();
-    let addresses = [own_address(), own_address()];
+    let addresses = [unique_address(), unique_address()];
     let traced = ["-server", "-bootstrap-expect=2", "-log-level=trace"];
     let start = |(name, address)| Agent::start_member(folder.path(), name, address, &addresses, &traced);
     let mut servers: Vec<Agent> = ["one", "two"].into_iter().zip(addresses).map(start).collect();
@@ -269,6 +270,6 @@ fn trace_id(line: &str) -> String {
 
 /// Returns the messages of an agent's log lines that contain this trace ID.
 fn steps(agent: &mut Agent, id: &str) -> Vec<String> {
-    let lines = agent.said().iter().filter(|line| line.contains(id));
+    let lines = agent.output_lines().iter().filter(|line| line.contains(id));
     lines.filter_map(|line| Some(line.split("] ").nth(1)?.split(": ").nth(1)?.to_owned())).collect()
 }

@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{get, get_until, request};
 use real::pool::until;
 use serde_json::{Value, json};
 
 /// The maximum delay from an event to its effect in the catalog.
-const SOON: Duration = Duration::from_secs(2);
+const EVENT_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// An engine's containers and event subscribers.
 #[derive(Default)]
@@ -61,15 +61,15 @@ impl Engine {
                 "Ports": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": port.to_string()}]}},
         });
         self.state().containers.insert(id.to_owned(), container);
-        self.tell(id, "start");
+        self.emit_event(id, "start");
     }
 
     fn end(&self, id: &str) {
         self.state().containers.remove(id);
-        self.tell(id, "die");
+        self.emit_event(id, "die");
     }
 
-    fn tell(&self, id: &str, action: &str) {
+    fn emit_event(&self, id: &str, action: &str) {
         let event = json!({"Type": "container", "Action": action, "Actor": {"ID": id, "Attributes": {}}, "time": 1});
         let event = format!("{event}\n");
         let chunk = format!("{:x}\r\n{event}\r\n", event.len());
@@ -143,7 +143,7 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
     let engine = Engine::start(folder.path());
     let text = format!("containers {{ socket = \"{}\" }}\nenable_script_checks = true", engine.socket.display());
     let config = config_file(folder.path(), "containers.hcl", &text);
-    let (address, data) = (own_address(), format!("-data-dir={}", folder.path().join("data").display()));
+    let (address, data) = (unique_address(), format!("-data-dir={}", folder.path().join("data").display()));
     let start = || {
         let arguments = ["-server", "-bootstrap", "-node=box", &data, &format!("-config-file={config}")];
         let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
@@ -156,8 +156,9 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
     let found = get_until(address, web, |found| ids(found).len() == 1);
     assert_eq!((&found[0]["ServicePort"], &found[0]["ServiceTags"]), (&json!(8001), &json!(["v1"])));
 
-    let count =
-        |wanted| until(SOON, "change in the catalog", || (ids(&get(address, web)).len() == wanted).then_some(()));
+    let count = |wanted| {
+        until(EVENT_DELAY_MAX, "change in the catalog", || (ids(&get(address, web)).len() == wanted).then_some(()))
+    };
     engine.run("bbbbbbbbbbbbbbbb", "two", &["SERVICE_NAME=web"], 8002);
     count(2);
     engine.end("bbbbbbbbbbbbbbbb");
@@ -214,9 +215,9 @@ fn containers_are_registered_with_the_configured_token() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=box", acl, &containers]);
     agent.wait_for_leadership();
     let catalog = || request(agent.address, "GET", "/v1/catalog/service/web?token=root", b"");
-    until(PATIENCE, "the management token", || (catalog().status == 200).then_some(()));
+    until(AGENT_TIMEOUT, "the management token", || (catalog().status == 200).then_some(()));
 
     engine.run("aaaaaaaaaaaaaaaa", "one", &["SERVICE_NAME=web"], 8001);
 
-    until(PATIENCE, "the service in the catalog", || catalog().text().contains("ServiceID").then_some(()));
+    until(AGENT_TIMEOUT, "the service in the catalog", || catalog().text().contains("ServiceID").then_some(()));
 }

@@ -3,10 +3,10 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::namespaces::{Host, Network, SmallDisk};
 use real::pool::{Plan, Pool, until};
-use real::tools::succeeded;
+use real::tools::expect_success;
 use serde_json::{Value, json};
 
 const TOKEN: &str = "5f0c6a0e-7d0b-4a55-9d53-1f6f3f6f2b10";
@@ -20,7 +20,7 @@ fn lictor(host: &Host, arguments: &[&str]) -> Output {
 /// Runs `doctor` until its problems satisfy `is_expected`. Returns the exit code and the report.
 fn wait_for_report(host: &Host, is_expected: impl Fn(&[Value]) -> bool) -> (Option<i32>, Value) {
     let mut previous = Value::Null;
-    until(PATIENCE * 3, "expected report", || {
+    until(AGENT_TIMEOUT * 3, "expected report", || {
         let output = lictor(host, &["doctor", "-format=json"]);
         let report: Value = serde_json::from_slice(&output.stdout).ok()?;
         if report != previous {
@@ -57,11 +57,11 @@ fn a_healthy_secured_cluster_has_no_problems() {
         Agent::start_on(network.host(index), &[], &arguments)
     };
     let first = network.host(0);
-    let key = succeeded(lictor(first, &["keygen"]));
+    let key = expect_success(lictor(first, &["keygen"]));
     let mut agents = vec![start(0, &["-server", "-bootstrap", "-encrypt", key.trim(), "-hcl=backup { retain = 1 }"])];
     for (index, role) in [(1, "-server"), (2, "-server"), (3, "-server=false")] {
         let invite = || Some(lictor(first, &["invite", role])).filter(|output| output.status.success());
-        let invitation = succeeded(until(PATIENCE, "invitation", invite));
+        let invitation = expect_success(until(AGENT_TIMEOUT, "invitation", invite));
         agents.push(start(index, &[role, "-join", invitation.trim()]));
         agents[index].wait_for_line("Synced node info");
     }
@@ -86,7 +86,9 @@ fn a_healthy_secured_cluster_has_no_problems() {
 fn each_planted_problem_is_named() {
     let (directory, disk) = (tempfile::tempdir().unwrap(), SmallDisk::of(128));
     for line in ["tls ca create", "tls cert create -server -days=3"] {
-        succeeded(Command::new(Binary::Lictor.path()).args(line.split(' ')).current_dir(&directory).output().unwrap());
+        expect_success(
+            Command::new(Binary::Lictor.path()).args(line.split(' ')).current_dir(&directory).output().unwrap(),
+        );
     }
     let files = directory.path().display();
     let config = format!(

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary, config_file};
 use real::tools::installed;
 use tempfile::TempDir;
 
 /// The `dig` options that verify the server name against the CA in the working directory.
-const PROVEN: [&str; 2] = ["+tls-ca=consul-agent-ca.pem", "+tls-hostname=server.dc1.consul"];
+const VERIFY_SERVER_OPTIONS: [&str; 2] = ["+tls-ca=consul-agent-ca.pem", "+tls-hostname=server.dc1.consul"];
 
 /// Starts an agent with the service `web`. Also returns the directory with its certificate and the CA certificate.
 fn agent() -> (Agent, TempDir) {
@@ -29,7 +29,7 @@ fn agent() -> (Agent, TempDir) {
         service {{ name = "web", address = "10.1.2.3", port = 80 }}"#
     );
     let config = format!("-config-file={}", config_file(folder.path(), "agent.hcl", &config));
-    let mut agent = Agent::start_at(own_address(), Binary::Lictor, &["-dev", &config]);
+    let mut agent = Agent::start_at(unique_address(), Binary::Lictor, &["-dev", &config]);
     // This is the last step of startup, after the election.
     agent.wait_for_line("Synced service");
     (agent, folder)
@@ -46,8 +46,8 @@ fn ask(program: &str, folder: &Path, server: Ipv4Addr, port: u16, options: &[&st
 
 fn ask_by_each_protocol(agent: &Agent, folder: &Path) -> [String; 3] {
     [
-        ask("dig", folder, agent.address, 8853, &["+tls", PROVEN[0], PROVEN[1]]),
-        ask("dig", folder, agent.address, 8443, &["+https", PROVEN[0], PROVEN[1]]),
+        ask("dig", folder, agent.address, 8853, &["+tls", VERIFY_SERVER_OPTIONS[0], VERIFY_SERVER_OPTIONS[1]]),
+        ask("dig", folder, agent.address, 8443, &["+https", VERIFY_SERVER_OPTIONS[0], VERIFY_SERVER_OPTIONS[1]]),
         ask("kdig", folder, agent.address, 8853, &["+quic"]),
     ]
 }
@@ -82,7 +82,7 @@ fn dig_and_kdig_get_answers_during_a_flood_of_10000_connections() {
 fn a_stalled_handshake_does_not_block_other_clients() {
     let (agent, folder) = agent();
     // Capture a client's initial packet with a server that never responds.
-    let silent = UdpSocket::bind((own_address(), 0)).expect("a free port");
+    let silent = UdpSocket::bind((unique_address(), 0)).expect("a free port");
     let port = silent.local_addr().expect("it is bound").port().to_string();
     let server = format!("@{}", silent.local_addr().expect("it is bound").ip());
     let asking = installed("kdig")

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use real::http::Connection;
 use real::namespaces::SmallDisk;
-use real::pool::{Plan, Pool, throughout, until};
+use real::pool::{Plan, Pool, repeat_for, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ const FAILOVER_MAX: Duration = Duration::from_secs(3);
 const ELECTION_MAX: Duration = Duration::from_millis(1200);
 
 /// The timeout for everything else.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Enough for each of the connections between three servers to lose some packets.
 const WRITES_UNDER_LOSS: usize = 30;
@@ -28,7 +28,7 @@ const WRITES_UNDER_LOSS: usize = 30;
 const QUICK_GOSSIP: &str = r#"gossip_lan { probe_interval = "200ms", probe_timeout = "100ms", suspicion_mult = 3 }"#;
 
 /// Three servers at default timing.
-fn three() -> Pool {
+fn start_three_servers() -> Pool {
     Pool::start(&Plan { servers: 3, ..Plan::default() })
 }
 
@@ -39,7 +39,7 @@ fn others(pool: &Pool, one: usize) -> Vec<usize> {
 
 #[test]
 fn writes_resume_within_3_seconds_of_killing_the_leader() {
-    let mut pool = three();
+    let mut pool = start_three_servers();
     let lost = pool.leader();
     let others = others(&pool, lost);
     assert!(pool.put(others[0], "before", "1"));
@@ -51,7 +51,7 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
 
     pool.kill(lost);
     let died = Instant::now();
-    until(PATIENCE, "acknowledged write", || pool.put(others[0], "after", "2").then_some(()));
+    until(TIMEOUT, "acknowledged write", || pool.put(others[0], "after", "2").then_some(()));
     let took = died.elapsed();
 
     // Both followers sometimes time out at the same moment and vote for themselves.
@@ -59,14 +59,14 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
     println!("writes were accepted again after {} ms and {split_votes} split votes", took.as_millis());
     assert!(split_votes <= 3 && took < FAILOVER_MAX + split_votes * ELECTION_MAX, "{took:?}, {split_votes}");
     assert_eq!(pool.value(others[1], "before", "").as_deref(), Some("1"));
-    pool.begin(lost);
-    until(PATIENCE, "leader that caught up", || pool.value(lost, "after", "&stale").filter(|value| value == "2"));
+    pool.start_agent(lost);
+    until(TIMEOUT, "leader that caught up", || pool.value(lost, "after", "&stale").filter(|value| value == "2"));
 }
 
 /// A paused leader briefly believes that it is still the leader when it resumes.
 #[test]
 fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
-    let mut pool = three();
+    let mut pool = start_three_servers();
     let sleeper = pool.leader();
     let others = others(&pool, sleeper);
     assert!(pool.put(sleeper, "key", "old"));
@@ -78,7 +78,7 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
     for connection in &mut asleep {
         connection.send(b"GET /v1/kv/key?raw HTTP/1.1\r\nHost: agent\r\n\r\n").expect("the kernel takes it");
     }
-    until(PATIENCE, "acknowledged write", || pool.put(others[0], "key", "new").then_some(()));
+    until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then_some(()));
     pool.signal(sleeper, Signal::CONT);
 
     let answers: Vec<(u16, String)> = asleep
@@ -87,9 +87,9 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
         .map(|it| (it.status, it.text()))
         .collect();
     assert!(answers.iter().all(|(status, text)| *status != 200 || text == "new"), "{answers:?}");
-    until(PATIENCE, "answer of the one that slept", || pool.value(sleeper, "key", "").filter(|value| value == "new"));
+    until(TIMEOUT, "answer of the one that slept", || pool.value(sleeper, "key", "").filter(|value| value == "new"));
     // If the election was slow, the others marked it as failed. It refutes that once it finds out.
-    until(PATIENCE, "member that is alive", || pool.status_of(sleeper, others[0]).filter(|status| *status == "alive"));
+    until(TIMEOUT, "member that is alive", || pool.status_of(sleeper, others[0]).filter(|status| *status == "alive"));
 }
 
 #[test]
@@ -100,29 +100,29 @@ fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
     let (lost, other) = (others[0], others[1]);
 
     pool.network().cut_off(&[lost]);
-    until(PATIENCE, "failed member", || pool.status_of(lost, leader).filter(|status| *status == "failed"));
+    until(TIMEOUT, "failed member", || pool.status_of(lost, leader).filter(|status| *status == "failed"));
     for number in 0..100 {
         assert!(pool.put(other, &format!("meanwhile/{number}"), "1"), "two of three take writes");
     }
     assert_eq!(pool.value(lost, "meanwhile/0", "&stale"), None);
     pool.network().heal();
 
-    until(PATIENCE, "member that is alive", || pool.status_of(lost, leader).filter(|status| *status == "alive"));
-    until(PATIENCE, "follower that caught up", || pool.value(lost, "meanwhile/99", "&stale"));
+    until(TIMEOUT, "member that is alive", || pool.status_of(lost, leader).filter(|status| *status == "alive"));
+    until(TIMEOUT, "follower that caught up", || pool.value(lost, "meanwhile/99", "&stale"));
     assert_eq!(pool.value(lost, "meanwhile/50", "").as_deref(), Some("1"), "and it answers default reads");
     assert_eq!(pool.leader(), leader, "who comes back disturbs nobody");
 }
 
 #[test]
 fn a_partitioned_leader_rejects_writes_and_default_reads() {
-    let pool = three();
+    let pool = start_three_servers();
     let lost = pool.leader();
     let others = others(&pool, lost);
     assert!(pool.put(lost, "key", "old"));
 
     pool.network().cut_off(&[lost]);
     let cut = Instant::now();
-    let is_written = until(PATIENCE, "acknowledged write", || pool.put(others[0], "key", "new").then(|| cut.elapsed()));
+    let is_written = until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then(|| cut.elapsed()));
     println!("writes were accepted again {} ms after the leader was cut off", is_written.as_millis());
     // Send these concurrently, because each one waits for a leader until its hold timeout.
     let ask = |head: &str, body: &str| {
@@ -140,23 +140,23 @@ fn a_partitioned_leader_rejects_writes_and_default_reads() {
     assert_eq!(pool.value(lost, "key", "&stale").as_deref(), Some("old"), "what is known to be old is answered");
     pool.network().heal();
 
-    until(PATIENCE, "answer of the old leader", || pool.value(lost, "key", "").filter(|value| value == "new"));
+    until(TIMEOUT, "answer of the old leader", || pool.value(lost, "key", "").filter(|value| value == "new"));
     assert_eq!(pool.value(others[1], "key", "").as_deref(), Some("new"));
 }
 
 /// A leader that can send but not receive must not prevent the followers from electing another.
 #[test]
 fn a_leader_that_receives_no_packets_is_replaced() {
-    let pool = three();
+    let pool = start_three_servers();
     let deaf = pool.leader();
     let others = others(&pool, deaf);
 
     pool.network().deafen(&[deaf]);
     let began = Instant::now();
-    until(PATIENCE, "acknowledged write", || pool.put(others[0], "key", "1").then_some(()));
+    until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "1").then_some(()));
     println!("writes were accepted again {} ms after the leader went deaf", began.elapsed().as_millis());
     pool.network().heal();
-    until(PATIENCE, "leader that follows", || pool.value(deaf, "key", "&stale"));
+    until(TIMEOUT, "leader that follows", || pool.value(deaf, "key", "&stale"));
 }
 
 /// Unanswered UDP probes are retried over TCP, so a firewall that blocks UDP does not make a member fail.
@@ -169,7 +169,7 @@ fn a_member_without_udp_stays_alive() {
     // Keep checking for as long as it takes to detect two dead members in turn.
     for dead in pool.clients() {
         pool.network().cut_off(&[dead]);
-        until(PATIENCE, "failed member", || {
+        until(TIMEOUT, "failed member", || {
             for place in pool.servers() {
                 let seen: Vec<_> = pool.servers().map(|member| pool.status_of(member, place)).collect();
                 assert_eq!(seen, [Some("alive"); 3], "seen by {}", pool.name(place));
@@ -182,13 +182,13 @@ fn a_member_without_udp_stays_alive() {
 /// The effect of packet loss on member health is tested in `sim::gossip`, where the losses are reproducible.
 #[test]
 fn writes_succeed_with_20_percent_packet_loss() {
-    let pool = three();
-    pool.network().lose();
+    let pool = start_three_servers();
+    pool.network().enable_packet_loss();
 
     let mut slowest = Duration::ZERO;
     for number in 0..WRITES_UNDER_LOSS {
         let began = Instant::now();
-        until(PATIENCE, "acknowledged write", || pool.put(number % 3, "key", "1").then_some(()));
+        until(TIMEOUT, "acknowledged write", || pool.put(number % 3, "key", "1").then_some(()));
         slowest = slowest.max(began.elapsed());
     }
 
@@ -205,7 +205,7 @@ fn wall_clock_jumps_do_not_disrupt_the_cluster() {
     let before = term();
     // A session needs its node in the catalog, and a new leader registers nodes only after it is known as the leader.
     let health = format!("/v1/health/node/{}", pool.name(other));
-    until(PATIENCE, "node in the catalog", || pool.get(other, &health).filter(|it| it[0]["Status"] == "passing"));
+    until(TIMEOUT, "node in the catalog", || pool.get(other, &health).filter(|it| it[0]["Status"] == "passing"));
     let created = pool.request(other, "PUT", "/v1/session/create", br#"{"TTL": "10s"}"#).expect("it answers").text();
     let session = serde_json::from_str::<Value>(&created).expect("JSON")["ID"].as_str().expect("an id").to_owned();
     assert!(pool.put(other, &format!("lock?acquire={session}"), "1"));
@@ -213,7 +213,7 @@ fn wall_clock_jumps_do_not_disrupt_the_cluster() {
     for offset in ["+1d", "-1d", "+0"] {
         for place in [leader, other] {
             pool.set_clock(place, offset);
-            throughout(Duration::from_millis(500), || assert!(pool.put(other, "key", offset), "{offset}"));
+            repeat_for(Duration::from_millis(500), || assert!(pool.put(other, "key", offset), "{offset}"));
         }
     }
 
@@ -231,17 +231,17 @@ fn no_request_through_a_client_fails_during_a_rolling_restart() {
     let is_over = AtomicBool::new(false);
 
     thread::scope(|scope| {
-        let user = scope.spawn(|| use_until(&is_over, &mut connection));
-        let end = End(&is_over);
+        let user = scope.spawn(|| send_requests_until(&is_over, &mut connection));
+        let end = StopOnDrop(&is_over);
         for place in pool.servers() {
             let written = format!("restarted/{place}");
             pool.terminate(place);
             assert!(pool.put(client, &written, "1"));
-            pool.begin(place);
-            until(PATIENCE, "server that caught up", || pool.value(place, &written, "&stale"));
-            until(PATIENCE, "member that is alive", || pool.status_of(place, client).filter(|is| *is == "alive"));
+            pool.start_agent(place);
+            until(TIMEOUT, "server that caught up", || pool.value(place, &written, "&stale"));
+            until(TIMEOUT, "member that is alive", || pool.status_of(place, client).filter(|is| *is == "alive"));
             // Restart the next server only when this one is healthy again.
-            until(PATIENCE, "healthy cluster", || pool.get(client, "/v1/operator/autopilot/health"));
+            until(TIMEOUT, "healthy cluster", || pool.get(client, "/v1/operator/autopilot/health"));
         }
         drop(end);
         let (requests, failed) = user.join().expect("the user does not panic");
@@ -251,16 +251,16 @@ fn no_request_through_a_client_fails_during_a_rolling_restart() {
 }
 
 /// Stops the client thread on drop, even if the test fails.
-struct End<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Writes and reads continuously. Returns the number of requests and the failures.
-fn use_until(is_over: &AtomicBool, connection: &mut Connection) -> (usize, Vec<String>) {
+fn send_requests_until(is_over: &AtomicBool, connection: &mut Connection) -> (usize, Vec<String>) {
     let mut failed = Vec::new();
     let mut requests = 0;
     while !is_over.load(Ordering::Relaxed) {
@@ -305,14 +305,14 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
     println!("{} of 100 writes were acknowledged while a disk filled up, not {refused:#?}", acknowledged.len());
     assert!(acknowledged.len() > 90, "the other two go on");
     pool.agent(full).wait_for_line("resource shortage");
-    until(PATIENCE, "a write that the full server forwards", || pool.put(full, "forwarded", "1").then_some(()));
+    until(TIMEOUT, "a write that the full server forwards", || pool.put(full, "forwarded", "1").then_some(()));
     assert_eq!(pool.value(full, "forwarded", "").as_deref(), Some("1"));
     pool.request(full, "PUT", "/v1/agent/service/register", br#"{"Name": "late"}"#).expect("a response");
-    until(PATIENCE, "a service of the full server", || pool.get(other, "/v1/catalog/service/late")?.get(0).cloned());
+    until(TIMEOUT, "a service of the full server", || pool.get(other, "/v1/catalog/service/late")?.get(0).cloned());
 
-    disk.make_room();
+    disk.free_space();
     for (key, _) in acknowledged {
-        until(PATIENCE, "acknowledged write on the server whose disk was full", || pool.value(full, &key, "&stale"));
+        until(TIMEOUT, "acknowledged write on the server whose disk was full", || pool.value(full, &key, "&stale"));
         let answer = pool.request(other, "GET", &format!("/v1/kv/{key}?raw"), b"").expect("an answer");
         assert_eq!((answer.status, answer.body.len()), (200, value.len()), "{key}: {}", answer.text());
     }

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
 
-use real::address::own_address;
-use real::agent::{Agent, PATIENCE};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{Connection, Response, request};
 use real::pool::until;
 use real::tools::installed;
@@ -32,7 +32,7 @@ impl Disks {
     }
 
     fn start(&self, node: &str, datacenter: &str, more: &[&str]) -> Agent {
-        self.start_at(own_address(), node, datacenter, more)
+        self.start_at(unique_address(), node, datacenter, more)
     }
 
     fn site(&self, hub: &Agent, name: &str, more: &[&str]) -> Agent {
@@ -42,14 +42,14 @@ impl Disks {
     }
 
     fn three_servers(&self, datacenter: &str, more: &[&str]) -> Vec<Agent> {
-        let addresses = [(); 3].map(|()| own_address());
+        let addresses = [(); 3].map(|()| unique_address());
         let common = ["-server", "-bootstrap-expect=3", "-datacenter", datacenter, r#"-hcl=wan { keep_alive = "5s" }"#];
         let start = |(index, address): (usize, &Ipv4Addr)| {
             let node = format!("{datacenter}{index}");
             Agent::start_member(self.0.path(), &node, *address, &addresses, &[&common, more].concat())
         };
         let servers: Vec<Agent> = addresses.iter().enumerate().map(start).collect();
-        until(PATIENCE, "three voters", || {
+        until(AGENT_TIMEOUT, "three voters", || {
             let (_, peers) = servers[0].command(&["operator", "raft", "list-peers"]);
             (peers.matches("true").count() == 3).then_some(())
         });
@@ -77,13 +77,13 @@ fn put(agent: &Agent, path: &str, body: impl ToString) -> u16 {
 }
 
 fn site_until(hub: &Agent, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    until(PATIENCE, "expected state of the site", || {
+    until(AGENT_TIMEOUT, "expected state of the site", || {
         serde_json::from_str(&get(hub, &format!("/v1/site/{name}")).text()).ok().filter(&condition)
     })
 }
 
 fn until_reached(from: &Agent, datacenter: &str) {
-    until(PATIENCE, datacenter, || {
+    until(AGENT_TIMEOUT, datacenter, || {
         (get(from, &format!("/v1/catalog/nodes?dc={datacenter}")).status == 200).then_some(())
     });
 }
@@ -159,7 +159,7 @@ fn a_site_sees_only_what_a_policy_grants() {
     blocked
         .send(format!("GET /v1/kv/sites/shop/a?dc=hub&index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes())
         .unwrap();
-    until(PATIENCE, "blocking query", || {
+    until(AGENT_TIMEOUT, "blocking query", || {
         get(&hub, "/v1/agent/metrics?format=prometheus").text().contains("rpc_queries_blocking 1").then_some(())
     });
     run(&hub, &["site", "policy", "delete", "at-hub"]);
@@ -194,7 +194,7 @@ fn permissions_reach_a_site_but_tokens_do_not() {
     let disk = disks.0.path().join("open");
     assert!(contains(&disk, "stored-key"));
     for secret in [ROOT, app] {
-        assert!(!contains(&disk, secret) && !open.said().concat().contains(secret));
+        assert!(!contains(&disk, secret) && !open.output_lines().concat().contains(secret));
     }
 
     run(&hub, &["site", "policy", "write", "app", rules]);
@@ -313,7 +313,7 @@ fn every_server_uses_the_one_connection_and_survives_the_loss_of_either_end() {
     shops.remove(index(&site["Device"]["Node"])).kill();
     let site = all_connected(&hubs, &shops);
     hubs.remove(index(&site["HubServer"])).kill();
-    until(PATIENCE * 3, "failover", || (get(&hubs[0], "/v1/catalog/nodes?dc=shop").status == 200).then_some(()));
+    until(AGENT_TIMEOUT * 3, "failover", || (get(&hubs[0], "/v1/catalog/nodes?dc=shop").status == 200).then_some(()));
     all_connected(&hubs, &shops);
 }
 
@@ -347,7 +347,9 @@ fn a_site_replicates_from_one_hub_and_relays_nothing_to_another() {
     let shop = disks.site(&first, "shop", &[r#"-hcl=replicate { datacenter = "first" source = "config/" }"#]);
     assert!(shop.command(&["join", "-wan", &invite(&second, &[])]).0);
     put(&first, "/v1/kv/config/a", "value");
-    until(PATIENCE, "replication", || (get(&second, "/v1/kv/config/a?dc=shop&raw").text() == "value").then_some(()));
+    until(AGENT_TIMEOUT, "replication", || {
+        (get(&second, "/v1/kv/config/a?dc=shop&raw").text() == "value").then_some(())
+    });
     assert_eq!(get(&second, "/v1/kv/config/a?dc=first").text(), "No path to datacenter");
 }
 

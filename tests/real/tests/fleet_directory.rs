@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::get;
 use real::pool::until;
 use serde_json::Value;
@@ -40,7 +40,7 @@ fn a_directory_is_planned_and_applied_for_a_site() {
     let disk = tempfile::tempdir().unwrap();
     let start = |name: &str, more: &str| {
         let arguments = ["-server", "-bootstrap", "-datacenter", name, more];
-        let mut agent = Agent::start_member(disk.path(), name, own_address(), &[], &arguments);
+        let mut agent = Agent::start_member(disk.path(), name, unique_address(), &[], &arguments);
         agent.wait_for_leadership();
         agent
     };
@@ -48,7 +48,7 @@ fn a_directory_is_planned_and_applied_for_a_site() {
         format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" }} }}"#);
     let mut hub = start("hub", &acls);
     let run = |words: &[&str]| lictor(hub.address, ROOT, words);
-    let invitation = until(PATIENCE, "an invitation", || {
+    let invitation = until(AGENT_TIMEOUT, "an invitation", || {
         let (code, output) = run(&["invite", "-site", "-label=ring=1"]);
         output.lines().next().filter(|_| code == 0).map(str::to_owned)
     });
@@ -103,13 +103,13 @@ fn a_directory_is_planned_and_applied_for_a_site() {
     write(&Path::new(&path).join("fleet.hcl"), "");
     expect(fleet(&["apply"]), 1, &["assigns nothing"]);
     expect(fleet(&["apply", "-allow-empty"]), 0, &["Stored revision 3."]);
-    assert!(!hub.said().iter().any(|line| line.contains("hunter")));
+    assert!(!hub.output_lines().iter().any(|line| line.contains("hunter")));
 }
 
 #[test]
 fn only_one_of_several_concurrent_applies_wins() {
     let disk = tempfile::tempdir().unwrap();
-    let addresses = [(); 4].map(|()| own_address());
+    let addresses = [(); 4].map(|()| unique_address());
     let start = |(index, address): (usize, &_)| {
         let role: &[&str] = if index < 3 { &["-server", "-bootstrap-expect=3"] } else { &[] };
         Agent::start_member(disk.path(), &format!("n{index}"), *address, &addresses[..3], role)
@@ -124,7 +124,7 @@ fn only_one_of_several_concurrent_applies_wins() {
         root
     };
     let paths: Vec<String> = (0..agents.len()).map(|index| directory(index).display().to_string()).collect();
-    until(PATIENCE, "three voters, and a plan through every agent", || {
+    until(AGENT_TIMEOUT, "three voters, and a plan through every agent", || {
         let has_voters =
             lictor(agents[0].address, "", &["operator", "raft", "list-peers"]).1.matches("true").count() == 3;
         (has_voters && agents.iter().all(|agent| lictor(agent.address, "", &["fleet", "plan", &paths[0]]).0 == 0))

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary, config_file};
-use real::tools::tools_folder;
+use real::tools::tools_dir;
 use tempfile::TempDir;
 
 /// Runs a command in `folder`. Returns whether it succeeded, and its output.
@@ -42,7 +42,7 @@ fn curl(agent: &Agent, folder: &Path, with_certificate: bool, path: &str) -> (bo
 
 /// Programs that print the key `a`, with python-consul and with the npm client.
 fn client_libraries(address: &str) -> [(PathBuf, Vec<String>); 2] {
-    let tools = tools_folder();
+    let tools = tools_dir();
     let python = format!(
         "import consul\n\
          files = ('dc1-cli-consul-0.pem', 'dc1-cli-consul-0-key.pem')\n\
@@ -62,7 +62,7 @@ fn client_libraries(address: &str) -> [(PathBuf, Vec<String>); 2] {
 #[test]
 fn curl_and_both_clis_use_https_with_certificates_from_either_cli() {
     for issuer in [Binary::Lictor, Binary::Consul] {
-        let address = own_address();
+        let address = unique_address();
         let files = certificates(issuer, &address.to_string());
         let folder = files.path().display();
         let config = format!(
@@ -100,7 +100,7 @@ fn curl_and_both_clis_use_https_with_certificates_from_either_cli() {
 
 #[test]
 fn reload_replaces_certificates_and_rejects_bad_files() {
-    let address = own_address();
+    let address = unique_address();
     let files = certificates(Binary::Lictor, &address.to_string());
     let folder = files.path().display();
     let config = format!(
@@ -128,7 +128,7 @@ fn reload_replaces_certificates_and_rejects_bad_files() {
 
 #[test]
 fn certificates_are_read_again_when_their_files_change() {
-    let address = own_address();
+    let address = unique_address();
     let files = certificates(Binary::Lictor, &address.to_string());
     let folder = files.path().display();
     let config = format!(

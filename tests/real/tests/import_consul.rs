@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{Connection, Response};
 use real::pool::until;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ fn ask(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> Resp
 /// Populates Consul with the data to migrate.
 fn fill(agent: &Agent) {
     // The leader creates the bootstrap token shortly after its election.
-    until(PATIENCE, "the first token", || {
+    until(AGENT_TIMEOUT, "the first token", || {
         (ask(agent, ROOT, "GET", "/v1/acl/token/self", "").status == 200).then_some(())
     });
     let put = |path: &str, body: &Value| {

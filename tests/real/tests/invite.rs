@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{get, request};
 use real::pool::until;
 
@@ -41,7 +41,7 @@ fn join(folder: &Path, name: &str, invitation: &str) -> Agent {
 fn join_with(folder: &Path, name: &str, invitation: &str, settings: &str) -> Agent {
     let settings = format!("-config-file={}", config_file(folder, &format!("{name}.hcl"), settings));
     let (node, data_dir) = (format!("-node={name}"), format!("-data-dir={}", folder.join(name).display()));
-    Agent::start_at(own_address(), Binary::Lictor, &[&node, &data_dir, &settings, &format!("-join={invitation}")])
+    Agent::start_at(unique_address(), Binary::Lictor, &[&node, &data_dir, &settings, &format!("-join={invitation}")])
 }
 
 #[test]
@@ -52,13 +52,13 @@ fn an_unconfigured_machine_joins_with_an_invitation() {
 
     let mut second = join(folder.path(), "second", &invitation);
     second.wait_for_line("agent running!");
-    until(PATIENCE, "answer of a server", || {
+    until(AGENT_TIMEOUT, "answer of a server", || {
         let written = request(second.address, "PUT", "/v1/kv/a", b"1");
         (written.status == 200).then_some(())
     });
     assert_eq!(request(server.address, "GET", "/v1/kv/a?raw", b"").text(), "1");
     assert_eq!(get(second.address, "/v1/agent/self")["Config"]["Datacenter"], "plant-7");
-    until(PATIENCE, "node of the new member", || {
+    until(AGENT_TIMEOUT, "node of the new member", || {
         let nodes = get(server.address, "/v1/catalog/nodes");
         nodes.as_array().is_some_and(|nodes| nodes.iter().any(|node| node["Node"] == "second")).then_some(())
     });
@@ -67,7 +67,7 @@ fn an_unconfigured_machine_joins_with_an_invitation() {
     second.kill();
     let mut again = join(folder.path(), "second", &invitation);
     again.wait_for_line("agent running!");
-    until(PATIENCE, "answer of a server", || {
+    until(AGENT_TIMEOUT, "answer of a server", || {
         (request(again.address, "GET", "/v1/kv/a?raw", b"").text() == "1").then_some(())
     });
     let (code, said) = join(folder.path(), "third", &invitation).wait();
@@ -86,7 +86,7 @@ fn invited_servers_and_clients_start_with_every_verification_on() {
         );
         let mut agent = join_with(folder.path(), name, &invite(&server, words), &settings);
         agent.wait_for_line("agent running!");
-        until(PATIENCE, "successful write", || {
+        until(AGENT_TIMEOUT, "successful write", || {
             (request(agent.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
         });
     }
@@ -137,7 +137,7 @@ fn auto_encrypt_issues_certificates_to_clients() {
     let join = format!("-retry-join={}", server.address);
     let mut client = Agent::start(Binary::Lictor, &["-node=client", &clients, &data_dir, &join]);
     client.wait_for_line("agent running!");
-    until(PATIENCE, "answer of a server", || {
+    until(AGENT_TIMEOUT, "answer of a server", || {
         (request(client.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
     });
 }

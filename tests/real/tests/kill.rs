@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use real::http::{Connection, request};
 use serde_json::Value;
@@ -47,7 +47,7 @@ fn write_until_killed(address: std::net::Ipv4Addr, round: usize, writer: usize, 
 fn acknowledged_writes_survive_a_hundred_kills() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data_dir = format!("-data-dir={}", folder.path().display());
-    let address = own_address();
+    let address = unique_address();
     let start = || {
         let mut agent = Agent::start_at(
             address,

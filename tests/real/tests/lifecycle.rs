@@ -5,13 +5,13 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::Connection;
 use real::pool::until;
 use rustix::process::Signal;
 
-fn durable(data_dir: &Path, more: &[&str]) -> Agent {
+fn start_persistent_server(data_dir: &Path, more: &[&str]) -> Agent {
     let data_dir = format!("-data-dir={}", data_dir.display());
     let mut arguments = vec!["-server", "-bootstrap", "-node=life", &data_dir];
     arguments.extend(more);
@@ -70,14 +70,14 @@ fn leave_exits_with_code_0() {
 #[test]
 fn services_and_ttl_states_survive_a_restart() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let agent = durable(folder.path(), &[]);
+    let agent = start_persistent_server(folder.path(), &[]);
     let service = r#"{"ID": "db-1", "Name": "db", "Port": 5432, "Check": {"TTL": "1h"}}"#;
     assert_eq!(put(&agent, "/v1/agent/service/register", service), 200);
     assert_eq!(put(&agent, "/v1/agent/check/pass/service:db-1?note=fine", ""), 200);
     agent.signal(Signal::INT);
     agent.wait();
 
-    let agent = durable(folder.path(), &[]);
+    let agent = start_persistent_server(folder.path(), &[]);
     let checks: serde_json::Value = serde_json::from_str(&get(&agent, "/v1/agent/checks")).expect("JSON");
     assert_eq!(checks["service:db-1"]["Status"], "passing");
     assert_eq!(checks["service:db-1"]["Output"], "fine");
@@ -91,7 +91,7 @@ fn sighup_loads_new_definitions_and_a_failed_reload_keeps_the_old_ones() {
     let config_dir = folder.path().join("config");
     fs::create_dir_all(&config_dir).expect("a temporary folder is writable");
     config_file(&config_dir, "one.hcl", "service { name = \"one\" port = 1 }");
-    let mut agent = durable(&data, &[&format!("-config-dir={}", config_dir.display())]);
+    let mut agent = start_persistent_server(&data, &[&format!("-config-dir={}", config_dir.display())]);
     assert!(get(&agent, "/v1/agent/services").contains("\"one\""));
 
     config_file(&config_dir, "two.json", r#"{"service": {"name": "two", "port": 2}}"#);
@@ -170,10 +170,10 @@ fn a_port_in_use_fails_startup_with_the_address() {
 #[test]
 fn two_agents_cannot_share_a_data_dir() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let first = durable(folder.path(), &[]);
+    let first = start_persistent_server(folder.path(), &[]);
     assert_eq!(put(&first, "/v1/kv/a", "kept"), 200);
     let data_dir = format!("-data-dir={}", folder.path().display());
-    let (code, said) = Agent::start_at(own_address(), Binary::Lictor, &["-server", "-bootstrap", &data_dir]).wait();
+    let (code, said) = Agent::start_at(unique_address(), Binary::Lictor, &["-server", "-bootstrap", &data_dir]).wait();
     assert_eq!(code, 1);
     assert!(said.contains("in use by another agent"), "{said}");
     assert_eq!(get(&first, "/v1/kv/a?raw"), "kept");
@@ -193,7 +193,7 @@ fn a_data_dir_that_is_a_file_is_refused_and_left_alone() {
 fn a_full_disk_loses_no_acknowledged_writes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data_dir = format!("-data-dir={}", folder.path().display());
-    let address = own_address();
+    let address = unique_address();
     let arguments = ["-server", "-bootstrap", "-node=life", &data_dir];
     let mut agent = Agent::start_with_full_disk(address, 4096, &arguments);
     agent.wait_for_leadership();
@@ -220,11 +220,11 @@ fn a_full_disk_loses_no_acknowledged_writes() {
 #[test]
 fn an_idle_server_writes_nothing() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let agent = durable(folder.path(), &[]);
+    let agent = start_persistent_server(folder.path(), &[]);
     wait_until(&agent, "/v1/catalog/node/life", "consul-network-segment");
     wait_until(&agent, "/v1/health/node/life", "serfHealth");
     // The first leader also writes the autopilot configuration, concurrently. Until then it has no index.
-    until(PATIENCE, "settings of autopilot", || {
+    until(AGENT_TIMEOUT, "settings of autopilot", || {
         let settings = get(&agent, "/v1/operator/autopilot/configuration");
         let settings: serde_json::Value = serde_json::from_str(&settings).expect("JSON");
         settings["CreateIndex"].as_u64().filter(|index| *index > 0)

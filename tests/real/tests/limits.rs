@@ -7,10 +7,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use real::Binary;
-use real::agent::{Agent, PATIENCE, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, config_file};
 use real::http::{Connection, Response};
 
-fn leading(binary: Binary, arguments: &[&str]) -> Agent {
+fn start_leader(binary: Binary, arguments: &[&str]) -> Agent {
     let mut agent = Agent::start(binary, &[&["-dev", "-hcl=ports { grpc = -1 }"], arguments].concat());
     agent.wait_for_leadership();
     agent
@@ -34,17 +34,17 @@ fn put_chunks(address: Ipv4Addr, path: &str, chunk: &[u8], count: usize) -> Resp
 }
 
 /// The amount that clients keep sending after the response starts. It far exceeds the kernel's socket buffers.
-const SENT_ON_BYTES: usize = 16 << 20;
+const TRAILING_BYTES: usize = 16 << 20;
 
 /// Sends `head`, waits for the response to start, and sends more data before reading it. This mimics clients that write
 /// the whole request first.
-fn answer_after_sending_on(address: Ipv4Addr, head: &str) -> Response {
+fn response_after_sending_body(address: Ipv4Addr, head: &str) -> Response {
     let mut stream = TcpStream::connect((address, 8500)).expect("the agent accepts connections");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a good timeout");
+    stream.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a good timeout");
     stream.write_all(head.as_bytes()).expect("the agent reads");
     stream.peek(&mut [0]).expect("the agent answers before it has everything");
     let piece = [b'x'; 64 << 10];
-    for _ in 0..SENT_ON_BYTES / piece.len() {
+    for _ in 0..TRAILING_BYTES / piece.len() {
         stream.write_all(&piece).expect("the agent lets its client finish");
     }
     Connection::over(stream).and_then(|mut connection| connection.response()).expect("the answer is still there")
@@ -56,50 +56,50 @@ fn head_of_put(path: &str, bytes: usize) -> String {
 
 #[test]
 fn a_rejection_reaches_a_client_that_keeps_sending() {
-    let agent = leading(Binary::Lictor, &[]);
+    let agent = start_leader(Binary::Lictor, &[]);
     let refusals = [
-        (head_of_put("/v1/kv/a", SENT_ON_BYTES), 413),
-        (head_of_put("/v1/txn", SENT_ON_BYTES), 413),
-        (head_of_put("/v1/agent/service/register", SENT_ON_BYTES), 413),
-        (head_of_put("/v1/kv/%zz", SENT_ON_BYTES), 400),
+        (head_of_put("/v1/kv/a", TRAILING_BYTES), 413),
+        (head_of_put("/v1/txn", TRAILING_BYTES), 413),
+        (head_of_put("/v1/agent/service/register", TRAILING_BYTES), 413),
+        (head_of_put("/v1/kv/%zz", TRAILING_BYTES), 400),
         ("PUT /v1/kv/a HTTP/1.1\r\nContent-Length: many\r\n\r\n".to_owned(), 400),
         (format!("PUT /v1/kv/a HTTP/1.1\r\nLong: {}", "x".repeat(64 << 10)), 431),
     ];
     for (head, status) in refusals {
-        let answer = answer_after_sending_on(agent.address, &head);
+        let answer = response_after_sending_body(agent.address, &head);
         assert_eq!(answer.status, status, "{}: {}", &head[..40], answer.text());
     }
 }
 
 #[test]
 fn a_memory_limit_rejection_reaches_a_client_that_keeps_sending() {
-    let agent = leading(Binary::Lictor, &["-hcl=limits { memory = \"1GiB\" kv_max_value_size = 200000000 }"]);
+    let agent = start_leader(Binary::Lictor, &["-hcl=limits { memory = \"1GiB\" kv_max_value_size = 200000000 }"]);
     // Two such bodies exceed the shared budget, which is 25% of the memory limit.
     let head = head_of_put("/v1/kv/a", 150_000_000);
     let mut first = TcpStream::connect((agent.address, 8500)).expect("the agent accepts connections");
-    first.set_read_timeout(Some(PATIENCE)).expect("a good timeout");
+    first.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a good timeout");
     let expecting = head.replace("Host: x", "Host: x\r\nExpect: 100-continue");
     first.write_all(expecting.as_bytes()).expect("the agent reads");
     first.peek(&mut [0]).expect("the agent asks for the body, for which it has made room");
 
-    let answer = answer_after_sending_on(agent.address, &head);
+    let answer = response_after_sending_body(agent.address, &head);
 
     assert_eq!(answer.status, 503, "{}", answer.text());
 }
 
 #[test]
 fn a_connection_limit_rejection_reaches_a_client_that_keeps_sending() {
-    let agent = leading(Binary::Lictor, &["-hcl=limits { http_max_conns_per_client = 1 }"]);
+    let agent = start_leader(Binary::Lictor, &["-hcl=limits { http_max_conns_per_client = 1 }"]);
     let mut only = Connection::open(agent.address).expect("the agent accepts connections");
     assert_eq!(only.request("GET", "/v1/status/leader", b"").expect("within the limit").status, 200);
-    assert_eq!(answer_after_sending_on(agent.address, &head_of_put("/v1/kv/a", SENT_ON_BYTES)).status, 429);
+    assert_eq!(response_after_sending_body(agent.address, &head_of_put("/v1/kv/a", TRAILING_BYTES)).status, 429);
 }
 
 #[test]
 fn an_oversized_content_length_is_rejected_with_consuls_message() {
     let mut said = Vec::new();
     for binary in [Binary::Consul, Binary::Lictor] {
-        let agent = leading(binary, &[]);
+        let agent = start_leader(binary, &[]);
         let body = vec![b'x'; 512 * 1024 + 1];
         let fits = put(agent.address, "/v1/kv/fits", &body[1..]);
         assert_eq!((fits.status, fits.text().trim_end()), (200, "true"), "{binary:?}");
@@ -116,7 +116,7 @@ fn an_oversized_content_length_is_rejected_with_consuls_message() {
 /// Consul stores such values in full, and reads other bodies until it runs out of memory.
 #[test]
 fn an_oversized_chunked_body_is_rejected() {
-    let agent = leading(Binary::Lictor, &[]);
+    let agent = start_leader(Binary::Lictor, &[]);
     let chunk = vec![b'x'; 128 * 1024];
     for (path, fitting, setting) in [
         ("/v1/kv/a", 4, "kv_max_value_size"),
@@ -134,7 +134,7 @@ fn an_oversized_chunked_body_is_rejected() {
 #[test]
 fn excess_connections_are_rejected_and_existing_ones_stay_open() {
     for binary in [Binary::Consul, Binary::Lictor] {
-        let agent = leading(binary, &["-hcl=limits { http_max_conns_per_client = 3 }"]);
+        let agent = start_leader(binary, &["-hcl=limits { http_max_conns_per_client = 3 }"]);
         let mut open: Vec<_> = (0..3).map(|_| Connection::open(agent.address).expect("within the limit")).collect();
         for connection in &mut open {
             assert_eq!(connection.request("GET", "/v1/status/leader", b"").expect("within the limit").status, 200);
@@ -153,7 +153,7 @@ fn excess_connections_are_rejected_and_existing_ones_stay_open() {
 
 #[test]
 fn closing_a_connection_frees_its_slot() {
-    let agent = leading(Binary::Lictor, &["-hcl=limits { http_max_conns_per_client = 1 }"]);
+    let agent = start_leader(Binary::Lictor, &["-hcl=limits { http_max_conns_per_client = 1 }"]);
     for _ in 0..20 {
         // The agent notices a close slightly after the client, and rejects new connections until then.
         loop {
@@ -169,7 +169,7 @@ fn closing_a_connection_frees_its_slot() {
 fn writes_from_disallowed_networks_are_rejected_with_consuls_message() {
     let mut said = Vec::new();
     for binary in [Binary::Consul, Binary::Lictor] {
-        let agent = leading(binary, &["-hcl=http_config { allow_write_http_from = [\"10.0.0.0/8\"] }"]);
+        let agent = start_leader(binary, &["-hcl=http_config { allow_write_http_from = [\"10.0.0.0/8\"] }"]);
         let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
         let tried = [("PUT", "/v1/kv/a"), ("GET", "/v1/kv/a"), ("DELETE", "/v1/kv/a"), ("OPTIONS", "/v1/kv/a")];
         said.push(tried.map(|(method, path)| {
@@ -183,8 +183,10 @@ fn writes_from_disallowed_networks_are_rejected_with_consuls_message() {
 
 #[test]
 fn writes_from_allowed_networks_are_accepted() {
-    let agent =
-        leading(Binary::Lictor, &["-hcl=http_config { allow_write_http_from = [\"10.0.0.0/8\", \"127.0.0.0/8\"] }"]);
+    let agent = start_leader(
+        Binary::Lictor,
+        &["-hcl=http_config { allow_write_http_from = [\"10.0.0.0/8\", \"127.0.0.0/8\"] }"],
+    );
     assert_eq!(put(agent.address, "/v1/kv/a", b"1").status, 200);
 }
 
@@ -197,7 +199,7 @@ fn a_stale_unix_socket_is_replaced_with_the_configured_mode() {
         let text =
             format!(r#"{{"addresses": {{"http": "unix://{}"}}, "unix_sockets": {{"mode": "0640"}}}}"#, path.display());
         let config = config_file(folder.path(), "unix.json", &text);
-        let _agent = leading(binary, &[&format!("-config-file={config}")]);
+        let _agent = start_leader(binary, &[&format!("-config-file={config}")]);
 
         let mode = fs::metadata(&path).expect("the socket is there").permissions().mode();
         assert_eq!(mode & 0o777, 0o640, "{binary:?}");

@@ -4,13 +4,13 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::Ipv4Addr;
 use std::process::{Child, Command, Output, Stdio};
 
-use real::agent::{Agent, Binary, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{self, get_until};
 use real::pool::until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-fn started() -> Agent {
+fn start_agent() -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     // A session needs its node in the catalog, and the leader registers it only after logging its leadership.
@@ -60,7 +60,7 @@ impl Holder {
 
 #[test]
 fn a_lock_is_exclusive_and_leaves_no_session_or_key_behind() {
-    let agent = started();
+    let agent = start_agent();
     let holder = Holder::start(agent.address, &[], "jobs/backup");
     let late = output(agent.address, &["-timeout=100ms", "jobs/backup", "echo never"]);
     assert_eq!(late.status.code(), Some(1));
@@ -75,7 +75,7 @@ fn a_lock_is_exclusive_and_leaves_no_session_or_key_behind() {
 
 #[test]
 fn an_existing_non_lock_key_is_not_modified() {
-    let agent = started();
+    let agent = start_agent();
     http::request(agent.address, "PUT", "/v1/kv/jobs/.lock", b"precious");
     let cases: [(&[&str], &str); 2] = [(&[], "lock"), (&["-n=2"], "semaphore")];
     for (flags, ours) in cases {
@@ -91,7 +91,7 @@ fn an_existing_non_lock_key_is_not_modified() {
 
 #[test]
 fn a_lock_and_a_semaphore_cannot_share_a_prefix() {
-    let agent = started();
+    let agent = start_agent();
     let cases: [(&[&str], &[&str], &str); 2] = [(&["-n=2"], &[], "lock"), (&[], &["-n=2"], "semaphore")];
     for (flags, others, ours) in cases {
         let holder = Holder::start(agent.address, flags, "jobs");
@@ -104,7 +104,7 @@ fn a_lock_and_a_semaphore_cannot_share_a_prefix() {
 }
 
 /// Waits until the lock is held, then destroys the holder's session.
-fn take_away(address: Ipv4Addr, prefix: &str) {
+fn revoke_lock(address: Ipv4Addr, prefix: &str) {
     // The index of a missing key is at least one, so this waits for the lock to be taken.
     let held = request(address, "GET", &format!("/v1/kv/{prefix}/.lock?index=1&wait=30s"));
     let held: Value = serde_json::from_str(&held).expect("somebody has taken the lock");
@@ -114,10 +114,10 @@ fn take_away(address: Ipv4Addr, prefix: &str) {
 
 #[test]
 fn the_child_is_terminated_when_the_lock_is_lost() {
-    let agent = started();
+    let agent = start_agent();
     let mut command = lock(agent.address, &["-shell=false", "-child-exit-code", "jobs/backup", "sleep", "1000"]);
     let holder = command.stderr(Stdio::piped()).spawn().expect("the binary can be started");
-    take_away(agent.address, "jobs/backup");
+    revoke_lock(agent.address, "jobs/backup");
     let ended = holder.wait_with_output().expect("our own child can be waited for");
     assert_eq!(ended.status.code(), Some(0), "it did not fail by itself");
     assert_eq!(String::from_utf8_lossy(&ended.stderr), "Error running handler: signal: terminated\n");
@@ -125,7 +125,7 @@ fn the_child_is_terminated_when_the_lock_is_lost() {
 
 #[test]
 fn a_child_failure_sets_the_exit_code_only_with_child_exit_code() {
-    let agent = started();
+    let agent = start_agent();
     for (words, code) in [(&["jobs", "exit 3"][..], 0), (&["-child-exit-code", "jobs", "exit 3"], 2)] {
         let failed = output(agent.address, words);
         assert_eq!(failed.status.code(), Some(code), "{words:?}");
@@ -143,7 +143,7 @@ fn termination_signals_are_forwarded_and_the_lock_is_released() {
         trap 'echo terminated; kill -KILL $!; exit 3' TERM
         echo ready
         while :; do wait $!; done"#;
-    let agent = started();
+    let agent = start_agent();
     for (signal, heard) in [(Signal::INT, "interrupted\nterminated\n"), (Signal::TERM, "terminated\n")] {
         let mut command = lock(agent.address, &["-shell=false", "-child-exit-code", "jobs", "/bin/sh", "-c", SCRIPT]);
         let holder = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -181,16 +181,17 @@ fn start_with_children(command: &mut Command) -> (Child, Vec<String>) {
 }
 
 /// A shell script with a background process. Its first line of output is both PIDs.
-const FAMILY: &str = "sleep 1000 & echo $$ $!; wait";
+const PROCESS_TREE_SCRIPT: &str = "sleep 1000 & echo $$ $!; wait";
 
 #[test]
 fn the_whole_process_tree_exits_before_the_lock_command_does() {
-    let agent = started();
+    let agent = start_agent();
     let asked = |holder: &Child| kill_process(Pid::from_child(holder), Signal::TERM).expect("our own child");
-    let lost = |_: &Child| take_away(agent.address, "jobs");
+    let lost = |_: &Child| revoke_lock(agent.address, "jobs");
     // This variant ignores `SIGTERM`, so it must be killed.
-    let deaf = format!("(trap '' TERM; {FAMILY})");
-    let cases: [(&str, &dyn Fn(&Child)); 3] = [(FAMILY, &asked), (FAMILY, &lost), (&deaf, &lost)];
+    let deaf = format!("(trap '' TERM; {PROCESS_TREE_SCRIPT})");
+    let cases: [(&str, &dyn Fn(&Child)); 3] =
+        [(PROCESS_TREE_SCRIPT, &asked), (PROCESS_TREE_SCRIPT, &lost), (&deaf, &lost)];
     for (program, end) in cases {
         let (mut holder, pids) = start_with_children(&mut lock(agent.address, &["jobs", program]));
         end(&holder);
@@ -203,11 +204,11 @@ fn the_whole_process_tree_exits_before_the_lock_command_does() {
 
 #[test]
 fn killing_the_lock_command_kills_its_child() {
-    let agent = started();
-    let (mut holder, pids) = start_with_children(&mut lock(agent.address, &["jobs", FAMILY]));
+    let agent = start_agent();
+    let (mut holder, pids) = start_with_children(&mut lock(agent.address, &["jobs", PROCESS_TREE_SCRIPT]));
     holder.kill().expect("our own child can be killed");
     holder.wait().expect("our own child can be waited for");
-    until(PATIENCE, "the end of the program", || pids.iter().all(|pid| is_gone(pid)).then_some(()));
+    until(AGENT_TIMEOUT, "the end of the program", || pids.iter().all(|pid| is_gone(pid)).then_some(()));
 }
 
 /// Runs `lock` in the foreground of a pseudoterminal created by `script`.
@@ -220,7 +221,7 @@ fn in_terminal(address: Ipv4Addr, words: &str) -> Command {
 
 #[test]
 fn a_foreground_child_reads_terminal_input() {
-    let agent = started();
+    let agent = start_agent();
     for words in ["-pass-stdin jobs 'read line; echo heard $line'", "jobs 'read line </dev/tty; echo heard $line'"] {
         let mut command = in_terminal(agent.address, words);
         let mut terminal = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("script is installed");
@@ -233,10 +234,10 @@ fn a_foreground_child_reads_terminal_input() {
 
 #[test]
 fn losing_the_lock_terminates_a_foreground_process_tree() {
-    let agent = started();
-    let mut command = in_terminal(agent.address, &format!("jobs '{FAMILY}'"));
+    let agent = start_agent();
+    let mut command = in_terminal(agent.address, &format!("jobs '{PROCESS_TREE_SCRIPT}'"));
     let (mut terminal, pids) = start_with_children(command.stdin(Stdio::piped()));
-    take_away(agent.address, "jobs");
+    revoke_lock(agent.address, "jobs");
     assert!(terminal.wait().expect("our own child can be waited for").success(), "it did not fail by itself");
     for pid in pids {
         assert!(is_gone(&pid));

@@ -5,11 +5,11 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream, UdpSocket};
 
 use real::Binary;
-use real::agent::{Agent, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{Connection, Response};
 use rustix::process::Signal;
 
-fn leading(binary: Binary) -> Agent {
+fn start_leader(binary: Binary) -> Agent {
     let mut agent = Agent::start(binary, &["-dev", "-node=n1", "-hcl=ports { grpc = -1 }"]);
     agent.wait_for_leadership();
     agent
@@ -23,7 +23,7 @@ fn ask(address: Ipv4Addr, method: &str, path: &str, body: &[u8]) -> Response {
 /// Sends bytes, shuts down the write side, and returns the whole response.
 fn exchange(address: Ipv4Addr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect((address, 8500)).expect("the agent accepts connections");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a good timeout");
+    stream.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a good timeout");
     stream.write_all(bytes).expect("the agent reads");
     // The agent may have rejected the request and closed the connection already.
     let _ = stream.shutdown(Shutdown::Write);
@@ -71,7 +71,7 @@ fn invalid_requests_are_rejected_with_consuls_messages() {
         ("PUT", "/v1/txn", br#"[{"KV": {"Verb": "set", "Key": "a", "Value": "%%"}}]"#),
     ];
     let tell = |binary| {
-        let agent = leading(binary);
+        let agent = start_leader(binary);
         let answers = odd.iter().map(|(method, path, body)| {
             let response = ask(agent.address, method, path, body);
             let shown = String::from_utf8_lossy(body);
@@ -86,7 +86,7 @@ fn invalid_requests_are_rejected_with_consuls_messages() {
 
 #[test]
 fn malformed_http_is_rejected_and_stores_nothing() {
-    let agent = leading(Binary::Lictor);
+    let agent = start_leader(Binary::Lictor);
     let long = "x".repeat(64 * 1024);
     let garbage = [
         "\r\n\r\n\r\n".to_owned(),
@@ -114,7 +114,7 @@ fn malformed_http_is_rejected_and_stores_nothing() {
 
 #[test]
 fn pipelined_requests_are_answered_in_order() {
-    let agent = leading(Binary::Lictor);
+    let agent = start_leader(Binary::Lictor);
     let write = |value: &str| format!("PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n{value}");
     let read = "GET /v1/kv/a?raw HTTP/1.1\r\nHost: x\r\n\r\n";
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
@@ -126,7 +126,7 @@ fn pipelined_requests_are_answered_in_order() {
 
 #[test]
 fn disconnecting_mid_request_leaks_no_file_descriptors() {
-    let agent = leading(Binary::Lictor);
+    let agent = start_leader(Binary::Lictor);
     let mut other = Connection::open(agent.address).expect("the agent accepts connections");
     let mut wait_until = |what: &str, done: &dyn Fn(usize) -> bool| {
         let files = format!("/proc/{}/fd", agent.id());
@@ -143,7 +143,7 @@ fn disconnecting_mid_request_leaks_no_file_descriptors() {
         panic!("waited in vain until {what}: {open} files are open");
     };
     // The agent opens a netlink socket for address changes, possibly after its election. It belongs to the baseline.
-    real::pool::until(PATIENCE, "netlink socket", || {
+    real::pool::until(AGENT_TIMEOUT, "netlink socket", || {
         let netlink = fs::read_to_string(format!("/proc/{}/net/netlink", agent.id())).ok()?;
         let inodes = netlink.lines().filter_map(|line| line.split_whitespace().last());
         let sockets: Vec<String> = inodes.map(|inode| format!("socket:[{inode}]")).collect();
@@ -166,7 +166,7 @@ fn disconnecting_mid_request_leaks_no_file_descriptors() {
 }
 
 /// Returns the value of the Prometheus series whose line starts with `series`.
-fn counted(address: Ipv4Addr, series: &str) -> u64 {
+fn metric_value(address: Ipv4Addr, series: &str) -> u64 {
     let metrics = ask(address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
     let value = |line: &str| line.strip_prefix(series)?.trim().parse::<f64>().ok();
     metrics.lines().find_map(value).unwrap_or(0.0) as u64
@@ -176,7 +176,7 @@ fn counted(address: Ipv4Addr, series: &str) -> u64 {
 /// protocol.
 #[test]
 fn garbage_on_gossip_and_rpc_ports_is_counted_and_logged_once() {
-    let agent = leading(Binary::Lictor);
+    let agent = start_leader(Binary::Lictor);
     let address = agent.address;
     for byte in 100..200 {
         let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
@@ -185,7 +185,7 @@ fn garbage_on_gossip_and_rpc_ports_is_counted_and_logged_once() {
     for (port, garbage) in [(8301, b"\0\0\0\x04ABCD".as_slice()), (8301, b"\xff\xff\xff\xff"), (8300, &[0xff; 100])] {
         for _ in 0..10 {
             let mut stream = TcpStream::connect((address, port)).expect("the agent accepts connections");
-            stream.set_read_timeout(Some(PATIENCE)).expect("a good timeout");
+            stream.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a good timeout");
             stream.write_all(garbage).expect("the agent reads");
             // Wait for the connection to close or reset.
             let _ = stream.read_to_end(&mut Vec::new());
@@ -195,7 +195,7 @@ fn garbage_on_gossip_and_rpc_ports_is_counted_and_logged_once() {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").expect("Linux knows its name");
         let gossip =
             format!("consul_{}_memberlist_refused{{reason=\"malformed\"}}", host.trim().replace(['-', '.'], "_"));
-        (counted(address, &gossip), counted(address, "consul_rpc_request_error"))
+        (metric_value(address, &gossip), metric_value(address, "consul_rpc_request_error"))
     };
     // Each poll is a round trip through the agent, which lets it make progress.
     assert!((0..20_000).any(|_| now() == (120, 10)), "{:?}", now());

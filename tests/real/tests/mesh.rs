@@ -9,21 +9,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{get, request};
 use real::pool::until;
-use real::routed::{Routed, ask};
+use real::routed::{NatDatacenters, request_on_host};
 use regex::bytes::Regex;
 use serde_json::{Value, json};
 
 /// The port of the `db` service, followed by the upstream port that `web` uses for it.
 const DB: u16 = 9000;
-const DB_OF_WEB: u16 = 9191;
+const WEB_UPSTREAM_PORT: u16 = 9191;
 /// The upstream port for `db` on a client agent.
-const DB_OF_CLIENT: u16 = 9292;
+const CLIENT_UPSTREAM_PORT: u16 = 9292;
 
 /// Echoes input in uppercase until the test ends.
-fn shout(listener: TcpListener) {
+fn serve_uppercase_echo(listener: TcpListener) {
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             thread::spawn(move || {
@@ -41,13 +41,13 @@ fn shout(listener: TcpListener) {
 
 /// Connects from `web` to `db` and verifies a round trip.
 fn connect(address: Ipv4Addr) -> Option<TcpStream> {
-    let to = SocketAddr::from((address, DB_OF_WEB));
-    greet(TcpStream::connect_timeout(&to, PATIENCE).ok()?)
+    let to = SocketAddr::from((address, WEB_UPSTREAM_PORT));
+    verify_round_trip(TcpStream::connect_timeout(&to, AGENT_TIMEOUT).ok()?)
 }
 
 /// Verifies a round trip on `stream` and returns it.
-fn greet(mut stream: TcpStream) -> Option<TcpStream> {
-    stream.set_read_timeout(Some(PATIENCE)).expect("it is not zero");
+fn verify_round_trip(mut stream: TcpStream) -> Option<TcpStream> {
+    stream.set_read_timeout(Some(AGENT_TIMEOUT)).expect("it is not zero");
     stream.write_all(b"hello").ok()?;
     let mut answer = [0; 5];
     stream.read_exact(&mut answer).ok()?;
@@ -63,7 +63,7 @@ fn write(address: Ipv4Addr, method: &str, path: &str, body: &Value) {
 /// Returns the definitions of `db` and `web`, each with a sidecar whose check starts as passing.
 fn services(address: Ipv4Addr, datacenter_of_db: &str) -> [Value; 2] {
     let local = address.to_string();
-    let upstream = json!({"DestinationName": "db", "Datacenter": datacenter_of_db, "LocalBindAddress": local, "LocalBindPort": DB_OF_WEB});
+    let upstream = json!({"DestinationName": "db", "Datacenter": datacenter_of_db, "LocalBindAddress": local, "LocalBindPort": WEB_UPSTREAM_PORT});
     let check = json!({"TTL": "1h", "Status": "passing"});
     [("db", DB, json!([])), ("web", 9001, json!([upstream]))].map(|(name, port, upstreams)| {
         let proxy = json!({"LocalServiceAddress": local, "Upstreams": upstreams});
@@ -97,23 +97,23 @@ impl Drop for Proxy {
     }
 }
 
-fn proxies_talk(db: Binary, web: Binary) {
+fn assert_proxies_interoperate(db: Binary, web: Binary) {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1"]);
     agent.wait_for_leadership();
-    shout(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
+    serve_uppercase_echo(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
     register(agent.address);
     let _proxies = [Proxy::start(db, &agent, "db"), Proxy::start(web, &agent, "web")];
-    until(PATIENCE, "a connection through both proxies", || connect(agent.address));
+    until(AGENT_TIMEOUT, "a connection through both proxies", || connect(agent.address));
 }
 
 #[test]
 fn a_consul_proxy_reaches_a_service_behind_a_lictor_proxy() {
-    proxies_talk(Binary::Lictor, Binary::Consul);
+    assert_proxies_interoperate(Binary::Lictor, Binary::Consul);
 }
 
 #[test]
 fn a_lictor_proxy_reaches_a_service_behind_a_consul_proxy() {
-    proxies_talk(Binary::Consul, Binary::Lictor);
+    assert_proxies_interoperate(Binary::Consul, Binary::Lictor);
 }
 
 /// Generates a user-provided root certificate and its key.
@@ -130,9 +130,9 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-hcl=connect { sidecars = true }"]);
     agent.wait_for_leadership();
     let address = agent.address;
-    shout(TcpListener::bind((address, DB)).expect("the address is the test's own"));
+    serve_uppercase_echo(TcpListener::bind((address, DB)).expect("the address is the test's own"));
     register(address);
-    let mut open = until(PATIENCE, "a connection through the agent's proxies", || connect(address));
+    let mut open = until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(address));
 
     let root = another_root();
     let (ends, made) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
@@ -147,7 +147,7 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
     });
     let more = |count: usize| {
         let before = made.load(Ordering::Relaxed);
-        until(PATIENCE, "connections", || {
+        until(AGENT_TIMEOUT, "connections", || {
             (load.is_finished() || made.load(Ordering::Relaxed) > before + count).then_some(())
         });
     };
@@ -171,16 +171,18 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
 fn agent_with_proxies() -> (Agent, TcpStream) {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-hcl=connect { sidecars = true }"]);
     agent.wait_for_leadership();
-    shout(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
+    serve_uppercase_echo(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
     register(agent.address);
-    let open = until(PATIENCE, "a connection through the agent's proxies", || connect(agent.address));
+    let open = until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(agent.address));
     (agent, open)
 }
 
 /// Writes a config entry and waits until new connections succeed or fail as expected.
 fn expect_after(agent: &Agent, entry: &Value, connects: bool) {
     write(agent.address, "PUT", "/v1/config", entry);
-    until(PATIENCE, &format!("effect of {entry}"), || (connect(agent.address).is_some() == connects).then_some(()));
+    until(AGENT_TIMEOUT, &format!("effect of {entry}"), || {
+        (connect(agent.address).is_some() == connects).then_some(())
+    });
 }
 
 #[test]
@@ -218,11 +220,11 @@ fn an_intention_with_a_jwt_denies_and_config_write_warns_about_it() {
     let (succeeded, output) = agent.command(&["config", "write", &config_file(folder.path(), "db.hcl", entry)]);
 
     assert!(succeeded && output.contains("JWT applies to HTTP requests, so this entry denies"), "{output}");
-    until(PATIENCE, "a denied connection", || connect(agent.address).is_none().then_some(()));
+    until(AGENT_TIMEOUT, "a denied connection", || connect(agent.address).is_none().then_some(()));
 }
 
 /// Returns whether a process's memory contains `wanted`.
-fn remembers(process: u32, wanted: &str) -> bool {
+fn memory_contains(process: u32, wanted: &str) -> bool {
     const PAGE_BYTES: u64 = 4096;
     let searched = Regex::new(&regex::escape(wanted)).expect("it is escaped");
     let maps = fs::read_to_string(format!("/proc/{process}/maps")).expect("it runs");
@@ -248,42 +250,47 @@ fn remembers(process: u32, wanted: &str) -> bool {
 
 #[test]
 fn a_hub_relays_traffic_between_two_datacenters_without_decrypting_it() {
-    let sites = Routed::start();
+    let sites = NatDatacenters::start();
     let [hub, east, west] = [0, 1, 2].map(|place| sites.network.host(place));
-    shout(east.listen(DB).expect("the port is free"));
+    serve_uppercase_echo(east.listen(DB).expect("the port is free"));
     let register = |place: usize, service: &Value| {
-        assert_eq!(ask(&sites.network, place, "PUT", "/v1/agent/service/register", service.to_string().as_bytes()), "");
+        assert_eq!(
+            request_on_host(&sites.network, place, "PUT", "/v1/agent/service/register", service.to_string().as_bytes()),
+            ""
+        );
     };
     register(1, &services(east.address, "")[0]);
     register(2, &services(west.address, "east")[1]);
-    let reach = || greet(west.reach(DB_OF_WEB).ok()?);
-    let mut open = until(PATIENCE, "a connection through the hub", reach);
-    assert!(hub.reach(DB_OF_WEB).is_err());
+    let reach = || verify_round_trip(west.connect_to_port(WEB_UPSTREAM_PORT).ok()?);
+    let mut open = until(AGENT_TIMEOUT, "a connection through the hub", reach);
+    assert!(hub.connect_to_port(WEB_UPSTREAM_PORT).is_err());
 
     let secret = format!("what {} says to db", std::process::id());
     open.write_all(secret.as_bytes()).expect("the connection is open");
     open.read_exact(&mut vec![0; secret.len()]).expect("it is answered");
-    let [at_hub, at_east, _] = sites.agents.each_ref().map(|agent| remembers(agent.id(), &secret));
+    let [at_hub, at_east, _] = sites.agents.each_ref().map(|agent| memory_contains(agent.id(), &secret));
     assert_eq!((at_hub, at_east), (false, true), "whether the hub and the proxy of db have seen it");
 
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut far = services(west.address, "east")[1].clone();
-    far["Connect"]["SidecarService"]["Proxy"]["Upstreams"][0]["LocalBindPort"] = DB_OF_CLIENT.into();
+    far["Connect"]["SidecarService"]["Proxy"]["Upstreams"][0]["LocalBindPort"] = CLIENT_UPSTREAM_PORT.into();
     let config = json!({
         "service": far, "connect": {"sidecars": true}, "ports": {"http": 8501, "serf_lan": 8401, "dns": -1, "sidecar_min_port": 22000, "sidecar_max_port": 22009},
         "datacenter": "west", "node_name": "client", "data_dir": folder.path(), "retry_join": [format!("{}:8301", west.address)],
     });
     let config = format!("-config-file={}", config_file(folder.path(), "client.json", &config.to_string()));
     let _client = Agent::start_on(west, &[], &[config]);
-    until(PATIENCE, "a connection of a client's proxy", || greet(west.reach(DB_OF_CLIENT).ok()?));
+    until(AGENT_TIMEOUT, "a connection of a client's proxy", || {
+        verify_round_trip(west.connect_to_port(CLIENT_UPSTREAM_PORT).ok()?)
+    });
 
     for place in [1, 2] {
         let root = json!({"Provider": "consul", "Config": another_root()}).to_string();
-        ask(&sites.network, place, "PUT", "/v1/connect/ca/configuration", root.as_bytes());
+        request_on_host(&sites.network, place, "PUT", "/v1/connect/ca/configuration", root.as_bytes());
         for _ in 0..50 {
             reach().expect("no connection fails while roots change");
         }
-        let roots = ask(&sites.network, place, "GET", "/v1/connect/ca/roots", b"");
+        let roots = request_on_host(&sites.network, place, "GET", "/v1/connect/ca/roots", b"");
         assert_eq!(roots.matches("\"Active\"").count(), 2, "{roots}");
     }
 }
@@ -299,7 +306,7 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
     let invitation = hub.command(&["invite", "-site"]).1;
     let mut shop = start(&["-datacenter=shop", "-retry-join-wan", invitation.lines().next().unwrap()]);
     shop.wait_for_line("site connection established");
-    shout(TcpListener::bind((hub.address, DB)).unwrap());
+    serve_uppercase_echo(TcpListener::bind((hub.address, DB)).unwrap());
     write(hub.address, "PUT", "/v1/agent/service/register", &services(hub.address, "")[0]);
     write(shop.address, "PUT", "/v1/agent/service/register", &services(shop.address, "hub")[1]);
     let direct = json!({"Target": "db", "ClientCertURI": "spiffe://any.consul/ns/default/dc/shop/svc/web"}).to_string();
@@ -307,7 +314,7 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
     assert!(decision.contains("no site policy grants datacenter shop"), "{decision}");
 
     assert!(hub.command(&["site", "policy", "write", "db", "-service=db"]).0);
-    let open = until(PATIENCE, "a connection to the hub's service", || connect(shop.address));
+    let open = until(AGENT_TIMEOUT, "a connection to the hub's service", || connect(shop.address));
 
     let mut stalled = connect(shop.address).unwrap();
     stalled.set_write_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
@@ -315,8 +322,8 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
     assert!(connect(shop.address).is_some(), "a client that does not read blocks no other");
 
     assert!(hub.command(&["site", "policy", "delete", "db"]).0);
-    until(PATIENCE, "closed connection", || greet(open.try_clone().unwrap()).is_none().then_some(()));
-    until(PATIENCE, "rejected connection", || connect(shop.address).is_none().then_some(()));
+    until(AGENT_TIMEOUT, "closed connection", || verify_round_trip(open.try_clone().unwrap()).is_none().then_some(()));
+    until(AGENT_TIMEOUT, "rejected connection", || connect(shop.address).is_none().then_some(()));
 }
 
 #[test]
@@ -334,7 +341,7 @@ fn delete_the_token_of(place: usize) {
     let config = r#"-hcl=connect { sidecars = true } acl { enabled = true tokens { master = "root" } }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", config]);
     agent.wait_for_leadership();
-    shout(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
+    serve_uppercase_echo(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
     let (accessor, secret) = ("6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11", "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d12");
     write(agent.address, "PUT", "/v1/acl/token?token=root", &json!({"AccessorID": accessor, "SecretID": secret}));
     let mut tokens = ["root"; 2];
@@ -342,8 +349,10 @@ fn delete_the_token_of(place: usize) {
     for (service, token) in services(agent.address, "").iter().zip(tokens) {
         write(agent.address, "PUT", &format!("/v1/agent/service/register?token={token}"), service);
     }
-    let open = until(PATIENCE, "a connection through both proxies", || connect(agent.address));
+    let open = until(AGENT_TIMEOUT, "a connection through both proxies", || connect(agent.address));
     write(agent.address, "DELETE", &format!("/v1/acl/token/{accessor}?token=root"), &Value::Null);
-    until(PATIENCE, "closed connection", || greet(open.try_clone().expect("a socket")).is_none().then_some(()));
+    until(AGENT_TIMEOUT, "closed connection", || {
+        verify_round_trip(open.try_clone().expect("a socket")).is_none().then_some(())
+    });
     assert!(connect(agent.address).is_none());
 }

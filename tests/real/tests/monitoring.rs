@@ -4,12 +4,12 @@ use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, request};
 use real::pool::until;
 use real::servers::Server;
-use real::tools::{installed, succeeded};
+use real::tools::{expect_success, installed};
 use regex::Regex;
 use serde_json::Value;
 
@@ -53,7 +53,7 @@ fn query(prometheus: SocketAddr, expression: &str) -> Option<Vec<Value>> {
 #[test]
 fn promtool_accepts_the_alert_rules_and_their_tests() {
     for (command, file) in [("check", ALERTS), ("test", "tests/cases/monitoring/alerts.yml")] {
-        succeeded(installed("promtool").args([command, "rules"]).arg(project_file(file)).output().unwrap());
+        expect_success(installed("promtool").args([command, "rules"]).arg(project_file(file)).output().unwrap());
     }
 }
 
@@ -69,7 +69,7 @@ fn the_dashboard_and_the_rules_use_only_documented_metrics() {
 #[test]
 fn prometheus_answers_the_queries_of_the_dashboard() {
     let directory = tempfile::tempdir().unwrap();
-    let addresses = [own_address(), own_address()];
+    let addresses = [unique_address(), unique_address()];
     let config = "-hcl=telemetry { disable_hostname = true } acl { enabled = true default_policy = \"allow\" }";
     let servers = [0, 1].map(|place| {
         let flags = ["-server", "-bootstrap-expect=2", config];
@@ -77,7 +77,7 @@ fn prometheus_answers_the_queries_of_the_dashboard() {
     });
     let prometheus = prometheus(&servers);
     let wait_for = |expression: &str| {
-        until(PATIENCE, expression, || {
+        until(AGENT_TIMEOUT, expression, || {
             request(addresses[0], "PUT", "/v1/kv/a", b"1");
             query(prometheus.address, expression).filter(|series| !series.is_empty())
         })

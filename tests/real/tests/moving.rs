@@ -5,8 +5,8 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use real::address::own_address;
-use real::agent::{Agent, PATIENCE};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{get, request};
 use real::namespaces::{Host, Network};
 use real::pool::until;
@@ -26,7 +26,7 @@ impl Cluster {
     fn start() -> Cluster {
         let mut cluster =
             Cluster { servers: BTreeMap::new(), folder: tempfile::tempdir().expect("a temporary folder") };
-        cluster.begin_all();
+        cluster.start_all_servers();
         cluster.wait_for_votes();
         let quick = br#"{"CleanupDeadServers": true, "LastContactThreshold": "200ms", "MaxTrailingLogs": 250,
             "MinQuorum": 0, "ServerStabilizationTime": "1s"}"#;
@@ -36,14 +36,14 @@ impl Cluster {
     }
 
     /// Starts all three servers on fresh addresses.
-    fn begin_all(&mut self) {
-        let addresses = NAMES.map(|_| own_address());
+    fn start_all_servers(&mut self) {
+        let addresses = NAMES.map(|_| unique_address());
         for (name, address) in NAMES.iter().zip(addresses) {
-            self.begin(name, address, &addresses);
+            self.start_server(name, address, &addresses);
         }
     }
 
-    fn begin(&mut self, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) {
+    fn start_server(&mut self, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) {
         let server = server(self.folder.path(), name, name, address, seeds);
         self.servers.insert(name.to_owned(), server);
     }
@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Returns the name of a running follower.
     fn follower(&self) -> String {
-        until(PATIENCE, "server that follows", || {
+        until(AGENT_TIMEOUT, "server that follows", || {
             let leader = get(self.addresses()[0], "/v1/status/leader");
             let leader = leader.as_str()?.strip_suffix(":8300")?.to_owned();
             self.servers.iter().find(|(_, server)| server.address.to_string() != leader).map(|(name, _)| name.clone())
@@ -89,7 +89,9 @@ impl Cluster {
             .map(|(name, server)| (name.clone(), format!("{}:8300", server.address), true))
             .collect();
         for server in self.servers.values() {
-            until(PATIENCE, "cluster of the servers that run", || (peers(server.address) == running).then_some(()));
+            until(AGENT_TIMEOUT, "cluster of the servers that run", || {
+                (peers(server.address) == running).then_some(())
+            });
         }
     }
 }
@@ -147,7 +149,7 @@ fn a_cluster_recovers_with_its_data_after_all_addresses_change() {
         cluster.kill(name);
     }
 
-    cluster.begin_all();
+    cluster.start_all_servers();
 
     cluster.wait_for_votes();
     for address in cluster.addresses() {
@@ -162,11 +164,13 @@ fn a_follower_rejoins_as_a_voter_at_a_new_address() {
     let moving = cluster.follower();
     cluster.kill(&moving);
 
-    cluster.begin(&moving, own_address(), &cluster.addresses());
+    cluster.start_server(&moving, unique_address(), &cluster.addresses());
 
     cluster.wait_for_votes();
     let expected: Vec<_> = cluster.servers.iter().map(|(name, at)| (name.clone(), at.address.to_string())).collect();
-    until(PATIENCE, "catalog that knows where it is", || (nodes(cluster.address(&moving)) == expected).then_some(()));
+    until(AGENT_TIMEOUT, "catalog that knows where it is", || {
+        (nodes(cluster.address(&moving)) == expected).then_some(())
+    });
     // The moved server counts toward the quorum, so the cluster survives losing another.
     let other = NAMES.iter().find(|name| **name != moving).expect("there are three");
     cluster.kill(other);
@@ -175,16 +179,16 @@ fn a_follower_rejoins_as_a_voter_at_a_new_address() {
 
 #[test]
 fn a_server_that_lost_its_disk_rejoins_as_a_voter() {
-    is_taken_in_again_after(Cluster::lose_disk);
+    assert_rejoins_after(Cluster::lose_disk);
 }
 
 /// The rest of the data directory still identifies the server, but its votes are lost.
 #[test]
 fn a_server_that_lost_only_its_raft_log_rejoins_as_a_voter() {
-    is_taken_in_again_after(Cluster::lose_log);
+    assert_rejoins_after(Cluster::lose_log);
 }
 
-fn is_taken_in_again_after(misfortune: fn(&Cluster, &str)) {
+fn assert_rejoins_after(misfortune: fn(&Cluster, &str)) {
     let mut cluster = Cluster::start();
     put(cluster.address("one"), "kept");
     let unlucky = cluster.follower();
@@ -192,12 +196,12 @@ fn is_taken_in_again_after(misfortune: fn(&Cluster, &str)) {
     let address = cluster.kill(&unlucky);
     misfortune(&cluster, &unlucky);
 
-    cluster.begin(&unlucky, address, &cluster.addresses());
+    cluster.start_server(&unlucky, address, &cluster.addresses());
 
     assert_ne!(get(address, "/v1/agent/self")["Config"]["NodeID"], id, "it is a new server");
 
     cluster.wait_for_votes();
-    until(PATIENCE, "catalog of three", || (nodes(address).len() == 3).then_some(()));
+    until(AGENT_TIMEOUT, "catalog of three", || (nodes(address).len() == 3).then_some(()));
     let other = NAMES.iter().find(|name| **name != unlucky).expect("there are three");
     cluster.kill(other);
     assert_eq!(value(address, "kept"), "kept");
@@ -212,7 +216,7 @@ fn two_of_three_servers_can_be_replaced_in_turn() {
     for name in ["three", "two"] {
         cluster.kill(name);
         cluster.lose_disk(name);
-        cluster.begin(name, own_address(), &cluster.addresses());
+        cluster.start_server(name, unique_address(), &cluster.addresses());
         cluster.wait_for_votes();
     }
     cluster.kill("one");
@@ -231,7 +235,7 @@ fn a_renamed_server_keeps_its_identity() {
 
     cluster.wait_for_votes();
     let wanted: Vec<String> = cluster.servers.keys().cloned().collect();
-    until(PATIENCE, "catalog without the old name", || {
+    until(AGENT_TIMEOUT, "catalog without the old name", || {
         let all = get(address, "/v1/catalog/nodes");
         let mut names: Vec<_> = all.as_array()?.iter().map(|node| node["Node"].as_str().map(str::to_owned)).collect();
         names.sort();
@@ -256,7 +260,7 @@ fn an_agent_advertises_its_new_address_when_the_host_address_changes() {
         let answer = host.connect().ok()?.request("GET", "/v1/operator/raft/configuration", b"").ok()?;
         Some(peers_in(&answer.text()))
     };
-    until(PATIENCE, "cluster", || (peers(network.host(0))?.len() == 3).then_some(()));
+    until(AGENT_TIMEOUT, "cluster", || (peers(network.host(0))?.len() == 3).then_some(()));
     let mut moved = network.host(2).clone();
     let old = format!("{}/24", moved.address);
     moved.address = Ipv4Addr::new(10, 77, 0, 99);
@@ -268,7 +272,7 @@ fn an_agent_advertises_its_new_address_when_the_host_address_changes() {
 
     let expected = (NAMES[2].to_owned(), "10.77.0.99:8300".to_owned(), true);
     for host in [network.host(0), &moved] {
-        until(PATIENCE, "server at its new address", || peers(host)?.contains(&expected).then_some(()));
+        until(AGENT_TIMEOUT, "server at its new address", || peers(host)?.contains(&expected).then_some(()));
     }
 }
 
@@ -292,7 +296,7 @@ fn ipv6_only_servers_reconnect_after_all_addresses_change() {
         Agent::start_on(host, &[], &arguments)
     };
     let write = |place: usize, key: &str| {
-        until(PATIENCE, "write", || {
+        until(AGENT_TIMEOUT, "write", || {
             let mut connection = network.host(place).connect().ok()?;
             let answer = connection.request("PUT", &format!("/v1/kv/{key}"), b"1").ok()?;
             (answer.status == 200).then_some(())

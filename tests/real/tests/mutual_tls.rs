@@ -7,8 +7,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{Connection, get, request};
 use real::pool::until;
 use rustix::process::Signal;
@@ -19,12 +19,12 @@ const WRITERS: usize = 64;
 /// The agents: three servers and a client, each with its own certificate directory.
 const NAMES: [&str; 4] = ["one", "two", "three", "client"];
 
-struct Site {
+struct TlsCluster {
     folder: PathBuf,
     addresses: Vec<Ipv4Addr>,
 }
 
-impl Site {
+impl TlsCluster {
     /// Writes an agent's configuration, with these TLS settings, and returns the argument that names it.
     fn configure(&self, place: usize, tls: &str) -> String {
         let own = self.folder.join(NAMES[place]);
@@ -82,7 +82,7 @@ fn tls(folder: &Path, words: &[&str]) {
     assert!(made.status.success(), "{words:?}: {}", String::from_utf8_lossy(&made.stderr));
 }
 
-fn authority() -> tempfile::TempDir {
+fn create_ca() -> tempfile::TempDir {
     let folder = tempfile::tempdir().expect("a temporary folder");
     tls(folder.path(), &["ca", "create"]);
     folder
@@ -102,7 +102,7 @@ fn write(address: Ipv4Addr, writer: usize, stop: &AtomicBool) -> usize {
 
 /// Waits until the cluster can tolerate the loss of one server.
 fn wait_until_healthy(address: Ipv4Addr) {
-    until(PATIENCE, "cluster that can lose a server", || {
+    until(AGENT_TIMEOUT, "cluster that can lose a server", || {
         let answer = request(address, "GET", "/v1/operator/autopilot/health", b"");
         let report: serde_json::Value = serde_json::from_str(&answer.text()).ok()?;
         (report["FailureTolerance"] == 1 && report["Healthy"] == true).then_some(())
@@ -120,9 +120,9 @@ fn reload(agents: &[Option<Agent>]) {
 #[test]
 fn enabling_mtls_and_rotating_the_ca_fails_no_request_and_loses_no_write() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let addresses: Vec<Ipv4Addr> = NAMES.iter().map(|_| own_address()).collect();
-    let site = Site { folder: folder.path().to_owned(), addresses };
-    let (old, new) = (authority(), authority());
+    let addresses: Vec<Ipv4Addr> = NAMES.iter().map(|_| unique_address()).collect();
+    let site = TlsCluster { folder: folder.path().to_owned(), addresses };
+    let (old, new) = (create_ca(), create_ca());
     site.trust(&[old.path()]);
     site.certify(old.path());
     let mut agents: Vec<Option<Agent>> = (0..4).map(|place| Some(site.start(place, ""))).collect();

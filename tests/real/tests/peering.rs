@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use real::agent::{Agent, Binary, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, get, request};
 use real::pool::until;
 use real::tools::installed;
@@ -101,7 +101,7 @@ fn peers_with_the_same_datacenter_name_see_each_others_exported_services() {
     assert_eq!(waiting.join().expect("it does not panic").trim(), "[]");
 
     run(&east, &["peering", "delete", "-name=west"]);
-    until(PATIENCE, "the end of the peering", || {
+    until(AGENT_TIMEOUT, "the end of the peering", || {
         run(&west, &["peering", "read", "-name=east"]).contains("TERMINATED").then_some(())
     });
     assert_eq!(dig(&east, &["db.service.west.peer.consul"]), "");
@@ -141,22 +141,22 @@ fn a_service_reaches_an_upstream_exported_by_a_peer() {
     write(&east, "PUT", "/v1/agent/service/register", &web);
 
     let connect = || {
-        let mut stream = TcpStream::connect_timeout(&SocketAddr::from((east.address, PORT)), PATIENCE).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).expect("it is not zero");
+        let mut stream = TcpStream::connect_timeout(&SocketAddr::from((east.address, PORT)), AGENT_TIMEOUT).ok()?;
+        stream.set_read_timeout(Some(AGENT_TIMEOUT)).expect("it is not zero");
         stream.write_all(b"hello").ok()?;
         let mut answer = [0; 5];
         stream.read_exact(&mut answer).ok()?;
         (&answer == b"hello").then_some(stream)
     };
-    until(PATIENCE, "the proxy of web", || TcpStream::connect((east.address, PORT)).ok());
+    until(AGENT_TIMEOUT, "the proxy of web", || TcpStream::connect((east.address, PORT)).ok());
     assert!(connect().is_none(), "db is not exported");
     export(&west, &["db"], "east");
-    let mut open = until(PATIENCE, "a connection to the peer's db", connect);
+    let mut open = until(AGENT_TIMEOUT, "a connection to the peer's db", connect);
     export(&west, &["other"], "east");
     let ended = open.read(&mut [0; 1]);
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}, though it is not exported any more");
     export(&west, &["db"], "east");
-    let mut open = until(PATIENCE, "another connection", connect);
+    let mut open = until(AGENT_TIMEOUT, "another connection", connect);
 
     let source = json!([{"Name": "web", "Peer": "east", "Action": "deny"}]);
     write(&west, "PUT", "/v1/config", &json!({"Kind": "service-intentions", "Name": "db", "Sources": source}));
@@ -168,7 +168,7 @@ fn a_service_reaches_an_upstream_exported_by_a_peer() {
 #[test]
 fn disabling_peering_cuts_off_an_existing_peer() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let address = real::address::own_address();
+    let address = real::address::unique_address();
     let start = |setting: &str| {
         let mut agent = Agent::start_member(folder.path(), "w1", address, &[], &["-server", "-bootstrap", setting]);
         agent.wait_for_leadership();
@@ -181,7 +181,7 @@ fn disabling_peering_cuts_off_an_existing_peer() {
 
     let west = start("-hcl=peering { enabled = false }");
 
-    until(2 * PATIENCE, "the rejection", || {
+    until(2 * AGENT_TIMEOUT, "the rejection", || {
         get(east.address, "/v1/peering/west")["LastError"].to_string().contains("peering.enabled").then_some(())
     });
     for (method, path) in [("POST", "/v1/peering/token"), ("GET", "/v1/health/service/web?peer=east")] {

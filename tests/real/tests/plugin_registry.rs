@@ -12,8 +12,8 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use real::agent::{Agent, Binary};
 use real::guests::{digest, guest, write};
 use real::plugins::lictor;
-use real::servers::{Server, ours};
-use real::tools::{installed, succeeded};
+use real::servers::{Server, mock_server};
+use real::tools::{expect_success, installed};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -77,7 +77,7 @@ impl Workspace {
 
     fn openssl(&self, arguments: &str) {
         let mut command: Command = installed("openssl");
-        succeeded(command.args(arguments.split(' ')).current_dir(self.0.path()).output().expect("openssl runs"));
+        expect_success(command.args(arguments.split(' ')).current_dir(self.0.path()).output().expect("openssl runs"));
     }
 
     fn basic_auth(&self) -> Value {
@@ -97,7 +97,7 @@ fn manifest_digest(reference: &str) -> &str {
 fn http_server(respond: impl Fn(&str) -> (u16, Vec<u8>) + Send + 'static) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let heads = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&heads);
-    let address = ours(move |mut stream| {
+    let address = mock_server(move |mut stream| {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
         let head = lines.collect::<Vec<_>>().join("\n");
         let (status, body) = respond(&head);

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::guests::{another_version, digest, guest, padded, write};
 use real::http::{get, request};
 use real::pool::until;
@@ -17,7 +17,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// Three servers that agree on a leader, and a client that knows them.
 fn cluster(folder: &Path) -> (Vec<Agent>, Agent) {
-    let addresses = [own_address(), own_address(), own_address()];
+    let addresses = [unique_address(), unique_address(), unique_address()];
     let server = |(name, address): (&&str, Ipv4Addr)| {
         Agent::start_member(folder, name, address, &addresses, &["-server", "-bootstrap-expect=3"])
     };
@@ -25,7 +25,7 @@ fn cluster(folder: &Path) -> (Vec<Agent>, Agent) {
     for server in &mut servers {
         server.wait_for_line("New leader elected");
     }
-    let mut client = Agent::start_member(folder, "client", own_address(), &addresses, &[]);
+    let mut client = Agent::start_member(folder, "client", unique_address(), &addresses, &[]);
     for _ in 0..servers.len() {
         client.wait_for_line("Adding server");
     }
@@ -43,7 +43,7 @@ fn plugin(address: Ipv4Addr, words: &[&str]) -> Command {
 }
 
 /// Runs a command that must succeed, and returns its stdout and stderr.
-fn printed(mut command: Command) -> (String, String) {
+fn run_successfully(mut command: Command) -> (String, String) {
     let Output { status, stdout, stderr } = command.output().expect("the binary can be started");
     let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
     assert!(status.success(), "{out}{err}");
@@ -80,7 +80,7 @@ fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
     let (mut servers, client) = cluster(folder.path());
     let file = write(folder.path(), "large.wasm", &large());
     // The leader may change after the first election.
-    let place = until(PATIENCE, "leader", || {
+    let place = until(AGENT_TIMEOUT, "leader", || {
         let leader = get(client.address, "/v1/status/leader");
         servers.iter().position(|server| text(&leader).starts_with(&format!("{}:", server.address)))
     });
@@ -102,7 +102,7 @@ fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
     }
     assert!(download(client.address, &digest) == large(), "also through a client");
     let small_file = write(folder.path(), "small.wasm", &small());
-    printed(plugin(client.address, &["push", &small_file, "-name=large"]));
+    run_successfully(plugin(client.address, &["push", &small_file, "-name=large"]));
     let rolled_back = request(servers[0].address, "PUT", "/v1/kv/lictor/plugins/large", digest.as_bytes());
     assert_eq!(rolled_back.text().trim_end(), "true");
     let shown = get(servers[1].address, "/v1/plugin/name/large");
@@ -112,12 +112,12 @@ fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
 #[test]
 fn plugins_survive_a_restart_and_an_interrupted_push_resumes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let address = own_address();
+    let address = unique_address();
     let start = || Agent::start_member(folder.path(), "one", address, &[], &["-server", "-bootstrap"]);
     let mut server = start();
     server.wait_for_leadership();
     let small_file = write(folder.path(), "small.wasm", &small());
-    let pushed = printed(plugin(address, &["push", &small_file, "-name=small", "-version=1.2.3"])).0;
+    let pushed = run_successfully(plugin(address, &["push", &small_file, "-name=small", "-version=1.2.3"])).0;
     let small_digest = pushed.trim_end().rsplit(' ').next().expect("a digest").to_owned();
     let file = write(folder.path(), "large.wasm", &large());
     let digest = digest(&file);
@@ -130,17 +130,17 @@ fn plugins_survive_a_restart_and_an_interrupted_push_resumes() {
     let mut server = start();
     server.wait_for_leadership();
 
-    let (out, err) = printed(plugin(address, &["push", "-name=large", &file]));
+    let (out, err) = run_successfully(plugin(address, &["push", "-name=large", &file]));
     assert_eq!(out, format!("Pushed plugin large: {digest}\n"));
     assert!(err.starts_with("40 % of 3145728 bytes\n"), "it goes on where it was: {err}");
     assert!(download(address, &digest) == large());
-    let listed = printed(plugin(address, &["list"])).0;
+    let listed = run_successfully(plugin(address, &["list"])).0;
     let rows: Vec<Vec<&str>> = listed.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(rows[0], ["Name", "Version", "Digest", "Size", "Signed", "Summary"]);
     let size = small().len().to_string();
     assert_eq!(rows[1], ["large", "1.0.0", &digest[7..19], "3145728", "no", "Passes."]);
     assert_eq!(rows[2], ["small", "1.2.3", &small_digest[7..19], &size, "no", "Passes."]);
-    printed(plugin(address, &["remove", "small"]));
+    run_successfully(plugin(address, &["remove", "small"]));
     let gone = plugin(address, &["show", "small"]).output().expect("the binary can be started");
     assert_eq!((gone.status.code(), gone.stderr.as_slice()), (Some(1), b"There is no plugin small\n".as_slice()));
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary, config_file};
 use real::guests::{another_version, guest, plugin, wait_for_status, write};
 use real::http::{get, get_until};
@@ -51,12 +51,12 @@ fn server_and_client(folder: &Path, by_server: &[&Key], by_client: &[&Key]) -> (
     let check = r#"plugin "check" { trials = 1 }
         service { name = "web" check { plugin = "check" interval = "1s" } }"#;
     let on_client = config_file(folder, "client.hcl", &(trust(by_client) + check));
-    let address = own_address();
+    let address = unique_address();
     let more = ["-server", "-bootstrap", &format!("-config-file={on_server}")];
     let mut server = Agent::start_member(folder, "server", address, &[], &more);
     server.wait_for_leadership();
     let more = [format!("-config-file={on_client}")];
-    let mut client = Agent::start_member(folder, "client", own_address(), &[address], &[&more[0]]);
+    let mut client = Agent::start_member(folder, "client", unique_address(), &[address], &[&more[0]]);
     client.wait_for_line("Adding server");
     (server, client)
 }
@@ -122,7 +122,7 @@ fn a_client_rejects_plugins_that_only_its_servers_trust() {
     assert_eq!(told[0]["Status"], "passing", "{told}");
 
     push(&server, &file).unwrap();
-    real::pool::until(real::agent::PATIENCE, "recovery", || {
+    real::pool::until(real::agent::AGENT_TIMEOUT, "recovery", || {
         plugin(client.address)["SourceError"].is_null().then_some(())
     });
 }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary, config_file};
 use real::guests::{another_version, digest, guest, plugin, wait_for_status, write};
 use real::http::{get, get_until, request};
@@ -160,7 +160,7 @@ fn reload_updates_grants_and_loads_new_plugins() {
 #[test]
 fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let addresses = [own_address(), own_address(), own_address()];
+    let addresses = [unique_address(), unique_address(), unique_address()];
     let names = ["s1", "s2", "s3"];
     let mut servers: Vec<Agent> = names
         .iter()
@@ -174,7 +174,7 @@ fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
         service { name = "web" check { plugin = "published" interval = "1s" } }"#;
     let config = config_file(folder.path(), "client.hcl", text);
     let mut client =
-        Agent::start_member(folder.path(), "c1", own_address(), &addresses, &[&format!("-config-file={config}")]);
+        Agent::start_member(folder.path(), "c1", unique_address(), &addresses, &[&format!("-config-file={config}")]);
     let trivial = guest("trivial");
     let push = |agent: &Agent, file: &str| {
         let (ok, said) = agent.command(&["plugin", "push", "-name=published", file]);

@@ -12,7 +12,7 @@ fn network(address: SocketAddr) -> String {
 }
 
 /// Returns a config with the server's address and the fields of `more`.
-fn with(address: SocketAddr, more: Value) -> Value {
+fn config_for(address: SocketAddr, more: Value) -> Value {
     let mut config = json!({"address": address.to_string()});
     let fields = more.as_object().expect("an object").clone();
     config.as_object_mut().expect("an object").extend(fields);
@@ -32,14 +32,14 @@ fn each_is_critical_at(address: SocketAddr, part: &'static str) {
     let allow = network(address);
     let plugins: Vec<_> =
         connecting.iter().zip(&files).map(|((name, _), file)| (*name, file.as_path(), allow.as_str())).collect();
-    let cases = connecting.map(|(name, more)| (name, (with(address, more), "critical", part)));
+    let cases = connecting.map(|(name, more)| (name, (config_for(address, more), "critical", part)));
     PluginAgent::start(&plugins).expect(&cases);
 }
 
 #[test]
 fn the_redis_check_pings_and_evaluates_an_info_field() {
     let server = servers::redis("secret");
-    let ask = |more| with(server.address, more);
+    let ask = |more| config_for(server.address, more);
     let cases = [
         (ask(json!({"password": "secret"})), "passing", "PONG"),
         (ask(json!({"password": "secret", "field": "connected_clients", "warning_above": 0})), "warning", "above 0"),
@@ -54,7 +54,7 @@ fn the_redis_check_pings_and_evaluates_an_info_field() {
 #[test]
 fn the_mqtt_check_round_trips_a_message() {
     let broker = servers::mosquitto();
-    let ask = |more| with(broker.address, more);
+    let ask = |more| config_for(broker.address, more);
     let cases = [
         (
             ask(json!({"username": "edge", "password": "secret", "topic": "a/b"})),
@@ -74,7 +74,7 @@ fn the_mqtt_check_round_trips_a_message() {
 #[test]
 fn the_modbus_check_decodes_several_register_types() {
     let device = servers::modbus(vec![258, 0xfffe, 0x4148, 0]);
-    let ask = |more| with(device, more);
+    let ask = |more| config_for(device, more);
     let cases = [
         (ask(json!({"register": 0})), "passing", "is 258"),
         (ask(json!({"register": 1, "type": "i16", "critical_below": 0})), "critical", "is -2, below 0"),
@@ -89,9 +89,9 @@ fn the_modbus_check_decodes_several_register_types() {
 fn the_tls_expiry_check_works_with_tls_1_2_and_1_3() {
     let servers = [(90, "-tls1_3", "passing"), (20, "-tls1_2", "warning"), (3, "-tls1_3", "critical")]
         .map(|(days, version, status)| (servers::tls(days, &[version]), status));
-    let cases = servers
-        .each_ref()
-        .map(|(server, status)| (with(server.address, json!({"server_name": "localhost"})), *status, "more days"));
+    let cases = servers.each_ref().map(|(server, status)| {
+        (config_for(server.address, json!({"server_name": "localhost"})), *status, "more days")
+    });
     expect("tls-expiry", "network = [\"127.0.0.0/8:*\"]", &cases);
 }
 

@@ -9,7 +9,7 @@ use real::Binary;
 use real::check_agent::{CheckAgent, example};
 use real::namespaces::SmallDisk;
 use real::plugins::lictor;
-use real::tools::succeeded;
+use real::tools::expect_success;
 use serde_json::json;
 
 /// Creates a device and its symlink in a class directory, as sysfs does.
@@ -60,7 +60,7 @@ fn temperatures_are_read_from_thermal_zones_and_hwmon() {
 fn disks_memory_and_load_are_compared_with_thresholds() {
     let disk = SmallDisk::of(4);
     let path = disk.path().to_str().unwrap();
-    succeeded(Command::new("mount").args(["-o", "remount,nr_inodes=20", path]).output().unwrap());
+    expect_success(Command::new("mount").args(["-o", "remount,nr_inodes=20", path]).output().unwrap());
     let agent = CheckAgent::start(lictor(&[]), "host", &example("host", 0, &[("/data", path), ("30s", "1s")]));
     // The README's check also covers the machine's own disk and load, so only the small disk's line is certain.
     agent.wait_for("host", "critical", &format!("disk {path} has 4.0 MiB available, below 1000000000 bytes"));
@@ -81,7 +81,7 @@ fn disks_memory_and_load_are_compared_with_thresholds() {
     agent.wait_for("disk", "passing", "is 0.0% used");
     disk.fill();
     agent.wait_for("disk", "critical", "is 100.0% used, above 95%");
-    disk.make_room();
+    disk.free_space();
     (0..17).for_each(|number| fs::write(disk.path().join(number.to_string()), "").unwrap());
     agent.wait_for("disk", "warning", "uses 90.0% of its inodes, above 85%");
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use real::check_agent::{CheckAgent, example};
 use real::namespaces::Network;
 use real::plugins::lictor;
-use real::tools::succeeded;
+use real::tools::expect_success;
 use serde_json::json;
 
 /// The agent runs on the first host, and the README's check pings the second host.
@@ -41,7 +41,7 @@ fn packet_loss_is_measured_and_a_silent_host_is_critical() {
     // Only the large packets of the next check are counted, so that check loses exactly every second request.
     let rules = "add table ip loss; add chain ip loss input { type filter hook input priority 0; }; \
                  add rule ip loss input icmp type echo-request ip length > 500 numgen inc mod 2 == 0 drop";
-    succeeded(network.host(1).command(Path::new("nft")).arg(rules).output().unwrap());
+    expect_success(network.host(1).command(Path::new("nft")).arg(rules).output().unwrap());
     let loss_percent = json!({"warning_above": 20, "critical_above": 60});
     agent.register(
         "lossy",

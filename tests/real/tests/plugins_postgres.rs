@@ -6,18 +6,18 @@ use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use real::agent::PATIENCE;
+use real::agent::AGENT_TIMEOUT;
 use real::plugins::expect;
 use real::pool::until;
 use real::servers::Server;
-use real::tools::{installed, succeeded};
+use real::tools::{expect_success, installed};
 use serde_json::json;
 
 /// The UID of Debian's `nobody` user. PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65_534;
 
 #[track_caller]
-fn lets_in_by(method: &str) {
+fn assert_authenticates_with(method: &str) {
     let server = postgres(method);
     let ask = |password: &str, query: Option<&str>| {
         let address = server.address.to_string();
@@ -41,22 +41,22 @@ fn lets_in_by(method: &str) {
 
 #[test]
 fn authenticates_with_trust() {
-    lets_in_by("trust");
+    assert_authenticates_with("trust");
 }
 
 #[test]
 fn authenticates_with_a_cleartext_password() {
-    lets_in_by("password");
+    assert_authenticates_with("password");
 }
 
 #[test]
 fn authenticates_with_md5() {
-    lets_in_by("md5");
+    assert_authenticates_with("md5");
 }
 
 #[test]
 fn authenticates_with_scram() {
-    lets_in_by("scram-sha-256");
+    assert_authenticates_with("scram-sha-256");
 }
 
 /// A command that runs as a user other than root.
@@ -82,7 +82,7 @@ fn postgres(method: &str) -> Server {
         command
     });
     // PostgreSQL listens before it is ready, and rejects all clients until then.
-    until(PATIENCE, "PostgreSQL that lets clients in", || {
+    until(AGENT_TIMEOUT, "PostgreSQL that lets clients in", || {
         let asked = installed("pg_isready").arg("-q").args(at(server.address)).status();
         asked.expect("pg_isready runs").success().then_some(())
     });
@@ -101,6 +101,6 @@ fn prepare(folder: &Path, method: &str) -> PathBuf {
     // The locale of the user running the tests may not be installed.
     make.env("LC_ALL", "C").env_remove("LANG").args(["-N", "-U", "monitor", "-A", method]);
     let made = make.arg("--pwfile").arg(secret).arg("-D").arg(&data).output().expect("initdb runs");
-    succeeded(made);
+    expect_success(made);
     data
 }

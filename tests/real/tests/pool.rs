@@ -4,7 +4,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::process::{Command, Output};
 
-use real::agent::{Agent, Binary, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::get;
 use real::pool::until;
 use serde_json::Value;
@@ -21,7 +21,7 @@ fn start(node: &str, more: &[&str]) -> Agent {
 }
 
 /// Starts three agents in one pool. The second joins with `-retry-join`, the third with the `join` command.
-fn three(more: &[&str]) -> [Agent; 3] {
+fn start_three_agents(more: &[&str]) -> [Agent; 3] {
     let mut one = start("one", more);
     let seed = format!("-retry-join={}", one.address);
     let mut two = start("two", &[&[seed.as_str()], more].concat());
@@ -55,7 +55,7 @@ fn members(address: Ipv4Addr) -> Vec<String> {
     printed.lines().skip(1).map(columns).collect()
 }
 
-fn refused(address: Ipv4Addr, reason: &str) -> u64 {
+fn refused_packet_count(address: Ipv4Addr, reason: &str) -> u64 {
     let metrics = get(address, "/v1/agent/metrics");
     let gauges = metrics["Gauges"].as_array().expect("a list").iter();
     let mut ours =
@@ -66,7 +66,7 @@ fn refused(address: Ipv4Addr, reason: &str) -> u64 {
 
 #[test]
 fn a_killed_agent_is_marked_failed_and_a_leaving_agent_is_marked_left() {
-    let [mut one, two, three] = three(&[]);
+    let [mut one, two, three] = start_three_agents(&[]);
     assert_eq!(members(one.address), ["one alive", "three alive", "two alive"]);
 
     three.kill();
@@ -85,7 +85,7 @@ fn a_killed_agent_is_marked_failed_and_a_leaving_agent_is_marked_left() {
 
 #[test]
 fn an_event_reaches_every_agent() {
-    let agents = three(&[]);
+    let agents = start_three_agents(&[]);
     let fired = lictor(agents[1].address, &["event", "-name=deploy", "1.2.3"]);
     assert!(text(&fired).starts_with("Event ID: "), "{fired:?}");
     for agent in &agents {
@@ -102,7 +102,7 @@ fn an_event_reaches_every_agent() {
 
 #[test]
 fn gossip_key_rotation_reaches_every_agent() {
-    let agents = three(&["-encrypt", KEY]);
+    let agents = start_three_agents(&["-encrypt", KEY]);
     for (action, key) in [("-install", OTHER_KEY), ("-use", OTHER_KEY), ("-remove", KEY)] {
         let changed = lictor(agents[0].address, &["keyring", action, key]);
         assert!(changed.status.success(), "{action}: {changed:?}");
@@ -113,12 +113,12 @@ fn gossip_key_rotation_reaches_every_agent() {
 
 #[test]
 fn an_agent_with_a_different_key_is_rejected_and_counted() {
-    let [mut one, _two, _three] = three(&["-encrypt", KEY]);
+    let [mut one, _two, _three] = start_three_agents(&["-encrypt", KEY]);
     let stranger = start("stranger", &["-encrypt", OTHER_KEY]);
     let joined = lictor(stranger.address, &["join", &one.address.to_string()]);
     assert!(!joined.status.success());
     one.wait_for_line("refused gossip packets: No installed keys");
-    assert!(refused(one.address, "key") > 0);
+    assert!(refused_packet_count(one.address, "key") > 0);
     assert_eq!(members(one.address), ["one alive", "three alive", "two alive"]);
     assert_eq!(members(stranger.address), ["stranger alive"]);
 }
@@ -135,7 +135,7 @@ fn an_agent_with_a_duplicate_name_or_other_datacenter_is_rejected_and_counted() 
             assert!(!lictor(stranger.address, &["join", &one.address.to_string()]).status.success());
         }
         one.wait_for_line(said);
-        assert_eq!(refused(one.address, reason), 3);
+        assert_eq!(refused_packet_count(one.address, reason), 3);
     }
     assert_eq!(members(one.address), ["one alive"]);
     one.signal(rustix::process::Signal::INT);
@@ -161,7 +161,7 @@ fn peers_and_keys_survive_a_restart() {
     two.wait_for_line("EventMemberJoin: one");
     // Peer writes are batched for 500 ms, and shutdown waits only a limited time for them.
     let kept = folder.path().join("serf/local.snapshot");
-    until(PATIENCE, "peer on disk", || fs::read_to_string(&kept).ok().filter(|peers| peers.contains("two")));
+    until(AGENT_TIMEOUT, "peer on disk", || fs::read_to_string(&kept).ok().filter(|peers| peers.contains("two")));
     let address = one.address;
     one.signal(rustix::process::Signal::INT);
     one.wait();
@@ -173,7 +173,7 @@ fn peers_and_keys_survive_a_restart() {
 
 #[test]
 fn an_agent_exits_when_its_join_retries_are_exhausted() {
-    let nobody = real::address::own_address().to_string();
+    let nobody = real::address::unique_address().to_string();
     let more = ["-retry-join", &nobody, "-retry-interval=10ms", "-retry-max=2", "-dev"];
     let (code, said) = Agent::start(Binary::Lictor, &more).wait();
     assert!(code == 1 && said.contains("max join LAN retry exhausted, exiting"), "{code}: {said}");

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{Response, request};
 use real::pool::until;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> A
 
 /// Starts the servers `one`, `two` and `three`, and waits until they have a leader and non-empty logs. A server killed
 /// with an empty log was never a member, and would later belong to a different cluster.
-fn three(folder: &Path, addresses: [Ipv4Addr; 3]) -> [Agent; 3] {
+fn start_three_servers(folder: &Path, addresses: [Ipv4Addr; 3]) -> [Agent; 3] {
     let [one, two, three] = addresses;
     let mut servers =
         [("one", one), ("two", two), ("three", three)].map(|(name, address)| server(folder, name, address, &addresses));
@@ -97,8 +97,8 @@ fn wait_until_healthy(addresses: [Ipv4Addr; 3]) {
 fn the_last_of_three_servers_is_recovered_and_new_ones_join_it() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
-    let addresses = [own_address(), own_address(), own_address()];
-    let [one, two, three] = three(folder, addresses);
+    let addresses = [unique_address(), unique_address(), unique_address()];
+    let [one, two, three] = start_three_servers(folder, addresses);
     let keys: Vec<String> = (0..20).map(|number| format!("key/{number}")).collect();
     // Only two servers remain, so acknowledged writes are on both of their disks.
     two.kill();
@@ -109,7 +109,7 @@ fn the_last_of_three_servers_is_recovered_and_new_ones_join_it() {
     let refused = request(addresses[0], "PUT", "/v1/kv/without/quorum", b"");
     assert_eq!(refused.status, 500, "{}", refused.text());
     let is_alone = || request(addresses[0], "GET", "/v1/status/leader", b"").text().trim_end() == r#""""#;
-    until(PATIENCE, "server that knows no leader", || is_alone().then_some(()));
+    until(AGENT_TIMEOUT, "server that knows no leader", || is_alone().then_some(()));
     let about: Value = serde_json::from_str(&request(addresses[0], "GET", "/v1/agent/self", b"").text()).expect("JSON");
     assert_eq!(
         (&about["Stats"]["raft"]["state"], &about["Stats"]["consul"]["leader"]),
@@ -148,8 +148,8 @@ fn the_last_of_three_servers_is_recovered_and_new_ones_join_it() {
 fn lost_servers_that_return_cannot_rejoin_the_recovered_cluster() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
-    let addresses = [own_address(), own_address(), own_address()];
-    let [one, two, three] = three(folder, addresses);
+    let addresses = [unique_address(), unique_address(), unique_address()];
+    let [one, two, three] = start_three_servers(folder, addresses);
     // Only two servers remain, so acknowledged writes are on both of their disks.
     two.kill();
     wait_for_leader(addresses[0]);

@@ -1,7 +1,7 @@
 //! Restrictions on the HTTP API: mesh defaults and permissions, rate limits, web UI sessions and secrets in the log.
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, Response, get};
 use real::pool::until;
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ fn a_client_agent_can_deny_by_default() {
 
 #[test]
 fn disabling_connect_stops_an_existing_ca() {
-    let (data, address) = (tempfile::tempdir().expect("a temporary directory"), own_address());
+    let (data, address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
     for (enabled, expected) in [(true, 200), (false, 500)] {
         let arguments = ["-server", "-bootstrap", &format!("-hcl=connect {{ enabled = {enabled} }}")];
         let mut agent = Agent::start_member(data.path(), "s1", address, &[], &arguments);
@@ -166,7 +166,7 @@ fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
     let metrics = send(&agent, &token(ROOT), "GET", "/v1/agent/metrics?format=prometheus", NONE).text();
     agent.wait_for_line("/v1/agent/metrics");
     assert!(!metrics.contains(ROOT));
-    assert_eq!(agent.said().iter().find(|line| line.contains(ROOT)), None);
+    assert_eq!(agent.output_lines().iter().find(|line| line.contains(ROOT)), None);
 }
 
 fn server(hcl: &str) -> Agent {
@@ -179,13 +179,14 @@ fn secured_server(hcl: &str) -> Agent {
     let agent =
         server(&format!(r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" }} }} {hcl}"#));
     let has_token = || send(&agent, &token(ROOT), "GET", "/v1/acl/token/self", NONE).status == 200;
-    until(PATIENCE, "the management token", || has_token().then_some(()));
+    until(AGENT_TIMEOUT, "the management token", || has_token().then_some(()));
     agent
 }
 
 fn client(server: &Agent, hcl: &str) -> (Agent, TempDir) {
     let data = tempfile::tempdir().expect("a temporary directory");
-    let mut agent = Agent::start_member(data.path(), "c1", own_address(), &[server.address], &[&format!("-hcl={hcl}")]);
+    let mut agent =
+        Agent::start_member(data.path(), "c1", unique_address(), &[server.address], &[&format!("-hcl={hcl}")]);
     agent.wait_for_line("Adding server");
     (agent, data)
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use real::guests::{another_version, guest};
 use real::http::{get, request};
@@ -32,7 +32,7 @@ fn server(root: &Path, name: &str, address: Ipv4Addr, more: &[&str]) -> Agent {
 impl Fleet {
     fn start(sites: usize) -> Fleet {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let mut hub = server(root.path(), "hub", own_address(), &[]);
+        let mut hub = server(root.path(), "hub", unique_address(), &[]);
         hub.wait_for_leadership();
         let (_, invitation) = hub.command(&["invite", "-site", &format!("-uses={sites}")]);
         Fleet { root, hub, invitation: invitation.lines().next().expect("an invitation").to_owned() }
@@ -102,7 +102,7 @@ impl Fleet {
 
 /// The revisions that a site has applied since it started, from its log.
 fn history(site: &mut Agent) -> Vec<u64> {
-    let applied = site.said().iter().filter(|line| line.contains("applied the desired state"));
+    let applied = site.output_lines().iter().filter(|line| line.contains("applied the desired state"));
     let revision = |line: &String| line.split("revision=").nth(1)?.split(' ').next()?.parse().ok();
     applied.map(|line| revision(line).expect("a revision number")).collect()
 }
@@ -111,7 +111,7 @@ fn history(site: &mut Agent) -> Vec<u64> {
 fn a_bad_revision_stops_at_the_first_stage_and_offline_sites_get_only_the_final_one() {
     let count = std::env::var("SITES").map_or(6, |count| count.parse().unwrap());
     let fleet = Fleet::start(count);
-    let mut sites: Vec<Agent> = (0..count).map(|number| fleet.site(number, own_address())).collect();
+    let mut sites: Vec<Agent> = (0..count).map(|number| fleet.site(number, unique_address())).collect();
     fleet.until_running(count, 0);
     assert!(fleet.hub.command(&["site", "label", "shop-0", "ring=0"]).0);
     let online = count - count.div_ceil(10);
@@ -150,7 +150,7 @@ fn a_bad_revision_stops_at_the_first_stage_and_offline_sites_get_only_the_final_
 #[test]
 fn an_operator_pauses_resumes_and_undoes_a_rollout() {
     let fleet = Fleet::start(2);
-    let sites = [0, 1].map(|number| fleet.site(number, own_address()));
+    let sites = [0, 1].map(|number| fleet.site(number, unique_address()));
     fleet.until_running(2, 0);
     let directory = fleet.root.path().join("fleet");
     fs::create_dir(&directory).unwrap();

@@ -9,7 +9,7 @@ use agent_api::health::CheckStatus;
 use agent_api::kv::Condition;
 use agent_api::session::NewSession;
 use agent_api::{Address, Client, Config, Error, Rejection};
-use real::agent::{Agent, Binary, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 
 async fn connect(address: &str, token: &str) -> Result<Client, Error> {
     Client::connect(Config { address: Address::parse(address, false)?, token: token.into(), ..Config::default() }).await
@@ -32,7 +32,7 @@ async fn the_example_and_the_typed_endpoints_work_with_both_agents() {
             sessions(&client).await.unwrap();
             discovery(&client).await.unwrap();
         };
-        tokio::time::timeout(PATIENCE * 3, scenario).await.unwrap();
+        tokio::time::timeout(AGENT_TIMEOUT * 3, scenario).await.unwrap();
     }
 }
 

@@ -12,17 +12,17 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 
-use real::agent::{Agent, Binary, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::get_until;
 use real::plugins::{PluginAgent, lictor};
 use real::readme::{Block, blocks};
-use real::servers::{free_address, http, ours};
-use real::tools::{programs_folder, succeeded, target_folder, tools_folder};
+use real::servers::{free_address, http, mock_server};
+use real::tools::{binaries_dir, expect_success, target_dir, tools_dir};
 use serde_json::{Value, json};
 
 /// A prelude that isolates the steps: a loopback-only network, processes that exit with the shell, $1 as `/tmp`, the
 /// prebuilt agent in $2, and cargo's intermediate artifacts in $3.
-const OWN_MACHINE: &str = r#"
+const SANDBOX_PRELUDE: &str = r#"
 ip link set dev lo up
 mkdir -p "$1/clone/target/release" "$1/build"
 mount --bind "$2" "$1/clone/target/release"
@@ -37,16 +37,17 @@ const AGENT_BUILD: &str = "cargo build --release\n";
 #[test]
 fn the_readme_steps_end_with_a_critical_service() {
     let page = include_str!("../../../sdk/README.md");
-    let steps: Vec<String> = blocks(page).iter().map(typed).collect();
+    let steps: Vec<String> = blocks(page).iter().map(as_shell_commands).collect();
     assert!(steps[0].starts_with(AGENT_BUILD), "the first step builds the agent: {}", steps[0]);
-    let script = format!("{OWN_MACHINE}{}", steps.join("echo '=== the next step'\n").replacen(AGENT_BUILD, "", 1));
+    let script = format!("{SANDBOX_PRELUDE}{}", steps.join("echo '=== the next step'\n").replacen(AGENT_BUILD, "", 1));
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut machine = Command::new("unshare");
     machine.args("--mount --net --pid --fork --kill-child --mount-proc bash -euc".split(' ')).args([&script, "bash"]);
-    machine.arg(folder.path()).arg(programs_folder()).arg(cargo_folder());
+    machine.arg(folder.path()).arg(binaries_dir()).arg(cargo_folder());
 
-    let said =
-        succeeded(offline(&mut machine).env("CARGO_BUILD_BUILD_DIR", "/tmp/build").output().expect("unshare runs"));
+    let said = expect_success(
+        offline(&mut machine).env("CARGO_BUILD_BUILD_DIR", "/tmp/build").output().expect("unshare runs"),
+    );
 
     let (tried, rest) = said.split_once("\npassing\nconnected to 127.0.0.1:9999").expect(&said);
     let (passing, critical) = rest.split_once(r#""Status": "critical""#).expect(&said);
@@ -56,7 +57,7 @@ fn the_readme_steps_end_with_a_critical_service() {
 
 /// Converts a block to shell commands: `sh` blocks verbatim, and `hcl` blocks to a command that writes the agent's
 /// configuration.
-fn typed(block: &Block) -> String {
+fn as_shell_commands(block: &Block) -> String {
     match block.language.as_str() {
         "sh" => block.text.clone(),
         "hcl" => format!("cat > agent.hcl <<'END'\n{}END\n", block.text),
@@ -73,7 +74,7 @@ fn offline(command: &mut Command) -> &mut Command {
 /// Returns cargo's build directory for the examples. It is shared with this tree's plugins, which have mostly the same
 /// dependencies.
 fn cargo_folder() -> PathBuf {
-    let folder = target_folder().join("plugins");
+    let folder = target_dir().join("plugins");
     fs::create_dir_all(&folder).expect("the target folder can be written");
     folder
 }
@@ -124,7 +125,7 @@ fn the_renderer_example_lists_a_service_of_a_running_agent() {
 #[test]
 fn the_notifier_example_posts_a_notification() {
     let (sender, requests) = mpsc::channel();
-    let server = ours(move |mut stream| {
+    let server = mock_server(move |mut stream| {
         let mut reader = BufReader::new(stream.try_clone().unwrap());
         let head: Vec<String> =
             reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
@@ -134,7 +135,7 @@ fn the_notifier_example_posts_a_notification() {
     });
     let output = Example { kind: "notifier", ..RUST }.run(|command| at(server, command));
     assert!(output.contains("Delivered a test notification."), "{output}");
-    let (head, body) = requests.recv_timeout(PATIENCE).unwrap();
+    let (head, body) = requests.recv_timeout(AGENT_TIMEOUT).unwrap();
     assert!(head[0].starts_with("POST / ") && body.iter().any(|line| line.starts_with("TEST: ")), "{head:?} {body:?}");
 }
 
@@ -236,7 +237,7 @@ impl Example {
     /// Runs `plugin new` in a temporary directory, and returns the project's directory.
     fn create(&self, parent: &Path) -> PathBuf {
         let mut command = lictor(&["plugin", "new", "-kind", self.kind, "-lang", self.language, "example"]);
-        succeeded(command.current_dir(parent).output().expect("the agent runs"));
+        expect_success(command.current_dir(parent).output().expect("the agent runs"));
         parent.join("example")
     }
 
@@ -249,7 +250,7 @@ impl Example {
         // The default CPU limit is too low for a debug build on a busy host.
         let command = adapt(&format!(r#""$0" plugin run "$1" -cpu=2s {flags}"#));
         let mut shell = Command::new("bash");
-        succeeded(
+        expect_success(
             shell.args(["-c", &command]).arg(Binary::Lictor.path()).arg(self.component()).output().expect("bash runs"),
         )
     }
@@ -258,7 +259,7 @@ impl Example {
     fn component(&self) -> PathBuf {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let written = self.create(folder.path());
-        let folder = target_folder().join("examples").join(format!("{}-{}", self.language, self.kind));
+        let folder = target_dir().join("examples").join(format!("{}-{}", self.language, self.kind));
         let kept = folder.join(format!("{:016x}.wasm", fingerprint(&written)));
         if !kept.exists() {
             // Rust projects share a build directory, in which all of them have the same output file.
@@ -285,11 +286,11 @@ impl Example {
         let building = |line: &&str| !line.starts_with("lictor ");
         let commands: String = commands.replacen(self.install, "", 1).split_inclusive('\n').filter(building).collect();
         if let Some((name, place)) = self.installed {
-            symlink(tools_folder().join(place), folder.join(name)).expect("a link");
+            symlink(tools_dir().join(place), folder.join(name)).expect("a link");
         }
         let mut shell = Command::new("bash");
         shell.args(["-euc", &commands]).current_dir(folder).env("CARGO_BUILD_BUILD_DIR", cargo_folder());
-        succeeded(offline(&mut shell).output().expect("bash runs"));
+        expect_success(offline(&mut shell).output().expect("bash runs"));
     }
 }
 
@@ -301,7 +302,7 @@ fn compiled(component: &Path) -> PathBuf {
     if !String::from_utf8_lossy(&taken.stderr).contains("-config: ") {
         let draft = component.with_extension("draft");
         let mut compile = lictor(&["plugin", "compile", "-target", std::env::consts::ARCH]);
-        succeeded(compile.arg("-out").arg(&draft).arg(component).output().expect("the agent runs"));
+        expect_success(compile.arg("-out").arg(&draft).arg(component).output().expect("the agent runs"));
         fs::rename(draft, &kept).expect("the target folder can be written");
     }
     kept

@@ -6,10 +6,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::pool::until;
-use real::tools::succeeded;
+use real::tools::expect_success;
 use real::{plugins, readme, servers};
 
 const PAGE: &str = include_str!("../../../docs/security.md");
@@ -35,7 +35,7 @@ impl Machines<'_> {
     }
 
     fn start_agent(&self, name: &str, flags: &str) -> Agent {
-        let flags = succeeded(self.run(name, &format!("printf '%s\\n' -node={name} {flags}")));
+        let flags = expect_success(self.run(name, &format!("printf '%s\\n' -node={name} {flags}")));
         let mut agent = Agent::start_at(self.addresses[name], Binary::Lictor, &flags.lines().collect::<Vec<_>>());
         agent.wait_for_line("Synced node info");
         agent
@@ -45,10 +45,10 @@ impl Machines<'_> {
 #[test]
 fn the_secure_cluster_discovers_and_renders_a_service_with_a_plugin_check() {
     let directory = tempfile::tempdir().unwrap();
-    let addresses = ["server1", "server2", "server3", "client1"].map(|name| (name, own_address())).into();
+    let addresses = ["server1", "server2", "server3", "client1"].map(|name| (name, unique_address())).into();
     let machines = Machines { directory: directory.path(), addresses, web: servers::http("200 OK", "{}") };
     let copy = format!("install -D {:?} /etc/lictor/http_json.wasm", plugins::component("http_json"));
-    succeeded(machines.run("client1", &copy));
+    expect_success(machines.run("client1", &copy));
 
     let blocks = readme::blocks(PAGE);
     let [steps @ .., peers, results] = &blocks[..] else { panic!("the page ends with two blocks that verify") };
@@ -56,26 +56,26 @@ fn the_secure_cluster_discovers_and_renders_a_service_with_a_plugin_check() {
     for block in steps {
         let (script, agent) = block.text.split_once("lictor agent ").unwrap_or((&block.text, ""));
         for name in script.lines().next().unwrap().split(' ').skip(1) {
-            succeeded(machines.run(name, script));
+            expect_success(machines.run(name, script));
             agents.extend((!agent.is_empty()).then(|| machines.start_agent(name, agent)));
         }
     }
 
-    until(PATIENCE, "three voters", || {
-        (succeeded(machines.run("server1", &peers.text)).matches(" true ").count() == 3).then_some(())
+    until(AGENT_TIMEOUT, "three voters", || {
+        (expect_success(machines.run("server1", &peers.text)).matches(" true ").count() == 3).then_some(())
     });
     let client = machines.addresses["client1"];
     let expected = format!("{client}\nserver {client}:8080;\nPermission denied");
     let works = || (machines.run("client1", &results.text).stdout == expected.as_bytes()).then_some(());
-    until(PATIENCE * 2, "service in DNS and in the file", works);
+    until(AGENT_TIMEOUT * 2, "service in DNS and in the file", works);
 
     // The gossip key alone does not give access to the servers.
     let key = format!("-hcl={}", fs::read_to_string(directory.path().join("server1/etc/gossip.hcl")).unwrap());
     let mut uninvited =
-        Agent::start_member(directory.path(), "uninvited", own_address(), &[agents[0].address], &[&key]);
+        Agent::start_member(directory.path(), "uninvited", unique_address(), &[agents[0].address], &[&key]);
     uninvited.wait_for_line("Adding server");
     assert_eq!(real::http::request(uninvited.address, "GET", "/v1/status/leader", b"").status, 500);
 
     agents.remove(0).kill();
-    until(PATIENCE, "service without the first server", works);
+    until(AGENT_TIMEOUT, "service without the first server", works);
 }

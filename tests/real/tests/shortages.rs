@@ -6,11 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{Connection, Response, get, request};
 use real::namespaces::SmallDisk;
-use real::pool::{throughout, until};
+use real::pool::{repeat_for, until};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
@@ -21,13 +21,13 @@ fn put(agent: &Agent, key: &str, size: usize) -> Response {
 }
 
 fn poll(address: Ipv4Addr, path: &str, is_wanted: impl Fn(&Value) -> bool) {
-    until(PATIENCE, path, || is_wanted(&get(address, path)).then_some(()));
+    until(AGENT_TIMEOUT, path, || is_wanted(&get(address, path)).then_some(()));
 }
 
 /// Whether DNS has an address for `till.service.consul`.
 fn resolves_till(agent: &Agent) -> bool {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
-    socket.set_read_timeout(Some(PATIENCE)).expect("the timeout is not zero");
+    socket.set_read_timeout(Some(AGENT_TIMEOUT)).expect("the timeout is not zero");
     let query = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x04till\x07service\x06consul\0\0\x01\0\x01";
     socket.send_to(query, (agent.address, 8600)).expect("loopback is reachable");
     let mut answer = [0; 512];
@@ -43,7 +43,7 @@ mod disk {
         let arguments = [&["-server", "-bootstrap", "-node=shop", "-profile=edge", &data, till], more].concat();
         let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
         agent.wait_for_leadership();
-        until(PATIENCE, "the service in DNS", || resolves_till(&agent).then_some(()));
+        until(AGENT_TIMEOUT, "the service in DNS", || resolves_till(&agent).then_some(()));
         agent
     }
 
@@ -68,7 +68,7 @@ mod disk {
 
     #[test]
     fn a_server_serves_reads_while_another_program_fills_its_disk() {
-        let (disk, address) = (SmallDisk::of(32), own_address());
+        let (disk, address) = (SmallDisk::of(32), unique_address());
         let mut agent = start(&disk, address, &[]);
         assert_eq!(put(&agent, "price", 5).status, 200);
         assert_eq!(put(&agent, "large", 400_000).status, 200);
@@ -78,7 +78,7 @@ mod disk {
         let failed = (0..20).map(|_| put(&agent, "large", 400_000)).find(|response| response.status != 200);
         assert!(failed.expect("the disk is full").text().contains("No space left on device"));
         assert_reads_but_rejects_writes(&mut agent, "No space left on device");
-        disk.make_room();
+        disk.free_space();
         assert_resumes(&agent);
 
         assert_eq!(put(&agent, "price", 5).status, 200);
@@ -86,13 +86,13 @@ mod disk {
         agent.kill();
         let mut agent = start(&disk, address, &[]);
         assert_reads_but_rejects_writes(&mut agent, "the write was rejected");
-        disk.make_room();
+        disk.free_space();
         assert_resumes(&agent);
     }
 
     #[test]
     fn a_server_starts_on_a_read_only_disk_with_every_acknowledged_write() {
-        let (disk, address) = (SmallDisk::of(32), own_address());
+        let (disk, address) = (SmallDisk::of(32), unique_address());
         let agent = start(&disk, address, &[]);
         assert_eq!(put(&agent, "price", 5).status, 200);
         agent.kill();
@@ -107,7 +107,7 @@ mod disk {
     #[test]
     fn a_server_on_4_mib_compacts_its_log_and_lets_its_own_data_be_deleted() {
         let disk = SmallDisk::of(4);
-        let agent = start(&disk, own_address(), &[]);
+        let agent = start(&disk, unique_address(), &[]);
         let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
         let mut write = |key: String, size| connection.request("PUT", &key, &vec![b'x'; size]).expect("a response");
         for number in 0..3000 {
@@ -129,7 +129,7 @@ mod disk {
     fn a_rejected_service_does_not_delay_check_results() {
         let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
         config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
-        let mut agent = start(&disk, own_address(), &[&format!("-config-dir={}", directory.path().display())]);
+        let mut agent = start(&disk, unique_address(), &[&format!("-config-dir={}", directory.path().display())]);
         poll(agent.address, "/v1/health/state/passing", |checks| checks.to_string().contains("door"));
         disk.fill();
         // The server measures the free space after each write.
@@ -148,7 +148,7 @@ mod disk {
     #[test]
     fn updates_leave_space_for_the_snapshot_while_there_are_no_inodes() {
         let disk = SmallDisk::of(16);
-        let agent = start(&disk, own_address(), &[]);
+        let agent = start(&disk, unique_address(), &[]);
         disk.remount("nr_inodes=100");
         let filler = disk.path().join("files");
         fs::create_dir(&filler).expect("the disk has inodes");
@@ -158,12 +158,12 @@ mod disk {
 
         assert!(failed.expect("the log cannot grow forever").text().contains("disk is nearly full"));
         fs::remove_dir_all(filler).expect("our own files");
-        until(3 * PATIENCE, "a compaction", || (put(&agent, "new", 10).status == 200).then_some(()));
+        until(3 * AGENT_TIMEOUT, "a compaction", || (put(&agent, "new", 10).status == 200).then_some(()));
     }
 
     #[test]
     fn a_client_agent_reports_a_full_disk_and_saves_its_services_later() {
-        let (disk, address) = (SmallDisk::of(4), own_address());
+        let (disk, address) = (SmallDisk::of(4), unique_address());
         let data = format!("-data-dir={}", disk.path().display());
         let start = |more: &[&str]| {
             let mut agent = Agent::start_at(address, Binary::Lictor, &[&[&data[..]], more].concat());
@@ -177,7 +177,7 @@ mod disk {
 
         assert!(response.status == 500 && response.text().contains("the change is in effect"), "{}", response.text());
         poll(address, SHORTAGES, |all| all[0]["Resource"] == "disk");
-        disk.make_room();
+        disk.free_space();
         poll(address, SHORTAGES, |all| *all == json!([]));
         agent.kill();
         disk.remount("ro");
@@ -210,15 +210,15 @@ mod disk {
             (0..2).all(|at| all[at]["Error"].to_string().contains("space"))
         });
 
-        disk.make_room();
+        disk.free_space();
 
-        until(PATIENCE, "both files", || (path("single").exists() && path("grouped").exists()).then_some(()));
+        until(AGENT_TIMEOUT, "both files", || (path("single").exists() && path("grouped").exists()).then_some(()));
     }
 
     #[test]
     fn a_ttl_check_accepts_results_on_a_full_disk() {
         let disk = SmallDisk::of(32);
-        let agent = start(&disk, own_address(), &[r#"-hcl=check { name = "door" ttl = "1h" status = "passing" }"#]);
+        let agent = start(&disk, unique_address(), &[r#"-hcl=check { name = "door" ttl = "1h" status = "passing" }"#]);
         disk.fill();
 
         assert_eq!(request(agent.address, "PUT", "/v1/agent/check/warn/door", b"").status, 200);
@@ -234,13 +234,13 @@ mod disk {
         let template = format!(r#"-hcl=template {{ contents = "{{{{ key \"a\" }}}}" destination = {rendered:?} }}"#);
         let call = |agent: &Agent, method: &str, path: &str, body: &[u8]| request(agent.address, method, path, body);
         let mut leader =
-            Agent::start_member(directory.path(), "a", own_address(), &[], &["-server", "-bootstrap", acl]);
+            Agent::start_member(directory.path(), "a", unique_address(), &[], &["-server", "-bootstrap", acl]);
         leader.wait_for_leadership();
         let join = |path: &Path, name: &str, more: &str| {
-            Agent::start_member(path, name, own_address(), &[leader.address], &["-server", acl, more])
+            Agent::start_member(path, name, unique_address(), &[leader.address], &["-server", acl, more])
         };
         let (_other, mut full) = (join(directory.path(), "b", "-server"), join(disk.path(), "c", &template));
-        until(3 * PATIENCE, "three voters", || {
+        until(3 * AGENT_TIMEOUT, "three voters", || {
             let servers = call(&leader, "GET", "/v1/operator/raft/configuration?token=root", b"").text();
             (servers.matches(r#""Voter":true"#).count() == 3).then_some(())
         });
@@ -251,7 +251,8 @@ mod disk {
         let write = |agent: &Agent| call(agent, "PUT", &format!("/v1/kv/a?token={secret}"), b"1").status;
         assert_eq!(call(&leader, "PUT", "/v1/kv/late", b"early").status, 200);
         assert_eq!(write(&full), 200);
-        let shows = |text: &str| until(PATIENCE, text, || (fs::read_to_string(&rendered).ok()? == text).then_some(()));
+        let shows =
+            |text: &str| until(AGENT_TIMEOUT, text, || (fs::read_to_string(&rendered).ok()? == text).then_some(()));
         shows("1");
         let waiting = format!("/v1/kv/late?index={}", get(full.address, "/v1/kv/a")[0]["ModifyIndex"]);
         let address = full.address;
@@ -262,7 +263,7 @@ mod disk {
             call(&leader, "PUT", &format!("/v1/kv/large/{number}?token=root"), &[b'x'; 400_000]);
         }
         full.wait_for_line("stores no writes");
-        until(PATIENCE, "a forwarded write", || (write(&full) == 200).then_some(()));
+        until(AGENT_TIMEOUT, "a forwarded write", || (write(&full) == 200).then_some(()));
         assert_eq!(call(&leader, "DELETE", &format!("/v1/acl/token/{id}?token=root"), b"").status, 200);
 
         assert_eq!(write(&full), 403);
@@ -276,10 +277,10 @@ mod disk {
         let woken = waiting.join().expect("the blocking query returns");
         assert!(woken.text().contains(r#""Value":null"#), "{}", woken.text());
         assert_eq!(call(&leader, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#).status, 200);
-        until(PATIENCE, "the new service in DNS", || resolves_till(&full).then_some(()));
+        until(AGENT_TIMEOUT, "the new service in DNS", || resolves_till(&full).then_some(()));
         assert_eq!(get(full.address, SHORTAGES)[0]["Resource"], "disk");
 
-        disk.make_room();
+        disk.free_space();
         poll(full.address, SHORTAGES, |all| *all == json!([]));
         assert_eq!(call(&leader, "PUT", "/v1/kv/a", b"3").status, 200);
         shows("3");
@@ -288,13 +289,13 @@ mod disk {
     #[test]
     fn the_hub_learns_that_the_disk_of_a_site_is_full() {
         let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
-        let mut hub = Agent::start_member(directory.path(), "hub", own_address(), &[], &["-server", "-bootstrap"]);
+        let mut hub = Agent::start_member(directory.path(), "hub", unique_address(), &[], &["-server", "-bootstrap"]);
         hub.wait_for_leadership();
         let (_, invitation) = hub.command(&["invite", "-site"]);
         let join = ["-datacenter=shop", "-retry-join-wan", invitation.lines().next().expect("an invitation")];
-        let site = start(&disk, own_address(), &join);
+        let site = start(&disk, unique_address(), &join);
         let report = |has: &dyn Fn(&Value) -> bool| {
-            until(3 * PATIENCE, "the site's report", || {
+            until(3 * AGENT_TIMEOUT, "the site's report", || {
                 let body = request(hub.address, "GET", "/v1/site/shop", b"").body;
                 has(&serde_json::from_slice::<Value>(&body).ok()?["Report"]["Problems"]).then_some(())
             });
@@ -302,9 +303,9 @@ mod disk {
         report(&|problems| *problems == json!([]));
 
         disk.fill();
-        until(PATIENCE, "a rejected write", || (put(&site, "new", 500_000).status == 503).then_some(()));
+        until(AGENT_TIMEOUT, "a rejected write", || (put(&site, "new", 500_000).status == 503).then_some(()));
         report(&|problems| problems[0]["Name"] == "shortage:disk");
-        disk.make_room();
+        disk.free_space();
         report(&|problems| *problems == json!([]));
     }
 }
@@ -325,11 +326,12 @@ mod host {
         let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
         let data = format!("-data-dir={}/data", disk.path().display());
         let arguments = ["-server", "-bootstrap", "-enable-local-script-checks", &data, check];
-        let mut agent = Agent::spawn(as_user(&Binary::Lictor.path().display().to_string()), own_address(), &arguments);
+        let mut agent =
+            Agent::spawn(as_user(&Binary::Lictor.path().display().to_string()), unique_address(), &arguments);
         agent.wait_for_leadership();
         poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
         // Idle threads end after 30 seconds.
-        throughout(Duration::from_secs(33), || assert!(!agent.has_ended()));
+        repeat_for(Duration::from_secs(33), || assert!(!agent.has_exited()));
 
         let limited = as_user("prlimit").args([&format!("--pid={}", agent.id()), "--nproc=1:"]).status();
 
@@ -348,7 +350,7 @@ mod host {
         command.arg(Binary::Lictor.path());
         let check =
             r#"-hcl=check { name = "dd" args = ["dd", "if=/dev/zero", "of=/dev/null", "bs=250M"] interval = "1h" }"#;
-        let mut agent = Agent::spawn(command, own_address(), &["-dev", "-enable-local-script-checks", check]);
+        let mut agent = Agent::spawn(command, unique_address(), &["-dev", "-enable-local-script-checks", check]);
         agent.wait_for_leadership();
 
         poll(agent.address, "/v1/agent/checks", |checks| checks["dd"]["Output"].to_string().contains("out of memory"));
@@ -363,7 +365,7 @@ fn the_agent_raises_its_limit_of_open_files_but_not_that_of_scripts() {
     let config = format!("-config-file={}", config_file(directory.path(), "check.hcl", check));
     let mut command = Command::new("bash");
     command.args(["-c", "ulimit -Sn 100; exec \"$0\" \"$@\""]).arg(Binary::Lictor.path());
-    let mut agent = Agent::spawn(command, own_address(), &["-dev", &config]);
+    let mut agent = Agent::spawn(command, unique_address(), &["-dev", &config]);
     agent.wait_for_leadership();
 
     let mut connections: Vec<_> = (0..150).map(|_| Connection::open(agent.address).expect("a connection")).collect();
@@ -395,7 +397,7 @@ fn deleting_keys_frees_their_memory_after_a_restart() {
 
     assert_eq!(request(agent.address, "DELETE", "/v1/kv/junk/?recurse", b"").status, 200);
 
-    until(PATIENCE, "release of half of the memory", || (heap_mib(&agent)? < empty + 30).then_some(()));
+    until(AGENT_TIMEOUT, "release of half of the memory", || (heap_mib(&agent)? < empty + 30).then_some(()));
 }
 
 #[test]
@@ -405,7 +407,7 @@ fn idle_connections_leave_descriptors_for_checks() {
     let mut command = Command::new("bash");
     command.args(["-c", "ulimit -n 64; exec \"$0\" \"$@\""]).arg(Binary::Lictor.path());
     let check = format!(r#"-hcl=check {{ name = "up" args = ["test", "!", "-e", {down:?}] interval = "1s" }}"#);
-    let mut agent = Agent::spawn(command, own_address(), &["-dev", "-enable-local-script-checks", &check]);
+    let mut agent = Agent::spawn(command, unique_address(), &["-dev", "-enable-local-script-checks", &check]);
     agent.wait_for_leadership();
     poll(agent.address, "/v1/agent/checks", |checks| checks["up"]["Status"] == "passing");
 
@@ -414,9 +416,9 @@ fn idle_connections_leave_descriptors_for_checks() {
     agent.wait_for_line("the limit on open files is reached");
     let mut text = |path: &str| connections[0].request("GET", path, b"").expect("a response").text();
     assert!(text(SHORTAGES).contains("open-files"));
-    throughout(Duration::from_secs(2), || assert!(text("/v1/agent/checks").contains("passing")));
+    repeat_for(Duration::from_secs(2), || assert!(text("/v1/agent/checks").contains("passing")));
     fs::write(down, "").expect("a writable directory");
-    until(PATIENCE, "the failure of the check", || text("/v1/agent/checks").contains("warning").then_some(()));
+    until(AGENT_TIMEOUT, "the failure of the check", || text("/v1/agent/checks").contains("warning").then_some(()));
 }
 
 #[test]
@@ -433,7 +435,7 @@ fn a_lack_of_open_files_fails_no_check() {
     prlimit(Pid::from_raw(agent.id().cast_signed()), Resource::Nofile, limit).expect("the agent is our child");
 
     agent.wait_for_line("the limit on open files is reached");
-    throughout(Duration::from_secs(3), || assert!(checks().contains("passing")));
+    repeat_for(Duration::from_secs(3), || assert!(checks().contains("passing")));
 }
 
 #[test]
@@ -449,28 +451,28 @@ fn the_agent_starts_without_a_template_that_crashes_it() {
         path("harmless")
     );
     let config = format!("-config-file={}", config_file(directory.path(), "templates.hcl", &config));
-    let address = own_address();
+    let address = unique_address();
     let start = || Agent::start_at(address, Binary::Lictor, &["-server", "-bootstrap", &config]);
     for _ in 0..3 {
         let mut agent = start();
-        until(PATIENCE, "a crash", || agent.has_ended().then_some(()));
+        until(AGENT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
     }
 
     let mut agent = start();
 
     agent.wait_for_line("the template is disabled for 10 minutes because it was running during 2 crashes");
-    until(PATIENCE, "the other template", || path("harmless").exists().then_some(()));
+    until(AGENT_TIMEOUT, "the other template", || path("harmless").exists().then_some(()));
     assert!(get(address, "/v1/agent/templates")[0]["Error"].to_string().contains("disabled"));
     // An orderly restart ends the quarantine.
     agent.signal(Signal::INT);
     agent.wait();
     let mut agent = start();
-    until(PATIENCE, "a crash", || agent.has_ended().then_some(()));
+    until(AGENT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
 }
 
 #[test]
 fn a_ca_bundle_that_is_installed_later_needs_no_restart() {
-    let (directory, address) = (tempfile::tempdir().expect("a temporary directory"), own_address());
+    let (directory, address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
     let path = |name: &str| directory.path().join(name).display().to_string();
     let certificate = ["tls", "cert", "create", "-server", &format!("-additional-ipaddress={address}")];
     for words in [&["tls", "ca", "create"][..], &certificate] {

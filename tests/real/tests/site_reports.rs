@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use real::address::own_address;
-use real::agent::{Agent, PATIENCE};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{Connection, Response, request};
 use real::pool::until;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ fn acls() -> String {
 
 fn server(directory: &Path, name: &str, more: &[&str]) -> Agent {
     let arguments = [&["-server", "-bootstrap", "-datacenter", name], more].concat();
-    let mut agent = Agent::start_member(directory, name, own_address(), &[], &arguments);
+    let mut agent = Agent::start_member(directory, name, unique_address(), &[], &arguments);
     agent.wait_for_leadership();
     agent
 }
@@ -73,7 +73,7 @@ fn names(response: &Response) -> Vec<String> {
 
 fn start_get(agent: &Agent, path: &str) -> Connection {
     let mut connection =
-        Connection::open(agent.address).and_then(|open| open.with_patience(TIMEOUT)).expect("a connection");
+        Connection::open(agent.address).and_then(|open| open.with_read_timeout(TIMEOUT)).expect("a connection");
     connection.send(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).expect("a sent request");
     connection
 }
@@ -87,7 +87,7 @@ fn the_hub_answers_fleet_queries_from_reports() {
     let index = get(&hub, "/v1/sites").header("X-Consul-Index").unwrap().to_owned();
     let mut blocked = start_get(&hub, &format!("/v1/sites?failing&service=till&index={index}"));
     let metrics = || get(&hub, "/v1/agent/metrics?format=prometheus").text();
-    until(PATIENCE, "blocking query", || metrics().contains("rpc_queries_blocking 1").then_some(()));
+    until(AGENT_TIMEOUT, "blocking query", || metrics().contains("rpc_queries_blocking 1").then_some(()));
 
     set(&depot, "till", "passing", "");
     report_until(&hub, "depot", |report| report["Services"][0]["Name"] == "till");
@@ -136,7 +136,7 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
     let file = directory.path().join("till.conf");
     let template = format!(r#"-hcl=template {{ contents = "a" destination = {file:?} command = "exit 3" }}"#);
     let arguments = ["-datacenter=shop", "-retry-join", &invite(&shop, &[]), &template];
-    let _client = Agent::start_member(directory.path(), "till-1", own_address(), &[], &arguments);
+    let _client = Agent::start_member(directory.path(), "till-1", unique_address(), &[], &arguments);
 
     let report = report_until(&hub, "shop", |report| report["Problems"][0]["Kind"] == "template");
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{Connection, request};
 use real::pool::until;
-use real::routed::{Routed, ask};
+use real::routed::{NatDatacenters, request_on_host};
 use real::tools::installed;
 use serde_json::Value;
 
 /// Starts a single-server datacenter with a key and a service named after it.
-fn site(datacenter: &str, more: &[&str]) -> Agent {
+fn start_datacenter(datacenter: &str, more: &[&str]) -> Agent {
     let (node, dc) = (format!("-node=n-{datacenter}"), format!("-datacenter={datacenter}"));
     let mut agent = Agent::start(Binary::Lictor, &[&["-dev", &node, &dc], more].concat());
     agent.wait_for_leadership();
@@ -37,8 +37,8 @@ fn datacenters(agent: &Agent) -> Vec<String> {
     serde_json::from_str(said.trim()).expect("a list of names")
 }
 
-fn until_known(agent: &Agent, names: &[&str]) {
-    until(PATIENCE, "all data centres", || {
+fn wait_for_datacenters(agent: &Agent, names: &[&str]) {
+    until(AGENT_TIMEOUT, "all data centres", || {
         let mut known = datacenters(agent);
         assert_eq!(known.first().map(String::as_str), names.first().copied(), "its own comes first");
         known.sort();
@@ -56,13 +56,13 @@ fn dig(agent: &Agent, name: &str) -> String {
 
 #[test]
 fn a_hub_and_its_spokes_query_each_other_by_datacenter_name() {
-    let hub = site("hub", &[]);
+    let hub = start_datacenter("hub", &[]);
     assert_eq!(datacenters(&hub), ["hub"]);
-    let spokes = ["east", "west"].map(|name| site(name, &["-retry-join-wan", &invite(&hub)]));
+    let spokes = ["east", "west"].map(|name| start_datacenter(name, &["-retry-join-wan", &invite(&hub)]));
     let all = [("hub", &hub), ("east", &spokes[0]), ("west", &spokes[1])];
     for (name, agent) in all {
         let others = all.iter().map(|(other, _)| *other).filter(|other| *other != name);
-        until_known(agent, &[name].into_iter().chain(others).collect::<Vec<_>>());
+        wait_for_datacenters(agent, &[name].into_iter().chain(others).collect::<Vec<_>>());
     }
     for (from, agent) in all {
         for (to, _) in all {
@@ -98,18 +98,18 @@ fn a_datacenter_with_certificate_files_can_invite_others() {
         key_file = "{at}/hub-server-consul-0-key.pem""#
     );
     let config = format!("-config-file={}", config_file(folder.path(), "hub.hcl", &files));
-    let hub = site("hub", &[&config]);
-    let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
-    until_known(&spoke, &["spoke", "hub"]);
+    let hub = start_datacenter("hub", &[&config]);
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub)]);
+    wait_for_datacenters(&spoke, &["spoke", "hub"]);
     assert_eq!(request(spoke.address, "GET", "/v1/kv/where?dc=hub&raw", b"").text(), "hub");
     assert_eq!(request(hub.address, "GET", "/v1/kv/where?dc=spoke&raw", b"").text(), "spoke");
 }
 
 #[test]
 fn a_blocking_query_is_forwarded_to_a_remote_datacenter() {
-    let hub = site("hub", &[]);
-    let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
-    until_known(&hub, &["hub", "spoke"]);
+    let hub = start_datacenter("hub", &[]);
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub)]);
+    wait_for_datacenters(&hub, &["hub", "spoke"]);
     let mut far = Connection::open(hub.address).expect("the agent accepts connections");
     let before = far.request("GET", "/v1/kv/later?dc=spoke", b"").expect("the other data centre answers");
     let index = before.header("x-consul-index").expect("every read has one").to_owned();
@@ -121,9 +121,9 @@ fn a_blocking_query_is_forwarded_to_a_remote_datacenter() {
 
 #[test]
 fn a_prepared_query_fails_over_to_the_next_datacenter() {
-    let hub = site("hub", &[]);
-    let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
-    until_known(&hub, &["hub", "spoke"]);
+    let hub = start_datacenter("hub", &[]);
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub)]);
+    wait_for_datacenters(&hub, &["hub", "spoke"]);
     for name in ["hub", "spoke"] {
         let failover = r#"{"NearestN": 3, "Datacenters": ["nowhere", "spoke"]}"#;
         let query = format!(r#"{{"Name": "{name}", "Service": {{"Service": "in-{name}", "Failover": {failover}}}}}"#);
@@ -142,7 +142,7 @@ fn a_prepared_query_fails_over_to_the_next_datacenter() {
     let mut client = Agent::start(Binary::Lictor, &["-datacenter=hub", "-node=client", &words[0], &words[1]]);
     client.wait_for_line("Adding server");
     for asked in [&hub, &client] {
-        until(PATIENCE, "answer here", || (dig(asked, "hub.query.consul") == "10.0.0.7\n").then_some(()));
+        until(AGENT_TIMEOUT, "answer here", || (dig(asked, "hub.query.consul") == "10.0.0.7\n").then_some(()));
         assert_eq!(dig(asked, "spoke.query.consul"), "10.0.0.7\n", "the next site answers");
     }
     let failing = br#"{"Name":"in-hub","Address":"10.0.0.7","Port":80,"Check":{"TTL":"1m"}}"#;
@@ -158,9 +158,9 @@ fn a_prepared_query_fails_over_to_the_next_datacenter() {
 
 #[test]
 fn stale_queries_for_an_unreachable_datacenter_are_served_from_the_cache() {
-    let hub = site("hub", &[]);
-    let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
-    until_known(&hub, &["hub", "spoke"]);
+    let hub = start_datacenter("hub", &[]);
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub)]);
+    wait_for_datacenters(&hub, &["hub", "spoke"]);
     let name = "in-spoke.service.spoke.consul";
     let ask = |path: &str| request(hub.address, "GET", path, b"");
     assert_eq!(ask("/v1/kv/where?dc=spoke&raw&stale").text(), "spoke");
@@ -179,10 +179,10 @@ fn stale_queries_for_an_unreachable_datacenter_are_served_from_the_cache() {
 
 #[test]
 fn servers_reach_remote_datacenters_through_the_one_with_a_wan_connection() {
-    let hub = site("hub", &[]);
+    let hub = start_datacenter("hub", &[]);
     let line = invite(&hub);
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let addresses = [own_address(), own_address(), own_address()];
+    let addresses = [unique_address(), unique_address(), unique_address()];
     let mut servers: Vec<Agent> = ["s1", "s2", "s3"]
         .iter()
         .zip(addresses)
@@ -197,7 +197,7 @@ fn servers_reach_remote_datacenters_through_the_one_with_a_wan_connection() {
     for server in &mut servers {
         server.wait_for_line("New leader elected");
     }
-    until(PATIENCE, "a key by way of a sibling", || {
+    until(AGENT_TIMEOUT, "a key by way of a sibling", || {
         let found = request(servers[2].address, "GET", "/v1/kv/where?dc=hub&raw", b"");
         (found.text() == "hub").then_some(())
     });
@@ -207,26 +207,27 @@ fn servers_reach_remote_datacenters_through_the_one_with_a_wan_connection() {
 
 #[test]
 fn datacenters_behind_nat_reach_each_other() {
-    let sites = Routed::start();
+    let sites = NatDatacenters::start();
 
     sites.network.cut_off(&[1]);
-    let own = ask(&sites.network, 1, "GET", "/v1/kv/where?raw", b"");
+    let own = request_on_host(&sites.network, 1, "GET", "/v1/kv/where?raw", b"");
     assert_eq!(own, "east", "a site without its uplink goes on");
     sites.network.heal();
-    sites.until_all_answer();
+    sites.wait_until_all_reachable();
 }
 
 #[test]
 fn a_wan_connection_survives_a_change_of_the_nat_address() {
-    let sites = Routed::start();
+    let sites = NatDatacenters::start();
     // The uptime of the hub's WAN connection to `east`.
     let up_seconds = || {
-        let links: Value = serde_json::from_str(&ask(&sites.network, 0, "GET", "/v1/operator/links", b"")).ok()?;
+        let links: Value =
+            serde_json::from_str(&request_on_host(&sites.network, 0, "GET", "/v1/operator/links", b"")).ok()?;
         links.as_array()?.iter().find(|link| link["Datacenter"] == "east")?["UpSeconds"].as_u64()
     };
-    until(PATIENCE, "link that has spoken up", || up_seconds().filter(|seconds| *seconds > 2));
+    until(AGENT_TIMEOUT, "link that has spoken up", || up_seconds().filter(|seconds| *seconds > 2));
 
-    sites.network.appear_as(1, 211);
+    sites.network.set_nat_address(1, 211);
 
     // An idle WAN connection sends a keepalive every 10 seconds.
     until(Duration::from_secs(5), "answer from behind the new address", || {
@@ -239,7 +240,7 @@ fn a_wan_connection_survives_a_change_of_the_nat_address() {
 fn a_spoke_reconnects_quickly_after_the_hub_restarts() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data = format!("-data-dir={}", folder.path().display());
-    let address = own_address();
+    let address = unique_address();
     let start = || {
         let words = ["-server", "-bootstrap", &data, "-datacenter=hub", "-node=n-hub"];
         let mut hub = Agent::start_at(address, Binary::Lictor, &words);
@@ -247,8 +248,8 @@ fn a_spoke_reconnects_quickly_after_the_hub_restarts() {
         hub
     };
     let hub = start();
-    let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
-    until_known(&hub, &["hub", "spoke"]);
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub)]);
+    wait_for_datacenters(&hub, &["hub", "spoke"]);
     hub.kill();
 
     let hub = start();
@@ -261,8 +262,8 @@ fn a_spoke_reconnects_quickly_after_the_hub_restarts() {
 
 #[test]
 fn join_wan_reports_whether_it_connected() {
-    let (one, other) = (site("one", &[]), site("other", &[]));
-    let nobody = format!("{}:9", own_address());
+    let (one, other) = (start_datacenter("one", &[]), start_datacenter("other", &[]));
+    let nobody = format!("{}:9", unique_address());
     let (succeeded, said) = one.command(&["join", "-wan", &nobody]);
     assert!(!succeeded && said.contains("Failed to join any nodes"), "{said}");
     let line = invite(&other);
@@ -276,7 +277,7 @@ fn join_wan_reports_whether_it_connected() {
 
 #[test]
 fn an_invitation_contains_the_advertised_wan_address() {
-    let hub = site("hub", &["-advertise-wan=203.0.113.7"]);
+    let hub = start_datacenter("hub", &["-advertise-wan=203.0.113.7"]);
     let line = invite(&hub);
     let digits = line.strip_prefix("lictor-invitation:").expect("every invitation begins so");
     let bytes = URL_SAFE_NO_PAD.decode(digits).expect("it is whole");
@@ -286,13 +287,13 @@ fn an_invitation_contains_the_advertised_wan_address() {
 
 #[test]
 fn an_event_fires_only_in_the_target_datacenter() {
-    let hub = site("hub", &[]);
-    let spoke = site("spoke", &["-retry-join-wan", &invite(&hub)]);
-    until_known(&hub, &["hub", "spoke"]);
+    let hub = start_datacenter("hub", &[]);
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub)]);
+    wait_for_datacenters(&hub, &["hub", "spoke"]);
     let (succeeded, said) = hub.command(&["event", "-name=deploy", "-datacenter=spoke", "now"]);
     assert!(succeeded, "{said}");
     let heard = |agent: &Agent| request(agent.address, "GET", "/v1/event/list?name=deploy", b"").text();
-    until(PATIENCE, "event", || heard(&spoke).contains("\"Name\": \"deploy\"").then_some(()));
+    until(AGENT_TIMEOUT, "event", || heard(&spoke).contains("\"Name\": \"deploy\"").then_some(()));
     assert_eq!(heard(&hub).trim(), "[]");
 }
 
@@ -300,14 +301,14 @@ fn an_event_fires_only_in_the_target_datacenter() {
 fn translate_wan_addrs_returns_wan_addresses_for_remote_datacenters() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let config = config_file(folder.path(), "hub.hcl", "translate_wan_addrs = true");
-    let hub = site("hub", &[&format!("-config-file={config}")]);
-    let spoke = site("spoke", &["-retry-join-wan", &invite(&hub), "-advertise-wan=198.51.100.7"]);
+    let hub = start_datacenter("hub", &[&format!("-config-file={config}")]);
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub), "-advertise-wan=198.51.100.7"]);
     let service =
         br#"{"Name": "web", "Port": 80, "TaggedAddresses": {"wan": {"Address": "198.51.100.8", "Port": 8080}}}"#;
     request(spoke.address, "PUT", "/v1/agent/service/register", service);
-    until_known(&hub, &["hub", "spoke"]);
+    wait_for_datacenters(&hub, &["hub", "spoke"]);
 
-    let found = until(PATIENCE, "service", || {
+    let found = until(AGENT_TIMEOUT, "service", || {
         let found = request(hub.address, "GET", "/v1/health/service/web?dc=spoke", b"").text();
         let found: Value = serde_json::from_str(&found).ok()?;
         found.get(0).cloned()
@@ -322,7 +323,7 @@ fn translate_wan_addrs_returns_wan_addresses_for_remote_datacenters() {
 
 #[test]
 fn keys_are_replicated_from_a_remote_datacenter() {
-    let hub = site("hub", &[]);
+    let hub = start_datacenter("hub", &[]);
     let folder = tempfile::tempdir().expect("a temporary folder");
     let rule = r#"replicate { datacenter = "hub" source = "app/" destination = "hub/app/" exclude = ["app/own/"] }"#;
     let config = format!("-config-file={}", config_file(folder.path(), "copy.hcl", rule));
@@ -330,18 +331,18 @@ fn keys_are_replicated_from_a_remote_datacenter() {
     for key in ["app/a", "app/b", "app/own/c", "apple"] {
         put(key, "1");
     }
-    let spoke = site("spoke", &["-retry-join-wan", &invite(&hub), &config]);
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub), &config]);
     let copies = || request(spoke.address, "GET", "/v1/kv/?keys", b"").text().replace(char::is_whitespace, "");
-    until(PATIENCE, "first copy", || (copies() == r#"["hub/app/a","hub/app/b","where"]"#).then_some(()));
+    until(AGENT_TIMEOUT, "first copy", || (copies() == r#"["hub/app/a","hub/app/b","where"]"#).then_some(()));
 
     put("app/a?flags=3", "2");
     request(hub.address, "DELETE", "/v1/kv/app/b", b"");
 
-    until(PATIENCE, "change", || (copies() == r#"["hub/app/a","where"]"#).then_some(()));
+    until(AGENT_TIMEOUT, "change", || (copies() == r#"["hub/app/a","where"]"#).then_some(()));
     let copy: Value =
         serde_json::from_str(&request(spoke.address, "GET", "/v1/kv/hub/app/a", b"").text()).expect("JSON");
     assert_eq!((&copy[0]["Value"], &copy[0]["Flags"]), (&"Mg==".into(), &3.into()));
-    let progress = until(PATIENCE, "copy that is not behind", || {
+    let progress = until(AGENT_TIMEOUT, "copy that is not behind", || {
         let progress = request(spoke.address, "GET", "/v1/operator/replication", b"").text();
         let progress: Value = serde_json::from_str(&progress).expect("JSON");
         (progress[0]["BehindMs"] == 0).then(|| progress[0].clone())
@@ -351,9 +352,9 @@ fn keys_are_replicated_from_a_remote_datacenter() {
     let is = |value: &str| request(spoke.address, "GET", "/v1/kv/hub/app/a?raw", b"").text() == value;
     let saved = request(spoke.address, "GET", "/v1/snapshot", b"").body;
     put("app/a", "since then");
-    until(PATIENCE, "another change", || is("since then").then_some(()));
+    until(AGENT_TIMEOUT, "another change", || is("since then").then_some(()));
     assert_eq!(request(spoke.address, "PUT", "/v1/snapshot", &saved).status, 200);
-    until(PATIENCE, "copy of what the restored snapshot had not", || is("since then").then_some(()));
+    until(AGENT_TIMEOUT, "copy of what the restored snapshot had not", || is("since then").then_some(()));
 }
 
 #[test]
@@ -371,9 +372,9 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
         let answer = request(agent.address, method, &format!("/v1/{path}?token={token}"), body.as_bytes());
         (answer.status, answer.text())
     };
-    let hub = site("hub", &[&acl("hub.hcl", "", "initial_management")]);
+    let hub = start_datacenter("hub", &[&acl("hub.hcl", "", "initial_management")]);
     let policy = r#"{"Name": "read", "Rules": "key_prefix \"\" { policy = \"read\" }"}"#;
-    until(PATIENCE, "first token", || (ask(&hub, "PUT", "acl/policy", MASTER, policy).0 == 200).then_some(()));
+    until(AGENT_TIMEOUT, "first token", || (ask(&hub, "PUT", "acl/policy", MASTER, policy).0 == 200).then_some(()));
     let reader = format!(r#"{{"SecretID": "{READER}", "Policies": [{{"Name": "read"}}]}}"#);
     let (_, reader) = ask(&hub, "PUT", "acl/token", MASTER, &reader);
     let reader: Value = serde_json::from_str(&reader).expect("the new token");
@@ -381,10 +382,10 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     assert!(succeeded, "{line}");
     let line = line.lines().next().expect("it prints the invitation");
     let spoke = acl("spoke.hcl", r#"primary_datacenter = "hub""#, "replication");
-    let spoke = site("spoke", &["-retry-join-wan", line, &spoke]);
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", line, &spoke]);
 
     let reads = |agent: &Agent| ask(agent, "GET", "kv/none", READER, "").0 == 404;
-    until(PATIENCE, "copy of the token", || reads(&spoke).then_some(()));
+    until(AGENT_TIMEOUT, "copy of the token", || reads(&spoke).then_some(()));
     assert_eq!(ask(&spoke, "PUT", "kv/none", READER, "x").0, 403);
     assert_eq!(ask(&spoke, "PUT", "acl/bootstrap", "", "").0, 403, "there is a first token");
     let (_, progress) = ask(&spoke, "GET", "acl/replication", "", "");
@@ -394,7 +395,9 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     let (status, said) = ask(&spoke, "PUT", "acl/role", MASTER, r#"{"Name": "made-there"}"#);
     assert_eq!(status, 200, "{said}");
     assert_eq!(ask(&hub, "GET", "acl/role/name/made-there", MASTER, "").0, 200, "it belongs to the primary one");
-    until(PATIENCE, "its copy", || (ask(&spoke, "GET", "acl/role/name/made-there", MASTER, "").0 == 200).then_some(()));
+    until(AGENT_TIMEOUT, "its copy", || {
+        (ask(&spoke, "GET", "acl/role/name/made-there", MASTER, "").0 == 200).then_some(())
+    });
     let (_, local) = ask(&spoke, "PUT", "acl/token", MASTER, r#"{"Local": true}"#);
     let local: Value = serde_json::from_str(&local).expect("the new token");
     let path = format!("acl/token/{}", local["AccessorID"].as_str().expect("its id"));
@@ -403,12 +406,12 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     let path = format!("acl/token/{}", reader["AccessorID"].as_str().expect("its id"));
     assert_eq!(ask(&spoke, "DELETE", &path, MASTER, "").0, 200);
     assert!(!reads(&hub));
-    until(PATIENCE, "end of the copy", || (!reads(&spoke)).then_some(()));
+    until(AGENT_TIMEOUT, "end of the copy", || (!reads(&spoke)).then_some(()));
 }
 
 #[test]
 fn intentions_and_config_entries_replicate_from_the_primary_datacenter() {
-    let hub = site("hub", &["-hcl=connect { enabled = true }"]);
+    let hub = start_datacenter("hub", &["-hcl=connect { enabled = true }"]);
     let intention = |agent: &Agent, method: &str, action: &str| {
         let path = "/v1/connect/intentions/exact?source=web&destination=db";
         let answer = request(agent.address, method, path, format!(r#"{{"Action": "{action}"}}"#).as_bytes());
@@ -420,19 +423,19 @@ fn intentions_and_config_entries_replicate_from_the_primary_datacenter() {
     };
     intention(&hub, "PUT", "deny");
     let config = r#"-hcl=primary_datacenter = "hub" connect { enabled = true }"#;
-    let spoke = site("spoke", &["-retry-join-wan", &invite(&hub), config]);
-    until(PATIENCE, "copy of the intention", || (!allowed(&spoke)).then_some(()));
+    let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub), config]);
+    until(AGENT_TIMEOUT, "copy of the intention", || (!allowed(&spoke)).then_some(()));
 
     // Writes in the secondary datacenter are forwarded to the primary.
     intention(&spoke, "PUT", "allow");
     assert!(allowed(&hub));
-    until(PATIENCE, "copy of the change", || allowed(&spoke).then_some(()));
+    until(AGENT_TIMEOUT, "copy of the change", || allowed(&spoke).then_some(()));
     let defaults = br#"{"Kind": "service-defaults", "Name": "db", "Protocol": "http"}"#;
     assert_eq!(request(spoke.address, "PUT", "/v1/config", defaults).text().trim(), "true");
     let show = |agent: &Agent| request(agent.address, "GET", "/v1/config/service-defaults/db", b"");
     assert!(show(&hub).text().contains(r#""Protocol": "http""#));
-    until(PATIENCE, "copy of the entry", || (show(&spoke).status == 200).then_some(()));
+    until(AGENT_TIMEOUT, "copy of the entry", || (show(&spoke).status == 200).then_some(()));
     assert!(!show(&spoke).text().contains("SourceDatacenter"), "clients of Consul know no such member");
     assert_eq!(request(spoke.address, "DELETE", "/v1/config/service-defaults/db", b"").status, 200);
-    until(PATIENCE, "end of the copy", || (show(&spoke).status == 404).then_some(()));
+    until(AGENT_TIMEOUT, "end of the copy", || (show(&spoke).status == 404).then_some(()));
 }

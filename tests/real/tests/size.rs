@@ -20,13 +20,13 @@ use real::http::Connection;
 const GROWTH_MAX: u64 = 10;
 
 /// The time allowed for memory usage to drop below the limit.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const KEYS: u64 = 20_000;
 /// The maximum number of operations in a transaction.
 const TXN_OPS: u64 = 64;
 
-fn recorded(name: &str) -> u64 {
+fn baseline(name: &str) -> u64 {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/sizes.txt");
     let text = fs::read_to_string(file).expect("sizes.txt is beside this file");
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
@@ -35,11 +35,11 @@ fn recorded(name: &str) -> u64 {
 }
 
 /// Polls `figure` until it is at most 10% above the baseline.
-fn stays(name: &str, mut figure: impl FnMut() -> u64) {
-    let limit = recorded(name) * (100 + GROWTH_MAX) / 100;
+fn assert_within_baseline(name: &str, mut figure: impl FnMut() -> u64) {
+    let limit = baseline(name) * (100 + GROWTH_MAX) / 100;
     let began = Instant::now();
     let mut now = figure();
-    while now > limit && began.elapsed() < PATIENCE {
+    while now > limit && began.elapsed() < SETTLE_TIMEOUT {
         sleep(Duration::from_millis(100));
         now = figure();
     }
@@ -64,9 +64,9 @@ fn value() -> String {
 
 #[test]
 fn memory_usage_stays_within_the_baseline() {
-    let mut agent = Agent::start_on_one_processor(&["-dev", "-hcl=ports { grpc = -1 }"]);
+    let mut agent = Agent::start_on_one_cpu(&["-dev", "-hcl=ports { grpc = -1 }"]);
     agent.wait_for_leadership();
-    stays("memory of an idle agent, KiB", || anonymous_kib(&agent));
+    assert_within_baseline("memory of an idle agent, KiB", || anonymous_kib(&agent));
 
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
     for first in (0..KEYS).step_by(TXN_OPS as usize) {
@@ -76,5 +76,5 @@ fn memory_usage_stays_within_the_baseline() {
         let answer = connection.request("PUT", "/v1/txn", body.as_bytes()).expect("the agent answers");
         assert_eq!(answer.status, 200, "{}", answer.text());
     }
-    stays("memory with 20 000 keys, KiB", || anonymous_kib(&agent));
+    assert_within_baseline("memory with 20 000 keys, KiB", || anonymous_kib(&agent));
 }

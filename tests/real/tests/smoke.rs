@@ -8,7 +8,7 @@
 use std::net::{Ipv4Addr, TcpListener};
 use std::{env, fs};
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary, config_file};
 use real::guests::guest;
 use real::http::Connection;
@@ -69,7 +69,7 @@ fn a_service_is_registered_checked_and_found_by_name() {
 fn acknowledged_writes_survive_kill_9() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data_dir = format!("-data-dir={}", folder.path().display());
-    let address = own_address();
+    let address = unique_address();
     let arguments = ["-server", "-bootstrap", "-node=smoke", &data_dir];
     let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
     agent.wait_for_leadership();

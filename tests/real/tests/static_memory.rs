@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use real::tools::succeeded;
+use real::tools::expect_success;
 
 #[test]
 fn custom_memory_functions_match_the_system_ones() {
@@ -12,7 +12,7 @@ fn custom_memory_functions_match_the_system_ones() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../cross/memory_test.c");
     let mut compile = Command::new("cc");
     compile.args(["-O2", "-fno-builtin"]).arg(source).arg("-o").arg(&program);
-    succeeded(compile.output().expect("Rust links with a C compiler"));
-    let said = succeeded(Command::new(program).output().expect("it was compiled"));
+    expect_success(compile.output().expect("Rust links with a C compiler"));
+    let said = expect_success(Command::new(program).output().expect("it was compiled"));
     assert!(said.ends_with(" cases\n"), "{said}");
 }

@@ -2,14 +2,14 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use real::agent::{Agent, Binary, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::Connection;
 use real::pool::until;
 use rustix::process::Signal;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Returns the next notification that is not a watchdog ping, and the number of pings before it.
-fn hear(manager: &UnixDatagram) -> (String, usize) {
+fn receive_notification(manager: &UnixDatagram) -> (String, usize) {
     let mut beats = 0;
     loop {
         let mut heard = [0; 256];
@@ -32,25 +32,25 @@ fn the_agent_sends_ready_watchdog_reloading_and_stopping_notifications() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let socket = folder.path().join("notify");
     let manager = UnixDatagram::bind(&socket).expect("a free name");
-    manager.set_read_timeout(Some(PATIENCE)).expect("a time");
+    manager.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a time");
     // Two pings per second. Linux queues only 10 unread datagrams, and later ones are lost.
     let variables = [("NOTIFY_SOCKET", socket.display().to_string()), ("WATCHDOG_USEC", "1000000".to_owned())];
     let mut agent = Agent::start_with(Binary::Lictor, &variables, &["-dev"]);
 
-    assert_eq!(hear(&manager), ("READY=1".to_owned(), 0));
+    assert_eq!(receive_notification(&manager), ("READY=1".to_owned(), 0));
     agent.wait_for_leadership();
     let asked_at = monotonic_us();
     agent.signal(Signal::HUP);
-    let reloading = hear(&manager).0;
+    let reloading = receive_notification(&manager).0;
     let said_at = reloading.strip_prefix("RELOADING=1\nMONOTONIC_USEC=").and_then(|time| time.parse::<i64>().ok());
     let said_at = said_at.unwrap_or_else(|| panic!("one message has both lines, and no other: {reloading:?}"));
     assert!((asked_at..=monotonic_us()).contains(&said_at), "{asked_at} {said_at}");
-    assert_eq!(hear(&manager).0, "READY=1");
+    assert_eq!(receive_notification(&manager).0, "READY=1");
     let mut beat = [0; 256];
     let length = manager.recv(&mut beat).expect("a sign of life comes by itself");
     assert_eq!(&beat[..length], b"WATCHDOG=1\n");
     agent.signal(Signal::INT);
-    assert_eq!(hear(&manager).0, "STOPPING=1");
+    assert_eq!(receive_notification(&manager).0, "STOPPING=1");
     agent.wait();
 }
 
@@ -93,5 +93,5 @@ fn a_server_at_its_memory_limit_accepts_writes_again_after_data_is_deleted() {
 
     assert_eq!(ask("DELETE", "/v1/kv/full/?recurse", b""), 200);
     let is_back = || (ask("PUT", "/v1/kv/next", &value) == 200).then_some(());
-    until(PATIENCE, "room for a value", is_back);
+    until(AGENT_TIMEOUT, "room for a value", is_back);
 }

@@ -15,8 +15,8 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::Connection;
 use real::pool::until;
 use rustix::process::{Pid, Signal, kill_process};
@@ -27,7 +27,7 @@ fn put(address: Ipv4Addr, path: &str, body: &str) {
     assert_eq!(status, 200, "{path}");
 }
 
-fn started(binary: Binary) -> Agent {
+fn start_agent(binary: Binary) -> Agent {
     let mut agent = Agent::start(binary, &["-dev", "-node=n1"]);
     agent.wait_for_leadership();
     agent
@@ -40,16 +40,16 @@ fn template(folder: &Path, address: Ipv4Addr, words: &[&str]) -> Command {
     command
 }
 
-fn said(output: &Output) -> (Option<i32>, String) {
+fn exit_code_and_stderr(output: &Output) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 /// A long-running command that is killed on drop.
-struct Running(Child);
+struct RunningCommand(Child);
 
-impl Running {
-    fn start(mut command: Command) -> Running {
-        Running(command.stderr(Stdio::inherit()).spawn().expect("the binary can be started"))
+impl RunningCommand {
+    fn start(mut command: Command) -> RunningCommand {
+        RunningCommand(command.stderr(Stdio::inherit()).spawn().expect("the binary can be started"))
     }
 
     fn signal(&self, signal: Signal) {
@@ -57,11 +57,12 @@ impl Running {
     }
 
     fn code(&mut self) -> Option<i32> {
-        until(PATIENCE, "end of the command", || self.0.try_wait().expect("our own child can be waited for")).code()
+        until(AGENT_TIMEOUT, "end of the command", || self.0.try_wait().expect("our own child can be waited for"))
+            .code()
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.0.kill();
@@ -70,14 +71,14 @@ impl Drop for Running {
 }
 
 fn wait_for(file: &Path, text: &str) {
-    until(PATIENCE, &format!("{text:?} in {}", file.display()), || {
+    until(AGENT_TIMEOUT, &format!("{text:?} in {}", file.display()), || {
         fs::read_to_string(file).is_ok_and(|found| found == text).then_some(())
     });
 }
 
 #[test]
 fn a_key_change_rerenders_the_file_and_runs_the_command() {
-    let (agent, folder) = (started(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
+    let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     config_file(
         folder,
@@ -89,7 +90,7 @@ fn a_key_change_rerenders_the_file_and_runs_the_command() {
         agent.address
     );
     config_file(folder, "config.hcl", &config);
-    let mut running = Running::start(template(folder, Ipv4Addr::UNSPECIFIED, &["-config", "config.hcl"]));
+    let mut running = RunningCommand::start(template(folder, Ipv4Addr::UNSPECIFIED, &["-config", "config.hcl"]));
     wait_for(&folder.join("app/settings.py"), "GREETING = 'Hello World'");
     wait_for(&folder.join("log"), "changed\n");
     put(agent.address, "/v1/kv/other", "x");
@@ -108,16 +109,16 @@ fn a_key_change_rerenders_the_file_and_runs_the_command() {
 
 #[test]
 fn ready_is_notified_after_rendering_and_logs_go_to_the_log_file() {
-    let (agent, folder) = (started(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
+    let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     let socket = UnixDatagram::bind(folder.join("manager")).expect("a socket");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a time");
+    socket.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a time");
     config_file(folder, "late.ctmpl", r#"{{ key "late" }}{{ file "none" }}"#);
     let words = ["-template", "late.ctmpl:late", "-log-file", "logs/"];
     let mut command = template(folder, agent.address, &words);
     command.env("NOTIFY_SOCKET", folder.join("manager"));
-    let _running = Running::start(command);
-    let log = until(PATIENCE, "a message in the log file", || {
+    let _running = RunningCommand::start(command);
+    let log = until(AGENT_TIMEOUT, "a message in the log file", || {
         let file = fs::read_dir(folder.join("logs")).ok()?.next()?.expect("the folder is readable").path();
         fs::read_to_string(&file).ok().filter(|text| text.ends_with('\n')).map(|text| (file, text))
     });
@@ -142,7 +143,7 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
 {{ end }}{{ tree "app" | explode | toYAML }}
 {{ datacenters }} {{ key "app/db/host" }} {{ keyExists "app/none" }} {{ range ls "app/db" }}{{ .Key }} {{ end }}"#;
     let render = |binary: Binary| {
-        let (agent, folder) = (started(binary), tempfile::tempdir().expect("a temporary folder"));
+        let (agent, folder) = (start_agent(binary), tempfile::tempdir().expect("a temporary folder"));
         for (key, value) in [("app/db/host", "db1"), ("app/db/port", "5432"), ("app/name", "lictor: \"1\"")] {
             put(agent.address, &format!("/v1/kv/{key}"), value);
         }
@@ -154,9 +155,9 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
         }
         config_file(folder.path(), "all.ctmpl", text);
         // The services reach the catalog shortly after they are registered with the agent.
-        until(PATIENCE, "both instances and the server's own service", || {
+        until(AGENT_TIMEOUT, "both instances and the server's own service", || {
             let done = template(folder.path(), agent.address, &["-template", "all.ctmpl:all", "-once"]).output();
-            assert_eq!(said(&done.expect("the binary can be started")), (Some(0), String::new()));
+            assert_eq!(exit_code_and_stderr(&done.expect("the binary can be started")), (Some(0), String::new()));
             let file = fs::read_to_string(folder.path().join("all")).expect("it was rendered");
             file.contains(" has 3\n").then_some(file)
         })
@@ -168,12 +169,12 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
 
 #[test]
 fn exec_starts_the_child_after_rendering_and_signals_it_on_changes() {
-    let (agent, folder) = (started(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
+    let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     config_file(folder, "port.ctmpl", "{{ key \"port\" }}");
     let program = "trap 'cat port >>log; echo >>log' USR1; trap 'exit 7' TERM; cat port >log; echo >>log; while :; do sleep 0.05; done";
     let words = ["-template", "port.ctmpl:port", "-exec", program, "-exec-reload-signal=SIGUSR1"];
-    let mut running = Running::start(template(folder, agent.address, &words));
+    let mut running = RunningCommand::start(template(folder, agent.address, &words));
     put(agent.address, "/v1/kv/port", "1");
     wait_for(&folder.join("log"), "1\n");
     put(agent.address, "/v1/kv/port", "2");
@@ -184,9 +185,11 @@ fn exec_starts_the_child_after_rendering_and_signals_it_on_changes() {
 
 #[test]
 fn errors_name_the_file_and_line_and_other_templates_keep_rendering() {
-    let (agent, folder) = (started(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
+    let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
-    let run = |words: &[&str]| said(&template(folder, agent.address, words).output().expect("it can be started"));
+    let run = |words: &[&str]| {
+        exit_code_and_stderr(&template(folder, agent.address, words).output().expect("it can be started"))
+    };
     config_file(folder, "bad.ctmpl", "a\n{{ nothing }}");
     config_file(folder, "late.ctmpl", "\u{feff}a\r\n{{ parseInt \"x\" }}");
     config_file(folder, "good.ctmpl", "\u{feff}good\r\n");
@@ -227,7 +230,7 @@ fn errors_name_the_file_and_line_and_other_templates_keep_rendering() {
     let (code, said) = run(&["-unknown"]);
     assert_eq!((code, said.lines().next()), (Some(13), Some("flag provided but not defined: -unknown")));
 
-    let running = Running::start(template(
+    let running = RunningCommand::start(template(
         folder,
         agent.address,
         &["-template-error-fatal=false", "-template", "late.ctmpl:late", "-template", "good.ctmpl:fine"],
@@ -247,7 +250,7 @@ fn a_hung_command_is_killed_with_its_child_processes() {
     let config = "template {\n  contents = \"x\"\n  destination = \"file\"\n  command = \"sleep 600 & sleep 600\"\n  command_timeout = \"100ms\"\n}\n";
     config_file(folder, "config.hcl", config);
     let done = template(folder, Ipv4Addr::LOCALHOST, &["-config", "config.hcl", "-once"]).output();
-    let (code, text) = said(&done.expect("the binary can be started"));
+    let (code, text) = exit_code_and_stderr(&done.expect("the binary can be started"));
     assert_eq!(code, Some(14), "{text}");
     assert!(text.contains("command did not exit within 0.1s and was killed"), "{text}");
     assert_eq!(fs::read_to_string(folder.join("file")).ok().as_deref(), Some("x"));

@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Child, Command};
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::Connection;
 use real::pool::until;
 use real::servers::nginx_paths;
-use real::tools::{installed, succeeded, tool};
+use real::tools::{expect_success, installed, tool};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Returns the nginx site configuration. `name` may be a template expression.
@@ -37,7 +37,7 @@ impl Nginx {
             "daemon off;\npid {shown}/pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/sites.conf; }}\n"
         );
         fs::write(&main, text).expect("a new file");
-        until(PATIENCE, "sites.conf", || folder.join("sites.conf").exists().then_some(()));
+        until(AGENT_TIMEOUT, "sites.conf", || folder.join("sites.conf").exists().then_some(()));
         let server = installed("nginx").args(["-e", "stderr", "-c"]).arg(&main).spawn();
         Nginx { server: server.expect("run tests/setup first"), renders }
     }
@@ -61,7 +61,7 @@ fn put(agent: &Agent, key: &str, value: &str) {
 }
 
 fn wait_for_answer(address: Ipv4Addr, expected: &str) {
-    until(PATIENCE, &format!("{expected} from nginx"), || {
+    until(AGENT_TIMEOUT, &format!("{expected} from nginx"), || {
         let ran = Command::new("curl").args(["-s", "-m", "5", &format!("http://{address}:8080/")]).output();
         (ran.expect("curl is installed").stdout == expected.as_bytes()).then_some(())
     });
@@ -72,7 +72,7 @@ fn reload(folder: &Path) -> String {
     format!("'{}' -e stderr -c {}/nginx.conf -s reload", tool("nginx").display(), folder.display())
 }
 
-fn started(folder: &Path) -> Agent {
+fn start_agent(folder: &Path) -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     put(&agent, "nginx/http/server/proxy", "first.example");
@@ -84,7 +84,7 @@ fn started(folder: &Path) -> Agent {
 #[test]
 fn a_consul_template_configuration_reloads_nginx() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (agent, address, folder) = (started(folder.path()), own_address(), folder.path());
+    let (agent, address, folder) = (start_agent(folder.path()), unique_address(), folder.path());
     config_file(folder, "sites.ctmpl", &sites(address, "{{ key \"nginx/http/server/proxy\" }}"));
     let config = format!(
         "consul {{\n  address = \"{}:8500\"\n}}\n\ntemplate {{\n  source = \"sites.ctmpl\"\n  destination = \"sites.conf\"\n  command = \"test ! -e pid || {}\"\n}}\n",
@@ -103,7 +103,7 @@ fn a_consul_template_configuration_reloads_nginx() {
 #[test]
 fn a_confd_directory_reloads_nginx() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (agent, address, folder) = (started(folder.path()), own_address(), folder.path());
+    let (agent, address, folder) = (start_agent(folder.path()), unique_address(), folder.path());
     for inner in ["conf.d", "templates"] {
         fs::create_dir(folder.join(inner)).expect("a new folder");
     }
@@ -122,7 +122,7 @@ fn a_confd_directory_reloads_nginx() {
         command.arg("confd").args(words).args(more).current_dir(folder);
         command
     };
-    let said = succeeded(confd(&["-onetime", "-noop"]).output().expect("the binary can be started"));
+    let said = expect_success(confd(&["-onetime", "-noop"]).output().expect("the binary can be started"));
     assert!(said.contains("Noop mode enabled. sites.conf will not be modified"), "{said}");
     let nginx = Nginx::start(folder, confd(&[]).spawn().expect("the binary can be started"));
     wait_for_answer(address, "first.example");
@@ -132,7 +132,7 @@ fn a_confd_directory_reloads_nginx() {
 
     let mut following = confd(&["-watch"]).spawn().expect("the binary can be started");
     put(&agent, "nginx/http/server/proxy", "third.example");
-    until(PATIENCE, "the change", || {
+    until(AGENT_TIMEOUT, "the change", || {
         fs::read_to_string(folder.join("sites.conf")).is_ok_and(|text| text.contains("third.example")).then_some(())
     });
     following.kill().expect("our own child can be killed");

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::thread::JoinHandle;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use real::http::{Connection, Response};
 use rustix::process::Signal;
@@ -18,7 +18,7 @@ fn cluster(directory: &Path) -> ([Agent; 2], [Api; 2]) {
     let (server, root) = server(Binary::Lictor, &[]);
     let acl = deny(&format!("tokens {{ agent = {ROOT:?} }}"));
     let flags = [&acl, r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];
-    let mut client = Agent::start_member(directory, "c1", own_address(), &[root.address], &flags);
+    let mut client = Agent::start_member(directory, "c1", unique_address(), &[root.address], &flags);
     client.wait_for_line("Synced node info");
     let local = root.at(&client);
     ([server, client], [root, local])
@@ -211,7 +211,7 @@ fn remote(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
     assert!(invited, "{output}");
     let join = format!("-retry-join-wan={}", output.lines().next().expect("the invitation"));
     let flags = ["-server", "-bootstrap", "-datacenter=dc2", &join, &deny(""), &root_token()];
-    let agent = Agent::start_member(directory, "s2", own_address(), &[], &flags);
+    let agent = Agent::start_member(directory, "s2", unique_address(), &[], &flags);
     let root = Api::of(&agent, ROOT);
     eventually("HTTP API", || Connection::open(agent.address).is_ok());
     eventually("WAN connection", || root.status("GET catalog/nodes?dc=dc1") == 200);
@@ -266,11 +266,11 @@ fn a_site_subscribes_within_its_policy_and_its_own_tokens() {
 
 #[test]
 fn a_cached_response_reports_its_age_when_its_server_has_no_leader() {
-    let (directory, addresses) = (tempfile::tempdir().unwrap(), [own_address(), own_address()]);
+    let (directory, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
     let start = |name, address, flags: &[&str]| Agent::start_member(directory.path(), name, address, &addresses, flags);
     let flags = ["-server", "-bootstrap-expect=2", r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];
     let (first, second) = (start("s1", addresses[0], &flags), start("s2", addresses[1], &flags));
-    let mut client = start("c1", own_address(), &flags[2..]);
+    let mut client = start("c1", unique_address(), &flags[2..]);
     client.wait_for_line("Synced node info");
     let get = |agent: &Agent, path: &str| real::http::request(agent.address, "GET", path, b"");
     let cached = || get(&client, "/v1/catalog/services?cached");

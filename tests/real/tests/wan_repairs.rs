@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::request;
 use real::pool::until;
 use real::tools::{faketime_library, installed};
@@ -22,7 +22,7 @@ struct Host {
 
 impl Host {
     fn new(datacenter: &'static str) -> Host {
-        Host { datacenter, address: own_address(), directory: tempfile::tempdir().expect("a temporary directory") }
+        Host { datacenter, address: unique_address(), directory: tempfile::tempdir().expect("a temporary directory") }
     }
 
     fn data_dir(&self) -> String {
@@ -69,7 +69,7 @@ fn get(agent: &Agent, path: &str) -> String {
 
 fn until_reaches(agent: &Agent, datacenter: &str) {
     let path = format!("catalog/nodes?dc={datacenter}");
-    until(PATIENCE, &path, || get(agent, &path).contains("\"box\"").then_some(()));
+    until(AGENT_TIMEOUT, &path, || get(agent, &path).contains("\"box\"").then_some(()));
 }
 
 fn lists(agent: &Agent, datacenter: &str) -> bool {
@@ -80,7 +80,7 @@ fn lists(agent: &Agent, datacenter: &str) -> bool {
 }
 
 fn until_unlisted(agent: &Agent, datacenter: &str) {
-    until(PATIENCE, "removal from all lists", || (!lists(agent, datacenter)).then_some(()));
+    until(AGENT_TIMEOUT, "removal from all lists", || (!lists(agent, datacenter)).then_some(()));
 }
 
 /// The response code of a DNS query.
@@ -135,7 +135,7 @@ fn a_taken_name_is_rejected_until_its_holder_is_removed() {
     run(&hub, &["site", "remove", "east"]);
     until_unlisted(&hub, "east");
     run(&second, &join);
-    until(PATIENCE, "the second datacenter", || is_served_by(&hosts[2]).then_some(()));
+    until(AGENT_TIMEOUT, "the second datacenter", || is_served_by(&hosts[2]).then_some(()));
     // Joining a connected server succeeds too.
     run(&second, &join);
 }
@@ -157,7 +157,7 @@ fn with_a_shared_ca_a_name_is_unique_and_only_a_new_invitation_undoes_its_remova
     let mut east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &invite(&hub, &["-wan"])]);
     until_reaches(&hub, "east");
     let second = hosts[2].start(&[&tls("east"), "-node=other"]);
-    until(PATIENCE, "the rejection of the second cluster", || {
+    until(AGENT_TIMEOUT, "the rejection of the second cluster", || {
         let (succeeded, output) = second.command(&["join", "-wan", &hub.address.to_string()]);
         assert!(!succeeded, "{output}");
         output.contains("two different clusters").then_some(())
@@ -190,7 +190,7 @@ fn a_converted_datacenter_leaves_the_pool_and_keeps_its_name() {
     east.kill();
     stop(hub);
     let hub = hosts[0].start(&[]);
-    until(PATIENCE, "the cached answer", || (dns(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
+    until(AGENT_TIMEOUT, "the cached answer", || (dns(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
     assert!(get(&hub, "catalog/nodes?dc=east&stale").contains("\"box\""));
     assert_eq!(dns(&hub, "other.node.east.consul"), "SERVFAIL");
     run(&hub, &["site", "remove", "east"]);
@@ -206,7 +206,7 @@ fn force_leave_marks_and_prunes_a_server_in_all_datacenters() {
     assert_fails(&hub, &["force-leave", "-wan", "box"], "No node found");
     run(&hub, &["force-leave", "-wan", "box.east"]);
     let has_left = || west.command(&["members", "-wan", "-status=left"]).1.contains("box.east");
-    until(PATIENCE, "the status left", || has_left().then_some(()));
+    until(AGENT_TIMEOUT, "the status left", || has_left().then_some(()));
     run(&hub, &["force-leave", "-wan", "-prune", "box.east"]);
     until_unlisted(&west, "east");
     assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\nwest\n");
@@ -215,13 +215,13 @@ fn force_leave_marks_and_prunes_a_server_in_all_datacenters() {
 #[test]
 fn an_invited_datacenter_finds_its_inviter_at_a_new_address() {
     let [mut hub_host, east_host] = ["hub", "east"].map(Host::new);
-    let hub = hub_host.start(&["-advertise-wan", &own_address().to_string()]);
+    let hub = hub_host.start(&["-advertise-wan", &unique_address().to_string()]);
     let invitation = invite(&hub, &["-wan", "-address", &hub.address.to_string()]);
     let mut east = east_host.start(&[]);
     run(&east, &["join", "-wan", &invitation]);
     east.wait_for_line("stored the CA certificate of the datacenter that issued the WAN invitation");
     drop((hub, east));
-    hub_host.address = own_address();
+    hub_host.address = unique_address();
     let hub = hub_host.start(&[]);
     until_reaches(&east_host.start(&["-retry-join-wan", &hub.address.to_string()]), "hub");
 }
@@ -243,7 +243,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
 
     let file = hosts[1].directory.path().join("wan/cache");
     let stored = || String::from_utf8_lossy(&fs::read(&file).unwrap_or_default()).into_owned();
-    until(PATIENCE, "the cache file", || stored().contains("twelve").then_some(()));
+    until(AGENT_TIMEOUT, "the cache file", || stored().contains("twelve").then_some(()));
     assert!(!stored().contains(TOKEN));
     assert_eq!(fs::metadata(&file).expect("the file exists").permissions().mode() & 0o777, 0o600);
     drop((east, hub, west));
@@ -259,7 +259,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
     for agent in [&east, &client] {
         assert_eq!(dns(agent, "other.node.west.consul"), "SERVFAIL");
         for (name, code) in [("box.node.west.consul", "NOERROR"), ("box.node.nowhere.consul", "NXDOMAIN")] {
-            until(PATIENCE, name, || (dns(agent, name) == code).then_some(()));
+            until(AGENT_TIMEOUT, name, || (dns(agent, name) == code).then_some(()));
         }
     }
 
@@ -277,7 +277,7 @@ fn a_configured_datacenter_that_was_never_reached_gets_servfail() {
     let invitation = invite(&hosts[0].start(&[]), &["-wan"]);
     let config = r#"-hcl=primary_datacenter = "main" replicate { datacenter = "source" source = "app/" }"#;
     let east = hosts[1].start(&["-retry-join-wan", &invitation, config]);
-    until(PATIENCE, "a usable catalog", || (dns(&east, "web.service.nowhere.consul") == "NXDOMAIN").then_some(()));
+    until(AGENT_TIMEOUT, "a usable catalog", || (dns(&east, "web.service.nowhere.consul") == "NXDOMAIN").then_some(()));
     assert_eq!(
         ["hub", "main", "source"].map(|name| dns(&east, &format!("web.service.{name}.consul"))),
         ["SERVFAIL"; 3]
@@ -317,7 +317,7 @@ fn a_first_boot_in_1970_connects_once_the_clock_is_set() {
 
     fs::write(&staged, "+0").and_then(|()| fs::rename(staged, clock)).expect("the directory is writable");
     until_reaches(&hub, "east");
-    until(PATIENCE, "the client's node", || get(&hub, "catalog/nodes").contains("device").then_some(()));
+    until(AGENT_TIMEOUT, "the client's node", || get(&hub, "catalog/nodes").contains("device").then_some(()));
 }
 
 #[test]
@@ -355,9 +355,9 @@ fn a_rejected_dns_token_gets_no_cached_answers() {
     let hub = hosts[0].start(&[&acl]);
     let token = format!(r#"{{"AccessorID": "{ACCESSOR}", "SecretID": "{DNS}"}}"#);
     let create = || request(hub.address, "PUT", &format!("/v1/acl/token?token={ROOT}"), token.as_bytes());
-    until(PATIENCE, "the DNS token", || (create().status == 200).then_some(()));
+    until(AGENT_TIMEOUT, "the DNS token", || (create().status == 200).then_some(()));
     let _east = hosts[1].start(&["-retry-join-wan", &invite(&hub, &["-site", "-token", ROOT])]);
-    until(PATIENCE, "an answer", || (dns(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
+    until(AGENT_TIMEOUT, "an answer", || (dns(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
     run(&hub, &["acl", "token", "delete", "-token", ROOT, "-id", ACCESSOR]);
     assert_eq!(dns(&hub, "box.node.east.consul"), "SERVFAIL");
 }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Child, ChildStderr, ChildStdout, Command, Stdio};
 use std::thread;
 
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{Connection, get_until, request};
 use real::pool::until;
 use rustix::process::{Pid, Signal, kill_process};
@@ -27,23 +27,23 @@ fn watch(address: Ipv4Addr, words: &[&str]) -> Command {
     lictor(address, &[&["watch"][..], words].concat())
 }
 
-fn started() -> Agent {
+fn start_agent() -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     agent
 }
 
 /// A long-running command that is killed on drop.
-struct Following(Child);
+struct RunningCommand(Child);
 
-impl Following {
+impl RunningCommand {
     /// Starts the command, and returns it with line readers for its stdout and stderr.
-    fn start(mut command: Command) -> (Following, Lines<BufReader<ChildStdout>>, Lines<BufReader<ChildStderr>>) {
+    fn start(mut command: Command) -> (RunningCommand, Lines<BufReader<ChildStdout>>, Lines<BufReader<ChildStderr>>) {
         let started = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = started.expect("the binary can be started");
         let output = BufReader::new(child.stdout.take().expect("it is piped")).lines();
         let errors = BufReader::new(child.stderr.take().expect("it is piped")).lines();
-        (Following(child), output, errors)
+        (RunningCommand(child), output, errors)
     }
 
     fn signal(&self, signal: Signal) {
@@ -60,7 +60,7 @@ fn next(lines: &mut Lines<impl BufRead>) -> String {
     lines.next().expect("a line").expect("text")
 }
 
-impl Drop for Following {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.0.kill();
@@ -73,7 +73,7 @@ fn the_handler_runs_for_every_change() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     let mut command = watch(agent.address, &["-type=key", "-key=colour", "cat"]);
-    let mut following = Following(command.stdout(Stdio::piped()).spawn().expect("the binary can be started"));
+    let mut following = RunningCommand(command.stdout(Stdio::piped()).spawn().expect("the binary can be started"));
     let mut lines = BufReader::new(following.0.stdout.take().expect("it is piped")).lines();
     let mut next = || lines.next().expect("a line").expect("text");
     assert_eq!(next(), "null");
@@ -97,11 +97,11 @@ fn a_local_service_is_watched_by_the_command_and_by_the_agent() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
     agent.wait_for_leadership();
     let (_following, mut output, _errors) =
-        Following::start(watch(agent.address, &["-type=agent_service", "-service-id=web", "cat"]));
+        RunningCommand::start(watch(agent.address, &["-type=agent_service", "-service-id=web", "cat"]));
     let port_in = |text: &str| serde_json::from_str::<Value>(text).ok()?["Port"].as_u64();
     for port in 1..=3 {
         assert_eq!(port_in(&next(&mut output)), Some(port));
-        until(PATIENCE, "run of the handler", || {
+        until(AGENT_TIMEOUT, "run of the handler", || {
             port_in(&std::fs::read_to_string(&file).ok()?).filter(|seen| *seen == port)
         });
         put(agent.address, "/v1/agent/service/register", &format!(r#"{{"Name": "web", "Port": {}}}"#, port + 1));
@@ -110,7 +110,7 @@ fn a_local_service_is_watched_by_the_command_and_by_the_agent() {
 
 #[test]
 fn watches_filter_records_and_read_mesh_certificates() {
-    let agent = started();
+    let agent = start_agent();
     let current = |words: &[&str]| -> Option<Value> {
         let (succeeded, output) = agent.command(&[&["watch"], words].concat());
         serde_json::from_str(&output).ok().filter(|_| succeeded)
@@ -123,7 +123,7 @@ fn watches_filter_records_and_read_mesh_certificates() {
     }
     let instances = current(&["-type=service", "-service=web", "-filter=Service.Port == 81"]).unwrap();
     assert_eq!((instances.as_array().unwrap().len(), &instances[0]["Node"]["Node"]), (1, &"n81".into()));
-    let leaf = until(PATIENCE, "leaf certificate", || current(&["-type=connect_leaf", "-service=web"]));
+    let leaf = until(AGENT_TIMEOUT, "leaf certificate", || current(&["-type=connect_leaf", "-service=web"]));
     assert_eq!(leaf["Service"], "web");
     assert!(current(&["-type=connect_roots"]).unwrap()["Roots"][0]["RootCert"].is_string());
 }
@@ -134,7 +134,7 @@ fn a_keyprefix_handler_gets_all_keys_from_lictor_and_consul() {
         let mut agent = Agent::start(binary, &["-dev"]);
         agent.wait_for_leadership();
         let words = ["-type=keyprefix", "-prefix=app/", "cat"];
-        let (_following, mut output, mut errors) = Following::start(watch(agent.address, &words));
+        let (_following, mut output, mut errors) = RunningCommand::start(watch(agent.address, &words));
         assert_eq!(next(&mut output), "null");
         if binary == Binary::Consul {
             assert_eq!(next(&mut errors), "This server does not support streaming; using blocking queries instead.");
@@ -168,9 +168,10 @@ fn watch_prints_once_without_a_handler_and_exits_when_a_handler_fails() {
 
 #[test]
 fn the_handler_runs_again_after_the_agent_restarts() {
-    let agent = started();
+    let agent = start_agent();
     let address = agent.address;
-    let (_following, mut output, mut errors) = Following::start(watch(address, &["-type=key", "-key=colour", "cat"]));
+    let (_following, mut output, mut errors) =
+        RunningCommand::start(watch(address, &["-type=key", "-key=colour", "cat"]));
     assert_eq!(next(&mut output), "null");
     agent.kill();
     let error = next(&mut errors);
@@ -188,7 +189,7 @@ fn index_of(connection: &mut Connection, path: &str) -> u64 {
 
 #[test]
 fn a_blocking_query_with_an_index_from_before_data_loss_returns_at_once() {
-    let agent = started();
+    let agent = start_agent();
     let address = agent.address;
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     for number in 0..100 {
@@ -210,9 +211,9 @@ fn a_blocking_query_with_an_index_from_before_data_loss_returns_at_once() {
 
 #[test]
 fn watch_without_a_handler_retries_after_errors() {
-    let agent = started();
+    let agent = start_agent();
     let words = ["-type=nodes", "-datacenter=dc9"];
-    let (mut following, mut output, mut errors) = Following::start(watch(agent.address, &words));
+    let (mut following, mut output, mut errors) = RunningCommand::start(watch(agent.address, &words));
     let error = next(&mut errors);
     let expected = "Watch errored: type=nodes error=\"Unexpected response code: 500 (No path to datacenter)\" retry=5s";
     assert!(error.ends_with(expected), "{error}");
@@ -223,10 +224,10 @@ fn watch_without_a_handler_retries_after_errors() {
 
 #[test]
 fn watch_exits_cleanly_on_sigint_and_sigterm() {
-    let agent = started();
+    let agent = start_agent();
     for signal in [Signal::INT, Signal::TERM] {
         let words = ["-type=key", "-key=colour", "cat"];
-        let (mut following, mut output, _errors) = Following::start(watch(agent.address, &words));
+        let (mut following, mut output, _errors) = RunningCommand::start(watch(agent.address, &words));
         assert_eq!(next(&mut output), "null");
         following.signal(Signal::USR1);
         following.signal(signal);
@@ -241,9 +242,9 @@ fn sigterm_is_forwarded_to_a_running_handler() {
         sleep 1000 >/dev/null 2>&1 &
         echo ready
         wait"#;
-    let agent = started();
+    let agent = start_agent();
     let words = ["-type=nodes", "-shell=false", "/bin/sh", "-c", SCRIPT];
-    let (mut following, mut output, _errors) = Following::start(watch(agent.address, &words));
+    let (mut following, mut output, _errors) = RunningCommand::start(watch(agent.address, &words));
     assert_eq!(next(&mut output), "ready");
     following.signal(Signal::TERM);
     assert_eq!(following.code(), Some(0));
@@ -252,12 +253,12 @@ fn sigterm_is_forwarded_to_a_running_handler() {
 
 #[test]
 fn monitor_exits_cleanly_on_sigint_and_sigterm() {
-    let agent = started();
+    let agent = start_agent();
     for signal in [Signal::INT, Signal::TERM] {
         let command = lictor(agent.address, &["monitor", "-log-level=debug"]);
-        let (mut following, mut output, _errors) = Following::start(command);
+        let (mut following, mut output, _errors) = RunningCommand::start(command);
         let reader = thread::spawn(move || next(&mut output));
-        until(PATIENCE, "line of the log", || {
+        until(AGENT_TIMEOUT, "line of the log", || {
             request(agent.address, "GET", "/v1/status/leader", b"");
             reader.is_finished().then_some(())
         });

@@ -83,7 +83,7 @@ impl SimDisks {
     }
 
     /// Makes the disk acknowledge writes before it flushes them.
-    pub fn lie(&self) {
+    pub fn acknowledge_before_flush(&self) {
         self.inner().lies = true;
     }
 

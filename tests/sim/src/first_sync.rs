@@ -65,7 +65,7 @@ enum Progress {
 fn progress(host: &Host) -> Progress {
     let is_registered = |state: &State| state.instances("web").is_some();
     let progress = host.life.as_ref().and_then(|life| {
-        life.look(|agent| match agent.server() {
+        life.with_agent(|agent| match agent.server() {
             _ if !agent.local().view().blocked.is_empty() => Progress::Blocked,
             Some(server) if server.store.read(is_registered) => Progress::Registered,
             Some(server) if server.consensus.leadership().is_self && !server.store.read(is_bootstrapped) => {

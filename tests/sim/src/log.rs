@@ -8,30 +8,30 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 thread_local! {
-    static SPEAKER: RefCell<String> = const { RefCell::new(String::new()) };
+    static LOG_PREFIX: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 /// Sends all agents' logs to standard error if `LOG` is set. `LOG=debug` includes debug lines.
-pub fn listen() {
+pub fn init_logging() {
     if let Ok(level) = std::env::var("LOG") {
         let least = if level == "debug" { Level::DEBUG } else { Level::INFO };
         // Another test in this process may have installed the subscriber already.
-        let _ = tracing::subscriber::set_global_default(Listener { least });
+        let _ = tracing::subscriber::set_global_default(StderrSubscriber { least });
     }
 }
 
 /// Sets the agent name and time that prefix subsequent log lines.
-pub fn speaks(name: &str, us: u64) {
+pub fn set_log_prefix(name: &str, us: u64) {
     if tracing::dispatcher::has_been_set() {
-        SPEAKER.set(format!("{us:>12} µs  {name:<6}"));
+        LOG_PREFIX.set(format!("{us:>12} µs  {name:<6}"));
     }
 }
 
-struct Listener {
+struct StderrSubscriber {
     least: Level,
 }
 
-impl Subscriber for Listener {
+impl Subscriber for StderrSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= self.least && metadata.target().starts_with("agent")
     }
@@ -47,7 +47,7 @@ impl Subscriber for Listener {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line::default();
         event.record(&mut line);
-        SPEAKER.with_borrow(|speaker| eprintln!("{speaker} {}{}", line.message, line.fields));
+        LOG_PREFIX.with_borrow(|speaker| eprintln!("{speaker} {}{}", line.message, line.fields));
     }
 
     fn enter(&self, _: &Id) {}

@@ -23,14 +23,14 @@ const WINDOW_BYTES: usize = 64 * 1024;
 const BACKLOG: usize = 64;
 
 /// The first port assigned when binding to port 0.
-const PORTS_FROM: u16 = 20_000;
+const FIRST_EPHEMERAL_PORT: u16 = 20_000;
 
 /// The length of a socket's receive queue, in datagrams.
 const SOCKET_DATAGRAMS: usize = 1024;
 
 /// Network latency conditions.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// The minimum delay of a chunk, in microseconds.
     pub delay_us_min: u64,
     /// The maximum delay outside spikes, in microseconds.
@@ -41,12 +41,13 @@ pub struct Weather {
     pub spike_us: u64,
 }
 
-impl Weather {
+impl NetworkConditions {
     /// A quiet local network.
-    pub const CALM: Weather = Weather { delay_us_min: 100, delay_us_max: 2_000, spike_per_mille: 0, spike_us: 0 };
+    pub const CALM: NetworkConditions =
+        NetworkConditions { delay_us_min: 100, delay_us_max: 2_000, spike_per_mille: 0, spike_us: 0 };
     /// A bad uplink.
-    pub const ROUGH: Weather =
-        Weather { delay_us_min: 300, delay_us_max: 20_000, spike_per_mille: 20, spike_us: 300_000 };
+    pub const ROUGH: NetworkConditions =
+        NetworkConditions { delay_us_min: 300, delay_us_max: 20_000, spike_per_mille: 20, spike_us: 300_000 };
 }
 
 /// The network of one simulation. Cheap to clone.
@@ -57,7 +58,7 @@ pub struct SimNetwork {
 }
 
 struct Inner {
-    weather: Weather,
+    weather: NetworkConditions,
     listeners: BTreeMap<SocketAddr, mpsc::Sender<(DuplexStream, SocketAddr)>>,
     sockets: BTreeMap<SocketAddr, mpsc::Sender<(Vec<u8>, SocketAddr)>>,
     /// The relay tasks of open connections, keyed by connection number.
@@ -68,7 +69,7 @@ struct Inner {
 impl Inner {
     /// Replaces port 0 in `address` with a free port.
     fn resolved(&self, address: SocketAddr) -> SocketAddr {
-        let mut ports = (PORTS_FROM..).map(|port| SocketAddr::new(address.ip(), port));
+        let mut ports = (FIRST_EPHEMERAL_PORT..).map(|port| SocketAddr::new(address.ip(), port));
         let is_free = |address: &SocketAddr| {
             self.listeners.get(address).is_none_or(mpsc::Sender::is_closed)
                 && self.sockets.get(address).is_none_or(mpsc::Sender::is_closed)
@@ -79,14 +80,14 @@ impl Inner {
 
 impl SimNetwork {
     /// Creates a network with these conditions.
-    pub fn new(random: SimRandom, weather: Weather) -> Self {
+    pub fn new(random: SimRandom, weather: NetworkConditions) -> Self {
         let inner =
             Inner { weather, listeners: BTreeMap::new(), sockets: BTreeMap::new(), relays: BTreeMap::new(), opened: 0 };
         SimNetwork { random, inner: Arc::new(Mutex::new(inner)) }
     }
 
     /// Sets the conditions for all subsequent chunks.
-    pub fn set_weather(&self, weather: Weather) {
+    pub fn set_conditions(&self, weather: NetworkConditions) {
         self.inner().weather = weather;
     }
 

@@ -57,7 +57,7 @@ impl Seeds {
     /// # Panics
     /// The test panics, or a variable has an invalid value.
     pub fn for_each(self, test: impl Fn(u64) + Sync) {
-        log::listen();
+        log::init_logging();
         let (seeds, threads) = self.select();
         let (next, has_failed) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
         let name = thread::current().name().unwrap_or_default().to_owned();

@@ -16,10 +16,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::clients::watcher::{self, KEY, PREFIX, QUIET, SERVICE};
-use crate::clients::{Scene, catalog, kv, lock, session};
+use crate::clients::{ClientContext, catalog, kv, lock, session};
 use crate::disk::{SimDisks, Speed};
 use crate::invariants::Oracle;
-use crate::network::{SimNetwork, Weather};
+use crate::network::{NetworkConditions, SimNetwork};
 use crate::outside::{self, SimRandom};
 use crate::trace::Trace;
 
@@ -30,7 +30,7 @@ const ADDRESS: ([u8; 4], u16) = ([10, 0, 0, 1], 8500);
 const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
 
 /// The timeout for the agent to accept a write after healing.
-const CONVERGE: Duration = Duration::from_secs(10);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
@@ -92,16 +92,20 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     while let Some(ended) = clients.join_next().await {
         ended.expect("clients do not panic");
     }
-    world.check_the_end(&agent).await;
+    world.check_final_state(&agent).await;
     drop(agent);
-    Report { digest: world.scene.trace.digest(), broken: world.scene.oracle.broken(), tail: world.scene.trace.tail() }
+    Report {
+        digest: world.scene.trace.digest(),
+        broken: world.scene.oracle.violations(),
+        tail: world.scene.trace.tail(),
+    }
 }
 
 struct World {
     started: Instant,
     seed: u64,
     disks: SimDisks,
-    scene: Scene,
+    scene: ClientContext,
 }
 
 impl World {
@@ -111,10 +115,10 @@ impl World {
         let trace = Trace::new();
         let disks = SimDisks::new(random.clone());
         if plan.disk_lies {
-            disks.lie();
+            disks.acknowledge_before_flush();
         }
-        let scene = Scene {
-            network: SimNetwork::new(random.clone(), Weather::CALM),
+        let scene = ClientContext {
+            network: SimNetwork::new(random.clone(), NetworkConditions::CALM),
             agent: SocketAddr::from(ADDRESS),
             oracle: Oracle::new(&trace),
             writes_end: started + plan.chaos,
@@ -146,7 +150,7 @@ impl World {
         for (number, subject) in QUIET.into_iter().enumerate() {
             clients.spawn(watcher::watch(scene(), 10 + number as u64, subject, true));
         }
-        clients.spawn(watcher::leave(scene()));
+        clients.spawn(watcher::abandon_queries(scene()));
         clients.spawn(catalog::run(scene()));
         clients.spawn(session::run(scene(), 0));
         (0..2).for_each(|number| drop(clients.spawn(lock::run(scene(), number))));
@@ -156,7 +160,7 @@ impl World {
     /// Starts the agent with the current contents of its disk.
     async fn boot(&self) -> Agent {
         let env = outside::env(self.started, &self.scene.random, &self.scene.network);
-        let settings = Settings::alone("one", NODE_ID, self.scene.agent, self.seed);
+        let settings = Settings::single_server("one", NODE_ID, self.scene.agent, self.seed);
         let parts = Parts {
             disks: Arc::new(self.disks.clone()),
             prober: Arc::new(AlwaysPassing),
@@ -180,7 +184,7 @@ impl World {
 
     /// Injects faults until the fault phase ends. Returns a running agent.
     async fn chaos(&self, mut agent: Agent, plan: Plan) -> Agent {
-        let Scene { random, network, trace, .. } = &self.scene;
+        let ClientContext { random, network, trace, .. } = &self.scene;
         let ends = self.started + plan.chaos;
         loop {
             self.scene.pause(100, 2_000).await;
@@ -197,9 +201,9 @@ impl World {
                 5 => network.cut_one(),
                 6 => self.disks.set_speed(Speed::SLOW),
                 7 => self.disks.set_speed(Speed::FAST),
-                8 => network.set_weather(Weather::ROUGH),
+                8 => network.set_conditions(NetworkConditions::ROUGH),
                 9 | 10 => agent.server().expect("it is one").consensus.compact().await,
-                _ => network.set_weather(Weather::CALM),
+                _ => network.set_conditions(NetworkConditions::CALM),
             }
             trace.note(format_args!("world: something went wrong"));
         }
@@ -207,29 +211,33 @@ impl World {
 
     fn heal(&self) {
         self.scene.trace.note(format_args!("world: healed"));
-        self.scene.network.set_weather(Weather::CALM);
+        self.scene.network.set_conditions(NetworkConditions::CALM);
         self.disks.set_speed(Speed::FAST);
     }
 
     /// Checks that the agent accepts a write, has a consistent state, and has every acknowledged record.
-    async fn check_the_end(&self, agent: &Agent) {
-        let Scene { oracle, .. } = &self.scene;
+    async fn check_final_state(&self, agent: &Agent) {
+        let ClientContext { oracle, .. } = &self.scene;
         let mut client = self.scene.client("end");
         let write = self.scene.write(&mut client, "/v1/kv/end", "end");
-        if !matches!(tokio::time::timeout(CONVERGE, write).await, Ok(Some(_))) {
-            oracle.judge(Err("convergence: no write was taken after healing".to_owned()));
+        if !matches!(tokio::time::timeout(CONVERGENCE_TIMEOUT, write).await, Ok(Some(_))) {
+            oracle.record_violation(Err("convergence: no write was taken after healing".to_owned()));
         }
         let records = oracle.checks().durability.below("kv/");
         for key in records {
             let found = match client.request("GET", &format!("/v1/kv/{key}"), "").await {
                 Ok(response) => kv::value(&response.json()[0]),
-                Err(error) => return oracle.judge(Err(format!("convergence: {key} cannot be read: {error}"))),
+                Err(error) => {
+                    return oracle.record_violation(Err(format!("convergence: {key} cannot be read: {error}")));
+                }
             };
             let verdict = oracle.checks().durability.read(&key, found.as_deref());
-            oracle.judge(verdict);
+            oracle.record_violation(verdict);
         }
         catalog::read(&self.scene, &mut client).await;
-        oracle.judge(agent_core::state::invariants::check(&agent.server().expect("it is one").store.snapshot()));
+        oracle.record_violation(agent_core::state::invariants::check(
+            &agent.server().expect("it is one").store.snapshot(),
+        ));
     }
 }
 

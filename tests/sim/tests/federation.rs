@@ -10,7 +10,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// Injects one fault, with the default certificate lifetime.
 fn recovers_from(fault: Fault) {
-    sim::log::listen();
+    sim::log::init_logging();
     run(0, Plan { faults: vec![fault], ..Plan::of(0) }).assert_passed();
 }
 

@@ -6,7 +6,7 @@ use sim::fleet::{Bug, Change, Episode, Fault, Outage, Plan, Site, run};
 use sim::seeds::Seeds;
 
 fn passes(plan: Plan) {
-    sim::log::listen();
+    sim::log::init_logging();
     run(0, plan).assert_passed();
 }
 
@@ -61,7 +61,7 @@ fn reports_stay_within_the_monthly_traffic() {
 
 #[test]
 fn reports_survive_failures_of_the_site_and_the_hub() {
-    sim::log::listen();
+    sim::log::init_logging();
     sim::fleet::reports::failures(0).assert_passed();
 }
 

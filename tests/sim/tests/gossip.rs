@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_core::Instant;
 use agent_core::gossip::{Config, Counters, Event, Gossip, Input, Key, KeyOperation, KeyRing, Status, Ticket, Timing};
 use sim::gossip::world::{address, config, tagged};
-use sim::gossip::{Weather, World};
+use sim::gossip::{NetworkConditions, World};
 
 fn members() -> usize {
     std::env::var("GOSSIP_MEMBERS").ok().and_then(|text| text.parse().ok()).unwrap_or(1000)
@@ -22,7 +22,7 @@ fn show(what: &str, time: Option<Duration>) {
 }
 
 /// Returns a converged pool that has run for 2 seconds.
-fn pool(weather: Weather) -> World {
+fn pool(weather: NetworkConditions) -> World {
     let mut world = World::settled(members(), weather);
     world.run(seconds(2));
     world
@@ -30,8 +30,8 @@ fn pool(weather: Weather) -> World {
 
 #[test]
 fn a_tag_change_and_a_failure_propagate_in_time() {
-    let mut world = pool(Weather::good(1));
-    world.tell(7, Input::SetTags(tagged("2")));
+    let mut world = pool(NetworkConditions::good(1));
+    world.feed_input(7, Input::SetTags(tagged("2")));
     let name = world.member(7).me().profile.name.clone();
     let has_heard =
         |member: &Gossip| member.member(&name).is_some_and(|member| member.profile.tags.get("build") == Some("2"));
@@ -59,7 +59,7 @@ fn a_tag_change_and_a_failure_propagate_in_time() {
 #[test]
 fn failures_are_detected_quickly_in_small_pools() {
     for count in [3, 5, 10, 100] {
-        let mut times: Vec<Duration> = (0..10).map(|seed| death_noticed_by_all(count, seed)).collect();
+        let mut times: Vec<Duration> = (0..10).map(|seed| failure_detection_time(count, seed)).collect();
         times.sort();
         let shortest = Timing::LAN.suspicion_min(count);
         let [least, half, most, formula] = [times[0], times[5], times[9], shortest].map(|time| time.as_secs_f64());
@@ -71,8 +71,8 @@ fn failures_are_detected_quickly_in_small_pools() {
     }
 }
 
-fn death_noticed_by_all(count: usize, seed: u64) -> Duration {
-    let mut world = World::settled(count, Weather::good(seed));
+fn failure_detection_time(count: usize, seed: u64) -> Duration {
+    let mut world = World::settled(count, NetworkConditions::good(seed));
     world.run(Duration::from_millis(3000 + 137 * seed));
     let name = world.member(1).me().profile.name.clone();
     world.kill(1);
@@ -82,7 +82,7 @@ fn death_noticed_by_all(count: usize, seed: u64) -> Duration {
 
 #[test]
 fn a_partitioned_pool_merges_after_healing() {
-    let mut world = World::settled(100, Weather { split: Some(50), ..Weather::good(7) });
+    let mut world = World::settled(100, NetworkConditions { split: Some(50), ..NetworkConditions::good(7) });
     world.run(seconds(90));
     let living = |member: &Gossip| member.members().filter(|member| member.status == Status::Alive).count();
     assert!(world.up().all(|number| living(world.member(number)) == 50));
@@ -94,7 +94,7 @@ fn a_partitioned_pool_merges_after_healing() {
 
 #[test]
 fn packet_loss_causes_no_false_failures() {
-    let mut world = pool(Weather { loss: 0.05, ..Weather::good(2) });
+    let mut world = pool(NetworkConditions { loss: 0.05, ..NetworkConditions::good(2) });
     world.run(seconds(40));
     let sum =
         |count: fn(&Counters) -> u64| -> u64 { world.up().map(|number| count(world.member(number).counters())).sum() };
@@ -114,7 +114,10 @@ fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
     for (count, percent) in [(2, 20), (3, 20), (5, 20), (3, 30)] {
         let (mut given_up, mut suspicions) = (0, 0);
         for seed in 0..POOLS {
-            let mut world = World::settled(count, Weather { loss: f64::from(percent) / 100.0, ..Weather::good(seed) });
+            let mut world = World::settled(
+                count,
+                NetworkConditions { loss: f64::from(percent) / 100.0, ..NetworkConditions::good(seed) },
+            );
             world.run(seconds(60));
             given_up += usize::from(!world.falsely_failed(Instant::START).0.is_empty());
             suspicions += world.up().map(|number| world.member(number).counters().suspicions).sum::<u64>();
@@ -128,7 +131,7 @@ fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
 
 #[test]
 fn slow_members_do_not_mark_healthy_members_as_failed() {
-    let mut weather = Weather::good(3);
+    let mut weather = NetworkConditions::good(3);
     weather.slow = (0..members()).step_by(100).collect();
     let slow = weather.slow.clone();
     let mut world = pool(weather);
@@ -146,7 +149,7 @@ fn slow_members_do_not_mark_healthy_members_as_failed() {
 /// must not make them mark others as failed.
 #[test]
 fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
-    let mut weather = Weather::good(8);
+    let mut weather = NetworkConditions::good(8);
     weather.slow = (0..100).step_by(25).collect();
     weather.stall = seconds(12);
     weather.run = Duration::from_millis(200);
@@ -164,7 +167,7 @@ fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
 fn local_health_awareness_reduces_false_suspicions_by_lagging_members() {
     let healthy_accused = |awareness_max| {
         let timing = Timing { awareness_max, ..Timing::LAN };
-        let weather = Weather { late: (0..100).step_by(20).collect(), ..Weather::good(9) };
+        let weather = NetworkConditions { late: (0..100).step_by(20).collect(), ..NetworkConditions::good(9) };
         let mut world = World::settled_as(100, weather, |number| Config { timing, ..config(number) });
         world.run(seconds(60));
         assert!(world.falsely_failed(Instant::START).0.iter().all(|number| number % 20 == 0));
@@ -180,7 +183,7 @@ fn local_health_awareness_reduces_false_suspicions_by_lagging_members() {
 
 #[test]
 fn a_member_whose_datagrams_are_blocked_stays_alive() {
-    let mut weather = Weather::good(4);
+    let mut weather = NetworkConditions::good(4);
     weather.blocked = [5].into();
     let mut world = World::settled(100, weather);
     world.run(seconds(300));
@@ -192,13 +195,13 @@ fn key(byte: u8) -> Key {
     Key::new(&[byte; 32]).expect("32 bytes are a key")
 }
 
-fn encrypted(count: usize, weather: Weather) -> World {
+fn encrypted(count: usize, weather: NetworkConditions) -> World {
     let mut world = World::new(weather);
     for number in 0..count {
         world.add(Config { keys: KeyRing::new([key(1)]), ..config(number) });
     }
     for number in 1..count {
-        world.tell(number, Input::Join { ticket: Ticket(0), addresses: vec![address(0)] });
+        world.feed_input(number, Input::Join { ticket: Ticket(0), addresses: vec![address(0)] });
     }
     world.run(seconds(20));
     world
@@ -206,9 +209,9 @@ fn encrypted(count: usize, weather: Weather) -> World {
 
 #[test]
 fn a_member_with_the_wrong_key_is_rejected() {
-    let mut world = encrypted(20, Weather::good(5));
+    let mut world = encrypted(20, NetworkConditions::good(5));
     world.add(Config { keys: KeyRing::new([key(9)]), ..config(20) });
-    world.tell(20, Input::Join { ticket: Ticket(0), addresses: vec![address(0), address(1)] });
+    world.feed_input(20, Input::Join { ticket: Ticket(0), addresses: vec![address(0), address(1)] });
     world.run(seconds(30));
     let contacted = world.events_of(20).find_map(|event| match event {
         Event::Joined { contacted, .. } => Some(*contacted),
@@ -222,11 +225,11 @@ fn a_member_with_the_wrong_key_is_rejected() {
 #[test]
 fn key_rotation_succeeds_under_packet_loss() {
     let count = 50;
-    let mut world = encrypted(count, Weather { loss: 0.05, ..Weather::good(6) });
+    let mut world = encrypted(count, NetworkConditions { loss: 0.05, ..NetworkConditions::good(6) });
     let steps = [KeyOperation::Install(key(2)), KeyOperation::Use(key(2)), KeyOperation::Remove(key(1))];
     for (number, operation) in steps.into_iter().enumerate() {
         let ticket = Ticket(number as u64);
-        world.tell(3, Input::Keys { ticket, operation });
+        world.feed_input(3, Input::Keys { ticket, operation });
         world.run(seconds(15));
         let answered = world.events_of(3).find_map(|event| match event {
             Event::KeysAnswered { ticket: of, report } if *of == ticket => Some(report.answered - report.errors.len()),
@@ -242,7 +245,7 @@ fn key_rotation_succeeds_under_packet_loss() {
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let run = |seed| {
-        let mut world = World::settled(60, Weather { loss: 0.05, ..Weather::good(seed) });
+        let mut world = World::settled(60, NetworkConditions { loss: 0.05, ..NetworkConditions::good(seed) });
         world.run(seconds(5));
         world.kill(3);
         world.run(seconds(40));

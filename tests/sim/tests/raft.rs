@@ -26,7 +26,7 @@ const WRITERS: u64 = 4;
 const CHAOS: Duration = Duration::from_secs(2);
 
 /// The running server, if any.
-type Up = Arc<Mutex<Option<(Consensus, Arc<Store>)>>>;
+type RunningServer = Arc<Mutex<Option<(Consensus, Arc<Store>)>>>;
 
 async fn start(disks: &SimDisks, random: &SimRandom) -> (Consensus, Arc<Store>) {
     let store = Arc::new(Store::new(State::default()));
@@ -45,7 +45,7 @@ async fn start(disks: &SimDisks, random: &SimRandom) -> (Consensus, Arc<Store>) 
 }
 
 /// Writes this writer's keys sequentially, and returns those that were acknowledged.
-async fn write(writer: u64, up: Up, trace: Trace) -> Vec<String> {
+async fn write(writer: u64, up: RunningServer, trace: Trace) -> Vec<String> {
     let mut acknowledged = Vec::new();
     let ends = tokio::time::Instant::now() + CHAOS;
     for number in 0.. {
@@ -70,7 +70,7 @@ async fn write(writer: u64, up: Up, trace: Trace) -> Vec<String> {
 }
 
 /// Crashes and restarts the server for the duration of `CHAOS`. The server is up when this returns.
-async fn crash(up: Up, disks: SimDisks, random: SimRandom, trace: Trace) {
+async fn crash(up: RunningServer, disks: SimDisks, random: SimRandom, trace: Trace) {
     let ends = tokio::time::Instant::now() + CHAOS;
     while tokio::time::Instant::now() < ends {
         disks.set_speed(if random.happens(300) { Speed::SLOW } else { Speed::FAST });
@@ -99,9 +99,9 @@ async fn run(seed: u64, lies: bool) -> (u64, Vec<String>) {
     let trace = Trace::new();
     let disks = SimDisks::new(random.clone());
     if lies {
-        disks.lie();
+        disks.acknowledge_before_flush();
     }
-    let up = Up::default();
+    let up = RunningServer::default();
     let chaos = tokio::spawn(crash(up.clone(), disks, random, trace.clone()));
     let writers: Vec<_> = (0..WRITERS).map(|writer| tokio::spawn(write(writer, up.clone(), trace.clone()))).collect();
     let mut acknowledged = Vec::new();

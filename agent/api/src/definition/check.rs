@@ -186,7 +186,7 @@ impl RawCheck {
     }
 
     /// Returns the reason if lictor cannot run this check although Consul can.
-    fn not_supported(&self) -> Option<&'static str> {
+    fn unsupported_reason(&self) -> Option<&'static str> {
         let reason = "OSService checks are not supported; use a script check (Args) instead";
         (!self.os_service.is_empty()).then_some(reason)
     }
@@ -196,7 +196,7 @@ impl RawCheck {
         let targets = [&self.http, &self.tcp, &self.udp, &self.grpc, &self.h2ping, &self.plugin];
         let runs = targets.iter().any(|target| !target.is_empty()) || !self.args.is_empty();
         let alias = !self.alias_node.is_empty() || !self.alias_service.is_empty();
-        let reason = if let Some(reason) = self.not_supported() {
+        let reason = if let Some(reason) = self.unsupported_reason() {
             // An unsupported check must not prevent the agent and its other services from starting. See `into_spec`.
             if self.source == Source::File {
                 return Ok(());
@@ -228,7 +228,7 @@ impl RawCheck {
     /// Validates the check and applies defaults. The ID stays empty unless one was given.
     pub(super) fn into_spec(self, initial_status: Option<Status>) -> Result<CheckSpec, DecodeError> {
         self.validate()?;
-        if let Some(reason) = self.not_supported() {
+        if let Some(reason) = self.unsupported_reason() {
             return Ok(self.into_critical(reason));
         }
         let floor = |value: u64, least: u64| if value == 0 { 0 } else { value.max(least) };

@@ -6,7 +6,7 @@ use serde_json::{Number, Value};
 use super::DecodeError;
 
 /// The duration fields of a check.
-pub(super) const OF_CHECKS: [&str; 4] = ["TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"];
+pub(super) const CHECK_DURATION_FIELDS: [&str; 4] = ["TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"];
 
 /// Converts a JSON value to nanoseconds. Values other than strings and numbers are zero, as in Consul.
 pub(super) fn nanoseconds(value: &Value) -> Result<i64, DecodeError> {

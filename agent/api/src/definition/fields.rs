@@ -26,7 +26,7 @@ fn fold(name: &str) -> String {
 
 /// Whether a field is equivalent to an absent one. Clients built for newer versions send every field they know, most of
 /// them empty.
-fn says_nothing(name: &str, value: &Value) -> bool {
+fn is_empty_field(name: &str, value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Number(number) => number.as_f64() == Some(0.0),
@@ -35,7 +35,9 @@ fn says_nothing(name: &str, value: &Value) -> bool {
         }
         Value::Array(items) => items.is_empty(),
         // `{}` is not empty: it may be the only content of a misspelled operation.
-        Value::Object(members) => !members.is_empty() && members.iter().all(|(name, value)| says_nothing(name, value)),
+        Value::Object(members) => {
+            !members.is_empty() && members.iter().all(|(name, value)| is_empty_field(name, value))
+        }
         Value::Bool(true) => false,
     }
 }
@@ -47,7 +49,7 @@ impl<'a> Fields<'a> {
     /// The value is not an object, or has an unknown field.
     pub fn open(value: &'a Value, known: &[&str], source: Source, what: &str) -> Result<Self, DecodeError> {
         let known: Vec<String> = known.iter().map(|name| fold(name)).collect();
-        Self::open_any(value, source, what)?.refuse_unknown(value, &known)
+        Self::open_any(value, source, what)?.reject_unknown_fields(value, &known)
     }
 
     /// Opens an object and ignores unknown fields. Treats `null` as an empty object.
@@ -91,9 +93,9 @@ impl<'a> Fields<'a> {
         }
     }
 
-    fn refuse_unknown(self, value: &Value, known: &[String]) -> Result<Self, DecodeError> {
+    fn reject_unknown_fields(self, value: &Value, known: &[String]) -> Result<Self, DecodeError> {
         let is_void = |name: &str, value: &Value| match self.source {
-            Source::Http => says_nothing(name, value),
+            Source::Http => is_empty_field(name, value),
             Source::File => false,
         };
         let mut all = as_object(value, self.source).into_iter().flatten();

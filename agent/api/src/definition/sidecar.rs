@@ -28,7 +28,7 @@ pub fn decode_services(value: &Value, defaults: &Defaults) -> Result<Vec<Service
 }
 
 /// Returns the error in a service's sidecar definition, if any.
-pub(super) fn mistake(value: &Value, defaults: &Defaults) -> Option<DecodeError> {
+pub(super) fn sidecar_error(value: &Value, defaults: &Defaults) -> Option<DecodeError> {
     sidecar(value, &decode_service(value, defaults).ok()?, defaults).err()
 }
 

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use super::{Defaults, Source, decode_check, decode_service, warnings_of};
 use super::{Proxy, decode_services};
 
-fn service_refusal(body: Value) -> String {
+fn service_error_text(body: Value) -> String {
     decode_service(&body, &Defaults::http()).map_or_else(|e| e.http_text(), |_| "accepted".to_owned())
 }
 
-fn check_refusal(body: Value) -> String {
+fn check_error_text(body: Value) -> String {
     decode_check(&body, &Defaults::http()).map_or_else(|e| e.http_text(), |_| "accepted".to_owned())
 }
 
@@ -54,7 +54,7 @@ fn invalid_services_are_rejected_with_consuls_messages() {
         (json!({"Name": "a", "Proxy": {"Foo": "x"}}), "Request decode failed: json: unknown field \"Foo\""),
     ];
     for (body, expected) in cases {
-        assert_eq!(service_refusal(body.clone()), expected, "{body}");
+        assert_eq!(service_error_text(body.clone()), expected, "{body}");
     }
 }
 
@@ -79,7 +79,7 @@ fn invalid_service_meta_is_rejected_with_consuls_messages() {
         ),
     ];
     for (body, expected) in cases {
-        assert_eq!(service_refusal(body.clone()), expected, "{body}");
+        assert_eq!(service_error_text(body.clone()), expected, "{body}");
     }
 }
 
@@ -119,7 +119,7 @@ fn invalid_service_checks_are_rejected_with_consuls_messages() {
         (json!({"Name": "a", "Check": {"TTL": "10s", "Foo": 1}}), "Request decode failed: json: unknown field \"Foo\""),
     ];
     for (body, expected) in cases {
-        assert_eq!(service_refusal(body.clone()), expected, "{body}");
+        assert_eq!(service_error_text(body.clone()), expected, "{body}");
     }
 }
 
@@ -128,13 +128,13 @@ fn invalid_service_checks_are_rejected_with_consuls_messages() {
 fn empty_unknown_fields_are_ignored() {
     let body = json!({"Name": "a", "A": null, "B": "", "C": 0, "D": false, "E": [], "F": {"G": {"H": 0.0}},
         "Namespace": "default", "Locality": {"Region": "eu", "Zone": "eu-1"}});
-    assert_eq!(service_refusal(body), "accepted");
+    assert_eq!(service_error_text(body), "accepted");
     for said in [json!("x"), json!(1), json!(true), json!([0]), json!({"G": {"H": 1}})] {
         let body = json!({"Name": "a", "F": said});
-        assert_eq!(service_refusal(body), "Request decode failed: json: unknown field \"F\"");
+        assert_eq!(service_error_text(body), "Request decode failed: json: unknown field \"F\"");
     }
     let namespace = json!({"Name": "a", "Namespace": "team"});
-    assert_eq!(service_refusal(namespace), "Request decode failed: json: unknown field \"Namespace\"");
+    assert_eq!(service_error_text(namespace), "Request decode failed: json: unknown field \"Namespace\"");
 }
 
 #[test]
@@ -157,13 +157,13 @@ fn invalid_checks_are_rejected_with_consuls_messages() {
         ),
     ];
     for (body, expected) in cases {
-        assert_eq!(check_refusal(body.clone()), expected, "{body}");
+        assert_eq!(check_error_text(body.clone()), expected, "{body}");
     }
 }
 
 #[test]
 fn an_unsupported_check_is_rejected_with_an_alternative() {
-    let service = check_refusal(json!({"Name": "x", "OSService": "c", "Interval": "10s"}));
+    let service = check_error_text(json!({"Name": "x", "OSService": "c", "Interval": "10s"}));
     assert_eq!(service, "Invalid check: OSService checks are not supported; use a script check (Args) instead");
 }
 

@@ -3,17 +3,17 @@
 use agent_core::mesh::{gateway, report};
 use serde_json::Value;
 
-use super::duration::{OF_CHECKS, lacks_unit, nanoseconds};
+use super::duration::{CHECK_DURATION_FIELDS, lacks_unit, nanoseconds};
 use super::{Fields, Source};
 
 /// Returns the warnings for these definitions. All invalid sidecars share one warning.
 pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<String> {
-    let durations = services.iter().chain(checks).flat_map(|written| of_checks(written, source));
+    let durations = services.iter().chain(checks).flat_map(|written| definition_check_warnings(written, source));
     let kinds = services.iter().filter_map(|service| unknown_kind(service, source));
     let proxies = services.iter().flat_map(|service| {
         report::of_registration(service).into_iter().map(move |warning| format!("{}: {warning}", name(service, source)))
     });
-    proxies_left_out(services, source).into_iter().chain(kinds).chain(proxies).chain(durations).collect()
+    invalid_sidecars_warning(services, source).into_iter().chain(kinds).chain(proxies).chain(durations).collect()
 }
 
 fn unknown_kind(service: &Value, source: Source) -> Option<String> {
@@ -33,16 +33,16 @@ fn unknown_kind(service: &Value, source: Source) -> Option<String> {
 pub fn invalid_sidecars(services: &[Value]) -> Vec<(String, String)> {
     let defaults = super::Defaults::file();
     let invalid = |service: &Value| {
-        let error = super::sidecar::mistake(service, &defaults)?.to_string();
+        let error = super::sidecar::sidecar_error(service, &defaults)?.to_string();
         Some((super::decode_service(service, &defaults).ok()?.service.id, error.trim_end().to_owned()))
     };
     services.iter().filter_map(invalid).collect()
 }
 
-fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
+fn invalid_sidecars_warning(services: &[Value], source: Source) -> Option<String> {
     let defaults = super::Defaults { source };
     let wrong = services.iter().filter_map(|service| {
-        let mistake = super::sidecar::mistake(service, &defaults)?;
+        let mistake = super::sidecar::sidecar_error(service, &defaults)?;
         Some(format!("{}: {}", name(service, source), mistake.to_string().trim_end()))
     });
     let wrong: Vec<String> = wrong.collect();
@@ -54,19 +54,19 @@ fn proxies_left_out(services: &[Value], source: Source) -> Option<String> {
     })
 }
 
-fn of_checks(definition: &Value, source: Source) -> Vec<String> {
+fn definition_check_warnings(definition: &Value, source: Source) -> Vec<String> {
     let Ok(fields) = Fields::open_any(definition, source, "") else { return Vec::new() };
     let nested = ["Check", "Checks"].into_iter().filter_map(|name| fields.get(name)).flat_map(|found| match found {
         Value::Array(items) => items.as_slice(),
         one => std::slice::from_ref(one),
     });
     let owner = name(definition, source);
-    std::iter::once(definition).chain(nested).flat_map(|check| of_check(&owner, check, source)).collect()
+    std::iter::once(definition).chain(nested).flat_map(|check| single_check_warnings(&owner, check, source)).collect()
 }
 
-fn of_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
+fn single_check_warnings(owner: &str, check: &Value, source: Source) -> Vec<String> {
     let Ok(fields) = Fields::open_any(check, source, "") else { return Vec::new() };
-    let lacking = OF_CHECKS.iter().filter_map(|name| {
+    let lacking = CHECK_DURATION_FIELDS.iter().filter_map(|name| {
         let value = fields.get(name).filter(|value| lacks_unit(value))?;
         let read = agent_compat::duration::format(nanoseconds(value).ok()?);
         let key = fields.written(name);

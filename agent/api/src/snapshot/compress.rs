@@ -11,7 +11,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 /// The size of an input chunk, in bytes.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// The maximum number of threads. Each needs about 2 MiB.
 const THREADS_MAX: usize = 8;
@@ -27,7 +27,7 @@ pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>)
             let ((pieces, taken), (done, members)) = (sync_channel::<Job>(1), sync_channel(1));
             // `scope.spawn` would panic if the process has reached its thread limit.
             Builder::new().spawn_scoped(scope, move || taken.into_iter().try_for_each(|job| done.send(job.run())))?;
-            Ok(Core { pieces, members })
+            Ok(CompressionWorker { pieces, members })
         };
         let mut compressor = Compressor {
             cores: (0..cores).map(core).collect::<io::Result<_>>()?,
@@ -37,9 +37,9 @@ pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>)
             out,
         };
         write(&mut compressor)?;
-        compressor.begin()?;
+        compressor.submit_chunk()?;
         while compressor.ended < compressor.begun {
-            compressor.end()?;
+            compressor.write_oldest_chunk()?;
         }
         compressor.out.flush()
     })
@@ -69,7 +69,7 @@ impl Job {
 }
 
 /// A worker thread that compresses chunks in order.
-struct Core {
+struct CompressionWorker {
     pieces: SyncSender<Job>,
     members: Receiver<io::Result<Job>>,
 }
@@ -77,7 +77,7 @@ struct Core {
 /// A writer that compresses its input in parallel.
 pub struct Compressor<'a> {
     /// The workers, which receive chunks round-robin.
-    cores: Vec<Core>,
+    cores: Vec<CompressionWorker>,
     /// The chunk being filled.
     job: Job,
     /// The number of chunks sent to workers.
@@ -89,9 +89,10 @@ pub struct Compressor<'a> {
 
 impl Compressor<'_> {
     /// Sends the current chunk to a worker.
-    fn begin(&mut self) -> io::Result<()> {
+    fn submit_chunk(&mut self) -> io::Result<()> {
         // Each worker has one chunk in progress and one queued.
-        let next = if self.begun == self.ended + 2 * self.cores.len() { self.end()? } else { Job::default() };
+        let next =
+            if self.begun == self.ended + 2 * self.cores.len() { self.write_oldest_chunk()? } else { Job::default() };
         let job = std::mem::replace(&mut self.job, next);
         let core = &self.cores[self.begun % self.cores.len()];
         core.pieces.send(job).map_err(|_| failed())?;
@@ -100,7 +101,7 @@ impl Compressor<'_> {
     }
 
     /// Waits for the oldest chunk in flight and writes it to the output.
-    fn end(&mut self) -> io::Result<Job> {
+    fn write_oldest_chunk(&mut self) -> io::Result<Job> {
         let job = self.cores[self.ended % self.cores.len()].members.recv().map_err(|_| failed())??;
         self.out.write_all(&job.member)?;
         self.ended += 1;
@@ -114,10 +115,10 @@ fn failed() -> io::Error {
 
 impl Write for Compressor<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = bytes.len().min(PIECE_BYTES - self.job.piece.len());
+        let count = bytes.len().min(CHUNK_BYTES - self.job.piece.len());
         self.job.piece.extend_from_slice(&bytes[..count]);
-        if self.job.piece.len() == PIECE_BYTES {
-            self.begin()?;
+        if self.job.piece.len() == CHUNK_BYTES {
+            self.submit_chunk()?;
         }
         Ok(count)
     }
@@ -137,7 +138,7 @@ mod tests {
 
     #[test]
     fn chunks_decompress_as_one_stream() {
-        for length in [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 5 * PIECE_BYTES + 7] {
+        for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, 5 * CHUNK_BYTES + 7] {
             let content: Vec<u8> = (0..length).map(|place| (place / 251 + place) as u8).collect();
             let mut compressed = Vec::new();
             on_all_cores(&mut compressed, |to| to.write_all(&content)).expect("it is compressed");

@@ -171,8 +171,8 @@ impl Script {
         let (mut output, mut errors) = (Vec::new(), Vec::new());
         let (status, (), ()) = tokio::join!(
             feed(&mut child, input),
-            keep_beginning(stdout, &mut output),
-            keep_beginning(stderr, &mut errors)
+            capture_prefix(stdout, &mut output),
+            capture_prefix(stderr, &mut errors)
         );
         group.detach();
         output.extend(errors);
@@ -237,7 +237,7 @@ pub async fn feed(child: &mut Child, input: &[u8]) -> io::Result<ExitStatus> {
 }
 
 /// Drains the stream so that the script never blocks, and stores only the start of it.
-async fn keep_beginning(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
+async fn capture_prefix(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut chunk = [0; 1024];
     while let Ok(size) = from.read(&mut chunk).await {

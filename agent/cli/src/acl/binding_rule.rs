@@ -6,7 +6,7 @@ use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
 use super::show::{Kind, Lines, Verbosity};
-use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, flag, missing, take};
+use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag, missing};
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
@@ -120,7 +120,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
     }
     let client = run.client()?;
     let mut body = json!({"BindType": "service"});
-    take(run, &mut body, &FLAGS);
+    copy_flags_to_body(run, &mut body, &FLAGS);
     RULE.write(run, &client, "", &body)
 }
 
@@ -129,13 +129,13 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Cannot update a binding rule without specifying the -id parameter"));
     }
     let client = run.client()?;
-    let id = RULE.chosen(run, &client)?;
+    let id = RULE.selected_id(run, &client)?;
     let known = RULE.read(&client, &id)?;
     let mut body = match run.flags.bool("no-merge") {
         true => json!({"AuthMethod": known["AuthMethod"]}),
         false => known,
     };
-    take(run, &mut body, &FLAGS);
+    copy_flags_to_body(run, &mut body, &FLAGS);
     RULE.write(run, &client, &id, &body)
 }
 
@@ -144,7 +144,7 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Must specify the -id parameter."));
     }
     let client = run.client()?;
-    let id = RULE.chosen(run, &client)?;
+    let id = RULE.selected_id(run, &client)?;
     let rule = RULE.read(&client, &id)?;
     RULE.print(run, &rule)
 }
@@ -162,6 +162,6 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Must specify the -id parameter"));
     }
     let client = run.client()?;
-    let id = RULE.chosen(run, &client)?;
+    let id = RULE.selected_id(run, &client)?;
     RULE.delete(run, &client, &id)
 }

@@ -7,7 +7,7 @@ use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
 use super::show::{Kind, Lines, Verbosity};
-use super::{DESCRIPTION, FORMAT, META, NO_MERGE, flag, loaded, missing, take};
+use super::{DESCRIPTION, FORMAT, META, NO_MERGE, copy_flags_to_body, flag, load_flag_value, missing};
 use crate::client::{Call, Client};
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
@@ -149,9 +149,9 @@ fn take_settings(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
         ("max-token-ttl", "MaxTokenTTL"),
         ("token-locality", "TokenLocality"),
     ];
-    take(run, body, &flags);
+    copy_flags_to_body(run, body, &flags);
     if run.flags.is_set("config") {
-        let read = serde_json::from_str(&loaded(run, "config")?);
+        let read = serde_json::from_str(&load_flag_value(run, "config")?);
         body["Config"] =
             read.map_err(|error| Failure::new(format!("Error parsing JSON for auth method config: {error}")))?;
     }
@@ -173,7 +173,7 @@ fn take_kubernetes_settings(run: &Invocation, body: &mut Value) -> Result<(), Fa
         if body["Type"] != "kubernetes" {
             return Err(Failure::new(format!("The '-{name}' flag requires an auth method of type kubernetes")));
         }
-        body["Config"][setting] = loaded(run, name)?.into();
+        body["Config"][setting] = load_flag_value(run, name)?.into();
     }
     Ok(())
 }

@@ -128,7 +128,7 @@ fn flag<'a>(run: &'a Invocation, name: &str) -> &'a str {
 }
 
 /// Returns a flag's value, reading it from a file for `@FILE` or from standard input for `-`.
-fn loaded(run: &Invocation, name: &str) -> Result<String, Failure> {
+fn load_flag_value(run: &Invocation, name: &str) -> Result<String, Failure> {
     text_of(flag(run, name), &format!("-{name}"))
 }
 
@@ -144,7 +144,7 @@ fn missing(run: &Invocation, name: &str) -> Failure {
 }
 
 /// Copies the values of the flags that are set into the fields of a request body.
-fn take(run: &Invocation, body: &mut Value, flags: &[(&str, &str)]) {
+fn copy_flags_to_body(run: &Invocation, body: &mut Value, flags: &[(&str, &str)]) {
     for (name, member) in flags {
         if run.flags.is_set(name) {
             body[*member] = flag(run, name).into();
@@ -173,7 +173,7 @@ impl Kind {
     }
 
     /// Returns the ID of the record selected by `-id` or `-name`.
-    fn chosen(&self, run: &Invocation, client: &Client) -> Result<String, Failure> {
+    fn selected_id(&self, run: &Invocation, client: &Client) -> Result<String, Failure> {
         let found = match (flag(run, "id"), flag(run, "name")) {
             ("", name) => {
                 let all = client.json(Call::new("GET", self.all));

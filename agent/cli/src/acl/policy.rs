@@ -6,7 +6,7 @@ use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
 use super::show::{Kind, Lines, Verbosity, joined};
-use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, flag, loaded, missing, take};
+use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag, load_flag_value, missing};
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, list, text};
 use crate::options::Http;
@@ -120,9 +120,9 @@ fn lines(policy: &Value, shown: Verbosity) -> String {
 
 /// Takes rules and data centres from flags.
 fn take_rules(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
-    take(run, body, &[("name", "Name"), ("description", "Description")]);
+    copy_flags_to_body(run, body, &[("name", "Name"), ("description", "Description")]);
     if run.flags.is_set("rules") {
-        body["Rules"] = loaded(run, "rules")?.into();
+        body["Rules"] = load_flag_value(run, "rules")?.into();
     }
     if run.flags.is_set("valid-datacenter") {
         body["Datacenters"] = run.flags.all("valid-datacenter").into();
@@ -141,7 +141,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         if run.flags.is_set("rules") {
             return Err(Failure::new("Cannot specify both -rules and -from-token"));
         }
-        let token = loaded(run, "from-token")?.trim().to_owned();
+        let token = load_flag_value(run, "from-token")?.trim().to_owned();
         let accessor = match run.flags.bool("token-secret") {
             true => super::token::accessor_of(&client, &token)?,
             false => token,
@@ -156,7 +156,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
 fn update(run: &mut Invocation) -> Result<(), Failure> {
     require_id_or_name(run)?;
     let client = run.client()?;
-    let id = POLICY.chosen(run, &client)?;
+    let id = POLICY.selected_id(run, &client)?;
     let mut body = match run.flags.bool("no-merge") {
         true if flag(run, "name").is_empty() => return Err(missing(run, "name")),
         true => json!({}),
@@ -176,7 +176,7 @@ fn require_id_or_name(run: &Invocation) -> Result<(), Failure> {
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     require_id_or_name(run)?;
     let client = run.client()?;
-    let id = POLICY.chosen(run, &client)?;
+    let id = POLICY.selected_id(run, &client)?;
     let policy = POLICY.read(&client, &id)?;
     POLICY.print(run, &policy)
 }
@@ -184,6 +184,6 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
     require_id_or_name(run)?;
     let client = run.client()?;
-    let id = POLICY.chosen(run, &client)?;
+    let id = POLICY.selected_id(run, &client)?;
     POLICY.delete(run, &client, &id)
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::show::{Kind, Lines, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, ID, LINKS, META, NO_MERGE, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
-    TEMPLATED_POLICY, VAR, add_links, flag, links, take,
+    TEMPLATED_POLICY, VAR, add_links, copy_flags_to_body, flag, links,
 };
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, text};
@@ -126,7 +126,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         ));
     }
     let mut body = Value::Object(links);
-    take(run, &mut body, &[("name", "Name"), ("description", "Description")]);
+    copy_flags_to_body(run, &mut body, &[("name", "Name"), ("description", "Description")]);
     ROLE.write(run, &client, "", &body)
 }
 
@@ -135,14 +135,14 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Cannot update a role without specifying the -id parameter"));
     }
     let client = run.client()?;
-    let id = ROLE.chosen(run, &client)?;
+    let id = ROLE.selected_id(run, &client)?;
     let links = links(run, &client)?;
     let known = ROLE.read(&client, &id)?;
     let mut body = match run.flags.bool("no-merge") {
         true => json!({"Name": known["Name"]}),
         false => known,
     };
-    take(run, &mut body, &[("name", "Name"), ("description", "Description")]);
+    copy_flags_to_body(run, &mut body, &[("name", "Name"), ("description", "Description")]);
     for member in LINKS.into_iter().filter(|member| *member != "Roles") {
         add_links(&mut body, member, links.get(member));
     }
@@ -165,7 +165,7 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
             (format!("{}/name/{}", ROLE.one, agent_compat::go::escape_path(&name)), "name", name)
         }
         _ => {
-            let id = ROLE.chosen(run, &client)?;
+            let id = ROLE.selected_id(run, &client)?;
             (format!("{}/{id}", ROLE.one), "ID", id)
         }
     };
@@ -181,6 +181,6 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
     require_id_or_name(run)?;
     let client = run.client()?;
-    let id = ROLE.chosen(run, &client)?;
+    let id = ROLE.selected_id(run, &client)?;
     ROLE.delete(run, &client, &id)
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::show::{Kind, Lines, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, ID, LINKS, META, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY, TEMPLATED_POLICY,
-    VAR, add_links, expanded_token, flag, links, links_of_flags, take,
+    VAR, add_links, copy_flags_to_body, expanded_token, flag, links, links_of_flags,
 };
 use crate::client::{Call, Client};
 use crate::command::{BASE, Command, Failure, Invocation, text};
@@ -197,7 +197,7 @@ fn given_id<'a>(run: &'a Invocation) -> &'a str {
 }
 
 /// The full accessor ID that the flags select. `anonymous` selects the anonymous token.
-fn chosen(run: &Invocation, client: &Client) -> Result<String, Failure> {
+fn selected_accessor_id(run: &Invocation, client: &Client) -> Result<String, Failure> {
     match given_id(run) {
         "anonymous" => Ok(ANONYMOUS_ID.to_owned()),
         prefix => {
@@ -222,7 +222,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         ("description", "Description"),
         ("expires-ttl", "ExpirationTTL"),
     ];
-    take(run, &mut body, &flags);
+    copy_flags_to_body(run, &mut body, &flags);
     TOKEN.write(run, &client, "", &body)
 }
 
@@ -231,7 +231,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Cannot update a token without specifying the -id parameter"));
     }
     let client = run.client()?;
-    let id = chosen(run, &client)?;
+    let id = selected_accessor_id(run, &client)?;
     let links = links(run, &client)?;
     let known = TOKEN.read(&client, &id)?;
     if !text(&known, "Rules").is_empty() && !run.flags.bool("upgrade-legacy") {
@@ -243,7 +243,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
             body[member] = known[member].clone();
         }
     }
-    take(run, &mut body, &[("description", "Description")]);
+    copy_flags_to_body(run, &mut body, &[("description", "Description")]);
     let merges = [
         "merge-policies",
         "merge-roles",
@@ -273,9 +273,9 @@ fn clone(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Cannot update a token without specifying the -id parameter"));
     }
     let client = run.client()?;
-    let id = chosen(run, &client)?;
+    let id = selected_accessor_id(run, &client)?;
     let mut body = json!({});
-    take(run, &mut body, &[("description", "Description")]);
+    copy_flags_to_body(run, &mut body, &[("description", "Description")]);
     let call = Call::new("PUT", format!("{}/{id}/clone", TOKEN.one)).body(body.to_string().into_bytes());
     let cloned = client.json(call).map_err(|error| Failure::new(format!("Error cloning token: {error}")))?;
     TOKEN.print(run, &cloned)
@@ -287,7 +287,7 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Must specify the -id parameter"));
     }
     let client = run.client()?;
-    let id = if is_own { "self".to_owned() } else { chosen(run, &client)? };
+    let id = if is_own { "self".to_owned() } else { selected_accessor_id(run, &client)? };
     let token = TOKEN.read(&client, &id)?;
     if run.flags.bool("expanded") {
         return expanded_token::print(run, &client, &text(&token, "AccessorID"));
@@ -300,6 +300,6 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Must specify the -id parameter"));
     }
     let client = run.client()?;
-    let id = chosen(run, &client)?;
+    let id = selected_accessor_id(run, &client)?;
     TOKEN.delete(run, &client, &id)
 }

@@ -25,7 +25,7 @@ pub fn export(run: &mut Invocation) -> Result<(), Failure> {
             let key = Value::String(entry.key.clone()).to_string();
             format!(
                 "\t{{\n\t\t\"key\": {},\n\t\t\"flags\": {},\n\t\t\"value\": \"{}\"\n\t}}",
-                go_html(&key),
+                escape_html_like_go(&key),
                 entry.flags,
                 BASE64_STANDARD.encode(&entry.value)
             )
@@ -36,7 +36,7 @@ pub fn export(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// Escapes the HTML characters that Go's JSON encoder escapes.
-fn go_html(json: &str) -> String {
+fn escape_html_like_go(json: &str) -> String {
     json.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
 }
 

@@ -89,7 +89,7 @@ fn names(one: &Value) -> String {
 }
 
 /// Builds the intentions to create from the arguments.
-fn wanted(run: &Invocation) -> Result<Vec<Value>, Failure> {
+fn intentions_from_args(run: &Invocation) -> Result<Vec<Value>, Failure> {
     if run.flags.bool("file") {
         let read = |path: &String| {
             let failed = |why: String| Failure::new(format!("Error: {why}"));
@@ -111,7 +111,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Only one of -allow or -deny may be specified."));
     }
     let client = run.client()?;
-    for one in wanted(run)? {
+    for one in intentions_from_args(run)? {
         let failed = |error| Failure::new(format!("Error creating intention \"{}\": {error}", names(&one)));
         let (source, destination) = (text(&one, "SourceName"), text(&one, "DestinationName"));
         let before = match run.flags.bool("replace") {
@@ -161,17 +161,17 @@ fn matching(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn everything(client: &Client) -> Result<Value, Failure> {
+fn fetch_all_intentions(client: &Client) -> Result<Value, Failure> {
     client.json(Call::new("GET", ALL)).map_err(|error| Failure::new(format!("Error: {error}")))
 }
 
 fn find(client: &Client, source: &str, destination: &str) -> Result<Option<Value>, Failure> {
     let is_it = |one: &&Value| text(one, "SourceName") == source && text(one, "DestinationName") == destination;
-    Ok(list(&everything(client)?).iter().find(is_it).cloned())
+    Ok(list(&fetch_all_intentions(client)?).iter().find(is_it).cloned())
 }
 
 /// Looks up the intention that the arguments select, by source and destination or by ID.
-fn chosen(run: &Invocation, client: &Client) -> Result<Value, Failure> {
+fn selected_intention(run: &Invocation, client: &Client) -> Result<Value, Failure> {
     match run.args() {
         [id] => {
             let found = client.send(Call::new("GET", format!("{ALL}/{}", escape_path(id))));
@@ -192,7 +192,7 @@ fn chosen(run: &Invocation, client: &Client) -> Result<Value, Failure> {
 }
 
 fn get(run: &mut Invocation) -> Result<(), Failure> {
-    let one = chosen(run, &run.client()?)?;
+    let one = selected_intention(run, &run.client()?)?;
     let mut row = |name: &str, value: &str| run.line(&format!("{name:<14}{value}"));
     for (name, member) in
         [("Source:", "SourceName"), ("Destination:", "DestinationName"), ("Action:", "Action"), ("ID:", "ID")]
@@ -211,7 +211,7 @@ fn get(run: &mut Invocation) -> Result<(), Failure> {
 
 fn all(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let found = everything(&run.client()?)?;
+    let found = fetch_all_intentions(&run.client()?)?;
     if list(&found).is_empty() {
         run.line("There are no intentions.");
         return Ok(());
@@ -231,7 +231,7 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
     let id = match run.args() {
         [id] => id.clone(),
-        _ => text(&chosen(run, &client)?, "ID"),
+        _ => text(&selected_intention(run, &client)?, "ID"),
     };
     let gone = client.execute(Call::new("DELETE", format!("{ALL}/{}", escape_path(&id))));
     gone.map_err(|error| Failure::new(format!("Error reading the intention: {error}")))?;

@@ -116,7 +116,7 @@ fn metadata(run: &Invocation) -> Map<String, Value> {
     run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), value.into())).collect()
 }
 
-fn ask(run: &Invocation, call: Call, doing: &str) -> Result<RawResponse, Failure> {
+fn execute_request(run: &Invocation, call: Call, doing: &str) -> Result<RawResponse, Failure> {
     let answered = run.client()?.execute(call);
     answered.map_err(|error| Failure::new(format!("Error {doing}: {error}")))
 }
@@ -131,8 +131,9 @@ fn generate(run: &mut Invocation) -> Result<(), Failure> {
     let addresses: Vec<&str> = addresses.split(',').map(str::trim).filter(|address| !address.is_empty()).collect();
     let wanted = json!({"PeerName": name, "Meta": metadata(run), "ServerExternalAddresses": addresses});
     let call = Call::new("POST", "/v1/peering/token").body(body(&wanted));
-    let made =
-        ask(run, call, &format!("generating peering token for {name}"))?.json::<Value>().map_err(Failure::new)?;
+    let made = execute_request(run, call, &format!("generating peering token for {name}"))?
+        .json::<Value>()
+        .map_err(Failure::new)?;
     match as_json {
         true => print_json(run, &made),
         false => run.line(&text(&made, "PeeringToken")),
@@ -146,13 +147,13 @@ fn establish(run: &mut Invocation) -> Result<(), Failure> {
     let token = token.ok_or_else(|| Failure::new("Missing the required -peering-token flag"))?;
     let wanted = json!({"PeerName": name, "PeeringToken": token, "Meta": metadata(run)});
     let call = Call::new("POST", "/v1/peering/establish").body(body(&wanted));
-    ask(run, call, &format!("establishing peering for {name}"))?;
+    execute_request(run, call, &format!("establishing peering for {name}"))?;
     run.line(&format!("Successfully established peering connection with {name}"));
     Ok(())
 }
 
 /// Reads the peering named by `-name`. Fails if it does not exist.
-fn found(run: &Invocation) -> Result<Value, Failure> {
+fn fetch_peering(run: &Invocation) -> Result<Value, Failure> {
     let name = name(run)?;
     let call = Call::new("GET", format!("/v1/peering/{}", escape_path(&name)));
     let answer = run.client()?.send(call).map_err(|error| Failure::new(format!("Error reading peering: {error}")))?;
@@ -171,7 +172,7 @@ fn services(peer: &Value, which: &str) -> usize {
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     let as_json = prints_json(run)?;
-    let peer = found(run)?;
+    let peer = fetch_peering(run)?;
     if as_json {
         print_json(run, &peer);
         return Ok(());
@@ -199,8 +200,9 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
 
 fn all(run: &mut Invocation) -> Result<(), Failure> {
     let as_json = prints_json(run)?;
-    let peers =
-        ask(run, Call::new("GET", "/v1/peerings"), "listing peerings")?.json::<Value>().map_err(Failure::new)?;
+    let peers = execute_request(run, Call::new("GET", "/v1/peerings"), "listing peerings")?
+        .json::<Value>()
+        .map_err(Failure::new)?;
     if as_json {
         print_json(run, &peers);
         return Ok(());
@@ -230,7 +232,7 @@ fn all(run: &mut Invocation) -> Result<(), Failure> {
 
 fn exported(run: &mut Invocation) -> Result<(), Failure> {
     let as_json = prints_json(run)?;
-    let peer = found(run)?;
+    let peer = fetch_peering(run)?;
     let names = &peer["StreamStatus"]["ExportedServices"];
     if as_json {
         print_json(run, names);
@@ -244,8 +246,8 @@ fn exported(run: &mut Invocation) -> Result<(), Failure> {
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let name = name(run)?;
-    found(run)?;
-    ask(run, Call::new("DELETE", format!("/v1/peering/{}", escape_path(&name))), "deleting peering")?;
+    fetch_peering(run)?;
+    execute_request(run, Call::new("DELETE", format!("/v1/peering/{}", escape_path(&name))), "deleting peering")?;
     run.line(&format!("Successfully submitted peering connection, {name}, for deletion"));
     Ok(())
 }

@@ -66,12 +66,12 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-fn wrong(why: impl std::fmt::Display) -> Failure {
+fn config_error(why: impl std::fmt::Display) -> Failure {
     Failure::new(format!("==> Error preparing configuration: {why}"))
 }
 
 /// Prepends `host` to an address that has only a port, such as `:8443`.
-fn whole(address: &str, host: &str) -> String {
+fn with_default_host(address: &str, host: &str) -> String {
     if address.starts_with(':') { format!("{host}{address}") } else { address.to_owned() }
 }
 
@@ -87,7 +87,7 @@ fn upstream(written: &str) -> Result<Upstream, Failure> {
 }
 
 /// Builds the proxy configuration from the flags, or from the registered service that they name.
-fn wanted(run: &Invocation, client: &Client) -> Result<ProxySpec, Failure> {
+fn proxy_spec_from_flags(run: &Invocation, client: &Client) -> Result<ProxySpec, Failure> {
     let flag = |name: &str| run.flags.last(name).unwrap_or_default();
     let id = match (flag("proxy-id"), flag("sidecar-for")) {
         ("", "") => String::new(),
@@ -95,23 +95,26 @@ fn wanted(run: &Invocation, client: &Client) -> Result<ProxySpec, Failure> {
         (id, _) => id.to_owned(),
     };
     if !id.is_empty() {
-        let known = client.json(Call::new("GET", format!("/v1/agent/service/{}", escape_path(&id)))).map_err(wrong)?;
+        let known =
+            client.json(Call::new("GET", format!("/v1/agent/service/{}", escape_path(&id)))).map_err(config_error)?;
         let port = known["Port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(0);
         return Ok(ProxySpec::new(&text(&known, "Address"), port, &known["Proxy"].to_string()));
     }
     if flag("service").is_empty() {
-        return Err(wrong("-service or -proxy-id must be specified so that proxy can configure itself."));
+        return Err(config_error("-service or -proxy-id must be specified so that proxy can configure itself."));
     }
     let inbound = match (flag("listen"), flag("service-addr")) {
         ("", _) => None,
         (_, "") => {
-            return Err(wrong(
+            return Err(config_error(
                 "-service-addr must be specified with -listen so the proxy knows the backend service address.",
             ));
         }
-        (listen, local) => {
-            Some(Inbound { listen: whole(listen, "0.0.0.0"), local: whole(local, "127.0.0.1"), ..Inbound::default() })
-        }
+        (listen, local) => Some(Inbound {
+            listen: with_default_host(listen, "0.0.0.0"),
+            local: with_default_host(local, "127.0.0.1"),
+            ..Inbound::default()
+        }),
     };
     let upstreams = run.flags.all("upstream").iter().map(|written| upstream(written)).collect::<Result<_, _>>()?;
     Ok(ProxySpec { service: flag("service").to_owned(), inbound, upstreams })
@@ -119,15 +122,17 @@ fn wanted(run: &Invocation, client: &Client) -> Result<ProxySpec, Failure> {
 
 /// Returns the ID of a service's sidecar proxy. Fails unless exactly one is registered.
 fn proxy_of(client: &Client, service: &str) -> Result<String, Failure> {
-    let known = client.json(Call::new("GET", "/v1/agent/services")).map_err(wrong)?;
+    let known = client.json(Call::new("GET", "/v1/agent/services")).map_err(config_error)?;
     let known = known.as_object().into_iter().flatten();
     let is_it = |(_, one): &(&String, &Value)| {
         one["Kind"] == "connect-proxy" && one["Proxy"]["DestinationServiceID"] == service
     };
     match known.filter(is_it).map(|(id, _)| id).collect::<Vec<_>>()[..] {
         [id] => Ok(id.clone()),
-        [] => Err(wrong(format!("No sidecar proxy registered for {service}"))),
-        _ => Err(wrong(format!("More than one sidecar proxy registered for {service}. Start proxy with -proxy-id"))),
+        [] => Err(config_error(format!("No sidecar proxy registered for {service}"))),
+        _ => Err(config_error(format!(
+            "More than one sidecar proxy registered for {service}. Start proxy with -proxy-id"
+        ))),
     }
 }
 
@@ -136,11 +141,11 @@ fn registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value>, Fai
     if !run.flags.bool("register") {
         return Ok(None);
     }
-    let inbound = what.inbound.as_ref().ok_or_else(|| wrong("-register needs -listen"))?;
+    let inbound = what.inbound.as_ref().ok_or_else(|| config_error("-register needs -listen"))?;
     let (host, port) = inbound.listen.rsplit_once(':').unwrap_or_default();
-    let port: u16 = port
-        .parse()
-        .map_err(|_| wrong(format!("-listen: {:?} has no valid port: expected HOST:PORT or :PORT", inbound.listen)))?;
+    let port: u16 = port.parse().map_err(|_| {
+        config_error(format!("-listen: {:?} has no valid port: expected HOST:PORT or :PORT", inbound.listen))
+    })?;
     let suffix = run.flags.last("register-id").filter(|suffix| !suffix.is_empty());
     let name = format!("{}-proxy", what.service);
     let id = suffix.map_or_else(|| name.clone(), |suffix| format!("{name}-{suffix}"));
@@ -155,19 +160,19 @@ fn registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value>, Fai
 
 fn proxy(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
-    let mut what = wanted(run, &client)?;
-    let shared_ports =
-        PortRanges::parse(run.flags.all("shared-port")).map_err(|error| wrong(format!("-shared-port: {error}")))?;
+    let mut what = proxy_spec_from_flags(run, &client)?;
+    let shared_ports = PortRanges::parse(run.flags.all("shared-port"))
+        .map_err(|error| config_error(format!("-shared-port: {error}")))?;
     if let Some(inbound) = &mut what.inbound {
         inbound.policy = Arc::new(Policy { shared_ports, ..Policy::default() });
     }
     let registration = registration(run, &what)?;
     let level = run.flags.last("log-level").filter(|level| !level.is_empty()).unwrap_or("info");
-    let level = Level::parse(level).ok_or_else(|| wrong(format!("{level:?} is not a valid log level")))?;
+    let level = Level::parse(level).ok_or_else(|| config_error(format!("{level:?} is not a valid log level")))?;
     let options = LogOptions { json: run.flags.bool("log-json"), ..LogOptions::console(level, "proxy") };
-    let log = LogStream::install(&options, Arc::new(SystemClock)).map_err(wrong)?;
+    let log = LogStream::install(&options, Arc::new(SystemClock)).map_err(config_error)?;
     // The client's runtime is single-threaded, but connections should use all cores.
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(wrong)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(config_error)?;
     let api = client.api();
     let done = runtime.block_on(async {
         let mut signals = Signals::listen()?;

@@ -44,8 +44,8 @@ impl ResolvedTokens {
         (self.version == version).then(|| self.entry(secret).map(|(_, resolved)| Arc::clone(resolved)))?
     }
 
-    pub(super) fn keep(&mut self, secret: &str, version: Index, resolved: Arc<ResolvedToken>) {
-        self.forget(secret);
+    pub(super) fn insert(&mut self, secret: &str, version: Index, resolved: Arc<ResolvedToken>) {
+        self.evict(secret);
         let bytes = size(secret, &resolved);
         if self.version != version || self.bytes + bytes > self.bytes_max {
             *self = ResolvedTokens { version, ..ResolvedTokens::new(self.bytes_max) };
@@ -56,7 +56,7 @@ impl ResolvedTokens {
         }
     }
 
-    fn forget(&mut self, secret: &str) {
+    fn evict(&mut self, secret: &str) {
         if let Some(entries) = self.found.get_mut(&first_bytes(secret))
             && let Some(place) = entries.iter().position(|(known, ..)| **known == *secret)
         {
@@ -87,7 +87,7 @@ mod tests {
         for number in 0..10_000 {
             let rules = vec![Rule::exact(Kind::Key, &format!("app/{number}"), Grant::Write)];
             let secret = format!("{number:036}");
-            kept.keep(&secret, 1, Arc::new(ResolvedToken::new(rules, Default::Deny, "a")));
+            kept.insert(&secret, 1, Arc::new(ResolvedToken::new(rules, Default::Deny, "a")));
             assert!(kept.bytes <= 1 << 20 && kept.find(&secret, 1).is_some());
         }
         let really = kept.found.values().flatten().map(|(secret, resolved)| size(secret, resolved)).sum::<usize>();

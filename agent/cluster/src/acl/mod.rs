@@ -239,12 +239,12 @@ impl AccessControl {
         })
     }
 
-    fn kept(&self) -> MutexGuard<'_, ResolvedTokens> {
+    fn resolved_tokens(&self) -> MutexGuard<'_, ResolvedTokens> {
         self.kept.lock()
     }
 
     /// Whether this server enforces ACLs.
-    pub fn holds(&self, store: &Store) -> bool {
+    pub fn enforces_acls(&self, store: &Store) -> bool {
         self.settings.enabled
             && (self.holds.load(Ordering::Relaxed) || {
                 self.holds.store(store.read(is_bootstrapped), Ordering::Relaxed);
@@ -298,18 +298,18 @@ impl AccessControl {
             // The token may have been deleted since.
             return Err(UnknownToken);
         }
-        if !self.holds(store) {
+        if !self.enforces_acls(store) {
             return Ok(None);
         }
         let version = store.read(version);
-        if let Some(resolved) = self.kept().find(secret, version)
+        if let Some(resolved) = self.resolved_tokens().find(secret, version)
             && (resolved.expires_ms == 0 || self.env.clock.wall_ms() < resolved.expires_ms)
         {
             return Ok(Some(resolved));
         }
         let now_ms = self.env.clock.wall_ms();
         let resolved = Arc::new(store.read(|state| resolve(state, secret, now_ms, &self.place)).ok_or(UnknownToken)?);
-        self.kept().keep(secret, version, Arc::clone(&resolved));
+        self.resolved_tokens().insert(secret, version, Arc::clone(&resolved));
         Ok(Some(resolved))
     }
 
@@ -391,7 +391,7 @@ mod tests {
         };
         let control = start();
         assert_eq!(control.token(TokenUse::Agent), "from a file");
-        control.set_token(TokenUse::Agent, "new").keep(folder.path()).unwrap();
+        control.set_token(TokenUse::Agent, "new").save_to(folder.path()).unwrap();
         assert_eq!([TokenUse::Agent, TokenUse::Dns].map(|wanted| start().token(wanted)), ["new", "from a file"]);
     }
 }

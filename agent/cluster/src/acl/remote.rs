@@ -37,7 +37,7 @@ impl AccessControl {
     /// including the anonymous one.
     pub fn is_of_primary(&self, store: &Store, secret: &str) -> bool {
         self.settings.resolved_at().is_some()
-            && self.holds(store)
+            && self.enforces_acls(store)
             && if is_anonymous(secret) { !store.read(is_bootstrapped) } else { self.local(store, secret).is_err() }
     }
 

@@ -26,7 +26,7 @@ pub enum TokenUse {
 }
 
 /// The names of each token. The first is the stored name; the others are legacy Consul names.
-const WORDS: [(TokenUse, &[&str]); 6] = [
+const TOKEN_NAMES: [(TokenUse, &[&str]); 6] = [
     (TokenUse::Default, &["default", "acl_token"]),
     (TokenUse::Agent, &["agent", "acl_agent_token"]),
     (TokenUse::Recovery, &["agent_recovery", "agent_master", "acl_agent_master_token"]),
@@ -38,7 +38,7 @@ const WORDS: [(TokenUse, &[&str]); 6] = [
 impl TokenUse {
     /// Parses a token name, including Consul's legacy names.
     pub fn parse(word: &str) -> Option<TokenUse> {
-        WORDS.iter().find(|(_, words)| words.contains(&word)).map(|(wanted, _)| *wanted)
+        TOKEN_NAMES.iter().find(|(_, words)| words.contains(&word)).map(|(wanted, _)| *wanted)
     }
 }
 
@@ -83,9 +83,9 @@ impl AgentTokens {
     ///
     /// # Errors
     /// The file can't be written.
-    pub fn keep(&self, folder: &Path) -> io::Result<()> {
+    pub fn save_to(&self, folder: &Path) -> io::Result<()> {
         let token = |(wanted, words): &(TokenUse, &[&str])| Some((words[0].to_owned(), self.get(*wanted)?.into()));
-        let kept: Map<String, Value> = WORDS.iter().filter_map(token).collect();
+        let kept: Map<String, Value> = TOKEN_NAMES.iter().filter_map(token).collect();
         mirrored::write(&file(folder), Value::Object(kept).to_string().as_bytes())
     }
 }

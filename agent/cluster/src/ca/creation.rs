@@ -1,6 +1,6 @@
 //! Creates the built-in agent CA on first use.
 
-use agent_core::ca::enrollment::{AgentCa, found};
+use agent_core::ca::enrollment::{AgentCa, store_initial_ca};
 use agent_core::ca::renewal::CLOCK_SET_FROM_MS;
 use agent_core::state::State;
 use agent_tls::issue::{self, Validity};
@@ -39,9 +39,11 @@ pub async fn agent_ca(server: Server<'_>) -> Result<AgentCa, CreationError> {
     let until_ms = now_ms.max(CLOCK_SET_FROM_MS).saturating_add(LIFETIME_MS);
     let validity = Validity { from_ms: now_ms.saturating_sub(BACKDATE_MS), until_ms };
     let name = format!("lictor {} {:016x}", server.datacenter, server.env.random.u64());
-    let issued = issue::authority(&name, &[], validity).map_err(CreationError::Certificate)?;
+    let issued = issue::create_ca(&name, &[], validity).map_err(CreationError::Certificate)?;
     // If several servers try at once, the first write wins.
-    server.write_documents(vec![found(AgentCa { certificate: issued.certificate, private_key: issued.key })]).await?;
+    server
+        .write_documents(vec![store_initial_ca(AgentCa { certificate: issued.certificate, private_key: issued.key })])
+        .await?;
     Ok(server.read(State::authority).ok_or(ServerError::Conflict)?)
 }
 

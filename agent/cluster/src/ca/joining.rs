@@ -98,7 +98,7 @@ pub async fn accept(
 ///
 /// # Errors
 /// A rejection, or each server's error.
-pub async fn ask(
+pub async fn request_auto_encrypt(
     env: &Env,
     applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
@@ -188,7 +188,7 @@ async fn request_from_any(
             }
         };
         match answer {
-            Ok(answer) => return Ok(issued(&answer, trust, key)?),
+            Ok(answer) => return Ok(decode_credentials(&answer, trust, key)?),
             // The other servers would reject the request too.
             Err(CallError::Refused(why)) => return Err(why.into()),
             Err(CallError::NotSent(why) | CallError::Lost(why)) => reasons.push(format!("{server}: {why}")),
@@ -203,7 +203,7 @@ async fn request_from_any(
     }
 }
 
-fn issued(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, String> {
+fn decode_credentials(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, String> {
     let answer: EnrollResponse =
         serde_json::from_slice(answer).map_err(|error| format!("could not decode the server's response: {error}"))?;
     if let Trust::PinnedCa(authority) = trust

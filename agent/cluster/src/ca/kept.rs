@@ -19,7 +19,7 @@ pub struct CertificateFile {
 
 impl CertificateFile {
     /// The agent certificate in this data directory.
-    pub fn below(data_dir: &Path) -> CertificateFile {
+    pub fn for_agent(data_dir: &Path) -> CertificateFile {
         CertificateFile { path: data_dir.join("tls").join("agent.pem") }
     }
 
@@ -34,7 +34,7 @@ impl CertificateFile {
     }
 
     /// [`CertificateFile::load`] on a blocking thread, for a file that can be replaced. Logs a failure.
-    pub async fn recall(&self) -> Option<IssuedCertificate> {
+    pub async fn load_or_warn(&self) -> Option<IssuedCertificate> {
         let file = self.clone();
         let loaded = tokio::task::spawn_blocking(move || file.load()).await.ok()?;
         loaded
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn a_stored_certificate_round_trips() {
         let folder = tempfile::tempdir().expect("a folder");
-        let kept = CertificateFile::below(folder.path());
+        let kept = CertificateFile::for_agent(folder.path());
         assert_eq!(kept.load(), Ok(None));
         let block = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
         let (ours, authority) = (block("CERTIFICATE").replace("AAAA", "BBBB"), block("CERTIFICATE"));

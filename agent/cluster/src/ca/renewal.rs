@@ -13,7 +13,7 @@ use agent_runtime::env::Env;
 use agent_tls::{AgentTls, IssuedCertificate, PortTls, validity_of};
 
 use super::RenewalTimer;
-use super::joining::{Credentials, Enrollee, OnEarlyClock, accept, ask, renew};
+use super::joining::{Credentials, Enrollee, OnEarlyClock, accept, renew, request_auto_encrypt};
 use super::kept::CertificateFile;
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
@@ -57,9 +57,9 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
         // issued.
         wait = Duration::ZERO;
         if let Some(data_dir) = &deps.data_dir
-            && let Some(stored) = CertificateFile::for_https(data_dir).recall().await
+            && let Some(stored) = CertificateFile::for_https(data_dir).load_or_warn().await
         {
-            report(https.hold(stored).await);
+            report(https.install_issued(stored).await);
         }
     }
     let mut backoff = BACKOFF;
@@ -96,7 +96,9 @@ async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Creden
     let (settings, mut errors) = (tls.settings(), Vec::new());
     if settings.asks_for_certificate {
         let https = deps.https.is_some().then_some(settings.alternative_names);
-        match ask(env, applicant, servers.clone(), tls, deps.access.token(TokenUse::Agent), https).await {
+        match request_auto_encrypt(env, applicant, servers.clone(), tls, deps.access.token(TokenUse::Agent), https)
+            .await
+        {
             Ok(issued) => return Ok(issued),
             Err(error) => errors.push(error),
         }
@@ -151,14 +153,14 @@ fn check_dates(issued: Credentials, env: &Env) -> Result<Credentials, String> {
 /// Stores the certificates, and presents them from now on.
 async fn install(deps: &Deps, issued: &Credentials) {
     if let Some(data_dir) = &deps.data_dir {
-        CertificateFile::below(data_dir).save(issued.agent.clone()).await;
+        CertificateFile::for_agent(data_dir).save(issued.agent.clone()).await;
         if let Some(https) = &issued.https {
             CertificateFile::for_https(data_dir).save(https.clone()).await;
         }
     }
-    report(deps.tls.hold(issued.agent.clone()).await);
+    report(deps.tls.install_issued(issued.agent.clone()).await);
     if let (Some(port), Some(https)) = (&deps.https, &issued.https) {
-        report(port.hold(https.clone()).await);
+        report(port.install_issued(https.clone()).await);
     }
 }
 

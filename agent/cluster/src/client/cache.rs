@@ -62,11 +62,11 @@ impl StaleResponses {
     /// Caches a response, if it is cacheable.
     pub fn remember(&self, question: &str, response: &Response) {
         if response.status == StatusCode::FORBIDDEN {
-            return self.entries().forget(question.as_bytes());
+            return self.entries().evict(question.as_bytes());
         }
         let Some(cached) = CachedResponse::of(response) else { return };
         let size = cached.bytes();
-        let keep = if cached.is_negative() { StaleCache::keep_negative } else { StaleCache::keep };
+        let keep = if cached.is_negative() { StaleCache::insert_negative } else { StaleCache::insert };
         keep(&mut self.entries(), self.env.now(), question.as_bytes(), cached, size);
     }
 
@@ -104,7 +104,7 @@ impl StaleDnsAnswers {
                 let size = answer.packet.len() + names_size + size_of::<DnsAnswer>();
                 // Bytes 6 and 7 of a DNS message count its answer records.
                 let has_records = !names.is_empty() || answer.packet.get(6..8).is_some_and(|count| count != [0, 0]);
-                let keep = if has_records { StaleCache::keep } else { StaleCache::keep_negative };
+                let keep = if has_records { StaleCache::insert } else { StaleCache::insert_negative };
                 keep(&mut self.entries(), self.env.now(), &key, answer.clone(), size);
                 Some(answer)
             }

@@ -21,7 +21,7 @@ use crate::catalog::{Catalog, sync_result};
 use crate::rpc::{CatalogHead, Head, Lane, Pool};
 
 /// The per-server timeout for a write or a non-blocking read. A server holds both while there is no leader.
-const LIMIT: Duration = Duration::from_secs(30);
+const CATALOG_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The catalog as a client agent accesses it, through the servers.
 pub struct ServersCatalog(pub Arc<Servers>);
@@ -37,15 +37,15 @@ impl ServersCatalog {
         let servers = &self.0;
         // Registrations are idempotent: they describe a state, not a change.
         let patience = RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, limit };
-        let head = by(token, head);
-        let answer =
-            servers.call_rate_limited(patience, |to| servers.pool.ask(to, Lane::Requests, &head, payload.clone()));
+        let head = head_with_token(token, head);
+        let answer = servers
+            .call_rate_limited(patience, |to| servers.pool.call_unary(to, Lane::Requests, &head, payload.clone()));
         let answer = answer.await?;
         postcard::from_bytes(&answer).map_err(|error| ForwardError::Unknown(error.to_string()))
     }
 }
 
-fn by(token: &str, head: CatalogHead) -> Head<'_> {
+fn head_with_token(token: &str, head: CatalogHead) -> Head<'_> {
     if token.is_empty() { Head::Catalog(head) } else { Head::CatalogAs(token, head) }
 }
 
@@ -54,8 +54,8 @@ impl ServersCatalog {
     async fn wait<T: DeserializeOwned>(&self, head: &Head<'_>) -> Option<T> {
         let servers = &self.0;
         let address = servers.list().order().next()?;
-        let call = servers.pool.ask(address, Lane::Requests, head, Bytes::new());
-        let answer = servers.ask_one(address, None, call).await.ok()?;
+        let call = servers.pool.call_unary(address, Lane::Requests, head, Bytes::new());
+        let answer = servers.call_server(address, None, call).await.ok()?;
         postcard::from_bytes(&answer).ok()
     }
 }
@@ -65,7 +65,7 @@ impl Catalog for ServersCatalog {
         Box::pin(async move {
             let token = self.0.token(|_| token.to_owned());
             let payload = postcard::to_allocvec(&command).expect("commands are serializable");
-            classify(match self.ask(&token, CatalogHead::Write, payload.into(), Some(LIMIT)).await {
+            classify(match self.ask(&token, CatalogHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT)).await {
                 Ok(answer) => answer,
                 Err(ForwardError::NoServers | ForwardError::Unreachable(_)) => Err(WriteError::NoLeader),
                 Err(ForwardError::Unknown(_)) => Err(WriteError::Unknown),
@@ -82,12 +82,14 @@ impl Catalog for ServersCatalog {
             let token = self.0.token(|access| access.token(TokenUse::Agent));
             let head = |past| CatalogHead::Read { node: name.to_owned(), past };
             if past > 0
-                && let Some(Ok(answer)) = self.wait::<Result<_, ReadError>>(&by(&token, head(past))).await
+                && let Some(Ok(answer)) = self.wait::<Result<_, ReadError>>(&head_with_token(&token, head(past))).await
             {
                 return Ok(answer);
             }
             // Do not block: the next server to respond may be new, with indexes that restart from zero.
-            self.ask(&token, head(0), Bytes::new(), Some(LIMIT)).await.unwrap_or(Err(ReadError::NoLeader))
+            self.ask(&token, head(0), Bytes::new(), Some(CATALOG_CALL_TIMEOUT))
+                .await
+                .unwrap_or(Err(ReadError::NoLeader))
         })
     }
 
@@ -114,14 +116,15 @@ pub struct RemoteCatalog<'a> {
 
 impl RemoteCatalog<'_> {
     async fn ask<T: DeserializeOwned>(&self, token: &str, head: CatalogHead, payload: Bytes) -> Option<T> {
-        let response = self.pool.ask(self.address, Lane::Requests, &by(token, head), payload).await;
+        let response = self.pool.call_unary(self.address, Lane::Requests, &head_with_token(token, head), payload).await;
         postcard::from_bytes(&response.ok()?).ok()
     }
 
     /// As [`Catalog::write`].
     pub async fn write(&self, command: &Command, token: &str) -> SyncResult {
         let payload = postcard::to_allocvec(command).expect("commands are serializable");
-        let reply = tokio::time::timeout(LIMIT, self.ask(token, CatalogHead::Write, payload.into())).await;
+        let reply =
+            tokio::time::timeout(CATALOG_CALL_TIMEOUT, self.ask(token, CatalogHead::Write, payload.into())).await;
         classify(reply.ok().flatten().unwrap_or(Err(WriteError::Unknown)))
     }
 

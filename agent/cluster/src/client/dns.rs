@@ -9,10 +9,10 @@ use crate::acl::TokenUse;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 
 /// The per-server timeout. It is short because servers answer from memory.
-const LIMIT: Duration = Duration::from_secs(1);
+const DNS_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// When a server stops waiting for a remote datacenter, so that its cached answer reaches the client agent in time.
-pub const DNS_STALE_AFTER: Duration = LIMIT.saturating_sub(Duration::from_millis(250));
+pub const DNS_STALE_AFTER: Duration = DNS_SERVER_TIMEOUT.saturating_sub(Duration::from_millis(250));
 
 impl Servers {
     /// The token for DNS queries.
@@ -29,7 +29,7 @@ impl Servers {
         newer: impl FnOnce(Duration) -> Option<DnsAnswer>,
     ) -> Option<DnsAnswer> {
         // Resolvers retry on their own.
-        let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: Some(LIMIT) };
+        let patience = RetryPolicy { until: Instant::now(), repeatable: true, limit: Some(DNS_SERVER_TIMEOUT) };
         let token = self.token(|access| access.token(TokenUse::Dns));
         let answered = self.call_rate_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;
         match self.access.settings.serves_cached() {

@@ -50,7 +50,7 @@ pub use dns::DNS_STALE_AFTER;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The maximum number of servers that this agent announces itself to at once. Gossip informs the others.
-const INTRODUCED_MAX: usize = 8;
+const ANNOUNCE_SERVERS_MAX: usize = 8;
 
 /// A client agent's list of servers, shared by all its requests.
 pub struct Servers {
@@ -64,7 +64,7 @@ pub struct Servers {
     /// The number of gossip members.
     members: AtomicUsize,
     /// Event counters that other tasks wait on.
-    happened: Happened,
+    happened: ServerEvents,
     /// Responses that are served while no server is reachable.
     pub seen: StaleResponses,
     dns_cache: StaleDnsAnswers,
@@ -77,7 +77,7 @@ pub struct Servers {
 
 /// Counters of server list events.
 #[derive(Default)]
-struct Happened {
+struct ServerEvents {
     /// A server was added or removed.
     changed: Count,
     /// A server was added.
@@ -143,7 +143,7 @@ impl Servers {
         let seen = StaleResponses::new(env.clone(), seen_bytes_max - seen_bytes_max / 5);
         let dns_cache = StaleDnsAnswers::new(env.clone(), seen_bytes_max / 5);
         let members = AtomicUsize::new(1);
-        let happened = Happened::default();
+        let happened = ServerEvents::default();
         let take_tokens = AtomicBool::new(false);
         Arc::new(Servers {
             env,
@@ -167,7 +167,7 @@ impl Servers {
         self
     }
 
-    /// As [`Servers::ask`], within `limits.rpc_rate`.
+    /// As [`Servers::call_with_retries`], within `limits.rpc_rate`.
     async fn call_rate_limited<T, F>(
         &self,
         patience: RetryPolicy,
@@ -177,7 +177,7 @@ impl Servers {
         F: Future<Output = Result<T, CallError>>,
     {
         self.admit()?;
-        self.ask(patience, call).await
+        self.call_with_retries(patience, call).await
     }
 
     /// Counts a request against `limits.rpc_rate`.
@@ -193,7 +193,7 @@ impl Servers {
     }
 
     /// Evicts all cached responses.
-    pub fn forget(&self) {
+    pub fn clear_caches(&self) {
         self.seen.clear();
         self.dns_cache.clear();
     }
@@ -217,7 +217,7 @@ impl Servers {
                 }
                 Output::Gone(address) => {
                     tracing::info!(server = %address, "Removing server");
-                    self.pool.forget(*address);
+                    self.pool.remove_peer(*address);
                 }
             }
         }
@@ -233,7 +233,11 @@ impl Servers {
     }
 
     /// Tries the servers in order until one responds, and retries as the policy allows.
-    pub async fn ask<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, ForwardError>
+    pub async fn call_with_retries<T, F>(
+        &self,
+        patience: RetryPolicy,
+        call: impl Fn(SocketAddr) -> F,
+    ) -> Result<T, ForwardError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
@@ -241,7 +245,7 @@ impl Servers {
         let mut backoff = BACKOFF;
         loop {
             let seen = self.happened.changed.get();
-            let failure = match self.ask_each(patience, &call).await {
+            let failure = match self.try_each_server(patience, &call).await {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
@@ -258,14 +262,18 @@ impl Servers {
     }
 
     /// Tries each server at most once.
-    async fn ask_each<T, F>(&self, patience: RetryPolicy, call: impl Fn(SocketAddr) -> F) -> Result<T, ForwardError>
+    async fn try_each_server<T, F>(
+        &self,
+        patience: RetryPolicy,
+        call: impl Fn(SocketAddr) -> F,
+    ) -> Result<T, ForwardError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
         let mut failure = ForwardError::NoServers;
         let order: Vec<SocketAddr> = self.list().order().collect();
         for address in order {
-            match self.ask_one(address, patience.limit, call(address)).await {
+            match self.call_server(address, patience.limit, call(address)).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => {
                     tracing::debug!(server = %address, %error, "RPC failed to server");
@@ -281,7 +289,7 @@ impl Servers {
     }
 
     /// Waits for one server's response, until `limit` elapses or the server is no longer alive.
-    async fn ask_one<T>(
+    async fn call_server<T>(
         &self,
         address: SocketAddr,
         limit: Option<Duration>,
@@ -296,13 +304,13 @@ impl Servers {
         tokio::select! {
             biased;
             answer = call => answer,
-            () = self.gone(address) => Err(CallError::Lost("the server left the cluster or failed".to_owned())),
+            () = self.wait_until_gone(address) => Err(CallError::Lost("the server left the cluster or failed".to_owned())),
             () = too_slow => Err(CallError::Lost("timed out waiting for the server".to_owned())),
         }
     }
 
     /// Resolves when this server stops being alive in gossip. Never resolves if it is not alive now.
-    async fn gone(&self, address: SocketAddr) {
+    async fn wait_until_gone(&self, address: SocketAddr) {
         let mut seen = self.happened.changed.get();
         if !self.list().is_alive(address) {
             std::future::pending::<()>().await;
@@ -376,7 +384,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
 /// but know no clients until the next gossip state exchange.
 async fn introduce(pool: GossipHandle, datacenter: String) {
     // An agent that is leaving is removed on purpose, and joining would add it back.
-    let stays = pool.look(|machine| machine.me().status == Status::Alive).await;
+    let stays = pool.inspect(|machine| machine.me().status == Status::Alive).await;
     if stays != Ok(true) {
         return;
     }
@@ -385,7 +393,8 @@ async fn introduce(pool: GossipHandle, datacenter: String) {
     let heard: BTreeSet<String> =
         heard.filter(|server| server.presence == Presence::Alive).map(|server| server.name).collect();
     let members = roster.members.iter().filter(|member| heard.contains(&*member.profile.name));
-    let hosts: Vec<String> = members.take(INTRODUCED_MAX).map(|member| member.profile.address.to_string()).collect();
+    let hosts: Vec<String> =
+        members.take(ANNOUNCE_SERVERS_MAX).map(|member| member.profile.address.to_string()).collect();
     if let Err(error) = pool.join(&hosts).await {
         tracing::debug!(%error, "could not contact the servers over gossip");
     }

@@ -17,7 +17,7 @@ impl Servers {
         self.metrics.count(Counter::Rpc);
         let head = Head::Http(HttpHead::of(request, ""));
         let call = self.pool.forward_http(address, &head, request.body.clone());
-        let failure = match self.ask_one(address, Some(limit), call).await {
+        let failure = match self.call_server(address, Some(limit), call).await {
             Ok(response) if request.has("dc") || !is_unavailable(&response) => return Ok(response),
             Ok(_) => ForwardError::Unreachable("the server has no leader".to_owned()),
             Err(error) => ForwardError::of(error, true),

@@ -13,7 +13,7 @@ use crate::rpc::PeerIdentity;
 
 const HOLD: Duration = Duration::from_secs(7);
 
-fn nobody() -> Arc<Servers> {
+fn no_servers() -> Arc<Servers> {
     let env = Env::real();
     let identity =
         PeerIdentity { datacenter: "dc1".into(), node: "c1".into(), cluster: Arc::new(|| None), tls: Arc::default() };
@@ -31,13 +31,13 @@ fn candidate(place: u8, presence: Presence) -> Candidate {
     Candidate { server, expect: 3, bootstrap: false, cluster: Some(7), level: 1 }
 }
 
-fn three() -> Arc<Servers> {
-    let servers = nobody();
+fn three_servers() -> Arc<Servers> {
+    let servers = no_servers();
     servers.step(Input::Servers((1..=3).map(|place| candidate(place, Presence::Alive)).collect()));
     servers
 }
 
-fn patience(repeatable: bool) -> RetryPolicy {
+fn retry_policy(repeatable: bool) -> RetryPolicy {
     RetryPolicy { until: Instant::now() + HOLD, repeatable, limit: None }
 }
 
@@ -51,10 +51,10 @@ fn lost() -> CallError {
 
 #[tokio::test(start_paused = true)]
 async fn an_unreachable_server_is_skipped_and_moved_to_the_end() {
-    let servers = three();
+    let servers = three_servers();
     let first = servers.list().order().next().expect("there are three");
     let ask = async |to| if to == first { Err(unsent()) } else { Ok(to) };
-    let answered = servers.ask(patience(false), ask).await;
+    let answered = servers.call_with_retries(retry_policy(false), ask).await;
     assert!(answered.is_ok_and(|by| by != first));
     assert_eq!(servers.list().order().last(), Some(first));
 }
@@ -66,35 +66,41 @@ async fn a_request_with_an_unknown_outcome_is_retried_only_if_idempotent() {
         0 => Err(lost()),
         _ => Ok(()),
     };
-    assert_eq!(three().ask(patience(false), ask).await, Err(ForwardError::Unknown("broken".into())));
+    assert_eq!(
+        three_servers().call_with_retries(retry_policy(false), ask).await,
+        Err(ForwardError::Unknown("broken".into()))
+    );
     assert_eq!(asked.swap(0, Ordering::Relaxed), 1);
-    assert_eq!(three().ask(patience(true), ask).await, Ok(()));
+    assert_eq!(three_servers().call_with_retries(retry_policy(true), ask).await, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_is_held_until_a_server_appears() {
-    let (servers, started) = (nobody(), Instant::now());
+    let (servers, started) = (no_servers(), Instant::now());
     let appears = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         servers.step(Input::Servers(vec![candidate(1, Presence::Alive)]));
     };
-    let (answered, ()) = tokio::join!(servers.ask(patience(false), async |to| Ok(to)), appears);
+    let (answered, ()) = tokio::join!(servers.call_with_retries(retry_policy(false), async |to| Ok(to)), appears);
     assert_eq!((answered, started.elapsed().as_secs()), (Ok(address(1)), 3));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_fails_after_the_hold_time() {
     let started = Instant::now();
-    assert_eq!(nobody().ask(patience(true), async |_| Ok(())).await, Err(ForwardError::NoServers));
+    assert_eq!(
+        no_servers().call_with_retries(retry_policy(true), async |_| Ok(())).await,
+        Err(ForwardError::NoServers)
+    );
     assert_eq!(started.elapsed(), HOLD);
-    let answered = three().ask(patience(true), async |_| Err::<(), _>(unsent())).await;
+    let answered = three_servers().call_with_retries(retry_policy(true), async |_| Err::<(), _>(unsent())).await;
     assert_eq!(answered, Err(ForwardError::Unreachable("refused".into())));
     assert_eq!(started.elapsed(), 2 * HOLD);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_fails_over_when_gossip_marks_its_server_failed() {
-    let servers = three();
+    let servers = three_servers();
     let first = servers.list().order().next().expect("there are three");
     let falls_silent = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -105,27 +111,27 @@ async fn a_request_fails_over_when_gossip_marks_its_server_failed() {
         true => std::future::pending().await,
         false => Ok(to),
     };
-    let (answered, ()) = tokio::join!(servers.ask(patience(true), ask), falls_silent);
+    let (answered, ()) = tokio::join!(servers.call_with_retries(retry_policy(true), ask), falls_silent);
     assert!(answered.is_ok_and(|by| by != first));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_fails_over_when_its_server_times_out() {
-    let servers = three();
+    let servers = three_servers();
     let first = servers.list().order().next().expect("there are three");
     let ask = async |to| match to == first {
         true => std::future::pending().await,
         false => Ok(to),
     };
-    let patience = RetryPolicy { limit: Some(Duration::from_secs(2)), ..patience(true) };
+    let patience = RetryPolicy { limit: Some(Duration::from_secs(2)), ..retry_policy(true) };
     let started = Instant::now();
-    assert!(servers.ask(patience, ask).await.is_ok());
+    assert!(servers.call_with_retries(patience, ask).await.is_ok());
     assert_eq!(started.elapsed().as_secs(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn server_errors_are_not_cached() {
-    let servers = nobody();
+    let servers = no_servers();
     servers.seen.remember("a", &Response::text(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
     assert!(servers.seen.recall("a").is_none());
 }

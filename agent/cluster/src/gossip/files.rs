@@ -17,7 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use tokio::sync::watch;
 
 /// How long peer changes are batched before they are written.
-const PEERS_PAUSE: Duration = Duration::from_millis(500);
+const PEERS_WRITE_DELAY: Duration = Duration::from_millis(500);
 
 /// The peers to rejoin at the next start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(super) struct Files {
 
 impl Files {
     /// Returns the paths in this data directory.
-    pub(super) fn below(data_dir: &Path) -> Files {
+    pub(super) fn in_data_dir(data_dir: &Path) -> Files {
         let folder = data_dir.join("serf");
         Files { keys: folder.join("local.keyring"), peers: folder.join("local.snapshot") }
     }
@@ -107,12 +107,12 @@ impl Files {
 
 /// Saves the peers on every change, until the channel closes. Losing all peers does not clear the file. Leaving does,
 /// unless `rejoin_after_leave` is set.
-pub(super) async fn keep_peers(files: Files, mut changed: watch::Receiver<Arc<Peers>>, rejoin_after_leave: bool) {
+pub(super) async fn persist_peers(files: Files, mut changed: watch::Receiver<Arc<Peers>>, rejoin_after_leave: bool) {
     let mut written = None;
     loop {
         let is_last = changed.changed().await.is_err();
         if !is_last && !changed.borrow_and_update().left {
-            tokio::time::sleep(PEERS_PAUSE).await;
+            tokio::time::sleep(PEERS_WRITE_DELAY).await;
         }
         let peers = Arc::clone(&changed.borrow_and_update());
         let text = match peers.left {
@@ -147,7 +147,7 @@ pub fn save_keyring(data_dir: &Path, keys: &[String]) -> Result<(), String> {
         return Ok(());
     }
     let keys = keys.iter().map(|key| decode_key(key)).collect::<Result<Vec<Key>, String>>()?;
-    Files::below(data_dir).store_keys(&KeyRing::new(keys))
+    Files::in_data_dir(data_dir).store_keys(&KeyRing::new(keys))
 }
 
 /// Encodes a key in Consul's format.
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn the_configured_key_is_stored_and_the_file_then_takes_precedence() {
         let folder = tempfile::tempdir().expect("a folder");
-        let files = Files::below(folder.path());
+        let files = Files::in_data_dir(folder.path());
         assert!(files.load_keys(None).expect("no file is no error").is_empty());
         assert!(!files.keys.exists(), "a plain pool writes nothing");
         files.load_keys(Some(key(1))).expect("a key");
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn a_keyring_may_be_utf8_or_utf16_with_a_bom() {
         let folder = tempfile::tempdir().expect("a folder");
-        let files = Files::below(folder.path());
+        let files = Files::in_data_dir(folder.path());
         let written = "\u{feff}[\"MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1u\"]\r\n";
         let utf16: Vec<u8> = written.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [written.as_bytes(), &utf16] {
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn an_invalid_keyring_error_includes_the_path() {
         let folder = tempfile::tempdir().expect("a folder");
-        let files = Files::below(folder.path());
+        let files = Files::in_data_dir(folder.path());
         for text in ["", "[]", "[\"x\"]", "[\"Zm9v\"]", "{}"] {
             agent_runtime::durable_file::replace_secret(&files.keys, text.as_bytes()).expect("written");
             let refused = files.load_keys(None).expect_err(text);
@@ -234,19 +234,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn peers_are_stored_until_the_agent_leaves() {
         let folder = tempfile::tempdir().expect("a folder");
-        let files = Files::below(folder.path());
+        let files = Files::in_data_dir(folder.path());
         let (peers, changed) = watch::channel(Arc::default());
-        let keeper = tokio::spawn(keep_peers(files.clone(), changed, false));
+        let keeper = tokio::spawn(persist_peers(files.clone(), changed, false));
         let address: SocketAddr = "10.0.0.2:8301".parse().expect("an address");
         peers.send_replace(Arc::new(Peers { left: false, living: vec![("b".into(), address)] }));
-        tokio::time::sleep(PEERS_PAUSE * 2).await;
+        tokio::time::sleep(PEERS_WRITE_DELAY * 2).await;
         peers.send_replace(Arc::new(Peers::default()));
         drop(peers);
         keeper.await.expect("it ends");
         assert_eq!(files.load_peers(), [address], "having lost everybody is no reason to forget them");
 
         let (peers, changed) = watch::channel(Arc::default());
-        let keeper = tokio::spawn(keep_peers(files.clone(), changed, false));
+        let keeper = tokio::spawn(persist_peers(files.clone(), changed, false));
         peers.send_replace(Arc::new(Peers { left: true, living: Vec::new() }));
         drop(peers);
         keeper.await.expect("it ends");

@@ -130,11 +130,11 @@ impl GossipHandle {
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
-    pub async fn look<T: Send + 'static>(
+    pub async fn inspect<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Gossip) -> T + Send + 'static,
     ) -> Result<T, GossipError> {
-        self.ask(|reply| {
+        self.send_request(|reply| {
             Request::Inspect(Box::new(move |machine| {
                 // The caller may have dropped the receiver.
                 let _ = reply.send(look(machine));
@@ -152,7 +152,7 @@ impl GossipHandle {
         let (contacted, failures) = match found.is_empty() {
             true => (0, Vec::new()),
             false => self
-                .ask(|reply| Request::Join { addresses: found, reply })
+                .send_request(|reply| Request::Join { addresses: found, reply })
                 .await
                 .map_err(|error| JoinError { reasons: vec![error.to_string()] })?,
         };
@@ -165,7 +165,7 @@ impl GossipHandle {
     /// # Errors
     /// [`GossipError::Stopped`].
     pub async fn leave(&self) -> Result<(), GossipError> {
-        self.ask(|reply| Request::Leave { reply }).await
+        self.send_request(|reply| Request::Leave { reply }).await
     }
 
     /// Marks a failed member as left, and with `prune` reaps it immediately. Returns whether the member exists.
@@ -173,7 +173,7 @@ impl GossipHandle {
     /// # Errors
     /// [`GossipError::Stopped`].
     pub async fn force_leave(&self, name: &str, prune: bool) -> Result<bool, GossipError> {
-        self.ask(|reply| Request::ForceLeave { name: name.to_owned(), prune, reply }).await
+        self.send_request(|reply| Request::ForceLeave { name: name.to_owned(), prune, reply }).await
     }
 
     /// Replaces this member's tags.
@@ -189,7 +189,7 @@ impl GossipHandle {
     /// # Errors
     /// [`GossipError::Stopped`].
     pub async fn fire(&self, fired: BoundedEvent) -> Result<(), GossipError> {
-        self.ask(|reply| Request::Fire { fired, reply }).await
+        self.send_request(|reply| Request::Fire { fired, reply }).await
     }
 
     /// Asks every member to list or change its keys.
@@ -197,10 +197,10 @@ impl GossipHandle {
     /// # Errors
     /// [`GossipError::Stopped`].
     pub async fn keys(&self, operation: KeyOperation) -> Result<KeyReport, GossipError> {
-        self.ask(|reply| Request::Keys { operation, reply }).await
+        self.send_request(|reply| Request::Keys { operation, reply }).await
     }
 
-    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Result<T, GossipError> {
+    async fn send_request<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Result<T, GossipError> {
         let (reply, answer) = oneshot::channel();
         self.requests.send(request(reply)).await.map_err(|_| GossipError::Stopped)?;
         answer.await.map_err(|_| GossipError::Stopped)

@@ -39,15 +39,15 @@ impl ReceivedEvents {
 }
 
 /// Decides which user events apply to this agent.
-pub struct Interest {
+pub struct UserEventFilter {
     node: String,
     local: Box<dyn Fn() -> Arc<LocalView> + Send + Sync>,
 }
 
-impl Interest {
+impl UserEventFilter {
     /// Creates the filter for the agent `node`, whose services `local` returns.
-    pub fn new(node: &str, local: Box<dyn Fn() -> Arc<LocalView> + Send + Sync>) -> Interest {
-        Interest { node: node.to_owned(), local }
+    pub fn new(node: &str, local: Box<dyn Fn() -> Arc<LocalView> + Send + Sync>) -> UserEventFilter {
+        UserEventFilter { node: node.to_owned(), local }
     }
 
     /// Whether an event applies to this agent. An invalid filter matches no agent.
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn filters_select_nodes_and_services() {
-        let interest = Interest::new("web-1", Box::new(|| Arc::new(LocalView::default())));
+        let interest = UserEventFilter::new("web-1", Box::new(|| Arc::new(LocalView::default())));
         let cases = [("", "", true), ("^web", "", true), ("^db", "", false), ("(", "", false), ("", "web", false)];
         for (node, service, expected) in cases {
             assert_eq!(interest.concerns(&fired(node, service)), expected, "{node} {service}");

@@ -7,9 +7,9 @@ use agent_core::gossip::{Event, Member, Note};
 /// Logs an event.
 pub(super) fn event(event: &Event) {
     match event {
-        Event::MemberUp(member) => tracing::info!("serf: EventMemberJoin: {}", shown(member)),
-        Event::MemberFailed(member) => tracing::info!("serf: EventMemberFailed: {}", shown(member)),
-        Event::MemberLeft(member) => tracing::info!("serf: EventMemberLeave: {}", shown(member)),
+        Event::MemberUp(member) => tracing::info!("serf: EventMemberJoin: {}", name_and_ip(member)),
+        Event::MemberFailed(member) => tracing::info!("serf: EventMemberFailed: {}", name_and_ip(member)),
+        Event::MemberLeft(member) => tracing::info!("serf: EventMemberLeave: {}", name_and_ip(member)),
         Event::MemberChanged(member) => tracing::info!("serf: EventMemberUpdate: {}", member.profile.name),
         Event::MemberReaped(member) => tracing::info!("serf: EventMemberReap: {}", member.profile.name),
         Event::UserEvent(event) => {
@@ -21,7 +21,7 @@ pub(super) fn event(event: &Event) {
     }
 }
 
-fn shown(member: &Member) -> String {
+fn name_and_ip(member: &Member) -> String {
     format!("{} {}", member.profile.name, member.profile.address.ip())
 }
 

@@ -42,11 +42,11 @@ pub use addresses::resolve;
 pub use files::save_keyring;
 pub use files::{decode_key, encode_key};
 pub use handle::{GossipError, GossipHandle, JoinError, Roster};
-pub use heard::{Interest, ReceivedEvents};
+pub use heard::{ReceivedEvents, UserEventFilter};
 pub use settings::{MemberIdentity, PoolSettings, RetryJoin};
 
 /// The capacity of the gossip task's request queue. Senders wait when it is full.
-const REQUESTS: usize = 64;
+const REQUEST_QUEUE_CAPACITY: usize = 64;
 
 /// The number of attempts to find an ephemeral port that is free for both TCP and UDP.
 const PORT_TRIES: usize = 16;
@@ -128,11 +128,11 @@ pub async fn start(
     let files = settings.files();
     let keys = load_keys(&settings, files.clone()).await?;
     let peers_before = load_peers(files.clone()).await;
-    let config = settings.machine(bound.address, keys, env.clock.wall_ms());
-    let interest = Interest::new(&settings.identity.name, local);
+    let config = settings.gossip_config(bound.address, keys, env.clock.wall_ms());
+    let interest = UserEventFilter::new(&settings.identity.name, local);
     let machine = Gossip::new(env.now(), config, rng(&env));
 
-    let (requests, queue) = mpsc::channel(REQUESTS);
+    let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let (roster, heard) = (Latest::new(Roster::of(&machine, 1)), Latest::new(ReceivedEvents::default()));
     let (rosters, events) = (roster.clone(), heard.clone());
     let (peers, changed) = watch::channel(Arc::default());
@@ -142,7 +142,7 @@ pub async fn start(
     let network = Arc::clone(&env.network);
     tasks.spawn(streams::accept(bound.listener, arriving, Arc::clone(&limits), stop.clone()));
     if let Some(files) = files.clone() {
-        tasks.spawn(files::keep_peers(files, changed, settings.rejoin_after_leave));
+        tasks.spawn(files::persist_peers(files, changed, settings.rejoin_after_leave));
     }
     let keys = files.filter(|_| settings.keyring_file);
     let parts = task::Parts {

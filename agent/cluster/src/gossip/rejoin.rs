@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use super::handle::GossipHandle;
 
 /// The number of peers contacted per attempt.
-const AT_A_TIME: usize = 8;
+const REJOIN_BATCH_SIZE: usize = 8;
 
 /// Tries these peers in batches until one responds.
 pub(super) async fn rejoin(pool: GossipHandle, peers: Vec<SocketAddr>) {
-    for some in peers.chunks(AT_A_TIME) {
+    for some in peers.chunks(REJOIN_BATCH_SIZE) {
         let hosts: Vec<String> = some.iter().map(SocketAddr::to_string).collect();
         tracing::info!("Attempting re-join to previously known nodes: {}", hosts.join(" "));
         if pool.join(&hosts).await.is_ok() {

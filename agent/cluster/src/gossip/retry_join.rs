@@ -17,7 +17,7 @@ use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
 
 /// The initial backoff after a failed join, which doubles up to `retry_interval`. It is short so that an agent that
 /// starts a second before the others does not stay alone for 30 seconds.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const JOIN_BACKOFF_MIN: Duration = Duration::from_secs(1);
 
 /// Queries an auto-join provider for addresses.
 pub type Discover = fn(Provider) -> BoxFuture<'static, Result<Vec<String>, String>>;
@@ -42,9 +42,9 @@ pub async fn maintain_membership(
     tracing::info!(cluster = "LAN", "Joining cluster...");
     join_first(&pool, &wanted, discover).await?;
     // This fails only after the agent has stopped.
-    while let Ok(me) = pool.look(|machine| machine.me()).await {
+    while let Ok(me) = pool.inspect(|machine| machine.me()).await {
         let roster = pool.roster();
-        if !is_lost(&me, &roster) || find_again(&pool, &wanted, discover).await == Search::Pointless {
+        if !is_lost(&me, &roster) || rejoin_cluster(&pool, &wanted, discover).await == RejoinOutcome::Pointless {
             pool.roster_changed(roster.version).await;
         }
     }
@@ -55,7 +55,7 @@ pub async fn maintain_membership(
 async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Result<(), &'static str> {
     let RetryJoin { addresses, interval, attempts_max } = wanted;
     let mut attempts = 0;
-    let mut backoff = Backoff::new(if *attempts_max > 0 { *interval } else { FIRST_PAUSE }, *interval);
+    let mut backoff = Backoff::new(if *attempts_max > 0 { *interval } else { JOIN_BACKOFF_MIN }, *interval);
     while !join(pool, addresses, discover).await {
         attempts += 1;
         if *attempts_max > 0 && attempts > *attempts_max {
@@ -70,7 +70,7 @@ async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover)
 
 /// The outcome of rejoining.
 #[derive(Debug, PartialEq, Eq)]
-enum Search {
+enum RejoinOutcome {
     /// The needed members are back, or this agent is leaving.
     Over,
     /// All join addresses are this agent's own.
@@ -78,17 +78,17 @@ enum Search {
 }
 
 /// Retries joining until the pool has the members that this agent needs, whichever side reconnected.
-async fn find_again(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Search {
-    let mut backoff = Backoff::new(FIRST_PAUSE, wanted.interval);
+async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> RejoinOutcome {
+    let mut backoff = Backoff::new(JOIN_BACKOFF_MIN, wanted.interval);
     loop {
         tokio::time::sleep(backoff.next_delay()).await;
-        let Ok(me) = pool.look(|machine| machine.me()).await else { return Search::Over };
+        let Ok(me) = pool.inspect(|machine| machine.me()).await else { return RejoinOutcome::Over };
         if me.status != Status::Alive || !is_lost(&me, &pool.roster()) {
-            return Search::Over;
+            return RejoinOutcome::Over;
         }
         tracing::info!(cluster = "LAN", "Lost the cluster, joining again...");
-        if join(pool, &wanted.addresses, discover).await && is_only_here(&me, &wanted.addresses) {
-            return Search::Pointless;
+        if join(pool, &wanted.addresses, discover).await && are_all_own_addresses(&me, &wanted.addresses) {
+            return RejoinOutcome::Pointless;
         }
     }
 }
@@ -150,7 +150,7 @@ fn is_lost(me: &Member, roster: &Roster) -> bool {
 
 /// Whether all addresses are this agent's own IP address. Host names do not qualify, because they may later resolve to
 /// other hosts.
-fn is_only_here(me: &Member, addresses: &[String]) -> bool {
+fn are_all_own_addresses(me: &Member, addresses: &[String]) -> bool {
     let here = me.profile.address;
     let is_here = |text: &String| match text.parse::<SocketAddr>() {
         Ok(address) => address == here,
@@ -218,17 +218,17 @@ mod tests {
             (vec!["servers.internal"], false),
         ] {
             let named: Vec<String> = addresses.iter().map(|address| (*address).to_owned()).collect();
-            assert_eq!(is_only_here(&member(7, true, Status::Alive), &named), expected, "{addresses:?}");
+            assert_eq!(are_all_own_addresses(&member(7, true, Status::Alive), &named), expected, "{addresses:?}");
         }
     }
 
     /// A loopback network in which every name resolves to the same address.
-    struct OneName {
+    struct FixedResolver {
         network: Arc<dyn Network>,
         leads_to: Arc<Mutex<SocketAddr>>,
     }
 
-    impl Network for OneName {
+    impl Network for FixedResolver {
         fn listen<'a>(&'a self, address: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
             self.network.listen(address)
         }
@@ -271,7 +271,7 @@ mod tests {
         let (real, mut tasks) = (Env::real(), JoinSet::new());
         let (first, address) = run("s1", Some(8300), real.clone(), &mut tasks).await;
         let leads_to = Arc::new(Mutex::new(address));
-        let network = OneName { network: real.network.clone(), leads_to: leads_to.clone() };
+        let network = FixedResolver { network: real.network.clone(), leads_to: leads_to.clone() };
         let env = Env::new(real.clock.clone(), real.random.clone(), Arc::new(network));
         let (client, _) = run("c1", None, env, &mut tasks).await;
         let (addresses, interval) = (vec!["servers.internal".to_owned()], Duration::from_millis(20));

@@ -148,11 +148,11 @@ impl PoolSettings {
 
     /// The paths of the gossip files.
     pub(super) fn files(&self) -> Option<Files> {
-        self.data_dir.as_deref().map(Files::below)
+        self.data_dir.as_deref().map(Files::in_data_dir)
     }
 
     /// Builds the configuration of the gossip state machine.
-    pub(super) fn machine(&self, bound: SocketAddr, keys: KeyRing, wall_ms: u64) -> gossip::Config {
+    pub(super) fn gossip_config(&self, bound: SocketAddr, keys: KeyRing, wall_ms: u64) -> gossip::Config {
         let MemberIdentity { name, id, datacenter, .. } = &self.identity;
         let id = uuid::Uuid::parse_str(id).unwrap_or_default().as_u128();
         let port = if self.advertise.port() == 0 { bound.port() } else { self.advertise.port() };

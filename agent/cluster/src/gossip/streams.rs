@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 const INCOMING_MAX: usize = 64;
 
 /// The maximum number of open inbound streams from one IP address.
-const INCOMING_OF_ONE_MAX: usize = 16;
+const INCOMING_PER_IP_MAX: usize = 16;
 
 /// The timeout of an inbound stream.
 const INCOMING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ const LARGE_BYTES: usize = 64 * 1024;
 const LARGE_MAX: usize = 4;
 
 /// The backoff after an accept error, which persists while a system resource is exhausted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The result of reading an inbound stream.
 pub(super) enum StreamOutcome {
@@ -110,7 +110,7 @@ pub(super) async fn accept(
             Event::Accepted(Ok((stream, Some(from)))) => {
                 let address = from.ip();
                 let of_one = open.get(&address).copied().unwrap_or(0);
-                if streams.len() >= INCOMING_MAX || of_one >= INCOMING_OF_ONE_MAX {
+                if streams.len() >= INCOMING_MAX || of_one >= INCOMING_PER_IP_MAX {
                     limits.refused.fetch_add(1, Ordering::Relaxed);
                     continue;
                 }
@@ -125,7 +125,7 @@ pub(super) async fn accept(
             Event::Accepted(Ok((_, None))) => {}
             Event::Accepted(Err(error)) => {
                 tracing::debug!(%error, "could not accept a gossip connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }

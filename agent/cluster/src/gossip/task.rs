@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use super::files::{Files, Peers};
 use super::handle::{JoinOutcome, Request, Roster};
-use super::heard::{Interest, ReceivedEvents};
+use super::heard::{ReceivedEvents, UserEventFilter};
 use super::log;
 use super::published::Latest as Verbosity;
 use super::streams::{self, Limits, StreamOutcome};
@@ -41,7 +41,7 @@ pub(super) struct Publishers {
     pub roster: Verbosity<Roster>,
     pub heard: Verbosity<ReceivedEvents>,
     pub peers: watch::Sender<Arc<Peers>>,
-    pub interest: Interest,
+    pub interest: UserEventFilter,
 }
 
 /// An event that wakes the loop.
@@ -57,7 +57,7 @@ enum Wake {
 
 /// The pending requests that await a reply.
 #[derive(Default)]
-struct Waiting {
+struct PendingReplies {
     next_ticket: u64,
     joins: BTreeMap<Ticket, oneshot::Sender<JoinOutcome>>,
     keys: BTreeMap<Ticket, oneshot::Sender<KeyReport>>,
@@ -66,7 +66,7 @@ struct Waiting {
     streams: BTreeMap<RequestId, oneshot::Sender<Vec<u8>>>,
 }
 
-impl Waiting {
+impl PendingReplies {
     fn ticket(&mut self) -> Ticket {
         self.next_ticket += 1;
         Ticket(self.next_ticket)
@@ -81,13 +81,13 @@ struct Task {
     keys: Option<Files>,
     published: Publishers,
     dials: JoinSet<(StreamId, Result<Vec<u8>, String>)>,
-    waiting: Waiting,
+    waiting: PendingReplies,
 }
 
 /// Runs until `stop` turns true.
 pub(super) async fn run(parts: Parts, published: Publishers, mut stop: watch::Receiver<bool>) {
     let Parts { env, machine, socket, mut arrivals, mut requests, limits, keys } = parts;
-    let (dials, waiting) = (JoinSet::new(), Waiting::default());
+    let (dials, waiting) = (JoinSet::new(), PendingReplies::default());
     let mut task = Task { env, machine, socket, limits, keys, published, dials, waiting };
     let mut buffer = [0; BUFFER_BYTES];
     loop {
@@ -125,7 +125,7 @@ pub(super) async fn run(parts: Parts, published: Publishers, mut stop: watch::Re
             Wake::Stop => return,
             Wake::Nothing => tokio::task::yield_now().await,
             Wake::Due => task.step(Input::Tick).await,
-            Wake::Asked(request) => task.asked(request).await,
+            Wake::Asked(request) => task.handle_request(request).await,
             Wake::Answered(stream, Ok(bytes)) => task.step(Input::StreamReply { stream, bytes }).await,
             Wake::Answered(stream, Err(reason)) => task.step(Input::StreamFailed { stream, reason }).await,
             Wake::Arrived(StreamOutcome::Broken { from }) => task.step(Input::StreamBroken { from }).await,
@@ -141,7 +141,7 @@ pub(super) async fn run(parts: Parts, published: Publishers, mut stop: watch::Re
 }
 
 impl Task {
-    async fn asked(&mut self, request: Request) {
+    async fn handle_request(&mut self, request: Request) {
         match request {
             Request::Inspect(look) => look(&self.machine),
             Request::Join { addresses, reply } => {
@@ -194,7 +194,7 @@ impl Task {
                 Output::Event(event) => {
                     log::event(&event);
                     roster_changed |= is_about_members(&event);
-                    self.happened(event).await;
+                    self.handle_event(event).await;
                 }
                 Output::Note(note) => log::note(&note),
             }
@@ -212,7 +212,7 @@ impl Task {
     }
 
     /// Publishes an event or replies to the request that awaits it. The caller may have dropped the receiver.
-    async fn happened(&mut self, event: Event) {
+    async fn handle_event(&mut self, event: Event) {
         match event {
             Event::UserEvent(event) => {
                 if self.published.interest.concerns(&event.fired) {

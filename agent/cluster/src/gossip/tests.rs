@@ -9,14 +9,14 @@ use tokio::net::TcpStream;
 use super::*;
 
 /// A running member, which stops when dropped.
-struct Running {
+struct TestMember {
     handle: GossipHandle,
     address: SocketAddr,
     stop: watch::Sender<bool>,
     tasks: JoinSet<()>,
 }
 
-async fn start_with(name: &str, change: impl FnOnce(&mut PoolSettings)) -> Running {
+async fn start_with(name: &str, change: impl FnOnce(&mut PoolSettings)) -> TestMember {
     let env = Env::real();
     let id = env.uuid();
     let identity =
@@ -29,15 +29,15 @@ async fn start_with(name: &str, change: impl FnOnce(&mut PoolSettings)) -> Runni
     let mut tasks = JoinSet::new();
     let deps = Deps { env, settings, bound, local: Box::new(|| Arc::new(LocalView::default())) };
     let handle = start(deps, &mut tasks, &stopped).await.expect("a pool in memory starts");
-    Running { handle, address, stop, tasks }
+    TestMember { handle, address, stop, tasks }
 }
 
-async fn pool(name: &str) -> Running {
+async fn pool(name: &str) -> TestMember {
     start_with(name, |_| {}).await
 }
 
 /// Waits until the named member has this status, and returns the roster.
-async fn until(pool: &GossipHandle, name: &str, status: Status) -> Arc<Roster> {
+async fn wait_for_status(pool: &GossipHandle, name: &str, status: Status) -> Arc<Roster> {
     let mut roster = pool.roster();
     while !roster.members.iter().any(|member| *member.profile.name == *name && member.status == status) {
         roster = pool.roster_changed(roster.version).await;
@@ -48,7 +48,7 @@ async fn until(pool: &GossipHandle, name: &str, status: Status) -> Arc<Roster> {
 #[tokio::test]
 async fn a_lone_member_has_no_deadline() {
     let alone = pool("alone").await;
-    assert_eq!(alone.handle.look(|pool| pool.deadline()).await, Ok(None));
+    assert_eq!(alone.handle.inspect(|pool| pool.deadline()).await, Ok(None));
     assert_eq!(alone.handle.roster().members.len(), 1);
 }
 
@@ -56,9 +56,9 @@ async fn a_lone_member_has_no_deadline() {
 async fn members_see_each_other_join_and_leave() {
     let (one, two) = (pool("one").await, pool("two").await);
     assert_eq!(two.handle.join(&[one.address.to_string()]).await, Ok(1));
-    until(&one.handle, "two", Status::Alive).await;
+    wait_for_status(&one.handle, "two", Status::Alive).await;
     two.handle.leave().await.expect("it is running");
-    let roster = until(&one.handle, "two", Status::Left).await;
+    let roster = wait_for_status(&one.handle, "two", Status::Left).await;
     assert_eq!(roster.members.len(), 2);
 }
 
@@ -80,7 +80,7 @@ async fn a_malformed_frame_is_counted_and_its_stream_closed() {
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.expect("it closes the stream");
     // The frame is counted as malformed.
-    assert_eq!(one.handle.look(|pool| pool.counters().malformed).await, Ok(1));
+    assert_eq!(one.handle.inspect(|pool| pool.counters().malformed).await, Ok(1));
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn an_oversized_frame_is_not_read() {
 
 /// Waits until the count of malformed messages reaches `count`.
 async fn until_malformed(pool: &GossipHandle, count: u64) {
-    while pool.look(|pool| pool.counters().malformed).await.expect("it is running") < count {
+    while pool.inspect(|pool| pool.counters().malformed).await.expect("it is running") < count {
         tokio::task::yield_now().await;
     }
 }
@@ -113,7 +113,7 @@ async fn a_truncated_frame_is_counted_as_malformed_but_a_port_probe_is_not() {
         assert!(answer.is_empty());
     }
     until_malformed(&one.handle, 2).await;
-    assert_eq!(one.handle.look(|pool| pool.counters().malformed).await, Ok(2));
+    assert_eq!(one.handle.inspect(|pool| pool.counters().malformed).await, Ok(2));
 }
 
 #[tokio::test]
@@ -158,7 +158,7 @@ async fn keys_are_listed_by_every_member() {
     let with_key = |settings: &mut PoolSettings| settings.key = Some(Key::new(&[1; 16]).expect("16 bytes"));
     let (one, two) = (start_with("one", with_key).await, start_with("two", with_key).await);
     assert_eq!(two.handle.join(&[one.address.to_string()]).await, Ok(1));
-    until(&one.handle, "two", Status::Alive).await;
+    wait_for_status(&one.handle, "two", Status::Alive).await;
     let report = one.handle.keys(KeyOperation::List).await.expect("it is running");
     assert_eq!((report.members, report.keys.get(&key), report.silent.len()), (2, Some(&2), 0));
 }

@@ -86,11 +86,11 @@ impl FeatureLevels {
         tokio::select! {
             biased;
             () = self.until(level) => Ok(()),
-            older = self.older(level) => Err(older),
+            older = self.wait_for_outdated_agents(level) => Err(older),
         }
     }
 
-    async fn older(&self, level: Level) -> OutdatedAgents {
+    async fn wait_for_outdated_agents(&self, level: Level) -> OutdatedAgents {
         loop {
             let mut looked = std::pin::pin!(self.looked.notified());
             // Register before reading the view, so that no update is missed.
@@ -111,18 +111,18 @@ impl FeatureLevels {
     }
 
     /// The level that this server has requested and is waiting for; zero for none.
-    pub(crate) fn wish(&self) -> Level {
+    pub(crate) fn pending_level(&self) -> Level {
         let wanted = self.wanted.load(Ordering::Relaxed);
         if wanted == 0 || self.reached(wanted) { 0 } else { wanted }
     }
 
     /// Resolves when this server requests a higher level than before.
-    pub(crate) async fn wished(&self) {
+    pub(crate) async fn level_requested(&self) {
         self.wished.notified().await;
     }
 
     /// Records the agents' current levels and wakes waiters.
-    pub(crate) fn saw(&self, view: View) {
+    pub(crate) fn set_view(&self, view: View) {
         self.view.store(Some(Arc::new(view)));
         self.looked.notify_waiters();
     }
@@ -162,25 +162,25 @@ mod tests {
             let levels = Arc::clone(&levels);
             async move { levels.reach(1).await }
         });
-        levels.wished().await;
-        assert_eq!((levels.wish(), levels.reached(1)), (1, false));
-        levels.saw(view(&[("n1", 1), ("n2", 1)]));
+        levels.level_requested().await;
+        assert_eq!((levels.pending_level(), levels.reached(1)), (1, false));
+        levels.set_view(view(&[("n1", 1), ("n2", 1)]));
         raise_to(&store, 1);
         assert_eq!(waits.await.unwrap(), Ok(()));
-        assert_eq!((levels.wish(), levels.reached(1)), (0, true));
+        assert_eq!((levels.pending_level(), levels.reached(1)), (0, true));
     }
 
     #[tokio::test]
     async fn the_error_names_the_outdated_agents() {
         let levels = FeatureLevels::new(Arc::new(Store::new(State::default())));
         levels.want(1);
-        levels.saw(view(&[("n1", 1), ("n2", 0), ("n3", 0)]));
+        levels.set_view(view(&[("n1", 1), ("n2", 0), ("n3", 0)]));
         let older = levels.reach(1).await.unwrap_err();
         assert_eq!(
             older.to_string(),
             "this operation requires lictor 0.2 or later on every agent; the following agents run an older version \
             or have not reported their version: n2, n3"
         );
-        assert_eq!(levels.wish(), 1);
+        assert_eq!(levels.pending_level(), 1);
     }
 }

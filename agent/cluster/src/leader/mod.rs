@@ -31,13 +31,13 @@ use crate::gossip::{GossipHandle, roster};
 use crate::leader::levels::FeatureLevels;
 
 /// How often the leader reconciles the catalog with the members and checks for deleted keys.
-const LOOK_EVERY: Duration = tombstone_timer::GRANULARITY;
+const RECONCILE_INTERVAL: Duration = tombstone_timer::GRANULARITY;
 
 /// The delay before reconciling after a node change, which restores an agent's removed node and its health.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RECONCILE_AFTER_NODE_CHANGE: Duration = Duration::from_secs(1);
 
 /// How long a new leader keeps the nodes of agents that are not in its gossip pool. They need time to find it.
-const FORGET_AFTER: Duration = Duration::from_secs(60);
+const UNKNOWN_NODE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The dependencies of the leader loop.
 pub struct Deps {
@@ -82,12 +82,12 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     let mut nodes_changed = deps.store.watch(&[Topic::Nodes]);
     let mut expiries_changed = deps.store.watch(&[Topic::EXPIRIES]);
     let mut looks_soon = false;
-    let mut look = tokio::time::interval(LOOK_EVERY);
+    let mut look = tokio::time::interval(RECONCILE_INTERVAL);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut stop = std::pin::pin!(stop);
     if seen.is_self {
         announce(&seen);
-        duties.take_over(&deps).await;
+        duties.on_leadership_acquired(&deps).await;
     }
     loop {
         let deadlines = [duties.sessions.deadline(), duties.tombstones.deadline(), duties.documents.deadline()];
@@ -115,24 +115,24 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
             Event::Leadership(now) => {
                 announce(&now);
                 match (seen.is_self, now.is_self) {
-                    (false, true) => duties.take_over(&deps).await,
-                    (true, false) => duties.give_up(&deps),
+                    (false, true) => duties.on_leadership_acquired(&deps).await,
+                    (true, false) => duties.on_leadership_lost(&deps),
                     (true, true) | (false, false) => {}
                 }
                 seen = now;
             }
-            Event::Renewed(id) => duties.tell_sessions(&deps, session_timer::Input::Renewed(id)).await,
-            Event::SessionsChanged => duties.follow_sessions(&deps).await,
+            Event::Renewed(id) => duties.step_session_timer(&deps, session_timer::Input::Renewed(id)).await,
+            Event::SessionsChanged => duties.sync_session_timer(&deps).await,
             Event::ExpiriesChanged => duties.expire_documents(&deps).await,
-            Event::Due => duties.do_what_is_due(&deps).await,
+            Event::Due => duties.tick_timers(&deps).await,
             Event::NodesChanged => {
                 looks_soon = true;
-                look.reset_after(LOOK_AGAIN_AFTER);
+                look.reset_after(RECONCILE_AFTER_NODE_CHANGE);
             }
-            Event::MembersChanged => timed(&deps, Timer::LeaderReconcile, duties.look(&deps)).await,
+            Event::MembersChanged => timed(&deps, Timer::LeaderReconcile, duties.reconcile_catalog(&deps)).await,
             Event::Look => {
                 looks_soon = false;
-                timed(&deps, Timer::LeaderReconcile, duties.look(&deps)).await;
+                timed(&deps, Timer::LeaderReconcile, duties.reconcile_catalog(&deps)).await;
             }
         }
     }
@@ -159,17 +159,17 @@ struct Duties {
 }
 
 impl Duties {
-    async fn take_over(&mut self, deps: &Deps) {
+    async fn on_leadership_acquired(&mut self, deps: &Deps) {
         tracing::info!("cluster leadership acquired");
         deps.metrics.count(Counter::RaftLeader);
         self.leads_since = deps.env.now();
         self.known = deps.store.read(|state| state.sessions.clone());
         let leases = self.known.values().map(|session| Lease::of(session)).collect();
-        self.tell_sessions(deps, session_timer::Input::BecameLeader(leases)).await;
-        timed(deps, Timer::LeaderReconcile, self.look(deps)).await;
+        self.step_session_timer(deps, session_timer::Input::BecameLeader(leases)).await;
+        timed(deps, Timer::LeaderReconcile, self.reconcile_catalog(deps)).await;
     }
 
-    fn give_up(&mut self, deps: &Deps) {
+    fn on_leadership_lost(&mut self, deps: &Deps) {
         tracing::info!("cluster leadership lost");
         let now = deps.env.now();
         // The state machines produce no output when leadership is lost.
@@ -180,7 +180,7 @@ impl Duties {
 
     /// Notifies the timer of created and destroyed sessions. Diffing two snapshots takes time proportional to the
     /// changes.
-    async fn follow_sessions(&mut self, deps: &Deps) {
+    async fn sync_session_timer(&mut self, deps: &Deps) {
         let now = deps.store.read(|state| state.sessions.clone());
         let inputs: Vec<session_timer::Input> = self
             .known
@@ -193,32 +193,32 @@ impl Duties {
             .collect();
         self.known = now;
         for input in inputs {
-            self.tell_sessions(deps, input).await;
+            self.step_session_timer(deps, input).await;
         }
     }
 
-    async fn do_what_is_due(&mut self, deps: &Deps) {
-        self.tell_sessions(deps, session_timer::Input::Tick).await;
-        self.tell_tombstones(deps, tombstone_timer::Input::Tick).await;
+    async fn tick_timers(&mut self, deps: &Deps) {
+        self.step_session_timer(deps, session_timer::Input::Tick).await;
+        self.step_tombstone_timer(deps, tombstone_timer::Input::Tick).await;
         self.expire_documents(deps).await;
     }
 
-    async fn look(&mut self, deps: &Deps) {
+    async fn reconcile_catalog(&mut self, deps: &Deps) {
         let state = deps.store.snapshot();
         if !state.tombstones.is_empty() {
-            self.tell_tombstones(deps, tombstone_timer::Input::Deleted(state.indexes.kv)).await;
+            self.step_tombstone_timer(deps, tombstone_timer::Input::Deleted(state.indexes.kv)).await;
         }
         let roster = deps.gossip.roster();
         self.members = roster.version;
         let members = roster::agents(&roster, &deps.datacenter);
-        let forget_unknown = deps.env.now().saturating_since(self.leads_since) >= FORGET_AFTER;
+        let forget_unknown = deps.env.now().saturating_since(self.leads_since) >= UNKNOWN_NODE_GRACE_PERIOD;
         for command in reconcile::plan(&members, &deps.own_name, forget_unknown, &state) {
             propose(deps, command, "update the catalog from gossip").await;
         }
         self.expire_documents(deps).await;
     }
 
-    async fn tell_sessions(&mut self, deps: &Deps, input: session_timer::Input) {
+    async fn step_session_timer(&mut self, deps: &Deps, input: session_timer::Input) {
         for output in self.sessions.step(deps.env.now(), input) {
             match output {
                 session_timer::Output::Expire(id) => {
@@ -231,7 +231,7 @@ impl Duties {
         }
     }
 
-    async fn tell_tombstones(&mut self, deps: &Deps, input: tombstone_timer::Input) {
+    async fn step_tombstone_timer(&mut self, deps: &Deps, input: tombstone_timer::Input) {
         for output in self.tombstones.step(deps.env.now(), input) {
             match output {
                 tombstone_timer::Output::Reap(up_to) => {

@@ -99,7 +99,7 @@ pub fn stamp(env: Env, store: Arc<Store>) -> Stamp {
         let id = (u128::from(request.0) << 64) | u128::from(env.random.u64());
         let matters = |now_ms| store.read(|state| state.has_lock_delay(now_ms));
         let mut time = time.lock();
-        (id, time.tell(env.now(), env.clock.wall_ms(), matters))
+        (id, time.timestamp(env.now(), env.clock.wall_ms(), matters))
     })
 }
 

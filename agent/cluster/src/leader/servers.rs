@@ -27,7 +27,7 @@ use crate::leader::propose::propose;
 pub use health::ServerHealth;
 
 /// The interval at which the leader checks the other servers and retries failed changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const AUTOPILOT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The dependencies of the autopilot loop.
 pub struct Deps {
@@ -66,7 +66,7 @@ enum Event {
 pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     let mut autopilot = Autopilot::default();
     let mut stop = std::pin::pin!(stop);
-    let mut look = tokio::time::interval(LOOK_EVERY);
+    let mut look = tokio::time::interval(AUTOPILOT_INTERVAL);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut warned = String::new();
     let mut warned_of_old = BTreeSet::new();
@@ -74,20 +74,20 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     let mut counted_term = 0;
     loop {
         record_metrics(&deps, &mut counted_term);
-        tell_pool(&deps, &mut told).await;
+        publish_gossip_tags(&deps, &mut told).await;
         let (leadership, known) = (deps.consensus.leadership(), deps.gossip.roster());
-        level::follow(&deps, &known, leadership.is_self).await;
+        level::update_feature_level(&deps, &known, leadership.is_self).await;
         let candidates = roster::servers(&known, &deps.identity.datacenter);
         if leadership.is_self {
-            let ours = autopilot::of_cluster(deps.consensus.cluster(), deps.levels.now(), &candidates);
-            level::warn_of_old(&deps, &candidates, &mut warned_of_old);
-            settle(&deps).await;
-            care(&deps, &mut autopilot, &ours).await;
+            let ours = autopilot::managed_servers(deps.consensus.cluster(), deps.levels.now(), &candidates);
+            level::warn_about_outdated_servers(&deps, &candidates, &mut warned_of_old);
+            init_autopilot_config(&deps).await;
+            apply_autopilot_steps(&deps, &mut autopilot, &ours).await;
         } else {
             autopilot = Autopilot::default();
-            form(&deps, &candidates, &mut warned).await;
+            maybe_bootstrap(&deps, &candidates, &mut warned).await;
         }
-        deps.server_health.note(autopilot.health());
+        deps.server_health.publish_health(autopilot.health());
         // A single server needs no periodic check.
         let has_company = candidates.len() > 1 || deps.consensus.servers().len() > 1;
         let event = tokio::select! {
@@ -95,7 +95,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
             () = &mut stop => Event::Stop,
             _ = deps.consensus.leadership_changed(&leadership) => Event::Changed,
             _ = deps.gossip.roster_changed(known.version) => Event::Changed,
-            () = deps.levels.wished() => Event::Changed,
+            () = deps.levels.level_requested() => Event::Changed,
             Ok(()) = deps.wan_port.changed() => Event::Changed,
             _ = look.tick(), if has_company => Event::Look,
         };
@@ -119,12 +119,12 @@ fn record_metrics(deps: &Deps, counted_term: &mut u64) {
 
 /// Publishes this server's cluster ID, requested feature level and WAN port in its gossip tags. `told` holds the values
 /// last published.
-async fn tell_pool(deps: &Deps, told: &mut gossip::MemberIdentity) {
+async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
     if let Some(cluster) = deps.consensus.cluster() {
         // The cluster ID never changes.
         let _ = deps.cluster.set(cluster);
     }
-    let now = (deps.cluster.get().copied(), deps.levels.wish(), *deps.wan_port.borrow());
+    let now = (deps.cluster.get().copied(), deps.levels.pending_level(), *deps.wan_port.borrow());
     if now == (told.cluster, told.wants, told.wan_port) {
         return;
     }
@@ -140,11 +140,11 @@ async fn tell_pool(deps: &Deps, told: &mut gossip::MemberIdentity) {
 }
 
 /// Bootstraps a cluster once the expected number of servers, on which all must agree, is present.
-async fn form(deps: &Deps, candidates: &[autopilot::Candidate], warned: &mut String) {
+async fn maybe_bootstrap(deps: &Deps, candidates: &[autopilot::Candidate], warned: &mut String) {
     if deps.expect < 2 || !deps.consensus.servers().is_empty() {
         return;
     }
-    match autopilot::founders(deps.expect, candidates) {
+    match autopilot::bootstrap_servers(deps.expect, candidates) {
         Ok(None) => {}
         Ok(Some(founders)) => {
             let servers: Vec<Server> = founders.iter().map(|known| server(known, true)).collect();
@@ -166,7 +166,7 @@ async fn form(deps: &Deps, candidates: &[autopilot::Candidate], warned: &mut Str
 
 /// Stores the configured autopilot settings if none are stored yet. After that only the API changes them, because the
 /// servers' configuration files may differ.
-async fn settle(deps: &Deps) {
+async fn init_autopilot_config(deps: &Deps) {
     if deps.store.snapshot().autopilot.is_some() {
         return;
     }
@@ -177,13 +177,13 @@ async fn settle(deps: &Deps) {
 }
 
 /// Applies autopilot's membership changes one at a time. A step that fails or has no effect is left for the next check.
-async fn care(deps: &Deps, autopilot: &mut Autopilot, known: &[GossipServer]) {
+async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[GossipServer]) {
     let mut last = None;
     loop {
         let peers = health::peers(&deps.consensus);
         let settings = deps.server_health.settings(&deps.store.snapshot());
         let view = View { own_id: &deps.identity.id, known, peers: &peers };
-        let Some(step) = autopilot.look(deps.env.now(), &settings, view) else { return };
+        let Some(step) = autopilot.evaluate(deps.env.now(), &settings, view) else { return };
         if last.as_ref() == Some(&step) {
             return;
         }

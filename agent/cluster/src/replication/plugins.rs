@@ -16,7 +16,7 @@ use agent_core::state::{Command, Refusal, Reply};
 use hyper::StatusCode;
 use serde::Deserialize;
 
-use super::{Deps, UNREAD, get};
+use super::{DECODE_ERROR, Deps, get};
 use crate::leader::propose::propose;
 
 /// The ID prefix of the documents that mark a plugin as replicated. Only those plugins are ever removed.
@@ -51,7 +51,7 @@ enum CopyError {
 
 /// Makes the plugin store match `listing`, the source's response to `/v1/plugins`.
 pub(super) async fn copy(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(), String> {
-    let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| UNREAD)?;
+    let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| DECODE_ERROR)?;
     plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.covers_plugin(&plugin.name));
     // An agent without a compiler needs a component's release as soon as the component is selected.
     for plugin in plugins.iter().rev() {
@@ -97,7 +97,7 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
         if response.status != StatusCode::OK {
             return Err(CopyError::Failed(format!("the source responded with status {}", response.status)));
         }
-        let bytes = response.body.whole_within(CHUNK_BYTES as usize).await.map_err(CopyError::Failed)?;
+        let bytes = response.body.collect_limited(CHUNK_BYTES as usize).await.map_err(CopyError::Failed)?;
         write(deps, Command::PluginChunk { digest, size, offset, bytes: bytes[..].into() }).await?;
     }
     let document = Box::new(Document::new(Collection::Applied, &format!("{MARKER_PREFIX}{name}"), "{}".into()));

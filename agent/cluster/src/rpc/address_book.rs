@@ -16,7 +16,7 @@ use crate::gossip::{GossipHandle, Roster, roster};
 #[derive(Default)]
 pub struct AddressBook {
     source: OnceLock<Source>,
-    page: ArcSwap<Page>,
+    page: ArcSwap<CachedAddresses>,
 }
 
 struct Source {
@@ -26,18 +26,21 @@ struct Source {
 
 /// The server addresses from one roster version.
 #[derive(Default)]
-struct Page {
+struct CachedAddresses {
     /// The roster's version.
     version: u64,
     addresses: BTreeMap<String, SocketAddr>,
 }
 
-impl Page {
-    fn of(roster: &Roster, datacenter: &str) -> Page {
+impl CachedAddresses {
+    fn of(roster: &Roster, datacenter: &str) -> CachedAddresses {
         let servers = roster::servers(roster, datacenter).into_iter().map(|candidate| candidate.server);
         // A server that is not alive in gossip may have changed its address.
         let heard = servers.filter(|server| server.presence == Presence::Alive);
-        Page { version: roster.version, addresses: heard.map(|server| (server.id, server.address)).collect() }
+        CachedAddresses {
+            version: roster.version,
+            addresses: heard.map(|server| (server.id, server.address)).collect(),
+        }
     }
 }
 
@@ -53,7 +56,7 @@ impl AddressBook {
         let Source { gossip, datacenter } = self.source.get()?;
         let roster = gossip.roster();
         if self.page.load().version != roster.version {
-            self.page.store(Arc::new(Page::of(&roster, datacenter)));
+            self.page.store(Arc::new(CachedAddresses::of(&roster, datacenter)));
         }
         self.page.load().addresses.get(node_id).copied()
     }

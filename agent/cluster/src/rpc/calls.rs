@@ -15,8 +15,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, Head, PAYLOAD_BYTES_MAX, ReplyHead};
 use super::link::{CancelOutcome, Link, Side, State};
 use super::pool::CallError;
-use super::serving::{PIECES_MAX, REQUESTS_MAX};
-use super::wire::{BODY_BYTES_MAX, Frame, Kind, Partial};
+use super::serving::{CHUNKS_IN_FLIGHT_MAX, REQUESTS_MAX};
+use super::wire::{BODY_BYTES_MAX, Frame, Kind, PartialMessage};
 
 /// The size of the send queue above which new requests are rejected, in bytes.
 const QUEUE_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
@@ -60,11 +60,11 @@ impl RpcResponse {
 }
 
 /// The state of a pending call.
-enum Waiting {
+enum PendingCall {
     /// Awaiting the response. Holds the send queue's batch count from when the request was queued.
     Answer(oneshot::Sender<Result<RpcResponse, CallError>>, u64),
     /// Awaiting the remaining frames of the response.
-    Rest(oneshot::Sender<Result<RpcResponse, CallError>>, Partial),
+    Rest(oneshot::Sender<Result<RpcResponse, CallError>>, PartialMessage),
     /// Awaiting the next chunk of a stream.
     Pieces(mpsc::Sender<Bytes>),
 }
@@ -72,7 +72,7 @@ enum Waiting {
 /// The state shared by callers and the connection's task.
 struct Calls {
     last_id: u64,
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, PendingCall>,
     /// Whether new requests are rejected, because the connection is closing or was dropped.
     is_closing: bool,
 }
@@ -95,7 +95,7 @@ impl ClientConnection {
     pub fn start(stream: Box<dyn Stream>) -> Arc<ClientConnection> {
         let calls = Calls { last_id: 0, waiting: BTreeMap::new(), is_closing: false };
         let shared = Arc::new(Shared { link: Link::new(calls), is_closed: AtomicBool::new(false) });
-        tokio::spawn(keep(shared.clone(), stream));
+        tokio::spawn(drive_connection(shared.clone(), stream));
         Arc::new(ClientConnection { shared, places: Semaphore::new(REQUESTS_MAX) })
     }
 
@@ -110,9 +110,9 @@ impl ClientConnection {
     /// [`CallError::NotSent`] and [`CallError::Lost`].
     pub async fn call(self: &Arc<Self>, head: &Head<'_>, payload: Bytes) -> Result<RpcResponse, CallError> {
         self.places.acquire().await.expect("the semaphore is never closed").forget();
-        let mut asked = Asked { calling: self.clone(), id: 0, is_over: true };
+        let mut asked = InFlightRequest { calling: self.clone(), id: 0, is_over: true };
         let (sender, answer) = oneshot::channel();
-        asked.id = self.shared.link.with(|state| state.ask(head, payload, sender))?;
+        asked.id = self.shared.link.with(|state| state.enqueue_request(head, payload, sender))?;
         asked.is_over = false;
         let answer = answer.await.unwrap_or_else(|_| Err(CallError::Lost("the RPC connection was closed".to_owned())));
         asked.is_over = !matches!(answer, Ok(RpcResponse { pieces: Some(_), .. }));
@@ -132,7 +132,7 @@ impl Drop for ClientConnection {
 
 impl State<Calls> {
     /// Queues a request and registers `sender` for its response.
-    fn ask(
+    fn enqueue_request(
         &mut self,
         head: &Head<'_>,
         payload: Bytes,
@@ -148,12 +148,12 @@ impl State<Calls> {
         }
         self.side.last_id += 1;
         let id = self.side.last_id;
-        self.side.waiting.insert(id, Waiting::Answer(sender, self.out.taken()));
+        self.side.waiting.insert(id, PendingCall::Answer(sender, self.out.batch_count()));
         self.out.message(Kind::Whole, id, head, payload);
         Ok(id)
     }
 
-    fn forget(&mut self, id: u64) -> Option<Waiting> {
+    fn remove_pending(&mut self, id: u64) -> Option<PendingCall> {
         let waiting = self.side.waiting.remove(&id);
         if self.side.is_closing && self.side.waiting.is_empty() {
             self.out.end();
@@ -162,8 +162,8 @@ impl State<Calls> {
     }
 
     /// Cancels a call.
-    fn give_up(&mut self, id: u64) {
-        if self.forget(id).is_some() && self.out.withdraw(id) != CancelOutcome::Unsent {
+    fn cancel_call(&mut self, id: u64) {
+        if self.remove_pending(id).is_some() && self.out.withdraw(id) != CancelOutcome::Unsent {
             self.out.frame(Kind::Cancel, id, &[]);
         }
     }
@@ -183,12 +183,12 @@ impl State<Calls> {
         let mut ended = Vec::new();
         for (id, waiting) in waiting {
             let (sender, is_unsent) = match waiting {
-                Waiting::Answer(sender, taken) => {
-                    let is_unsent = taken == self.out.taken() || self.out.withdraw(id) == CancelOutcome::Unsent;
+                PendingCall::Answer(sender, taken) => {
+                    let is_unsent = taken == self.out.batch_count() || self.out.withdraw(id) == CancelOutcome::Unsent;
                     (sender, is_unsent)
                 }
-                Waiting::Rest(sender, _) => (sender, false),
-                Waiting::Pieces(_) => continue,
+                PendingCall::Rest(sender, _) => (sender, false),
+                PendingCall::Pieces(_) => continue,
             };
             let error = if is_unsent { CallError::NotSent } else { CallError::Lost };
             ended.push((sender, error(why.to_owned())));
@@ -198,22 +198,22 @@ impl State<Calls> {
 }
 
 /// An in-flight request. Dropping it before it completes cancels it at the peer.
-struct Asked {
+struct InFlightRequest {
     calling: Arc<ClientConnection>,
     id: u64,
     is_over: bool,
 }
 
-impl Drop for Asked {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
         if !self.is_over {
-            self.calling.shared.link.with(|state| state.give_up(self.id));
+            self.calling.shared.link.with(|state| state.cancel_call(self.id));
         }
         self.calling.places.add_permits(1);
     }
 }
 
-impl std::fmt::Debug for Asked {
+impl std::fmt::Debug for InFlightRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Asked").field(&self.id).finish()
     }
@@ -223,7 +223,7 @@ impl std::fmt::Debug for Asked {
 #[derive(Debug)]
 pub struct ChunkStream {
     receiver: mpsc::Receiver<Bytes>,
-    asked: Option<Asked>,
+    asked: Option<InFlightRequest>,
 }
 
 impl ChunkStream {
@@ -238,8 +238,8 @@ impl ChunkStream {
 }
 
 /// Drives a connection until it ends, and then fails all pending calls.
-async fn keep(shared: Arc<Shared>, stream: Box<dyn Stream>) {
-    let mut side = Asking { shared: shared.clone() };
+async fn drive_connection(shared: Arc<Shared>, stream: Box<dyn Stream>) {
+    let mut side = ClientSide { shared: shared.clone() };
     let ended = shared.link.run(stream, &mut side).await;
     shared.is_closed.store(true, Ordering::Release);
     let why = ended.err().map_or_else(|| "the RPC connection was closed".to_owned(), |error| error.to_string());
@@ -249,11 +249,11 @@ async fn keep(shared: Arc<Shared>, stream: Box<dyn Stream>) {
     }
 }
 
-struct Asking {
+struct ClientSide {
     shared: Arc<Shared>,
 }
 
-impl Side for Asking {
+impl Side for ClientSide {
     type Shared = Calls;
 
     fn body_max(&self) -> usize {
@@ -267,17 +267,21 @@ impl Side for Asking {
     async fn receive(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         let Frame { kind, id, body } = frame;
         match kind {
-            Kind::Whole => self.answered(id, Ok(RpcResponse { message: Bytes::copy_from_slice(body), pieces: None })),
-            Kind::Begin => self.begins(id, body)?,
-            Kind::More => self.goes_on(id, body)?,
-            Kind::Stream => self.streams(id, body),
-            Kind::Chunk => self.piece(id, body)?,
-            Kind::End => drop(self.shared.link.with(|state| state.forget(id))),
+            Kind::Whole => {
+                self.complete_call(id, Ok(RpcResponse { message: Bytes::copy_from_slice(body), pieces: None }))
+            }
+            Kind::Begin => self.on_begin_frame(id, body)?,
+            Kind::More => self.on_more_frame(id, body)?,
+            Kind::Stream => self.on_stream_frame(id, body),
+            Kind::Chunk => self.on_chunk_frame(id, body)?,
+            Kind::End => drop(self.shared.link.with(|state| state.remove_pending(id))),
             Kind::Closing => {
                 self.shared.is_closed.store(true, Ordering::Release);
                 self.shared.link.with(State::<Calls>::close);
             }
-            Kind::Unprocessed => self.answered(id, Err(CallError::NotSent("the server is shutting down".to_owned()))),
+            Kind::Unprocessed => {
+                self.complete_call(id, Err(CallError::NotSent("the server is shutting down".to_owned())))
+            }
             Kind::Credit | Kind::Cancel | Kind::Ping | Kind::Pong => {
                 return Err(FrameError::Damaged(format!(
                     "the server sent an unexpected type of RPC message ({kind:?})"
@@ -288,42 +292,42 @@ impl Side for Asking {
     }
 }
 
-impl Asking {
-    fn answered(&self, id: u64, answer: Result<RpcResponse, CallError>) {
-        if let Some(Waiting::Answer(sender, _)) = self.shared.link.with(|state| state.forget(id)) {
+impl ClientSide {
+    fn complete_call(&self, id: u64, answer: Result<RpcResponse, CallError>) {
+        if let Some(PendingCall::Answer(sender, _)) = self.shared.link.with(|state| state.remove_pending(id)) {
             // The caller may have dropped the receiver.
             let _ = sender.send(answer);
         }
     }
 
-    fn begins(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
-        let partial = Partial::begin(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?;
+    fn on_begin_frame(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
+        let partial = PartialMessage::begin(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?;
         self.shared.link.with(|state| {
-            if let Some(Waiting::Answer(sender, _)) = state.side.waiting.remove(&id) {
-                state.side.waiting.insert(id, Waiting::Rest(sender, partial));
+            if let Some(PendingCall::Answer(sender, _)) = state.side.waiting.remove(&id) {
+                state.side.waiting.insert(id, PendingCall::Rest(sender, partial));
             }
         });
         Ok(())
     }
 
-    fn goes_on(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
+    fn on_more_frame(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
         let whole = self.shared.link.with(|state| {
-            let Some(Waiting::Rest(_, partial)) = state.side.waiting.get_mut(&id) else { return Ok(None) };
+            let Some(PendingCall::Rest(_, partial)) = state.side.waiting.get_mut(&id) else { return Ok(None) };
             partial.add(body)?;
-            Ok(if partial.is_whole() { state.forget(id) } else { None })
+            Ok(if partial.is_whole() { state.remove_pending(id) } else { None })
         })?;
-        if let Some(Waiting::Rest(sender, partial)) = whole {
+        if let Some(PendingCall::Rest(sender, partial)) = whole {
             // The caller may have dropped the receiver.
             let _ = sender.send(Ok(RpcResponse { message: partial.into_bytes().into(), pieces: None }));
         }
         Ok(())
     }
 
-    fn streams(&self, id: u64, body: &[u8]) {
-        let (pieces, receiver) = mpsc::channel(PIECES_MAX);
+    fn on_stream_frame(&self, id: u64, body: &[u8]) {
+        let (pieces, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT_MAX);
         let waiting = self.shared.link.with(|state| match state.side.waiting.remove(&id) {
-            Some(Waiting::Answer(sender, _)) => {
-                state.side.waiting.insert(id, Waiting::Pieces(pieces));
+            Some(PendingCall::Answer(sender, _)) => {
+                state.side.waiting.insert(id, PendingCall::Pieces(pieces));
                 Some(sender)
             }
             _ => None,
@@ -335,9 +339,9 @@ impl Asking {
         }
     }
 
-    fn piece(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
+    fn on_chunk_frame(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
         let full = self.shared.link.with(|state| match state.side.waiting.get(&id) {
-            Some(Waiting::Pieces(sender)) => {
+            Some(PendingCall::Pieces(sender)) => {
                 matches!(sender.try_send(Bytes::copy_from_slice(body)), Err(TrySendError::Full(_)))
             }
             _ => false,

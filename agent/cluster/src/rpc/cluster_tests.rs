@@ -58,7 +58,7 @@ impl RpcHandlers for RequestHandler {
     }
 }
 
-struct Running {
+struct TestServer {
     consensus: Consensus,
     store: Arc<Store>,
     /// Stops the listener when dropped.
@@ -69,7 +69,7 @@ fn server(id: usize, address: SocketAddr) -> Server {
     Server { id: format!("server-{id}"), node: format!("n{id}"), address, voter: true }
 }
 
-async fn start(id: usize, listener: Box<dyn agent_runtime::env::Listener>) -> (Server, Running) {
+async fn start(id: usize, listener: Box<dyn agent_runtime::env::Listener>) -> (Server, TestServer) {
     let ListenAddress::Tcp(address) = listener.local_address() else { panic!("it listens on TCP") };
     let handle = Arc::<OnceLock<Consensus>>::default();
     let knows = handle.clone();
@@ -99,7 +99,7 @@ async fn start(id: usize, listener: Box<dyn agent_runtime::env::Listener>) -> (S
     };
     let consensus = Consensus::start(config).await.unwrap();
     assert!(handle.set(consensus.clone()).is_ok());
-    (server, Running { consensus, store, _stop: stop })
+    (server, TestServer { consensus, store, _stop: stop })
 }
 
 fn put(key: &str) -> Command {
@@ -116,7 +116,7 @@ async fn leader_seen_by(consensus: &Consensus) -> String {
 }
 
 /// Starts and bootstraps three servers, keyed by node name.
-async fn three() -> (Vec<Server>, BTreeMap<String, Running>) {
+async fn three_servers() -> (Vec<Server>, BTreeMap<String, TestServer>) {
     let (mut servers, mut running) = (Vec::new(), BTreeMap::new());
     for id in 0..3 {
         let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
@@ -132,7 +132,7 @@ async fn three() -> (Vec<Server>, BTreeMap<String, Running>) {
 
 #[tokio::test]
 async fn three_servers_elect_a_leader_forward_writes_and_survive_its_failure() {
-    let (_, mut running) = three().await;
+    let (_, mut running) = three_servers().await;
 
     for (node, started) in &running {
         started.consensus.write(put(node)).await.unwrap();
@@ -153,7 +153,7 @@ async fn three_servers_elect_a_leader_forward_writes_and_survive_its_failure() {
 
 #[tokio::test]
 async fn a_fourth_server_is_added_promoted_and_made_leader() {
-    let (_, running) = three().await;
+    let (_, running) = three_servers().await;
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let (fourth, started) = start(3, Env::real().network.listen(&any).await.unwrap()).await;
     let asked = &running["n1"].consensus;

@@ -20,7 +20,7 @@ use super::frame::{DnsAnswer, DnsQuestion, Head, HttpHead, ReplyHead};
 use super::pool::{CallError, Lane, Pool};
 
 /// The maximum number of response chunks buffered for the client.
-const TAKEN_MAX: usize = 8;
+const BUFFERED_CHUNKS_MAX: usize = 8;
 
 impl<'a> HttpHead<'a> {
     /// The head for forwarding a request from `agent`.
@@ -105,8 +105,8 @@ impl Pool {
         let body = match pieces {
             None => Content::Whole(body),
             Some(pieces) => {
-                let (sender, receiver) = mpsc::channel(TAKEN_MAX);
-                tokio::spawn(pass_on(pieces, sender));
+                let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+                tokio::spawn(forward_chunks(pieces, sender));
                 Content::Stream(receiver.into())
             }
         };
@@ -141,7 +141,7 @@ impl Pool {
 }
 
 /// Forwards a body's chunks until it ends or the receiver is dropped.
-async fn pass_on(mut pieces: ChunkStream, sender: mpsc::Sender<Bytes>) {
+async fn forward_chunks(mut pieces: ChunkStream, sender: mpsc::Sender<Bytes>) {
     loop {
         let piece = tokio::select! {
             biased;

@@ -27,7 +27,7 @@ pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(10);
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a peer may go without reading any queued data.
-const TAKE_TIMEOUT: Duration = Duration::from_secs(30);
+const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The size of the send queue above which reading the peer's requests pauses, in bytes.
 const PAUSE_BYTES: usize = 1 << 20;
@@ -36,10 +36,10 @@ const PAUSE_BYTES: usize = 1 << 20;
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// The number of frames of large messages per batch, so that they do not delay small messages.
-const TURNS: usize = 4;
+const LARGE_FRAMES_PER_BATCH: usize = 4;
 
 /// The capacity that an empty buffer retains, in bytes.
-const KEPT_BYTES: usize = 64 << 10;
+const RETAINED_BUFFER_BYTES: usize = 64 << 10;
 
 /// The initial size of the read buffer.
 const READ_BYTES: usize = 8 << 10;
@@ -50,7 +50,7 @@ const READ_BYTES_MAX: usize = 128 << 10;
 /// The send queue.
 pub(super) struct SendQueue {
     small: Vec<u8>,
-    large: VecDeque<Large>,
+    large: VecDeque<LargeMessage>,
     large_bytes: usize,
     /// The size of the batch that is being written.
     leaving_bytes: usize,
@@ -68,7 +68,7 @@ pub(super) struct SendQueue {
 }
 
 /// A message that is written from its own buffers, in several frames if necessary.
-struct Large {
+struct LargeMessage {
     kind: Kind,
     id: u64,
     is_begun: bool,
@@ -127,7 +127,7 @@ impl SendQueue {
         let head = Bytes::copy_from_slice(&self.small[begin + HEADER_BYTES..]);
         self.small.truncate(begin);
         self.large_bytes += head.len() + payload.len();
-        self.large.push_back(Large { kind, id, is_begun: false, head, payload });
+        self.large.push_back(LargeMessage { kind, id, is_begun: false, head, payload });
     }
 
     /// Queues a raw frame.
@@ -147,7 +147,7 @@ impl SendQueue {
     }
 
     /// The number of batches taken for writing. Data queued since the last one has not been sent.
-    pub fn taken(&self) -> u64 {
+    pub fn batch_count(&self) -> u64 {
         self.taken
     }
 
@@ -174,12 +174,12 @@ impl SendQueue {
             self.frame(Kind::Pong, 0, &[]);
         }
         batch.small.clear();
-        batch.small.shrink_to(KEPT_BYTES);
+        batch.small.shrink_to(RETAINED_BUFFER_BYTES);
         std::mem::swap(&mut self.small, &mut batch.small);
         batch.frames.clear();
-        for _ in 0..TURNS {
+        for _ in 0..LARGE_FRAMES_PER_BATCH {
             let Some(large) = self.large.pop_front() else { break };
-            self.turn(large, batch);
+            self.push_large_frame(large, batch);
         }
         let frames: usize = batch.frames.iter().map(|(_, size, head, piece)| size + head.len() + piece.len()).sum();
         self.leaving_bytes = batch.small.len() + frames;
@@ -187,7 +187,7 @@ impl SendQueue {
     }
 
     /// Adds the next frame of a large message to `batch`.
-    fn turn(&mut self, mut large: Large, batch: &mut Batch) {
+    fn push_large_frame(&mut self, mut large: LargeMessage, batch: &mut Batch) {
         let size = large.head.len() + large.payload.len();
         let (kind, extra) = match large.is_begun {
             false if size <= BODY_BYTES_MAX => (large.kind, 0),
@@ -262,14 +262,14 @@ impl<T: Send> Link<T> {
     }
 
     /// Records a read. The writer is polled after the input is handled, so it need not be woken.
-    fn heard(&self) {
+    fn record_read(&self) {
         let mut state = self.lock();
         state.out.heard_at = Instant::now();
         state.out.writer = None;
     }
 
     /// Waits for data to write. Returns whether another task woke the writer, or `None` when the queue has ended.
-    async fn something(&self) -> Option<bool> {
+    async fn wait_for_output(&self) -> Option<bool> {
         poll_fn(|context| {
             let mut state = self.lock();
             let out = &mut state.out;
@@ -289,7 +289,7 @@ impl<T: Send> Link<T> {
     async fn write(&self, mut stream: impl AsyncWrite + Unpin) -> Result<(), FrameError> {
         let broken = |error: std::io::Error| FrameError::Broken(error.to_string());
         let mut batch = Batch::default();
-        while let Some(is_woken) = self.something().await {
+        while let Some(is_woken) = self.wait_for_output().await {
             if is_woken {
                 // Let other ready tasks queue their frames first, so that all are sent in one write.
                 tokio::task::yield_now().await;
@@ -302,7 +302,7 @@ impl<T: Send> Link<T> {
             }
             // TLS may buffer some of the data.
             stream.flush().await.map_err(broken)?;
-            let reader = self.has_left();
+            let reader = self.finish_batch();
             if let Some(reader) = reader {
                 reader.wake();
             }
@@ -313,7 +313,7 @@ impl<T: Send> Link<T> {
     }
 
     /// Records that the batch was written. Returns the reader's waker if it can resume.
-    fn has_left(&self) -> Option<Waker> {
+    fn finish_batch(&self) -> Option<Waker> {
         let mut state = self.lock();
         let out = &mut state.out;
         out.leaving_bytes = 0;
@@ -321,7 +321,7 @@ impl<T: Send> Link<T> {
     }
 
     /// Waits while the send queue is full.
-    async fn room(&self) -> Result<(), FrameError> {
+    async fn wait_for_capacity(&self) -> Result<(), FrameError> {
         if self.lock().out.bytes() <= PAUSE_BYTES {
             return Ok(());
         }
@@ -335,7 +335,7 @@ impl<T: Send> Link<T> {
             state.out.reader = Some(context.waker().clone());
             Poll::Pending
         }));
-        while timeout(TAKE_TIMEOUT, &mut room).await.is_err() {
+        while timeout(SEND_STALL_TIMEOUT, &mut room).await.is_err() {
             let now = self.lock().out.taken;
             if std::mem::replace(&mut taken, now) == now {
                 return Err(FrameError::Broken(
@@ -357,7 +357,7 @@ impl<T: Send> Link<T> {
         let mut buffer = BytesMut::new();
         let mut is_greeted = false;
         loop {
-            if buffer.is_empty() && buffer.capacity() > KEPT_BYTES {
+            if buffer.is_empty() && buffer.capacity() > RETAINED_BUFFER_BYTES {
                 buffer = BytesMut::new();
             }
             let is_full = buffer.len() == buffer.capacity();
@@ -365,7 +365,7 @@ impl<T: Send> Link<T> {
             buffer.reserve(room);
             match stream.read_buf(&mut buffer).await {
                 Ok(0) => return Ok(()),
-                Ok(_) => self.heard(),
+                Ok(_) => self.record_read(),
                 Err(error) => return Err(FrameError::Broken(error.to_string())),
             }
             if !is_greeted {
@@ -384,13 +384,13 @@ impl<T: Send> Link<T> {
             }
             buffer.advance(read);
             if side.pauses() {
-                self.room().await?;
+                self.wait_for_capacity().await?;
             }
         }
     }
 
     /// Pings an idle peer. Resolves when the peer does not respond.
-    async fn watch(&self) -> FrameError {
+    async fn keep_alive(&self) -> FrameError {
         loop {
             let heard_at = self.lock().out.heard_at;
             sleep_until(heard_at + KEEP_ALIVE).await;
@@ -422,7 +422,7 @@ impl<T: Send> Link<T> {
         let (reading, writing) = tokio::io::split(stream);
         let mut read = pin!(self.read(reading, side));
         let mut write = pin!(self.write(writing));
-        let mut watch = pin!(self.watch());
+        let mut watch = pin!(self.keep_alive());
         poll_fn(|context| {
             let read = read.as_mut().poll(context);
             // Always poll the writer after the reader, which may have queued responses or the reason for a rejection.

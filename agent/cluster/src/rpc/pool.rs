@@ -14,7 +14,7 @@ use agent_core::backoff::Backoff;
 use agent_raft::Rpc;
 use agent_runtime::env::{Env, Stream};
 use agent_runtime::telemetry::{Counter, Metrics};
-use agent_tls::{AgentTls, Changes};
+use agent_tls::{AgentTls, TlsChanges};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -27,7 +27,7 @@ use super::frame::{Head, Hello, PAYLOAD_BYTES_MAX, ReplyHead};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The timeout of a certificate request, which must first record the invitation's use.
-const ENROL_TIMEOUT: Duration = Duration::from_secs(15);
+const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The delay after a failed connection. The maximum is short, because a restarted server must be reached before the
 /// other voters consider it failed.
@@ -78,7 +78,7 @@ pub enum CallError {
 /// [`CallError`].
 pub async fn enroll(stream: Box<dyn Stream>, request: Bytes) -> Result<Bytes, CallError> {
     let calling = ClientConnection::start(stream);
-    match timeout(ENROL_TIMEOUT, calling.call(&Head::Enroll, request)).await {
+    match timeout(ENROLL_TIMEOUT, calling.call(&Head::Enroll, request)).await {
         Ok(answer) => answer?.done(),
         Err(_) => Err(CallError::Lost("timed out".to_owned())),
     }
@@ -97,7 +97,7 @@ pub struct Pool {
 struct Peer {
     /// The urgent connection, the bulk connection, and two for requests, because one connection's task uses only one
     /// core.
-    lines: [Line; 4],
+    lines: [ConnectionSlot; 4],
     /// The number of in-flight requests on each of the two request connections.
     waiting: [AtomicUsize; 2],
     /// Whether a failure was logged. Further failures are not logged until the peer responds.
@@ -105,28 +105,28 @@ struct Peer {
 }
 
 /// How many more requests the first connection may have than the second, so that light load needs only one.
-const FIRST_TAKES: usize = 16;
+const SECOND_CONNECTION_THRESHOLD: usize = 16;
 
 /// Counts an in-flight request on one of the two request connections until it is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+struct InFlightGuard<'a>(&'a AtomicUsize);
 
 impl Peer {
     /// Selects the connection for a message. For the request lane, also returns the in-flight guard.
-    fn choose(&self, lane: Lane) -> (&Line, Option<Waiting<'_>>) {
+    fn choose(&self, lane: Lane) -> (&ConnectionSlot, Option<InFlightGuard<'_>>) {
         match lane {
             Lane::Urgent => (&self.lines[0], None),
             Lane::Bulk => (&self.lines[1], None),
             Lane::Requests => {
                 let [first, second] = self.waiting.each_ref().map(|waiting| waiting.load(Ordering::Relaxed));
-                let place = usize::from(first > second + FIRST_TAKES);
+                let place = usize::from(first > second + SECOND_CONNECTION_THRESHOLD);
                 self.waiting[place].fetch_add(1, Ordering::Relaxed);
-                (&self.lines[2 + place], Some(Waiting(&self.waiting[place])))
+                (&self.lines[2 + place], Some(InFlightGuard(&self.waiting[place])))
             }
         }
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -134,33 +134,33 @@ impl Drop for Waiting<'_> {
 
 /// A slot for one connection, which may not be open.
 #[derive(Default)]
-struct Line {
-    open: Mutex<Option<Open>>,
-    opening: tokio::sync::Mutex<Opening>,
+struct ConnectionSlot {
+    open: Mutex<Option<OpenConnection>>,
+    opening: tokio::sync::Mutex<ConnectBackoff>,
 }
 
 /// An open connection, and a watch for changes of the certificates that it was opened with.
-struct Open {
+struct OpenConnection {
     calling: Arc<ClientConnection>,
-    changes: Changes,
+    changes: TlsChanges,
 }
 
 /// The backoff state from earlier connection attempts.
 #[derive(Default)]
-struct Opening {
+struct ConnectBackoff {
     failures: u32,
     not_before: Option<Instant>,
     why: String,
 }
 
-impl Line {
-    fn is_open(&self) -> Option<Arc<ClientConnection>> {
+impl ConnectionSlot {
+    fn open_connection(&self) -> Option<Arc<ClientConnection>> {
         let open = self.open.lock();
         let open = open.as_ref().filter(|open| !open.calling.is_closed() && !open.changes.has_changed());
         open.map(|open| Arc::clone(&open.calling))
     }
 
-    fn set(&self, new: Option<Open>) {
+    fn set(&self, new: Option<OpenConnection>) {
         let old = std::mem::replace(&mut *self.open.lock(), new);
         drop(old);
     }
@@ -173,7 +173,7 @@ impl Pool {
     }
 
     /// Counts this pool's failures in `metrics`.
-    pub fn counting(self, metrics: Arc<Metrics>) -> Self {
+    pub fn with_metrics(self, metrics: Arc<Metrics>) -> Self {
         Pool { metrics: Some(metrics), ..self }
     }
 
@@ -193,11 +193,11 @@ impl Pool {
         }
         let peer = self.peer(to);
         let (line, _waiting) = peer.choose(lane);
-        let open = self.line(&peer, to, line).await.map_err(CallError::NotSent)?;
+        let open = self.get_or_connect(&peer, to, line).await.map_err(CallError::NotSent)?;
         let mut answer = open.call(head, payload.clone()).await;
         if matches!(answer, Err(CallError::NotSent(_)))
             && open.is_closed()
-            && let Ok(next) = self.line(&peer, to, line).await
+            && let Ok(next) = self.get_or_connect(&peer, to, line).await
         {
             // The server closed the connection gracefully, for example after a certificate change.
             answer = next.call(head, payload).await;
@@ -214,7 +214,13 @@ impl Pool {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn ask(&self, to: SocketAddr, lane: Lane, head: &Head<'_>, payload: Bytes) -> Result<Bytes, CallError> {
+    pub async fn call_unary(
+        &self,
+        to: SocketAddr,
+        lane: Lane,
+        head: &Head<'_>,
+        payload: Bytes,
+    ) -> Result<Bytes, CallError> {
         self.call(to, lane, head, payload).await?.done()
     }
 
@@ -224,7 +230,7 @@ impl Pool {
     }
 
     /// Drops the connections to a peer that has left or whose address was reassigned.
-    pub fn forget(&self, peer: SocketAddr) {
+    pub fn remove_peer(&self, peer: SocketAddr) {
         let forgotten = self.peers.lock().remove(&peer);
         drop(forgotten);
     }
@@ -249,12 +255,17 @@ impl Pool {
     }
 
     /// Returns the connection, opening it if necessary. Fails during the backoff.
-    async fn line(&self, peer: &Peer, to: SocketAddr, line: &Line) -> Result<Arc<ClientConnection>, String> {
-        if let Some(open) = line.is_open() {
+    async fn get_or_connect(
+        &self,
+        peer: &Peer,
+        to: SocketAddr,
+        line: &ConnectionSlot,
+    ) -> Result<Arc<ClientConnection>, String> {
+        if let Some(open) = line.open_connection() {
             return Ok(open);
         }
         let mut opening = line.opening.lock().await;
-        if let Some(open) = line.is_open() {
+        if let Some(open) = line.open_connection() {
             return Ok(open);
         }
         line.set(None);
@@ -263,7 +274,7 @@ impl Pool {
         }
         match timeout(CONNECT_TIMEOUT, self.open(to)).await.unwrap_or_else(|_| Err("timed out".to_owned())) {
             Ok(open) => {
-                *opening = Opening::default();
+                *opening = ConnectBackoff::default();
                 let calling = Arc::clone(&open.calling);
                 line.set(Some(open));
                 Ok(calling)
@@ -291,12 +302,12 @@ impl Pool {
     }
 
     /// Opens a connection and performs the RPC handshake.
-    async fn open(&self, to: SocketAddr) -> Result<Open, String> {
+    async fn open(&self, to: SocketAddr) -> Result<OpenConnection, String> {
         let changes = self.identity.tls.changes();
         let calling = ClientConnection::start(self.dial(to).await?);
         let answer = calling.call(&Head::Hello(self.hello()), Bytes::new()).await.map_err(|error| error.to_string())?;
         match answer.open().map_err(|error| error.to_string())? {
-            (ReplyHead::Done, _) => Ok(Open { calling, changes }),
+            (ReplyHead::Done, _) => Ok(OpenConnection { calling, changes }),
             (ReplyHead::Refused(why), _) => Err(why.into_owned()),
             (ReplyHead::Http { .. } | ReplyHead::Dns(_), _) => {
                 Err("the peer does not speak lictor's RPC protocol".to_owned())
@@ -312,8 +323,8 @@ mod tests {
     #[test]
     fn a_second_request_connection_is_used_only_under_load() {
         let peer = Peer::default();
-        let is_second = |choice: &(&Line, Option<Waiting<'_>>)| std::ptr::eq(choice.0, &peer.lines[3]);
-        let few: Vec<_> = (0..=FIRST_TAKES).map(|_| peer.choose(Lane::Requests)).collect();
+        let is_second = |choice: &(&ConnectionSlot, Option<InFlightGuard<'_>>)| std::ptr::eq(choice.0, &peer.lines[3]);
+        let few: Vec<_> = (0..=SECOND_CONNECTION_THRESHOLD).map(|_| peer.choose(Lane::Requests)).collect();
         assert!(!few.iter().any(is_second));
         let many: Vec<_> = (0..100).map(|_| peer.choose(Lane::Requests)).collect();
         assert!(many.iter().filter(|choice| is_second(choice)).count() > 40);

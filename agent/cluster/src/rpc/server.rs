@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use agent_core::ca::identity::{Principal, RpcOperation, may};
+use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_http::message::Response;
 use agent_raft::{Rpc, RpcRejection};
@@ -37,13 +37,13 @@ const CONNECTIONS_MAX: usize = 8_192;
 const BUDGET_KIB: usize = 256 << 10;
 
 /// How long requests may continue after shutdown begins. Blocking queries are then retried on another server.
-pub(super) const DRAIN: Duration = Duration::from_millis(500);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The longer drain timeout for writes, because the caller cannot know the outcome of an interrupted write.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 /// The error for a request sent before the handshake.
-pub(super) const ANONYMOUS: &str =
+pub(super) const NO_HANDSHAKE_ERROR: &str =
     "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
 /// The maximum number of distinct rejections that are logged. Further ones are only counted.
@@ -235,7 +235,7 @@ impl Work {
     }
 
     /// Whether the request is aborted when the caller cancels it. Raft messages always run to completion.
-    pub(super) fn may_end(&self) -> bool {
+    pub(super) fn is_cancelable(&self) -> bool {
         !matches!(self, Work::Raft(_))
     }
 }
@@ -305,7 +305,7 @@ async fn connection(
     let mut certificates = tls.changes();
     let (stream, proof) = tls.accept(stream);
     let handshake = tokio::time::sleep(tls.limits().handshake_timeout);
-    let Some((stream, slot)) = Box::pin(super::tunnel::or_frames(
+    let Some((stream, slot)) = Box::pin(super::tunnel::serve_if_tunnel(
         &handler,
         (stream, slot),
         &proof,
@@ -338,7 +338,7 @@ async fn connection(
     let drained = async {
         // An error means that the server has stopped, which also ends this connection.
         let _ = is_stopping.wait_for(|closing| *closing).await;
-        tokio::time::sleep(DRAIN).await;
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
         let _ = writes.wait_for(|count| *count == 0).await;
     };
     let mut drained = std::pin::pin!(drained);
@@ -404,7 +404,7 @@ impl RequestHandler {
                 );
             }
             (Head::Hello(_) | Head::Enroll, false) => {}
-            (_, false) => return refused(ANONYMOUS.to_owned()),
+            (_, false) => return refused(NO_HANDSHAKE_ERROR.to_owned()),
             (_, true) => {
                 self.counts.served.fetch_add(1, Ordering::Relaxed);
                 self.serve.counted(Counter::RpcRequest);
@@ -419,7 +419,7 @@ impl RequestHandler {
             }
         };
         if let (Some(who), Some(asks)) = (caller.who.get(), asks)
-            && !may(who, asks, &self.identity.datacenter)
+            && !is_rpc_authorized(who, asks, &self.identity.datacenter)
         {
             return refused(not_allowed(who));
         }
@@ -472,7 +472,7 @@ impl RequestHandler {
         if !datacenter.eq_ignore_ascii_case(ours) {
             return Err(format!("agent {node} belongs to datacenter {datacenter}, but this server belongs to {ours}"));
         }
-        if let Some(who) = who.as_ref().filter(|who| !may(who, RpcOperation::Query, ours)) {
+        if let Some(who) = who.as_ref().filter(|who| !is_rpc_authorized(who, RpcOperation::Query, ours)) {
             return Err(not_allowed(who));
         }
         match (cluster, (self.identity.cluster)()) {

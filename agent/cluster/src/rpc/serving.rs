@@ -20,23 +20,23 @@ use tokio::time::{Instant, timeout};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, Head, PAYLOAD_BYTES_MAX, ReplyHead};
 use super::link::{Link, SendQueue, Side, State};
-use super::server::{ANONYMOUS, Caller, Reply, RequestHandler, Work};
-use super::wire::{BODY_BYTES_MAX, Frame, Kind, Partial};
+use super::server::{Caller, NO_HANDSHAKE_ERROR, Reply, RequestHandler, Work};
+use super::wire::{BODY_BYTES_MAX, Frame, Kind, PartialMessage};
 
 /// The maximum number of concurrent requests on one connection. Most of them are blocking queries.
 pub(super) const REQUESTS_MAX: usize = 16_384;
 
 /// The maximum number of in-flight chunks of a streamed payload.
-pub(super) const PIECES_MAX: usize = 16;
+pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 16;
 
 /// The maximum size of a chunk, in bytes.
-const PIECE_BYTES_MAX: usize = 16 << 10;
+const CHUNK_BYTES_MAX: usize = 16 << 10;
 
 /// The timeout for receiving a request, and for a connection to identify itself.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The minimum interval between checks for requests that arrive too slowly.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SLOW_REQUEST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum size of a request before the handshake, in bytes. A handshake contains only names.
 const HELLO_BYTES_MAX: usize = 4 << 10;
@@ -44,7 +44,7 @@ const HELLO_BYTES_MAX: usize = 4 << 10;
 /// The state that request tasks share with the connection.
 #[derive(Default)]
 pub(super) struct SharedTasks {
-    running: BTreeMap<u64, Running>,
+    running: BTreeMap<u64, RunningRequest>,
     /// The number of running requests that may change state.
     writes: watch::Sender<usize>,
     /// Whether new requests are rejected as unprocessed.
@@ -52,7 +52,7 @@ pub(super) struct SharedTasks {
 }
 
 /// An in-flight request.
-struct Running {
+struct RunningRequest {
     /// Aborts the task; `None` if it must run to completion.
     abort: Option<AbortHandle>,
     /// Whether the request may change state.
@@ -67,12 +67,12 @@ impl SharedTasks {
         self.writes.subscribe()
     }
 
-    fn insert(&mut self, id: u64, running: Running) {
+    fn insert(&mut self, id: u64, running: RunningRequest) {
         self.writes.send_modify(|count| *count += usize::from(running.writes));
         self.running.insert(id, running);
     }
 
-    fn remove(&mut self, id: u64) -> Option<Running> {
+    fn remove(&mut self, id: u64) -> Option<RunningRequest> {
         let running = self.running.remove(&id)?;
         if running.writes {
             self.writes.send_modify(|count| *count -= 1);
@@ -123,7 +123,7 @@ pub(super) struct ServerConnection {
     caller: Arc<Caller>,
     link: Arc<Link<SharedTasks>>,
     /// Partially received requests, with their start times and memory reservations.
-    partial: BTreeMap<u64, (Partial, Instant, OwnedSemaphorePermit)>,
+    partial: BTreeMap<u64, (PartialMessage, Instant, OwnedSemaphorePermit)>,
     /// The time of the last check for slow requests.
     looked_at: Instant,
 }
@@ -153,16 +153,17 @@ impl Side for ServerConnection {
         }
         match kind {
             Kind::Whole => {
-                let permit = self.room(body.len()).await?;
+                let permit = self.reserve_memory(body.len()).await?;
                 self.request(id, body, None, permit).await?;
             }
-            Kind::Begin | Kind::More if !self.caller.is_known() => self.refuse(id, ANONYMOUS.to_owned()),
+            Kind::Begin | Kind::More if !self.caller.is_known() => self.refuse(id, NO_HANDSHAKE_ERROR.to_owned()),
             Kind::Begin => {
                 if self.partial.contains_key(&id) {
-                    return Err(again(id));
+                    return Err(duplicate_id_error(id));
                 }
-                let permit = self.room(Partial::size(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?).await?;
-                let partial = Partial::begin(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?;
+                let permit =
+                    self.reserve_memory(PartialMessage::size(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?).await?;
+                let partial = PartialMessage::begin(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?;
                 self.partial.insert(id, (partial, Instant::now(), permit));
             }
             Kind::More => {
@@ -194,7 +195,7 @@ impl ServerConnection {
     }
 
     /// Reserves memory for a request of `size` bytes, waiting if necessary.
-    async fn room(&self, size: usize) -> Result<OwnedSemaphorePermit, FrameError> {
+    async fn reserve_memory(&self, size: usize) -> Result<OwnedSemaphorePermit, FrameError> {
         let kib = u32::try_from(size.div_ceil(1024)).expect("the request size is limited");
         if let Ok(permit) = self.handler.budget.clone().try_acquire_many_owned(kib) {
             return Ok(permit);
@@ -211,11 +212,11 @@ impl ServerConnection {
     /// Rejects requests that take too long to arrive.
     fn drop_slow(&mut self) {
         let now = Instant::now();
-        if now < self.looked_at + LOOK_EVERY {
+        if now < self.looked_at + SLOW_REQUEST_CHECK_INTERVAL {
             return;
         }
         self.looked_at = now;
-        let is_slow = |_: &u64, (_, since, _): &mut (Partial, Instant, _)| now > *since + READ_TIMEOUT;
+        let is_slow = |_: &u64, (_, since, _): &mut (PartialMessage, Instant, _)| now > *since + READ_TIMEOUT;
         let slow: Vec<u64> = self.partial.extract_if(.., is_slow).map(|(id, _)| id).collect();
         slow.into_iter().for_each(|id| self.refuse(id, "timed out receiving the RPC request".to_owned()));
     }
@@ -242,7 +243,7 @@ impl ServerConnection {
                 out.frame(Kind::Unprocessed, id, &[]);
                 Ok(None)
             }
-            SharedTasks { running, .. } if running.contains_key(&id) => Err(again(id)),
+            SharedTasks { running, .. } if running.contains_key(&id) => Err(duplicate_id_error(id)),
             SharedTasks { running, .. } => Ok(Some(running.len() >= REQUESTS_MAX)),
         })?;
         match is_full {
@@ -257,7 +258,7 @@ impl ServerConnection {
         let (head, payload) = match frame::open::<Head<'_>>(message) {
             Ok(opened) => opened,
             Err(error) if self.caller.is_known() => return self.refuse(id, error.to_string()),
-            Err(_) => return self.refuse(id, ANONYMOUS.to_owned()),
+            Err(_) => return self.refuse(id, NO_HANDSHAKE_ERROR.to_owned()),
         };
         let payload = whole.map_or_else(|| Bytes::copy_from_slice(payload), |whole| whole.slice_ref(payload));
         let mut work = self.handler.work(&self.caller, head, payload);
@@ -265,8 +266,8 @@ impl ServerConnection {
             Poll::Ready(reply) => self.reply(id, reply),
             Poll::Pending => {
                 // A blocking query lasts for minutes and has a negligible body, so it releases its reservation.
-                let permit = if work.may_end() { None } else { Some(permit) };
-                self.go_on(id, work, permit);
+                let permit = if work.is_cancelable() { None } else { Some(permit) };
+                self.spawn_request(id, work, permit);
             }
         }
     }
@@ -277,16 +278,16 @@ impl ServerConnection {
             Reply::Refused(why) => self.refuse(id, why),
             Reply::Whole(head, payload) => self.link.with(|state| put(&mut state.out, id, Ok((head, payload)))),
             Reply::Http(Response { body: Content::Stream(_), .. }) => {
-                self.go_on(id, Work::Ready(Some(reply)), None);
+                self.spawn_request(id, Work::Ready(Some(reply)), None);
             }
             Reply::Http(response) => self.link.with(|state| put_http(&mut state.out, id, &response)),
         }
     }
 
     /// Spawns a task to finish a pending request.
-    fn go_on(&self, id: u64, work: Work, permit: Option<OwnedSemaphorePermit>) {
-        let (may_end, writes) = (work.may_end(), work.writes());
-        let credit = may_end.then(|| Arc::new(Semaphore::new(PIECES_MAX)));
+    fn spawn_request(&self, id: u64, work: Work, permit: Option<OwnedSemaphorePermit>) {
+        let (may_end, writes) = (work.is_cancelable(), work.writes());
+        let credit = may_end.then(|| Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX)));
         let (handler, caller, link) = (self.handler.clone(), self.caller.clone(), self.link.clone());
         let pieces_credit = credit.clone();
         self.link.with(|state| {
@@ -296,7 +297,7 @@ impl ServerConnection {
                 drop(permit);
             });
             let abort = may_end.then(|| task.abort_handle());
-            state.side.insert(id, Running { abort, writes, credit });
+            state.side.insert(id, RunningRequest { abort, writes, credit });
         });
     }
 
@@ -320,7 +321,7 @@ impl ServerConnection {
         self.link.with(|state| {
             let credit = state.side.running.get(&id).and_then(|running| running.credit.as_ref());
             match credit {
-                Some(credit) if credit.available_permits() >= PIECES_MAX => Err(FrameError::Damaged(
+                Some(credit) if credit.available_permits() >= CHUNKS_IN_FLIGHT_MAX => Err(FrameError::Damaged(
                     "RPC protocol violation: the calling agent requested too much response data at once".to_owned(),
                 )),
                 Some(credit) => {
@@ -334,7 +335,7 @@ impl ServerConnection {
     }
 }
 
-fn again(id: u64) -> FrameError {
+fn duplicate_id_error(id: u64) -> FrameError {
     FrameError::Damaged(format!("received a duplicate RPC request (ID {id} is already in use)"))
 }
 
@@ -383,7 +384,7 @@ async fn finish(
 /// Streams a response body, subject to the caller's flow control.
 async fn stream(id: u64, link: &Link<SharedTasks>, response: &Response, mut pieces: Chunks, credit: &Semaphore) {
     let headers = headers(response);
-    let is_long = headers.iter().map(|(name, value)| name.len() + value.len() + 8).sum::<usize>() > PIECE_BYTES_MAX;
+    let is_long = headers.iter().map(|(name, value)| name.len() + value.len() + 8).sum::<usize>() > CHUNK_BYTES_MAX;
     let head =
         ReplyHead::Http { status: response.status.as_u16(), headers: if is_long { Vec::new() } else { headers } };
     link.with(|state| {
@@ -394,7 +395,7 @@ async fn stream(id: u64, link: &Link<SharedTasks>, response: &Response, mut piec
     drop(head);
     while let Some(mut piece) = pieces.recv().await {
         while !piece.is_empty() {
-            let part = piece.split_to(piece.len().min(PIECE_BYTES_MAX));
+            let part = piece.split_to(piece.len().min(CHUNK_BYTES_MAX));
             credit.acquire().await.expect("the semaphore is never closed").forget();
             link.with(|state| {
                 if state.side.running.contains_key(&id) {

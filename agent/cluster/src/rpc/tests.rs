@@ -18,7 +18,7 @@ use super::frame::{
     DnsAnswer, DnsQuestion, HEAD_BYTES_MAX, Head, Hello, PAYLOAD_BYTES_MAX, RecursorResponses, ReplyHead,
 };
 use super::pool::Lane;
-use super::serving::PIECES_MAX;
+use super::serving::CHUNKS_IN_FLIGHT_MAX;
 use super::wire::{Kind, PREAMBLE, header, parse};
 use super::*;
 
@@ -36,9 +36,9 @@ struct Echo {
     stall: Mutex<Option<(oneshot::Sender<()>, std::sync::mpsc::Receiver<()>)>>,
 }
 
-struct TellsItsDrop(Option<oneshot::Sender<()>>);
+struct NotifyOnDrop(Option<oneshot::Sender<()>>);
 
-impl Drop for TellsItsDrop {
+impl Drop for NotifyOnDrop {
     fn drop(&mut self) {
         self.0.take().map(|sender| sender.send(()));
     }
@@ -55,7 +55,7 @@ impl RpcHandlers for Echo {
     }
 
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
-        let guard = TellsItsDrop(self.dropped.lock().unwrap().take());
+        let guard = NotifyOnDrop(self.dropped.lock().unwrap().take());
         let pieces = self.pieces.lock().unwrap().take();
         let stall = self.stall.lock().unwrap().take_if(|_| head.uri == "/stalls");
         let blocks = head.uri == "/blocks";
@@ -171,7 +171,7 @@ async fn messages_of_every_size_round_trip() {
     let around = |size: usize| [size - 3, size - 2, size - 1, size, size + 1];
     for size in [0, 1].into_iter().chain(around(16 << 10)).chain(around(frame)).chain(around(3 * frame)) {
         let bytes: Bytes = (0..size).map(|place| (place % 251) as u8).collect();
-        let answer = pool.ask(address, Lane::Bulk, &Head::Raft(Rpc::Append), bytes.clone()).await;
+        let answer = pool.call_unary(address, Lane::Bulk, &Head::Raft(Rpc::Append), bytes.clone()).await;
         assert!(answer == Ok(bytes), "{size}");
     }
 }
@@ -279,25 +279,25 @@ fn the_wire_format_of_dns_heads_is_stable() {
 }
 
 /// A connection that exposes every frame to the test.
-struct Raw {
+struct RawConnection {
     stream: tokio::net::TcpStream,
     buffer: Vec<u8>,
 }
 
-impl Raw {
+impl RawConnection {
     /// Opens a connection and exchanges only the preambles.
-    async fn open(address: std::net::SocketAddr) -> Raw {
+    async fn open(address: std::net::SocketAddr) -> RawConnection {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         stream.write_all(&PREAMBLE).await.unwrap();
         let mut greeting = [0; 8];
         stream.read_exact(&mut greeting).await.unwrap();
         assert_eq!(greeting, PREAMBLE);
-        Raw { stream, buffer: Vec::new() }
+        RawConnection { stream, buffer: Vec::new() }
     }
 
     /// Opens a connection and completes the handshake.
-    async fn known(address: std::net::SocketAddr) -> Raw {
-        let mut raw = Raw::open(address).await;
+    async fn identified(address: std::net::SocketAddr) -> RawConnection {
+        let mut raw = RawConnection::open(address).await;
         raw.send(Kind::Whole, 1, &hello("x")).await;
         assert_eq!(raw.answer().await, Ok(1));
         raw
@@ -343,7 +343,7 @@ const ANONYMOUS: &str = "the calling agent sent an RPC request before identifyin
 #[tokio::test]
 async fn frames_of_a_request_canceled_in_transit_are_ignored() {
     let (address, counts) = start(Echo::default()).await;
-    let mut raw = Raw::known(address).await;
+    let mut raw = RawConnection::identified(address).await;
     raw.send(Kind::Begin, 2, &[0, 1, 0, 1, 1]).await;
     raw.send(Kind::Cancel, 2, &[]).await;
     raw.send(Kind::More, 2, &[0; 100]).await;
@@ -361,7 +361,7 @@ async fn a_stopping_server_rejects_new_requests_and_finishes_running_ones() {
     let (stop, stopped) = oneshot::channel::<()>();
     let echo = Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() };
     let (address, _) = start_until(echo, async { drop(stopped.await) }).await;
-    let mut raw = Raw::known(address).await;
+    let mut raw = RawConnection::identified(address).await;
     raw.send(Kind::Whole, 2, &encode(&get("/"))).await;
     assert_eq!(raw.next().await.map(|(kind, id, _)| (kind, id)), Some((Kind::Stream, 2)));
 
@@ -378,7 +378,7 @@ async fn a_stopping_server_rejects_new_requests_and_finishes_running_ones() {
 async fn a_blocking_query_does_not_delay_server_shutdown() {
     let (stop, stopped) = oneshot::channel::<()>();
     let (address, counts) = start_until(Echo::default(), async { drop(stopped.await) }).await;
-    let mut raw = Raw::known(address).await;
+    let mut raw = RawConnection::identified(address).await;
     let before = counts.served.load(Ordering::Relaxed);
     raw.send(Kind::Whole, 2, &encode(&Head::Catalog(CatalogHead::Read { node: "n".to_owned(), past: 1 }))).await;
     while counts.served.load(Ordering::Relaxed) == before {
@@ -394,22 +394,22 @@ async fn a_blocking_query_does_not_delay_server_shutdown() {
 async fn an_unread_stream_does_not_block_other_requests() {
     let (sender, pieces) = mpsc::channel(1);
     let (address, _) = start(Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() }).await;
-    let mut raw = Raw::known(address).await;
+    let mut raw = RawConnection::identified(address).await;
     raw.send(Kind::Whole, 2, &encode(&get("/"))).await;
     let sent = tokio::spawn(async move {
-        for _ in 0..2 * PIECES_MAX {
+        for _ in 0..2 * CHUNKS_IN_FLIGHT_MAX {
             sender.send(Bytes::from_static(b"a")).await.unwrap();
         }
     });
     assert_eq!(raw.next().await.map(|(kind, ..)| kind), Some(Kind::Stream));
-    for _ in 0..PIECES_MAX {
+    for _ in 0..CHUNKS_IN_FLIGHT_MAX {
         assert_eq!(raw.next().await, Some((Kind::Chunk, 2, b"a".to_vec())));
     }
 
     raw.send(Kind::Whole, 3, &encode(&Head::Raft(Rpc::Append))).await;
     assert_eq!(raw.answer().await, Ok(3));
 
-    for _ in 0..PIECES_MAX {
+    for _ in 0..CHUNKS_IN_FLIGHT_MAX {
         raw.send(Kind::Credit, 2, &[]).await;
         assert_eq!(raw.next().await, Some((Kind::Chunk, 2, b"a".to_vec())));
     }

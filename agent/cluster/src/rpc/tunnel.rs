@@ -18,12 +18,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::frame::{Hello, ProxyAddress};
 use super::pool::{CallError, Pool};
-use super::server::{DRAIN, RequestHandler};
+use super::server::{DRAIN_TIMEOUT, RequestHandler};
 use super::wire::PREAMBLE;
 
 /// The preamble of a tunnel, sent instead of the RPC preamble. An agent without tunnels treats it as a newer protocol
 /// version.
-const BEGIN: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', b't'];
+const TUNNEL_PREAMBLE: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', b't'];
 
 /// The maximum size of the tunnel request and response, in bytes.
 const MESSAGE_BYTES_MAX: u32 = 16 << 10;
@@ -45,7 +45,7 @@ pub enum TunnelTarget {
 
 /// A client agent's tunnel request.
 #[derive(Serialize, Deserialize)]
-struct Question<'a> {
+struct TunnelRequest<'a> {
     hello: Hello,
     place: TunnelTarget,
     #[serde(borrow)]
@@ -53,7 +53,7 @@ struct Question<'a> {
 }
 
 /// The tunnel response: success, or the reason for the failure.
-type Answer = Result<(), String>;
+type TunnelResponse = Result<(), String>;
 
 async fn write(stream: &mut (dyn Stream + '_), message: &impl Serialize) -> io::Result<()> {
     let encoded = postcard::to_allocvec(message).map_err(io::Error::other)?;
@@ -86,11 +86,11 @@ impl Pool {
         let lost = |error: io::Error| CallError::Lost(error.to_string());
         let opening = async {
             let mut stream = self.dial(to).await.map_err(CallError::NotSent)?;
-            let question = Question { hello: self.hello(), place: place.clone(), proxy: proxy.clone() };
-            stream.write_all(&BEGIN).await.map_err(lost)?;
+            let question = TunnelRequest { hello: self.hello(), place: place.clone(), proxy: proxy.clone() };
+            stream.write_all(&TUNNEL_PREAMBLE).await.map_err(lost)?;
             write(&mut *stream, &question).await.map_err(lost)?;
             let answer = read(&mut *stream).await.map_err(lost)?;
-            match postcard::from_bytes::<Answer>(&answer) {
+            match postcard::from_bytes::<TunnelResponse>(&answer) {
                 Ok(Ok(())) => Ok(stream),
                 Ok(Err(why)) => Err(CallError::Refused(why)),
                 Err(error) => Err(CallError::Lost(error.to_string())),
@@ -102,7 +102,7 @@ impl Pool {
 }
 
 /// Reads a connection's preamble. Returns an RPC connection to the caller, but serves a tunnel until it closes.
-pub(super) async fn or_frames(
+pub(super) async fn serve_if_tunnel(
     handler: &Arc<RequestHandler>,
     (mut stream, slot): (Box<dyn Stream>, Slot),
     proof: &VerifiedNames,
@@ -114,7 +114,7 @@ pub(super) async fn or_frames(
     let stopped = async {
         // An error means that the server has stopped, which also ends this connection.
         let _ = closing.wait_for(|closing| *closing).await;
-        sleep(DRAIN).await;
+        sleep(DRAIN_TIMEOUT).await;
     };
     let read = tokio::select! {
         biased;
@@ -122,8 +122,8 @@ pub(super) async fn or_frames(
         () = stopped => return None,
     };
     match read {
-        Ok(Ok(_)) if first == BEGIN => {
-            if let Err(error) = carry(handler, (stream, slot), proof, deadline).await {
+        Ok(Ok(_)) if first == TUNNEL_PREAMBLE => {
+            if let Err(error) = serve_tunnel(handler, (stream, slot), proof, deadline).await {
                 tracing::debug!(%error, "could not open a mesh tunnel for a client agent's proxy");
             }
             None
@@ -138,19 +138,19 @@ pub(super) async fn or_frames(
     }
 }
 
-async fn carry(
+async fn serve_tunnel(
     handler: &Arc<RequestHandler>,
     (mut stream, slot): (Box<dyn Stream>, Slot),
     proof: &VerifiedNames,
     deadline: Instant,
 ) -> io::Result<()> {
     let question = timeout_at(deadline, read(&mut *stream)).await??;
-    let Question { hello, place, proxy } = postcard::from_bytes(&question).map_err(io::Error::other)?;
+    let TunnelRequest { hello, place, proxy } = postcard::from_bytes(&question).map_err(io::Error::other)?;
     let opened = match handler.check(&hello, proof) {
         Ok(_) => handler.serve.tunnel(place, proxy).await,
         Err(why) => Err(why),
     };
-    let answer: Answer = opened.as_ref().map(drop).map_err(Clone::clone);
+    let answer: TunnelResponse = opened.as_ref().map(drop).map_err(Clone::clone);
     write(&mut *stream, &answer).await?;
     if let Ok(mut far) = opened {
         // From here on this is service traffic, which rpc_max_conns_per_client does not limit.

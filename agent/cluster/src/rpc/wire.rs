@@ -128,12 +128,12 @@ pub fn parse(bytes: &[u8], body_max: usize) -> Result<Option<(Frame<'_>, usize)>
 
 /// A partially received multi-frame message.
 #[derive(Debug)]
-pub struct Partial {
+pub struct PartialMessage {
     size: usize,
     bytes: Vec<u8>,
 }
 
-impl Partial {
+impl PartialMessage {
     /// Reads the total message length from the body of a [`Kind::Begin`] frame.
     ///
     /// # Errors
@@ -155,9 +155,9 @@ impl Partial {
     /// Starts a message from the body of a [`Kind::Begin`] frame.
     ///
     /// # Errors
-    /// As [`Partial::size`] and [`Partial::add`].
-    pub fn begin(body: &[u8], max: usize) -> Result<Partial, FrameError> {
-        let mut partial = Partial { size: Partial::size(body, max)?, bytes: Vec::new() };
+    /// As [`PartialMessage::size`] and [`PartialMessage::add`].
+    pub fn begin(body: &[u8], max: usize) -> Result<PartialMessage, FrameError> {
+        let mut partial = PartialMessage { size: PartialMessage::size(body, max)?, bytes: Vec::new() };
         partial.add(&body[SIZE_BYTES..])?;
         Ok(partial)
     }
@@ -228,13 +228,16 @@ mod tests {
     fn a_large_message_is_reassembled_up_to_its_declared_length() {
         let size = BODY_BYTES_MAX + 3;
         let begin = |size: usize| [u32::try_from(size).unwrap().to_be_bytes().as_slice(), b"ab"].concat();
-        let mut partial = Partial::begin(&begin(size), size).unwrap();
+        let mut partial = PartialMessage::begin(&begin(size), size).unwrap();
         partial.add(&[b'c'; BODY_BYTES_MAX]).unwrap();
         assert!(!partial.is_whole() && partial.add(b"ef").is_err());
         partial.add(b"e").unwrap();
         assert!(partial.is_whole());
         assert_eq!(partial.into_bytes().len(), size);
-        assert_eq!(Partial::begin(&begin(size), size - 1).unwrap_err(), FrameError::TooLarge(size - 1));
-        assert!(Partial::begin(b"\0\0\0", size).is_err() && Partial::begin(&begin(BODY_BYTES_MAX), size).is_err());
+        assert_eq!(PartialMessage::begin(&begin(size), size - 1).unwrap_err(), FrameError::TooLarge(size - 1));
+        assert!(
+            PartialMessage::begin(b"\0\0\0", size).is_err()
+                && PartialMessage::begin(&begin(BODY_BYTES_MAX), size).is_err()
+        );
     }
 }

@@ -230,7 +230,8 @@ impl Poller {
         let (request, limit) = (Request { authorizer, agent, ..request }, wait + self.upstream.timing().timeout);
         let exchange = async {
             let Response { status, headers, body } = self.upstream.send(&self.key.datacenter, &request, limit).await?;
-            let body = body.whole_within(self.views.bytes_max / UPDATE_SHARE).await.map_err(PollError::unsupported)?;
+            let body =
+                body.collect_limited(self.views.bytes_max / UPDATE_SHARE).await.map_err(PollError::unsupported)?;
             Ok((status, headers, body))
         };
         let result = timeout(limit, exchange).await.map_err(|elapsed| PollError::Failed(elapsed.to_string()))?;

@@ -142,7 +142,7 @@ impl Connector {
         tasks.spawn(Arc::clone(wan).enforce_exclusions(Arc::clone(&links)));
         tasks.spawn(Fleet::run(Arc::clone(&links)));
         if settings.peering_enabled {
-            tasks.spawn(super::peers::keep(Arc::clone(&links)));
+            tasks.spawn(super::peers::maintain_peer_connections(Arc::clone(&links)));
         }
         let (dials, inbound) = (JoinSet::new(), JoinSet::new());
         Ok(Connector {
@@ -231,8 +231,8 @@ impl Connector {
                 let links = Arc::clone(&self.links);
                 self.tasks.spawn(async move {
                     let server = uplink.address().to_string();
-                    let cause = super::peers::hold(&links, (&name, &id), &server, uplink, false).await;
-                    super::peers::lost(&links, &name, cause);
+                    let cause = super::peers::serve_peer_connection(&links, (&name, &id), &server, uplink, false).await;
+                    super::peers::record_disconnect(&links, &name, cause);
                 });
             }
         }

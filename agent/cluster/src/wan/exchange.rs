@@ -18,7 +18,7 @@ use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, open};
 use crate::rpc::{DnsHead, HttpHead};
 
 /// The maximum number of servers in an envelope: one for each hop of a route.
-pub const THROUGH_MAX: usize = agent_core::wan::directory::LINKS_MAX;
+pub const ROUTE_HOPS_MAX: usize = agent_core::wan::directory::LINKS_MAX;
 
 /// The first message of a stream.
 #[derive(Debug, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ pub enum WanRequest<'a> {
 
 impl WanRequest<'_> {
     /// Whether the request is made on behalf of a client rather than a server.
-    pub fn is_of_users(&self) -> bool {
+    pub fn is_client_request(&self) -> bool {
         matches!(self, WanRequest::Http(_) | WanRequest::Dns { .. } | WanRequest::Proxy(_))
     }
 }
@@ -162,7 +162,7 @@ pub(super) async fn read_exactly(stream: &mut (impl AsyncRead + Unpin + ?Sized),
 }
 
 /// Splits a message into its head and payload.
-pub fn taken<'a, T: Deserialize<'a>>(message: &'a Bytes) -> Result<(T, Bytes), String> {
+pub fn split_message<'a, T: Deserialize<'a>>(message: &'a Bytes) -> Result<(T, Bytes), String> {
     let (head, payload) = open(message).map_err(|error| error.to_string())?;
     Ok((head, message.slice_ref(payload)))
 }

@@ -43,11 +43,12 @@ impl Wan {
     pub async fn execute(&self, query: &Query, token: &str) -> FailoverResult {
         let mut found = FailoverResult::default();
         let nearest = self.trusted_datacenters();
-        let others = query.elsewhere(&nearest).into_iter().filter(|other| *other != self.identity.datacenter);
+        let others =
+            query.failover_datacenters(&nearest).into_iter().filter(|other| *other != self.identity.datacenter);
         for datacenter in others {
             found.failovers += 1;
             let late = |_| Err(ApiError::internal("the remote datacenter did not respond in time"));
-            match timeout(TIMEOUT, self.carried_out(query, token, &datacenter)).await.unwrap_or_else(late) {
+            match timeout(TIMEOUT, self.execute_remotely(query, token, &datacenter)).await.unwrap_or_else(late) {
                 Ok(instances) => (found.instances, found.datacenter) = (instances, Some(datacenter)),
                 Err(error) => {
                     tracing::warn!(query = %query.name, %datacenter, %error, "prepared query failover to a datacenter failed")
@@ -61,7 +62,7 @@ impl Wan {
     }
 
     /// Executes a query in another datacenter, sending the definition because that datacenter does not have it.
-    async fn carried_out(&self, query: &Query, token: &str, datacenter: &str) -> Result<Vec<Value>, ApiError> {
+    async fn execute_remotely(&self, query: &Query, token: &str, datacenter: &str) -> Result<Vec<Value>, ApiError> {
         let failed = |why: String| ApiError::internal(why);
         let (mut sent, mut token) = (query.clone(), token);
         if self.via_fleet(RemoteTarget::Datacenter(datacenter)).is_some() {
@@ -73,7 +74,7 @@ impl Wan {
         let uri = Uri::from_static("/v1/internal/query");
         let asked = Request::new(Method::POST, &uri, &HeaderMap::new(), Bytes::from(body), None)?;
         let asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };
-        listed(
+        decode_instances(
             self.http(RemoteTarget::Datacenter(datacenter), &asked, false)
                 .await
                 .map_err(|error| failed(error.to_string()))?,
@@ -82,7 +83,7 @@ impl Wan {
     }
 
     /// Returns a peer's instances for a DNS query. Uses the cached response while none of its servers is reachable.
-    pub(super) async fn at_peer(&self, query: &Query) -> Vec<HealthInstance> {
+    pub(super) async fn peer_instances(&self, query: &Query) -> Vec<HealthInstance> {
         let wanted = &query.service;
         let family = if wanted.connect { "connect" } else { "service" };
         let tags: Vec<_> = wanted.tags.iter().flatten().map(|tag| ("tag".to_owned(), tag.clone())).collect();
@@ -103,7 +104,8 @@ impl Wan {
         };
         let Some(response) = response else { return Vec::new() };
         let worst = if wanted.only_passing { Status::Passing } else { Status::Warning };
-        let mut found: Vec<HealthInstance> = listed(response).await.unwrap_or_default().iter().map(instance).collect();
+        let mut found: Vec<HealthInstance> =
+            decode_instances(response).await.unwrap_or_default().iter().map(instance).collect();
         found.retain(|one| one.checks.iter().all(|check| check.status <= worst));
         for one in &mut found {
             if self.settings.wan_addresses {
@@ -118,7 +120,7 @@ impl Wan {
 }
 
 /// Decodes the instances in a response.
-async fn listed(response: Response) -> Result<Vec<Value>, ApiError> {
+async fn decode_instances(response: Response) -> Result<Vec<Value>, ApiError> {
     let status = response.status;
     let body = response.body.collect().await.unwrap_or_else(|never| match never {}).to_bytes();
     match status {
@@ -147,8 +149,8 @@ pub(super) fn instance(listed: &Value) -> HealthInstance {
         node: Arc::new(Node {
             name: text(&node["Node"]),
             address: text(&node["Address"]),
-            tagged_addresses: texts(&node["TaggedAddresses"]),
-            meta: texts(&node["Meta"]),
+            tagged_addresses: string_map(&node["TaggedAddresses"]),
+            meta: string_map(&node["Meta"]),
             ..Node::default()
         }),
         service: Arc::new(Service {
@@ -171,6 +173,6 @@ fn number<T: TryFrom<u64> + Default>(value: &Value) -> T {
     value.as_u64().and_then(|number| T::try_from(number).ok()).unwrap_or_default()
 }
 
-fn texts(value: &Value) -> BTreeMap<String, String> {
+fn string_map(value: &Value) -> BTreeMap<String, String> {
     value.as_object().into_iter().flatten().map(|(name, value)| (name.clone(), text(value))).collect()
 }

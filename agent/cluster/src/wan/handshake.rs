@@ -18,7 +18,9 @@ use tokio::time::timeout;
 
 use super::PORT;
 use super::admission::admit;
-use super::exchange::{Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal, taken, write};
+use super::exchange::{
+    Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal, split_message, write,
+};
 use super::links::Links;
 use super::trust::{VerifiedServer, identify, identify_by_digest};
 use crate::gossip::resolve;
@@ -156,8 +158,8 @@ pub(super) async fn initiate(
         read(&mut stream).await.map_err(|error| error.to_string())
     };
     let response = timeout(HANDSHAKE_TIMEOUT, request).await.map_err(|_| timed_out())??;
-    let (server, view) = match taken::<ReplyHead<'_>>(&response)? {
-        (ReplyHead::Done, payload) => taken::<Server>(&payload)?,
+    let (server, view) = match split_message::<ReplyHead<'_>>(&response)? {
+        (ReplyHead::Done, payload) => split_message::<Server>(&payload)?,
         (ReplyHead::Refused(reason), _) => return Err(ConnectError::from_wire(&reason)),
         _ => return Err("unexpected response to the WAN handshake".to_owned().into()),
     };
@@ -219,11 +221,11 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     let trusted = identify(&uplink.chain, tls, links);
     let bytes_max = if trusted.is_ok() { HANDSHAKE_BYTES_MAX } else { UNTRUSTED_BYTES_MAX };
     let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
-    let (Envelope { asks, .. }, view) = taken(&message)?;
+    let (Envelope { asks, .. }, view) = split_message(&message)?;
     let handshake = match asks {
         WanRequest::Handshake(handshake) => handshake,
         WanRequest::Peer(peer) => {
-            let (name, id) = super::peers::welcome(links, uplink, stream, *peer).await?;
+            let (name, id) = super::peers::accept_peer_handshake(links, uplink, stream, *peer).await?;
             return Ok(InboundPeer::Peer(name, id));
         }
         _ => return Err("the connection did not start with a WAN handshake".to_owned().into()),

@@ -38,7 +38,7 @@ pub(super) struct Path {
 impl Path {
     /// Opens a stream and sends a request on it.
     pub async fn open(&self, request: WanRequest<'_>, payload: &[u8]) -> Result<Box<dyn Stream>, String> {
-        if request.is_of_users() {
+        if request.is_client_request() {
             self.uplink.used();
         }
         let mut stream = self.uplink.open().await?;

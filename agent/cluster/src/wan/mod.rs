@@ -248,7 +248,7 @@ impl Wan {
     }
 
     /// Creates the WAN state with the port disabled, for tests.
-    pub fn alone(env: Env) -> Arc<Wan> {
+    pub fn disabled(env: Env) -> Arc<Wan> {
         let identity = Identity {
             node: String::new(),
             datacenter: String::new(),
@@ -265,7 +265,7 @@ impl Wan {
     }
 
     /// Evicts all cached responses.
-    pub fn forget(&self) {
+    pub fn clear_caches(&self) {
         self.peer_cache.clear();
         self.cache.update(RemoteCache::clear);
     }
@@ -295,14 +295,14 @@ impl Wan {
     }
 
     /// Requests that the port be opened.
-    pub fn want(&self) {
+    pub fn request_open(&self) {
         if self.port() > 0 {
             self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
         }
     }
 
     /// Resolves when the port is needed.
-    pub async fn wanted(&self) {
+    pub async fn until_open_requested(&self) {
         // An error means that the server is shutting down.
         if self.port() == 0 || self.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await.is_err() {
             std::future::pending::<()>().await;
@@ -318,7 +318,7 @@ impl Wan {
         if self.port() == 0 {
             return Err(refused(PORT_DISABLED));
         }
-        self.want();
+        self.request_open();
         if let Some((fleet, invitation)) = self.fleet.get().zip(Invitation::for_site(address)) {
             return fleet.join(&invitation).await.map_err(|cause| refused(&cause));
         }
@@ -333,7 +333,7 @@ impl Wan {
     /// # Errors
     /// The port cannot be opened. The message gives the cause.
     pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), String> {
-        self.wanted().await;
+        self.until_open_requested().await;
         let joins = self.to_join.lock().take();
         let joins = joins.ok_or("could not start the WAN listener because it is already running")?;
         connector::run(&self, deps, joins).await

@@ -19,9 +19,9 @@ pub struct RemoteQueryResult {
 
 impl Wan {
     /// Runs a prepared query in its failover datacenters or at its peer. `None` if they have no instances.
-    pub async fn found_for(&self, query: &Query, token: &str) -> Option<RemoteQueryResult> {
+    pub async fn execute_for_dns(&self, query: &Query, token: &str) -> Option<RemoteQueryResult> {
         if !query.service.failover.peer.is_empty() {
-            let (instances, datacenter) = (self.at_peer(query).await, self.identity.datacenter.clone());
+            let (instances, datacenter) = (self.peer_instances(query).await, self.identity.datacenter.clone());
             return Some(RemoteQueryResult { datacenter, instances, wan_addresses: false })
                 .filter(|found| !found.instances.is_empty());
         }

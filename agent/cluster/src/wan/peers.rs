@@ -25,11 +25,11 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::exchange::{Envelope, WanRequest, read_up_to, refusal, taken, write};
+use super::exchange::{Envelope, WanRequest, read_up_to, refusal, split_message, write};
 use super::handshake;
 use super::links::{Links, Name, Path};
 use super::serving::serve;
-use super::trust::prove;
+use super::trust::verify_peer_server;
 use super::{PORT_DISABLED, Wan};
 use crate::rpc::frame::ReplyHead;
 
@@ -37,10 +37,10 @@ use crate::rpc::frame::ReplyHead;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The handshake timeout, which allows for a Raft write on the peer.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum size of a handshake response.
-const GREETING_BYTES_MAX: usize = 16 << 10;
+const PEER_HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 
 /// How long this server may take to open its port for the first peer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,7 +59,7 @@ pub(super) fn target(request: &Request) -> String {
     format!("{}{}{query}", escape_path(&request.path), if query.is_empty() { "" } else { "?" })
 }
 
-struct Open {
+struct PeerConnection {
     /// The local ID of the peering. The name is not enough, because another token may reassign it to another cluster.
     id: String,
     server: Name,
@@ -78,7 +78,7 @@ pub struct PeerStatus {
 /// All peer connections.
 #[derive(Default)]
 pub(super) struct Peers {
-    open: Mutex<BTreeMap<String, Vec<Open>>>,
+    open: Mutex<BTreeMap<String, Vec<PeerConnection>>>,
     /// The reason for each peer's disconnection.
     failures: Mutex<BTreeMap<String, Disconnect>>,
     /// Signals that a connection opened or closed.
@@ -88,7 +88,7 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    fn open(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Open>>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<String, Vec<PeerConnection>>> {
         self.open.lock()
     }
 
@@ -101,7 +101,7 @@ impl Peers {
     pub fn paths(&self, name: &str) -> Vec<(Name, Path)> {
         let open = self.open();
         let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| !open.uplink.has_ended());
-        let path = |open: &Open| {
+        let path = |open: &PeerConnection| {
             let (uplink, rtt_us) = (open.uplink.clone(), open.uplink.rtt_us().into());
             (Arc::clone(&open.server), Path { uplink, behind: Vec::new(), rtt_us })
         };
@@ -111,9 +111,11 @@ impl Peers {
     }
 
     /// Closes the connections of deleted peerings.
-    fn keep_only(&self, peers: &[StoredPeering]) {
+    fn retain_peers(&self, peers: &[StoredPeering]) {
         for (name, links) in self.open().iter() {
-            let stays = |open: &&Open| peers.iter().any(|peer| peer.name == *name && peer.content.known.id == open.id);
+            let stays = |open: &&PeerConnection| {
+                peers.iter().any(|peer| peer.name == *name && peer.content.known.id == open.id)
+            };
             links.iter().filter(|open| !stays(open)).for_each(|open| open.uplink.close(Disconnect::Deleted.to_wire()));
         }
         let mut failures = self.failures.lock();
@@ -159,13 +161,13 @@ impl Target {
 
 /// Maintains connections to all peers that this cluster dials, and closes those of deleted peerings, for as long as it
 /// is polled.
-pub(super) async fn keep(links: Arc<Links>) {
+pub(super) async fn maintain_peer_connections(links: Arc<Links>) {
     let mut tasks = JoinSet::new();
     let mut reached: BTreeMap<Target, AbortHandle> = BTreeMap::new();
     loop {
         let changed = links.deps.store.watch(&[Topic::documents(Collection::Authority)]);
         let peers = links.deps.store.read(State::peers);
-        links.peers.keep_only(&peers);
+        links.peers.retain_peers(&peers);
         let wanted: BTreeSet<Target> = peers.iter().flat_map(Target::of).collect();
         reached.retain(|target, task| {
             let stays = wanted.contains(target);
@@ -175,7 +177,7 @@ pub(super) async fn keep(links: Arc<Links>) {
             stays
         });
         for target in wanted {
-            let reach = |target: &Target| tasks.spawn(reach(Arc::clone(&links), target.clone()));
+            let reach = |target: &Target| tasks.spawn(maintain_connection(Arc::clone(&links), target.clone()));
             reached.entry(target).or_insert_with_key(reach);
         }
         while tasks.try_join_next().is_some() {}
@@ -184,14 +186,14 @@ pub(super) async fn keep(links: Arc<Links>) {
 }
 
 /// Maintains a connection to one server of a peer.
-async fn reach(links: Arc<Links>, target: Target) {
+async fn maintain_connection(links: Arc<Links>, target: Target) {
     let mut dialling = links.peers.dialling.subscribe();
     let mut backoff = BACKOFF;
     loop {
         // This cannot fail, because `links` owns the sender.
         let _ = dialling.wait_for(Option::is_some).await;
         let Some((dialer, tls)) = dialling.borrow_and_update().clone() else { continue };
-        let why = match greet(&links, &dialer, &tls, &target, "").await {
+        let why = match connect_to_peer(&links, &dialer, &tls, &target, "").await {
             Ok((about, uplink)) => {
                 backoff.reset();
                 if let Err(error) = links.deps.serve.peer_updated(target.name.clone(), about).await {
@@ -201,7 +203,7 @@ async fn reach(links: Arc<Links>, target: Target) {
                         "could not store the peer's datacenter and trust domain"
                     );
                 }
-                hold(&links, (&target.name, &target.id), &target.address, uplink, true).await
+                serve_peer_connection(&links, (&target.name, &target.id), &target.address, uplink, true).await
             }
             Err(why) => Disconnect::from_wire(why),
         };
@@ -215,14 +217,14 @@ async fn reach(links: Arc<Links>, target: Target) {
 }
 
 /// Serves a peer connection until it closes, and returns the reason.
-pub(super) async fn hold(
+pub(super) async fn serve_peer_connection(
     links: &Arc<Links>,
     (name, id): (&str, &str),
     server: &str,
     uplink: Uplink,
     is_ours: bool,
 ) -> Disconnect {
-    let open = Open { id: id.to_owned(), server: server.into(), uplink: uplink.clone() };
+    let open = PeerConnection { id: id.to_owned(), server: server.into(), uplink: uplink.clone() };
     {
         let mut all = links.peers.open();
         let of_peer = all.entry(name.to_owned()).or_default();
@@ -253,20 +255,20 @@ pub(super) async fn hold(
 }
 
 /// Records why an inbound peer connection closed.
-pub(super) fn lost(links: &Links, name: &str, why: Disconnect) {
+pub(super) fn record_disconnect(links: &Links, name: &str, why: Disconnect) {
     if links.peers.paths(name).is_empty() && why != Disconnect::Introduced {
         links.peers.failed(name, why);
     }
 }
 
-fn about(links: &Links) -> PeerInfo {
+fn local_peer_info(links: &Links) -> PeerInfo {
     let ours = links.deps.store.read(State::mesh_ca_record);
     let trust_domain = ours.map(|ours| ours.content.known.trust_domain).unwrap_or_default();
     PeerInfo { datacenter: links.identity.datacenter.clone(), trust_domain }
 }
 
 /// Connects to a server of a peer and performs the peering handshake.
-async fn greet(
+async fn connect_to_peer(
     links: &Arc<Links>,
     dialer: &Dialer,
     tls: &WanTls,
@@ -274,34 +276,35 @@ async fn greet(
     secret: &str,
 ) -> Result<(PeerInfo, Uplink), String> {
     let introduced = async |uplink: Uplink| {
-        let introduced = timeout(GREETING_TIMEOUT, introduce(links, &uplink, tls, target, secret)).await;
+        let introduced =
+            timeout(PEER_HANDSHAKE_TIMEOUT, send_peer_handshake(links, &uplink, tls, target, secret)).await;
         introduced.unwrap_or_else(|_| Err("the peering handshake timed out".to_owned()))
     };
     handshake::connect(links, dialer, &target.address, introduced).await
 }
 
-async fn introduce(
+async fn send_peer_handshake(
     links: &Links,
     uplink: &Uplink,
     tls: &WanTls,
     target: &Target,
     secret: &str,
 ) -> Result<PeerInfo, String> {
-    prove(&target.authority, &uplink.chain, &target.server_name, &*links.env.clock)?;
+    verify_peer_server(&target.authority, &uplink.chain, &target.server_name, &*links.env.clock)?;
     let who = PeerHandshake {
         to: target.peer_id.clone(),
         from: target.id.clone(),
         secret: secret.to_owned(),
         authority: tls.authority.to_vec(),
         server_name: links.identity.server_name(),
-        about: about(links),
+        about: local_peer_info(links),
     };
     let mut stream = uplink.open().await?;
     let envelope = Envelope { through: Vec::new(), asks: WanRequest::Peer(Box::new(who)) };
     write(&mut stream, &envelope, &[]).await.map_err(|error| error.to_string())?;
-    let answer = read_up_to(&mut stream, GREETING_BYTES_MAX).await.map_err(|error| error.to_string())?;
-    match taken::<ReplyHead<'_>>(&answer)? {
-        (ReplyHead::Done, said) => Ok(taken::<PeerInfo>(&said)?.0),
+    let answer = read_up_to(&mut stream, PEER_HANDSHAKE_BYTES_MAX).await.map_err(|error| error.to_string())?;
+    match split_message::<ReplyHead<'_>>(&answer)? {
+        (ReplyHead::Done, said) => Ok(split_message::<PeerInfo>(&said)?.0),
         (ReplyHead::Refused(why), _) => Err(why.into_owned()),
         _ => Err("the server does not support the peering protocol".to_owned()),
     }
@@ -311,20 +314,20 @@ async fn introduce(
 ///
 /// # Errors
 /// The reason for the rejection.
-pub(super) async fn welcome(
+pub(super) async fn accept_peer_handshake(
     links: &Arc<Links>,
     uplink: &Uplink,
     mut stream: Box<dyn Stream>,
     who: PeerHandshake,
 ) -> Result<(String, String), String> {
     let id = who.to.clone();
-    let judged = match prove(&who.authority, &uplink.chain, &who.server_name, &*links.env.clock) {
+    let judged = match verify_peer_server(&who.authority, &uplink.chain, &who.server_name, &*links.env.clock) {
         Ok(()) => links.deps.serve.peer(who).await,
         Err(why) => Err(why),
     };
     let written = match &judged {
         Ok(_) => {
-            let said = postcard::to_allocvec(&about(links)).expect("it has no type that is refused");
+            let said = postcard::to_allocvec(&local_peer_info(links)).expect("it has no type that is refused");
             write(&mut stream, &ReplyHead::Done, &said).await
         }
         Err(why) => write(&mut stream, &refusal(why.clone()), &[]).await,
@@ -345,7 +348,7 @@ impl Wan {
         if self.port() == 0 {
             return Err(PORT_DISABLED.to_owned());
         }
-        self.want();
+        self.request_open();
         let mut opened = self.opened();
         let is_open = timeout(OPEN_TIMEOUT, opened.wait_for(Option::is_some)).await;
         is_open
@@ -364,7 +367,7 @@ impl Wan {
                 server_name: token.server_name.clone(),
                 address: address.clone(),
             };
-            match greet(&links, &dialer, &tls, &target, &token.establishment_secret).await {
+            match connect_to_peer(&links, &dialer, &tls, &target, &token.establishment_secret).await {
                 Ok((about, uplink)) => {
                     uplink.close(Disconnect::Introduced.to_wire());
                     return Ok(about);

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Wan;
-use super::exchange::{WanRequest, read, taken};
+use super::exchange::{WanRequest, read, split_message};
 use super::fleet::Destination;
 use super::links::{Links, Name, Path};
 use crate::acl::is_delegated;
@@ -41,7 +41,7 @@ const CACHED_TIMEOUT: Duration = Duration::from_secs(2);
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The delay, in addition to the round-trip time, before a read is resent.
-const LATE_MIN: Duration = Duration::from_millis(20);
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
 
 /// How long a request waits for a route.
 const ROUTE_GRACE: Duration = Duration::from_secs(1);
@@ -127,7 +127,7 @@ impl Wan {
         }
         let links = self.links_to(to)?;
         let head = head(to, request, &self.identity.node);
-        let ask = |path: Path| http_by(path, &head, &request.body, limit.is_some());
+        let ask = |path: Path| http_via_path(path, &head, &request.body, limit.is_some());
         try_servers(&links, to, reads, limit, ask).await
     }
 
@@ -149,7 +149,7 @@ impl Wan {
         let links = self
             .links_to(to)
             .map_err(|error| if self.knows(datacenter) { RemoteError::NoResponse(no_route(to)) } else { error })?;
-        let ask = |path: Path| self.dns_by(path, question, token);
+        let ask = |path: Path| self.dns_via_path(path, question, token);
         try_servers(&links, to, true, Some(DNS_TIMEOUT), ask).await
     }
 
@@ -164,7 +164,7 @@ impl Wan {
         let links = self.links_to(target)?;
         let ask = |path: Path| async move {
             let (answer, stream) = begin(&path, WanRequest::Proxy(to.clone()), &[]).await?;
-            match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
+            match split_message::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
                 ReplyHead::Done => Ok(stream),
                 ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
                 _ => Err(CallError::Lost(
@@ -186,7 +186,7 @@ impl Wan {
         token: &str,
     ) -> Result<Option<DnsAnswer>, CallError> {
         let request = self.dns_request(question, token)?;
-        let response = http_by(path, &HttpHead::of(&request, ""), &request.body, true).await?;
+        let response = http_via_path(path, &HttpHead::of(&request, ""), &request.body, true).await?;
         (response.status != StatusCode::NOT_FOUND).then(|| dns_answer(&response)).transpose()
     }
 
@@ -197,7 +197,7 @@ impl Wan {
         Ok(Request { authorizer: Authorizer::new(token.to_owned()), ..request })
     }
 
-    async fn dns_by(&self, path: Path, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, CallError> {
+    async fn dns_via_path(&self, path: Path, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, CallError> {
         if !token.is_empty()
             && let Some(answer) = self.dns_with_token(path.clone(), question, token).await?
         {
@@ -205,7 +205,7 @@ impl Wan {
         }
         let asks = WanRequest::Dns { head: question.head.clone(), wan_addresses: self.settings.wan_addresses };
         let (answer, _) = hedged(&path, || begin(&path, asks.clone(), &question.packet)).await?;
-        match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)? {
+        match split_message::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)? {
             (ReplyHead::Dns(head), packet) => Ok(DnsAnswer { head, packet }),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
             _ => Err(CallError::Lost(
@@ -314,7 +314,7 @@ where
     if !path.uplink.loses_packets() {
         return ask().await;
     }
-    let late = Duration::from_micros(path.rtt_us) * 9 / 8 + LATE_MIN;
+    let late = Duration::from_micros(path.rtt_us) * 9 / 8 + HEDGE_DELAY_MIN;
     let mut first = pin!(ask());
     if let Ok(answer) = timeout(late, &mut first).await {
         return answer;
@@ -343,13 +343,18 @@ fn lost(error: impl fmt::Display) -> CallError {
     CallError::Lost(error.to_string())
 }
 
-async fn http_by(path: Path, head: &HttpHead<'_>, body: &Bytes, is_answered_soon: bool) -> Result<Response, CallError> {
+async fn http_via_path(
+    path: Path,
+    head: &HttpHead<'_>,
+    body: &Bytes,
+    is_answered_soon: bool,
+) -> Result<Response, CallError> {
     let ask = || begin(&path, WanRequest::Http(head.clone()), body);
     let (answer, stream) = match is_answered_soon {
         true => hedged(&path, ask).await?,
         false => ask().await?,
     };
-    match taken::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
+    match split_message::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
         ReplyHead::Http { status, headers } => {
             let status = StatusCode::from_u16(status).map_err(lost)?;
             let headers = header_map(&headers, &answer);

@@ -14,7 +14,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirec
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::exchange::{Envelope, THROUGH_MAX, WanRequest, read_up_to, refusal, taken, write, write_stream_head};
+use super::exchange::{
+    Envelope, ROUTE_HOPS_MAX, WanRequest, read_up_to, refusal, split_message, write, write_stream_head,
+};
 use super::links::Links;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead};
 
@@ -22,7 +24,7 @@ use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead};
 const STREAMS_MAX: u32 = 16_384;
 
 /// The maximum number of concurrent requests from one server of a peer.
-const STREAMS_OF_PEER_MAX: u32 = 1_024;
+const PEER_STREAMS_MAX: u32 = 1_024;
 
 /// The timeout for receiving a request.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,7 +35,7 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// Serves requests until the connection closes, and returns the reason. A server of the named `peer` can access only
 /// the services exported to it.
 pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<str>>) -> String {
-    let streams_max = if peer.is_some() { STREAMS_OF_PEER_MAX } else { STREAMS_MAX };
+    let streams_max = if peer.is_some() { PEER_STREAMS_MAX } else { STREAMS_MAX };
     uplink.widen();
     uplink.allow(POOL_STREAMS_FIRST);
     let mut streams = JoinSet::new();
@@ -60,7 +62,7 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
 }
 
 /// The remaining work after a request was read and dispatched.
-enum Begun {
+enum Dispatched {
     /// The request was answered, or needs no response.
     Done,
     /// The request was relayed to another server on the second stream.
@@ -79,22 +81,22 @@ async fn answer(
     stream: Box<dyn Stream>,
 ) -> Result<(), String> {
     match Box::pin(begin(links, uplink, peer, stream)).await? {
-        Begun::Done => {}
-        Begun::Passed(asking, answering) => Box::pin(relay(asking, answering)).await,
-        Begun::Joined(mut asking, mut answering) => {
+        Dispatched::Done => {}
+        Dispatched::Passed(asking, answering) => Box::pin(relay(asking, answering)).await,
+        Dispatched::Joined(mut asking, mut answering) => {
             let copying = copy_bidirectional_with_sizes(&mut asking, &mut answering, BUFFER_BYTES, BUFFER_BYTES);
             // When either side disconnects, both streams close.
             let _ = Box::pin(copying).await;
         }
-        Begun::Asked(stream, responding) => {
+        Dispatched::Asked(stream, responding) => {
             let (mut from, mut to) = tokio::io::split(stream);
             tokio::select! {
                 biased;
                 // The requester has canceled the request.
-                () = ended(&mut from) => {}
+                () = until_closed(&mut from) => {}
                 // Box the response, because the task reserves space for this binding even while it waits.
                 response = async { Box::new(responding.await) } => {
-                    Box::pin(respond(&mut to, response)).await.map_err(words)?;
+                    Box::pin(respond(&mut to, response)).await.map_err(io_error_text)?;
                 }
             }
         }
@@ -102,7 +104,7 @@ async fn answer(
     Ok(())
 }
 
-fn words(error: io::Error) -> String {
+fn io_error_text(error: io::Error) -> String {
     error.to_string()
 }
 
@@ -122,18 +124,18 @@ async fn begin(
     uplink: &Uplink,
     peer: Option<Arc<str>>,
     mut stream: Box<dyn Stream>,
-) -> Result<Begun, String> {
+) -> Result<Dispatched, String> {
     // Peers send only reads, which have no payload.
     let bytes_max = if peer.is_some() { HEAD_BYTES_MAX } else { HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX };
     let reading = timeout(READ_TIMEOUT, read_up_to(&mut stream, bytes_max));
-    let message = reading.await.map_err(|error| error.to_string())?.map_err(words)?;
-    let (Envelope { through, asks }, payload) = taken(&message)?;
-    if asks.is_of_users() {
+    let message = reading.await.map_err(|error| error.to_string())?.map_err(io_error_text)?;
+    let (Envelope { through, asks }, payload) = split_message(&message)?;
+    if asks.is_client_request() {
         uplink.used();
     }
     if peer.is_some() && (!through.is_empty() || !matches!(asks, WanRequest::Http(_) | WanRequest::Proxy(_))) {
         let why = "request denied: a peered cluster may only access the services that are exported to it".to_owned();
-        return write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words);
+        return write(&mut stream, &refusal(why), &[]).await.map(|()| Dispatched::Done).map_err(io_error_text);
     }
     if matches!(asks, WanRequest::Sibling(_)) && !(through.is_empty() && links.is_sibling(uplink)) {
         return Err(
@@ -142,17 +144,23 @@ async fn begin(
     }
     if let Some((next, rest)) = through.split_first() {
         log_relay(next, &asks, &payload);
-        let passed = match links.link(next).filter(|_| rest.len() < THROUGH_MAX && links.may_relay(&through)) {
+        let passed = match links.link(next).filter(|_| rest.len() < ROUTE_HOPS_MAX && links.may_relay(&through)) {
             Some(uplink) => uplink.open().await,
             None => Err(format!("could not forward the request: no WAN connection from {} to {next}", links.me().name)),
         };
         return match passed {
             Ok(mut onward) => {
                 let is_answered_once = !matches!(asks, WanRequest::Proxy(_));
-                write(&mut onward, &Envelope { through: rest.to_vec(), asks }, &payload).await.map_err(words)?;
-                Ok(if is_answered_once { Begun::Passed(stream, onward) } else { Begun::Joined(stream, onward) })
+                write(&mut onward, &Envelope { through: rest.to_vec(), asks }, &payload)
+                    .await
+                    .map_err(io_error_text)?;
+                Ok(if is_answered_once {
+                    Dispatched::Passed(stream, onward)
+                } else {
+                    Dispatched::Joined(stream, onward)
+                })
             }
-            Err(why) => write(&mut stream, &refusal(why), &[]).await.map(|()| Begun::Done).map_err(words),
+            Err(why) => write(&mut stream, &refusal(why), &[]).await.map(|()| Dispatched::Done).map_err(io_error_text),
         };
     }
     match asks {
@@ -162,34 +170,34 @@ async fn begin(
         WanRequest::Handshake(_) => {
             return Err("WAN protocol violation: received a second handshake on an established connection".to_owned());
         }
-        WanRequest::Sibling(request) => links.deps.fleet.serve_sibling(request, stream).await.map_err(words)?,
+        WanRequest::Sibling(request) => links.deps.fleet.serve_sibling(request, stream).await.map_err(io_error_text)?,
         WanRequest::Pool => links.step(Input::Message(payload.to_vec())),
         WanRequest::Exchange => {
-            write(&mut stream, &ReplyHead::Done, &links.respond_to_sync(&payload)?).await.map_err(words)?;
+            write(&mut stream, &ReplyHead::Done, &links.respond_to_sync(&payload)?).await.map_err(io_error_text)?;
         }
         WanRequest::Dns { head, wan_addresses } => {
             let answer = match links.deps.serve.dns_from_remote(head, payload, wan_addresses).await {
                 Ok(answer) => write(&mut stream, &ReplyHead::Dns(answer.head), &answer.packet).await,
                 Err(why) => write(&mut stream, &refusal(why), &[]).await,
             };
-            answer.map_err(words)?;
+            answer.map_err(io_error_text)?;
         }
         WanRequest::Proxy(to) => match links.deps.serve.proxy_from_remote(peer, to).await {
             Ok(proxy) => {
-                write(&mut stream, &ReplyHead::Done, &[]).await.map_err(words)?;
-                return Ok(Begun::Joined(stream, proxy));
+                write(&mut stream, &ReplyHead::Done, &[]).await.map_err(io_error_text)?;
+                return Ok(Dispatched::Joined(stream, proxy));
             }
-            Err(why) => write(&mut stream, &refusal(why), &[]).await.map_err(words)?,
+            Err(why) => write(&mut stream, &refusal(why), &[]).await.map_err(io_error_text)?,
         },
         WanRequest::Http(head) => {
-            return Ok(Begun::Asked(stream, links.deps.serve.http_from_remote(peer, head, payload)));
+            return Ok(Dispatched::Asked(stream, links.deps.serve.http_from_remote(peer, head, payload)));
         }
     }
-    Ok(Begun::Done)
+    Ok(Dispatched::Done)
 }
 
 /// Resolves when the other side has closed its half.
-pub(super) async fn ended(from: &mut (impl AsyncRead + Unpin)) {
+pub(super) async fn until_closed(from: &mut (impl AsyncRead + Unpin)) {
     while matches!(from.read(&mut [0; 16]).await, Ok(1..)) {}
 }
 
@@ -214,13 +222,13 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
     let (mut question, mut to_asker) = tokio::io::split(asking);
     let (mut reply, mut to_server) = tokio::io::split(answering);
     let there = async {
-        ended(&mut question).await;
+        until_closed(&mut question).await;
         // The request was already relayed, so only the cancellation remains to be forwarded.
         let _ = to_server.shutdown().await;
     };
     let back = async {
         // The requester sees the stream end even if the copy fails.
-        let _ = carry(&mut reply, &mut to_asker).await;
+        let _ = copy_lazily(&mut reply, &mut to_asker).await;
         let _ = to_asker.shutdown().await;
     };
     tokio::select! {
@@ -231,7 +239,7 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
 }
 
 /// Copies a stream. Allocates the buffer only when data arrives, because most responses follow a long wait.
-async fn carry(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn copy_lazily(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut first = [0; 64];
     let length = from.read(&mut first).await?;
     to.write_all(&first[..length]).await?;

@@ -54,7 +54,7 @@ pub(super) fn identify(chain: &[CertificateDer<'_>], tls: &WanTls, links: &Links
 }
 
 /// Verifies that `authority` issued this certificate for `server_name`. That CA is trusted only for a peer's servers.
-pub(super) fn prove(
+pub(super) fn verify_peer_server(
     authority: &[u8],
     chain: &[CertificateDer<'_>],
     server_name: &str,

@@ -14,7 +14,7 @@ const GO: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_
 /// `illegal base64 data at input byte N`.
 pub fn decode(text: &[u8]) -> Result<Vec<u8>, String> {
     let symbols: Vec<u8> = text.iter().copied().filter(|byte| !is_line_break(*byte)).collect();
-    GO.decode(symbols).map_err(|_| format!("illegal base64 data at input byte {}", fault(text)))
+    GO.decode(symbols).map_err(|_| format!("illegal base64 data at input byte {}", error_offset(text)))
 }
 
 fn is_line_break(byte: u8) -> bool {
@@ -22,7 +22,7 @@ fn is_line_break(byte: u8) -> bool {
 }
 
 /// Returns the offset at which Go's decoder fails: an invalid symbol, or the start of an incomplete 4-symbol group.
-fn fault(text: &[u8]) -> usize {
+fn error_offset(text: &[u8]) -> usize {
     let mut symbols = text.iter().copied().enumerate().filter(|(_, byte)| !is_line_break(*byte));
     let mut in_group = 0;
     while let Some((at, symbol)) = symbols.next() {

@@ -29,11 +29,11 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
         (Notation::Exponent, Some(precision)) => {
             let written = format!("{number:.*e}", precision.min(DIGITS_MAX));
             let (digits, exponent) = written.split_once('e').unwrap_or((&written, "0"));
-            with_exponent(&format!("{digits}{}e{exponent}", more_zeros(precision)))
+            with_exponent(&format!("{digits}{}e{exponent}", padding_zeros(precision)))
         }
         (Notation::Plain, None) => format!("{number}"),
         (Notation::Plain, Some(precision)) => {
-            format!("{number:.*}{}", precision.min(DIGITS_MAX), more_zeros(precision))
+            format!("{number:.*}{}", precision.min(DIGITS_MAX), padding_zeros(precision))
         }
         (Notation::Shorter, precision) => {
             let written = match precision {
@@ -63,14 +63,14 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
             let is_large = i32::try_from(limit).is_ok_and(|limit| exponent >= limit);
             match exponent < -4 || is_large {
                 true => with_exponent(&written),
-                false => shift(digits, exponent),
+                false => to_plain_notation(digits, exponent),
             }
         }
     }
 }
 
 /// The zeros that pad a large precision, because the standard library supports at most 65,535.
-fn more_zeros(precision: usize) -> String {
+fn padding_zeros(precision: usize) -> String {
     "0".repeat(precision.saturating_sub(DIGITS_MAX))
 }
 
@@ -82,7 +82,7 @@ fn with_exponent(written: &str) -> String {
 }
 
 /// Converts a mantissa such as `1.25` and its exponent to plain notation.
-fn shift(digits: &str, exponent: i32) -> String {
+fn to_plain_notation(digits: &str, exponent: i32) -> String {
     let (sign, digits) = digits.strip_prefix('-').map_or(("", digits), |digits| ("-", digits));
     let mut plain: String = digits.chars().filter(|digit| *digit != '.').collect();
     let point = match usize::try_from(exponent) {

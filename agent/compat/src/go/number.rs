@@ -6,7 +6,7 @@ use super::quote;
 
 /// Why a string could not be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum StrconvError {
     /// The syntax is invalid.
     #[error("invalid syntax")]
     Syntax,
@@ -17,7 +17,7 @@ pub enum Fault {
 
 /// Formats the error of a `strconv` function, such as `strconv.Atoi: parsing "x": invalid syntax`.
 #[must_use]
-pub fn strconv_error(function: &str, text: &str, fault: Fault) -> String {
+pub fn strconv_error(function: &str, text: &str, fault: StrconvError) -> String {
     format!("strconv.{function}: parsing {}: {fault}", quote(text))
 }
 
@@ -42,7 +42,7 @@ pub fn atoi(text: &str) -> Result<i64, String> {
 ///
 /// # Errors
 /// The kind of error; each caller formats its own message.
-pub fn uint_literal(text: &str) -> Result<u64, Fault> {
+pub fn uint_literal(text: &str) -> Result<u64, StrconvError> {
     let lower = text.to_ascii_lowercase();
     let (radix, body) = match lower.as_bytes() {
         [b'0', b'x', ..] => (16, &lower[2..]),
@@ -54,7 +54,7 @@ pub fn uint_literal(text: &str) -> Result<u64, Fault> {
     // An underscore is allowed only between digits, or between the base prefix and the first digit.
     let has_base = body.len() < lower.len();
     if body.ends_with('_') || body.contains("__") || (body.starts_with('_') && !has_base) {
-        return Err(Fault::Syntax);
+        return Err(StrconvError::Syntax);
     }
     digits(&body.replace('_', ""), radix)
 }
@@ -63,27 +63,27 @@ pub fn uint_literal(text: &str) -> Result<u64, Fault> {
 ///
 /// # Errors
 /// As [`uint_literal`].
-pub fn int_literal(text: &str) -> Result<i64, Fault> {
+pub fn int_literal(text: &str) -> Result<i64, StrconvError> {
     signed(text, uint_literal)
 }
 
-fn signed(text: &str, unsigned: impl Fn(&str) -> Result<u64, Fault>) -> Result<i64, Fault> {
+fn signed(text: &str, unsigned: impl Fn(&str) -> Result<u64, StrconvError>) -> Result<i64, StrconvError> {
     let magnitude = |text| unsigned(text).map(i128::from);
     let number = match text.strip_prefix('-') {
         Some(text) => -magnitude(text)?,
         None => magnitude(text.strip_prefix('+').unwrap_or(text))?,
     };
-    i64::try_from(number).map_err(|_| Fault::Range)
+    i64::try_from(number).map_err(|_| StrconvError::Range)
 }
 
-fn digits(text: &str, radix: u32) -> Result<u64, Fault> {
+fn digits(text: &str, radix: u32) -> Result<u64, StrconvError> {
     // Rust accepts a plus sign here, but Go does not.
     if text.starts_with('+') {
-        return Err(Fault::Syntax);
+        return Err(StrconvError::Syntax);
     }
     u64::from_str_radix(text, radix).map_err(|error| match error.kind() {
-        IntErrorKind::PosOverflow => Fault::Range,
-        _ => Fault::Syntax,
+        IntErrorKind::PosOverflow => StrconvError::Range,
+        _ => StrconvError::Syntax,
     })
 }
 
@@ -105,7 +105,7 @@ mod tests {
         ] {
             assert_eq!(parse_uint(text), Err(format!("strconv.ParseUint: parsing \"{text}\": {fault}")));
         }
-        for (text, fault) in [("--1", Fault::Syntax), ("9223372036854775808", Fault::Range)] {
+        for (text, fault) in [("--1", StrconvError::Syntax), ("9223372036854775808", StrconvError::Range)] {
             assert_eq!(atoi(text), Err(strconv_error("Atoi", text, fault)));
         }
     }
@@ -129,20 +129,23 @@ mod tests {
             ("-0", Ok(0)),
             ("9223372036854775807", Ok(i64::MAX)),
             ("-9223372036854775808", Ok(i64::MIN)),
-            ("9223372036854775808", Err(Fault::Range)),
-            ("99999999999999999999x", Err(Fault::Range)),
-            ("", Err(Fault::Syntax)),
-            (" 80", Err(Fault::Syntax)),
-            ("_80", Err(Fault::Syntax)),
-            ("80_", Err(Fault::Syntax)),
-            ("8__0", Err(Fault::Syntax)),
-            ("0x", Err(Fault::Syntax)),
-            ("--5", Err(Fault::Syntax)),
-            ("+-5", Err(Fault::Syntax)),
-            ("09", Err(Fault::Syntax)),
+            ("9223372036854775808", Err(StrconvError::Range)),
+            ("99999999999999999999x", Err(StrconvError::Range)),
+            ("", Err(StrconvError::Syntax)),
+            (" 80", Err(StrconvError::Syntax)),
+            ("_80", Err(StrconvError::Syntax)),
+            ("80_", Err(StrconvError::Syntax)),
+            ("8__0", Err(StrconvError::Syntax)),
+            ("0x", Err(StrconvError::Syntax)),
+            ("--5", Err(StrconvError::Syntax)),
+            ("+-5", Err(StrconvError::Syntax)),
+            ("09", Err(StrconvError::Syntax)),
         ] {
             assert_eq!(int_literal(text), expected, "{text:?}");
         }
-        assert_eq!((uint_literal("18446744073709551615"), uint_literal("+1")), (Ok(u64::MAX), Err(Fault::Syntax)));
+        assert_eq!(
+            (uint_literal("18446744073709551615"), uint_literal("+1")),
+            (Ok(u64::MAX), Err(StrconvError::Syntax))
+        );
     }
 }

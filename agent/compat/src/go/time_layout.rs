@@ -11,7 +11,7 @@ use jiff::tz::TimeZone;
 use super::time_parse::{Field, Part};
 
 /// The layout elements, each with its `strftime` format and its parser. An element precedes any that is a prefix of it.
-const PARTS: &[(&str, &str, Part)] = &[
+const LAYOUT_ELEMENTS: &[(&str, &str, Part)] = &[
     ("January", "%B", Part::Month { is_short: false }),
     ("Jan", "%b", Part::Month { is_short: true }),
     ("Monday", "%A", Part::Weekday { is_short: false }),
@@ -49,7 +49,7 @@ const PARTS: &[(&str, &str, Part)] = &[
 
 /// Returns the element at the start of a layout, other than fractional seconds.
 pub(super) fn part_of(example: &str) -> Option<&'static (&'static str, &'static str, Part)> {
-    PARTS.iter().find(|(part, ..)| {
+    LAYOUT_ELEMENTS.iter().find(|(part, ..)| {
         // "Jan" within a longer word, such as "Janet", is not a month.
         example.strip_prefix(part).is_some_and(|behind| {
             !matches!(*part, "Jan" | "Mon") || !behind.starts_with(|letter: char| letter.is_ascii_lowercase())

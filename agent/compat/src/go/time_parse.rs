@@ -57,7 +57,7 @@ pub(super) enum Field {
 ///
 /// # Errors
 /// The input does not match the layout, or a field is out of range. Messages match Go's.
-pub fn parse_time_by(example: &str, text: &str) -> Result<i64, String> {
+pub fn parse_time_with_layout(example: &str, text: &str) -> Result<i64, String> {
     let mismatch = |rest: &str, part: &str| {
         let [text, example, rest, part] = [text, example, rest, part].map(quote);
         format!("parsing time {text} as {example}: cannot parse {rest} as {part}")
@@ -81,7 +81,7 @@ pub fn parse_time_by(example: &str, text: &str) -> Result<i64, String> {
                 part_of(behind).is_some() || fraction_of(behind).is_some()
             });
             let (literal, behind) = wanted.split_at(end.map_or(wanted.len(), |(place, _)| place));
-            rest = without(literal, rest).map_err(|rest| mismatch(rest, literal))?;
+            rest = strip_literal(literal, rest).map_err(|rest| mismatch(rest, literal))?;
             wanted = behind;
         }
     }
@@ -95,7 +95,7 @@ pub fn parse_time_by(example: &str, text: &str) -> Result<i64, String> {
 ///
 /// # Errors
 /// The remaining input at the first mismatch.
-fn without<'t>(literal: &str, mut text: &'t str) -> Result<&'t str, &'t str> {
+fn strip_literal<'t>(literal: &str, mut text: &'t str) -> Result<&'t str, &'t str> {
     let mut wanted = literal;
     while let Some(first) = wanted.chars().next() {
         if first == ' ' {
@@ -265,7 +265,7 @@ mod tests {
             ("2006 002 15:04:05.000", "2024 060 00:00:00.120", "2024-02-29 00:00:00.12"),
             ("3:04pm", "12:10am", "0000-01-01 00:10:00"),
         ] {
-            let at = parse_time_by(example, text).map(|at| format_time(at, "2006-01-02 15:04:05.999"));
+            let at = parse_time_with_layout(example, text).map(|at| format_time(at, "2006-01-02 15:04:05.999"));
             assert_eq!(at.as_deref(), Ok(expected), "{text}");
         }
     }
@@ -279,7 +279,7 @@ mod tests {
             ("2017-13-31", ": month out of range"),
             ("2017-02-29", ": day out of range"),
         ] {
-            assert_eq!(parse_time_by("2006-01-02", text), Err(format!("parsing time \"{text}\"{expected}")));
+            assert_eq!(parse_time_with_layout("2006-01-02", text), Err(format!("parsing time \"{text}\"{expected}")));
         }
     }
 
@@ -287,13 +287,13 @@ mod tests {
         #[test]
         fn format_and_parse_round_trip(at in -62_135_596_800_000i64..253_402_300_800_000) {
             for example in ["2006-01-02T15:04:05.999Z07:00", "Monday, _2 Jan 2006 03:04:05.000 PM", "2006 __2 15 4 5.000"] {
-                prop_assert_eq!(parse_time_by(example, &format_time(at, example)), Ok(at), "{}", example);
+                prop_assert_eq!(parse_time_with_layout(example, &format_time(at, example)), Ok(at), "{}", example);
             }
         }
 
         #[test]
         fn parse_never_panics(example in "[-Z0-9JanMonPM_ .,:é]{0,12}", text in "[-+0-9JanMonPMZ .,:é]{0,12}") {
-            let _ = parse_time_by(&example, &text);
+            let _ = parse_time_with_layout(&example, &text);
         }
     }
 }

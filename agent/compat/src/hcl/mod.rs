@@ -55,7 +55,8 @@ pub fn parse(text: &str) -> Result<Value, ParseError> {
 pub fn parse_with_repeats(text: &str) -> Result<serde_json::Map<String, Value>, ParseError> {
     let mut document = parse(text)?;
     if text.trim_start().starts_with('{') {
-        document = repeats::from_json(text).map_err(|error| without_place(format!("invalid JSON: {error}")))?;
+        document =
+            repeats::from_json(text).map_err(|error| error_without_position(format!("invalid JSON: {error}")))?;
     }
     Ok(document.as_object_mut().map(std::mem::take).unwrap_or_default())
 }
@@ -83,9 +84,11 @@ pub fn parse_json(text: &str) -> Result<Value, ParseError> {
     })?;
     match value {
         Value::Object(_) if depth(&value) <= DEPTH_MAX => Ok(value),
-        Value::Object(_) => Err(without_place(format!("the document is nested more than {DEPTH_MAX} levels deep"))),
+        Value::Object(_) => {
+            Err(error_without_position(format!("the document is nested more than {DEPTH_MAX} levels deep")))
+        }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => {
-            Err(without_place("the document must be a JSON object".to_owned()))
+            Err(error_without_position("the document must be a JSON object".to_owned()))
         }
     }
 }
@@ -93,11 +96,13 @@ pub fn parse_json(text: &str) -> Result<Value, ParseError> {
 fn check_size(text: &str) -> Result<(), ParseError> {
     match text.len() {
         0..=SIZE_BYTES_MAX => Ok(()),
-        size => Err(without_place(format!("the document is too large ({size} bytes; the limit is {SIZE_BYTES_MAX})"))),
+        size => Err(error_without_position(format!(
+            "the document is too large ({size} bytes; the limit is {SIZE_BYTES_MAX})"
+        ))),
     }
 }
 
-fn without_place(message: String) -> ParseError {
+fn error_without_position(message: String) -> ParseError {
     ParseError { line: 0, column: 0, message }
 }
 

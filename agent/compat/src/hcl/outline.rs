@@ -2,7 +2,7 @@
 
 use serde_json::{Deserializer, Map, Value};
 
-use super::{ParseError, check_size, parse_json, parser, without_place};
+use super::{ParseError, check_size, error_without_position, parse_json, parser};
 
 /// A value and its position.
 #[derive(Clone, Debug, PartialEq)]
@@ -63,7 +63,7 @@ pub fn from_json(text: &str) -> Result<Node, ParseError> {
     let mut scanner = Scanner { rest: text, line: 1 };
     match text.trim().is_empty() {
         true => Ok(Node { line: 1, content: Content::Object(Vec::new()) }),
-        false => scanner.node().ok_or_else(|| without_place("invalid JSON".to_owned())),
+        false => scanner.node().ok_or_else(|| error_without_position("invalid JSON".to_owned())),
     }
 }
 

@@ -15,10 +15,10 @@ use crate::state::tables::UnixMs;
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 
 /// The default lifetime, in seconds, of a token that has only a start time or only an expiration time.
-const USUAL_LIFE_S: u64 = 150;
+const DEFAULT_LIFETIME_S: u64 = 150;
 
 /// The default tolerance for the issuer's clock skew, in seconds.
-const USUAL_SKEW_S: u64 = 60;
+const DEFAULT_CLOCK_SKEW_S: u64 = 60;
 
 /// The settings of an auth method of type `jwt`.
 pub const SETTINGS: [&str; 13] = [
@@ -279,15 +279,15 @@ fn check_times(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s
         return Err("no issue time, notBefore, or expiration time encoded in token".to_owned());
     }
     let until = match until {
-        0 => issued.max(from).saturating_add(leeway_s(settings, "ExpirationLeeway", USUAL_LIFE_S)?),
+        0 => issued.max(from).saturating_add(leeway_s(settings, "ExpirationLeeway", DEFAULT_LIFETIME_S)?),
         until => until,
     };
     let from = match (from, issued) {
-        (0, 0) => until.saturating_sub(leeway_s(settings, "NotBeforeLeeway", USUAL_LIFE_S)?),
+        (0, 0) => until.saturating_sub(leeway_s(settings, "NotBeforeLeeway", DEFAULT_LIFETIME_S)?),
         (0, issued) => issued,
         (from, _) => from,
     };
-    let skew = leeway_s(settings, "ClockSkewLeeway", USUAL_SKEW_S)?;
+    let skew = leeway_s(settings, "ClockSkewLeeway", DEFAULT_CLOCK_SKEW_S)?;
     let latest = now_s.saturating_add(skew);
     let fault = match () {
         () if latest < from => "token not valid yet (nbf)",

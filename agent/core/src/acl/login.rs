@@ -8,7 +8,7 @@ use super::kubernetes::ServiceAccount;
 use super::record::Record;
 use super::templated::Template;
 use crate::filter::{self, Family, Filter, Selectable};
-use crate::interpolation::{self, Fault};
+use crate::interpolation::{self, InterpolationError};
 use crate::state::State;
 use crate::state::tables::Collection;
 
@@ -58,18 +58,18 @@ impl Selectable for Identity {
 ///
 /// # Errors
 /// The identity lacks a referenced value. The message matches Consul's.
-pub fn fill(template: &str, identity: &Identity) -> Result<String, Fault> {
+pub fn fill(template: &str, identity: &Identity) -> Result<String, InterpolationError> {
     interpolation::fill(template, |variable| identity.variable(variable))
 }
 
 /// Whether `name` is a valid service, node or role name.
 #[must_use]
-pub fn is_name(name: &str) -> bool {
+pub fn is_valid_bind_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
 /// The `BindType` of binding rules that grant a templated policy.
-pub const TEMPLATED: &str = "templated-policy";
+pub const TEMPLATED_POLICY_BIND_TYPE: &str = "templated-policy";
 
 /// Returns a templated policy in the form that tokens and roles store.
 #[must_use]
@@ -93,12 +93,14 @@ pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str
         let kind = rule.text("BindType");
         let name = match kind {
             // The name is ignored for a template that takes none.
-            TEMPLATED => rule.members.get("BindVars").and_then(|all| all["Name"].as_str()).unwrap_or("-"),
+            TEMPLATED_POLICY_BIND_TYPE => {
+                rule.members.get("BindVars").and_then(|all| all["Name"].as_str()).unwrap_or("-")
+            }
             _ => rule.text("BindName"),
         };
-        let Some(name) = fill(name, identity).ok().filter(|name| is_name(name)) else { continue };
+        let Some(name) = fill(name, identity).ok().filter(|name| is_valid_bind_name(name)) else { continue };
         let (member, grant) = match kind {
-            TEMPLATED => ("TemplatedPolicies", templated(rule.text("BindName"), &name)),
+            TEMPLATED_POLICY_BIND_TYPE => ("TemplatedPolicies", templated(rule.text("BindName"), &name)),
             "service" => ("ServiceIdentities", json!({"ServiceName": name})),
             "node" => ("NodeIdentities", json!({"NodeName": name, "Datacenter": datacenter})),
             "policy" => match Record::named(state, Collection::AclPolicy, &name) {
@@ -163,7 +165,7 @@ mod tests {
         assert_eq!(given(&identity("alice", &["ops"]), "other"), json!({}));
         assert_eq!(
             fill("a${value.x}", &identity("a", &[])),
-            Err(Fault::Unknown { at: 4, variable: "value.x".to_owned() })
+            Err(InterpolationError::Unknown { at: 4, variable: "value.x".to_owned() })
         );
     }
 }

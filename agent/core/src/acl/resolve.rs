@@ -63,7 +63,7 @@ impl ResolvedToken {
     /// Whether the token could not be resolved and the down policy grants nothing.
     #[must_use]
     pub fn is_unresolved(&self) -> bool {
-        self.is_by_down_policy() && self.rights.are_none()
+        self.is_by_down_policy() && self.rights.denies_everything()
     }
 
     /// Whether the token has not expired.
@@ -93,11 +93,11 @@ pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenScope) 
     let secret = if secret.is_empty() { ANONYMOUS_SECRET } else { secret };
     let token = Record::named(state, Collection::AclToken, secret).filter(|token| token.is_live(now_ms))?;
     let mut modify_index = token.modify_index;
-    let resolved = match rules_of_token(state, &token, &place.datacenter, &mut modify_index) {
+    let resolved = match token_rules(state, &token, &place.datacenter, &mut modify_index) {
         Some(rules) => ResolvedToken::new(rules, place.default, &token.id),
         // A rule that this version cannot parse may be a restriction.
         None => {
-            let denied = rules_of_management().into_iter().map(|rule| Rule { grant: Grant::Deny, ..rule });
+            let denied = management_rules().into_iter().map(|rule| Rule { grant: Grant::Deny, ..rule });
             ResolvedToken::new(denied.collect(), Default::Deny, &token.id)
         }
     };
@@ -105,10 +105,10 @@ pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenScope) 
 }
 
 /// All rules of a token, or `None` if some cannot be parsed. Raises `modify_index` to that of each role and policy.
-fn rules_of_token(state: &State, token: &Record, datacenter: &str, modify_index: &mut Index) -> Option<Vec<Rule>> {
+fn token_rules(state: &State, token: &Record, datacenter: &str, modify_index: &mut Index) -> Option<Vec<Rule>> {
     match token.text("Type") {
         "" => {}
-        "management" => return Some(rules_of_management()),
+        "management" => return Some(management_rules()),
         _ => return parse(token.text("Rules"), Notation::Legacy).ok(),
     }
     let mut linked = |collection: Collection, id: &str| {
@@ -121,9 +121,9 @@ fn rules_of_token(state: &State, token: &Record, datacenter: &str, modify_index:
     let policies: BTreeSet<&str> = holders.iter().flat_map(|holder| holder.texts("Policies")).collect();
     for id in policies {
         if id == MANAGEMENT_ID {
-            rules.extend(rules_of_management());
+            rules.extend(management_rules());
         } else if let Some(policy) = linked(Collection::AclPolicy, id)
-            && holds_in(policy.list("Datacenters"), datacenter)
+            && applies_in_datacenter(policy.list("Datacenters"), datacenter)
         {
             rules.extend(parse(policy.text("Rules"), Notation::Current).ok()?);
         }
@@ -132,7 +132,7 @@ fn rules_of_token(state: &State, token: &Record, datacenter: &str, modify_index:
         rules.extend(rules_of(template.as_str().unwrap_or_default(), name.as_str().unwrap_or_default()));
     };
     for holder in &holders {
-        let here = |member: &str| holder.list(member).iter().filter(|one| link_holds_in(one, datacenter));
+        let here = |member: &str| holder.list(member).iter().filter(|one| link_applies_in_datacenter(one, datacenter));
         here("ServiceIdentities").for_each(|identity| add(&SERVICE.into(), &identity["ServiceName"]));
         here("TemplatedPolicies").for_each(|one| add(&one["TemplateName"], &one["TemplateVariables"]["Name"]));
         let nodes = holder.list("NodeIdentities").iter().filter(|identity| identity["Datacenter"] == datacenter);
@@ -142,21 +142,21 @@ fn rules_of_token(state: &State, token: &Record, datacenter: &str, modify_index:
 }
 
 /// Whether a service identity or templated policy applies in a datacenter. Stored records may predate validation.
-fn link_holds_in(link: &Value, datacenter: &str) -> bool {
+fn link_applies_in_datacenter(link: &Value, datacenter: &str) -> bool {
     ["Datacenters", "Datacenter"].into_iter().all(|field| match &link[field] {
         Value::Null => true,
-        Value::Array(names) => holds_in(names, datacenter),
+        Value::Array(names) => applies_in_datacenter(names, datacenter),
         Value::String(name) => name.is_empty() || name == datacenter,
         Value::Bool(_) | Value::Number(_) | Value::Object(_) => false,
     })
 }
 
-fn holds_in(named: &[Value], datacenter: &str) -> bool {
+fn applies_in_datacenter(named: &[Value], datacenter: &str) -> bool {
     named.is_empty() || named.iter().any(|named| named == datacenter)
 }
 
 /// Returns the rules that allow everything.
-fn rules_of_management() -> Vec<Rule> {
+fn management_rules() -> Vec<Rule> {
     let whole = [Kind::Acl, Kind::Keyring, Kind::Operator, Kind::Mesh, Kind::Peering]
         .map(|kind| Rule::exact(kind, "", Grant::Write));
     let named =
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn management_tokens_allow_everything_and_legacy_rules_match_prefixes() {
-        let rights = Permissions::new(rules_of_management(), Default::Deny);
+        let rights = Permissions::new(management_rules(), Default::Deny);
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_ID).expect("it is built in");
         let mut read = parse(built_in.text("Rules"), Notation::Current).expect("they are right");
@@ -294,7 +294,7 @@ mod tests {
         put(&mut state, Collection::AclPolicy, "p1", "p1", json!({"Rules": "key \"a\" { policy = \"read\" }"}));
         put(&mut state, Collection::AclPolicy, "p2", "p2", json!({"Rules": "key \"a\" { policy = \"never\" }"}));
         put(&mut state, Collection::AclToken, "t", "secret", json!({"Policies": ["p1", "p2"]}));
-        assert!(resolve(&state, "secret", 1, &place(Default::Allow)).unwrap().rights.are_none());
+        assert!(resolve(&state, "secret", 1, &place(Default::Allow)).unwrap().rights.denies_everything());
     }
 
     #[test]

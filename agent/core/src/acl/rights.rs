@@ -93,7 +93,7 @@ impl Permissions {
 
     /// Whether every request is denied.
     #[must_use]
-    pub fn are_none(&self) -> bool {
+    pub fn denies_everything(&self) -> bool {
         self.default() == Default::Deny && self.written.entries().all(|(_, _, grant)| *grant == Grant::Deny)
     }
 
@@ -124,7 +124,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::acl::rule_table::suffices;
+    use crate::acl::rule_table::grant_allows;
     use crate::acl::rules::{Notation, parse};
 
     fn rights(text: &str, default: Default) -> Permissions {
@@ -189,7 +189,7 @@ mod tests {
             let rights = rights("node \"x\" { policy = \"deny\" }", default);
             assert_eq!(rights.allows(Access::Write, Resource::Operator), expected);
             assert_eq!(rights.allows(Access::Write, Resource::KeyPrefix("")), expected);
-            assert_eq!(rights.are_none(), default == Default::Deny);
+            assert_eq!(rights.denies_everything(), default == Default::Deny);
             assert!(!rights.allows(Access::Read, Resource::Acl));
             assert!(!rights.allows(Access::Read, Resource::Node("x")));
         }
@@ -297,15 +297,15 @@ mod tests {
             ("deny", Default::Allow, [false, false]),
         ] {
             let rights = rights(&format!(r#"key_prefix "a" {{ policy = "{policy}" }}"#), default);
-            assert_eq!([rights.are_none(), rights.are_read_only()], expected, "{policy} {default:?}");
+            assert_eq!([rights.denies_everything(), rights.are_read_only()], expected, "{policy} {default:?}");
         }
     }
 
     /// A reference implementation that scans all rules.
-    fn naively(rules: &[Rule], access: Access, name: &str) -> bool {
+    fn reference_allows(rules: &[Rule], access: Access, name: &str) -> bool {
         let matches = |rule: &&Rule| if rule.is_prefix { name.starts_with(&rule.name) } else { name == rule.name };
         let best = rules.iter().filter(matches).max_by_key(|rule| (!rule.is_prefix, rule.name.len(), rule.grant));
-        best.is_some_and(|rule| suffices(rule.grant, access))
+        best.is_some_and(|rule| grant_allows(rule.grant, access))
     }
 
     proptest! {
@@ -320,11 +320,11 @@ mod tests {
             let rights = Permissions::new(rules.clone(), Default::Deny);
             for name in names {
                 for access in [Access::Read, Access::List, Access::Write] {
-                    prop_assert_eq!(rights.allows(access, Resource::Key(&name)), naively(&rules, access, &name), "{}", name);
+                    prop_assert_eq!(rights.allows(access, Resource::Key(&name)), reference_allows(&rules, access, &name), "{}", name);
                 }
                 let all = ["", "a", "b", "ab", "ba", "aaaaaa"].map(|end| format!("{name}{end}"));
                 if rights.allows(Access::Write, Resource::KeyPrefix(&name)) {
-                    prop_assert!(all.iter().all(|key| naively(&rules, Access::Write, key)), "{}", name);
+                    prop_assert!(all.iter().all(|key| reference_allows(&rules, Access::Write, key)), "{}", name);
                 }
             }
         }

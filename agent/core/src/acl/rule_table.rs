@@ -49,7 +49,7 @@ impl RuleTable {
             return self.allows_intention(access, name);
         }
         match self.exact(kind, name).or_else(|| self.prefix(kind, name)) {
-            Some(grant) => suffices(grant, access),
+            Some(grant) => grant_allows(grant, access),
             None if matches!(kind, Kind::Mesh | Kind::Peering) => self.allows(access, Kind::Operator, ""),
             None => self.default == Default::Allow && kind != Kind::Acl,
         }
@@ -62,7 +62,7 @@ impl RuleTable {
         }
         let by_prefix = || intention_grant(&self.prefixes, self.longest_prefix(Kind::Service, service)?.0);
         let grant = intention_grant(&self.exact, service).or_else(by_prefix);
-        grant.map_or(self.default == Default::Allow, |grant| suffices(grant, access))
+        grant.map_or(self.default == Default::Allow, |grant| grant_allows(grant, access))
     }
 
     /// Reading a wildcard intention requires read access for at least one service. Writing it requires write access for
@@ -73,7 +73,7 @@ impl RuleTable {
             let services = table.iter().filter(|(kind, ..)| *kind == Kind::Service);
             services.filter_map(move |(_, name, _)| intention_grant(table, name))
         });
-        let mut decisions = grants.map(|grant| suffices(grant, access)).chain(unmatched);
+        let mut decisions = grants.map(|grant| grant_allows(grant, access)).chain(unmatched);
         match access {
             Access::Read | Access::List => decisions.any(|allowed| allowed),
             Access::Write => decisions.all(|allowed| allowed),
@@ -148,7 +148,7 @@ fn intention_grant(table: &[Entry], name: &str) -> Option<Grant> {
     find(table, Kind::Intention, name).or_else(|| Some(find(table, Kind::Service, name)?.stricter(Grant::Read)))
 }
 
-pub(super) fn suffices(grant: Grant, access: Access) -> bool {
+pub(super) fn grant_allows(grant: Grant, access: Access) -> bool {
     match grant {
         Grant::Deny => false,
         Grant::Read => access == Access::Read,

@@ -168,7 +168,7 @@ pub fn validate(text: &str, notation: Notation) -> Result<(), String> {
         match resource(word, notation) {
             None if denies(value) => return unenforced(word),
             Some((kind, _)) if kind.has_names() => {
-                let mut settings = named(word, value)?.into_iter().flat_map(|(_, settings)| settings);
+                let mut settings = named_blocks(word, value)?.into_iter().flat_map(|(_, settings)| settings);
                 if let Some((name, _)) = settings.find(|(name, value)| is_unenforced(kind, name, value)) {
                     return unenforced(name);
                 }
@@ -227,7 +227,7 @@ fn rules_of(document: &Map<String, Value>, notation: Notation) -> Result<Vec<Rul
             rules.extend(grant.map(|grant| Rule::exact(kind, "", grant)).filter(|rule| !rules.contains(rule)));
             continue;
         }
-        for (name, settings) in named(word, value)? {
+        for (name, settings) in named_blocks(word, value)? {
             let wrong =
                 |what: &str, value: &Value| format!("Invalid {what} policy: {value} for {name:?}: use {allowed}");
             let grant = grant_of(settings, "policy", kind).map_err(|value| wrong(word, value))?;
@@ -265,7 +265,7 @@ fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result
 
 /// Returns a resource's blocks with their names. An unnamed block gets the empty name, which as a prefix matches
 /// everything.
-fn named<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<String, Value>)>, String> {
+fn named_blocks<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<String, Value>)>, String> {
     let wrong =
         || format!("Failed to parse ACL rules: {word} needs a block, such as {word} \"name\" {{ policy = \"read\" }}");
     let mut found = Vec::new();

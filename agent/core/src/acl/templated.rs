@@ -4,7 +4,7 @@ use super::rules::{Grant, Kind, Rule, write};
 use Grant::{Read, Write};
 
 /// The name placeholder, as in Consul's templates.
-const PLACE: &str = "{{.Name}}";
+const NAME_PLACEHOLDER: &str = "{{.Name}}";
 
 /// Matches every name of a kind.
 const ALL: &str = "";
@@ -30,7 +30,7 @@ pub const TEMPLATES: [Template; 6] = [
     Template {
         name: "builtin/api-gateway",
         about: "Allows an API gateway to register itself and discover its backends",
-        rules: &[(Kind::Node, ALL, Read), (Kind::Service, ALL, Read), (Kind::Service, PLACE, Write)],
+        rules: &[(Kind::Node, ALL, Read), (Kind::Service, ALL, Read), (Kind::Service, NAME_PLACEHOLDER, Write)],
     },
     Template {
         name: "builtin/dns",
@@ -40,7 +40,7 @@ pub const TEMPLATES: [Template; 6] = [
     Template {
         name: NODE,
         about: "Allows an agent to register its node and discover services",
-        rules: &[(Kind::Node, PLACE, Write), (Kind::Service, ALL, Read)],
+        rules: &[(Kind::Node, NAME_PLACEHOLDER, Write), (Kind::Service, ALL, Read)],
     },
     Template {
         name: "builtin/nomad-client",
@@ -66,7 +66,7 @@ pub const TEMPLATES: [Template; 6] = [
         name: SERVICE,
         about: "Allows a service to register itself and its proxy, and to discover other services",
         rules: &[
-            (Kind::Service, PLACE, Write),
+            (Kind::Service, NAME_PLACEHOLDER, Write),
             (Kind::Service, "{{.Name}}-sidecar-proxy", Write),
             (Kind::Service, ALL, Read),
             (Kind::Node, ALL, Read),
@@ -84,13 +84,13 @@ impl Template {
     /// Whether the template has a name placeholder.
     #[must_use]
     pub fn needs_name(&self) -> bool {
-        self.rules.iter().any(|(_, about, _)| about.contains(PLACE))
+        self.rules.iter().any(|(_, about, _)| about.contains(NAME_PLACEHOLDER))
     }
 
     fn rules(&self, name: &str) -> Vec<Rule> {
         let rule = |(kind, about, grant): &(Kind, &str, Grant)| match *about {
             ALL if kind.has_names() => Rule::all(*kind, *grant),
-            about => Rule::exact(*kind, &about.replace(PLACE, name), *grant),
+            about => Rule::exact(*kind, &about.replace(NAME_PLACEHOLDER, name), *grant),
         };
         self.rules.iter().map(rule).collect()
     }
@@ -104,7 +104,7 @@ impl Template {
     /// Renders the rules as HCL, keeping the name placeholder.
     #[must_use]
     pub fn text(&self) -> String {
-        self.fill(PLACE)
+        self.fill(NAME_PLACEHOLDER)
     }
 }
 

@@ -64,11 +64,11 @@ impl TokenCache {
         if lookup == Lookup::Unreachable && self.down_policy == DownPolicy::ExtendCache {
             lookup = self.found.find(key).map_or(lookup, |(cached, _)| cached);
         }
-        self.found.forget(key);
-        self.failed.forget(key);
+        self.found.evict(key);
+        self.failed.evict(key);
         match &lookup {
-            Lookup::Found(token) => self.found.keep(now, key, lookup.clone(), token.rights.size()),
-            Lookup::Unknown | Lookup::Unreachable => self.failed.keep(now, key, lookup.clone(), 0),
+            Lookup::Found(token) => self.found.insert(now, key, lookup.clone(), token.rights.size()),
+            Lookup::Unknown | Lookup::Unreachable => self.failed.insert(now, key, lookup.clone(), 0),
         }
         lookup
     }

@@ -18,7 +18,7 @@ use crate::split_mix::SplitMix64;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::Status::{self, Critical, Passing, Warning};
 use crate::state::tables::{Check, Collection, Document};
-use crate::state::trial::{Trial, check, node, registration, service};
+use crate::state::trial::{StateHarness, check, node, registration, service};
 use crate::state::{Command, Reply};
 
 const NAME: &str = "ops";
@@ -27,7 +27,7 @@ const WINDOW_S: u64 = 120;
 const WEB: &str = "check \"web\" of service web on node n1";
 
 struct World {
-    trial: Trial,
+    trial: StateHarness,
     settings: NotifierSettings,
     notifier: Notifier,
     now: Instant,
@@ -55,7 +55,7 @@ impl World {
             policy,
         };
         World {
-            trial: Trial::new(),
+            trial: StateHarness::new(),
             notifier: Notifier::new(NAME, "dc1", &settings, 0),
             settings,
             now: Instant::START,
@@ -326,7 +326,7 @@ fn many_failures_with_huge_fields_fit_into_several_writes() {
 
 #[test]
 fn one_change_among_many_checks_is_one_observation() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.add(registration(node("n1"), None, (0..500).map(|id| check(&id.to_string(), "", Passing)).collect()));
     let mut source = CheckSource::new("dc1", CheckFilter::compile("").unwrap());
     let mut count = |state: &State| {
@@ -342,7 +342,7 @@ fn one_change_among_many_checks_is_one_observation() {
 /// The source compares persistent maps, which skips shared subtrees. A missed change would be a missed alert.
 #[test]
 fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
-    let (mut trial, mut random) = (Trial::new(), SplitMix64::new(1));
+    let (mut trial, mut random) = (StateHarness::new(), SplitMix64::new(1));
     let mut source = CheckSource::new("dc1", CheckFilter::compile("").unwrap());
     let mut failing = BTreeMap::new();
     for round in 0..600 {

@@ -30,7 +30,7 @@ pub const AUTHORITY_ID: &str = "current";
 const SITE_PREFIX: &str = "site/";
 
 /// How long an expired invitation is retained, so that a late agent learns why it is rejected.
-pub(crate) const REMEMBERED_MS: u64 = 7 * 24 * 3600 * 1000;
+pub(crate) const INVITATION_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// The CA's certificate and private key, both in PEM format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -235,7 +235,7 @@ fn text<T: Serialize>(content: &Content<T>) -> Arc<str> {
 }
 
 /// Stores the CA, unless one already exists.
-pub fn found(authority: AgentCa) -> DocumentOp {
+pub fn store_initial_ca(authority: AgentCa) -> DocumentOp {
     let document = Document::new(Collection::Authority, AUTHORITY_ID, text(&Content::new(authority)));
     DocumentOp::Put { document: Box::new(document), cas: Some(0) }
 }
@@ -248,7 +248,7 @@ pub fn distrust_datacenter(datacenter: &str) -> DocumentOp {
 /// Stores an invitation. For an update, `index` is the index at which it was read.
 pub fn invite(id: u64, invited: &Content<StoredInvitation>, index: Index) -> DocumentOp {
     let mut document = Document::new(Collection::Invitation, &invitation_id(id), text(invited));
-    document.expires_ms = invited.known.until_ms.saturating_add(REMEMBERED_MS);
+    document.expires_ms = invited.known.until_ms.saturating_add(INVITATION_RETENTION_MS);
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 

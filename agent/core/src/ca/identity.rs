@@ -1,6 +1,6 @@
 //! Certificate identities and their permissions on the RPC port.
 //!
-//! A [`Principal`] is derived from the names in a certificate that TLS has verified. [`may`] is the complete permission
+//! A [`Principal`] is derived from the names in a certificate that TLS has verified. [`is_rpc_authorized`] is the complete permission
 //! table. ACL tokens restrict requests further and are checked separately.
 
 use std::fmt;
@@ -144,7 +144,7 @@ impl Principal {
 }
 
 /// Whether `who` is authorized for an operation on a server in `our_datacenter` that requires certificates.
-pub fn may(who: &Principal, asks: RpcOperation<'_>, our_datacenter: &str) -> bool {
+pub fn is_rpc_authorized(who: &Principal, asks: RpcOperation<'_>, our_datacenter: &str) -> bool {
     match (who, asks) {
         (Principal::Anonymous, RpcOperation::Query | RpcOperation::Records { .. } | RpcOperation::Raft) => false,
         (Principal::Client { datacenter, .. }, RpcOperation::Query) => same(datacenter, our_datacenter),
@@ -174,7 +174,7 @@ fn same(one: &str, other: &str) -> bool {
 }
 
 fn of_dns_name(name: &str, domain: &str) -> Option<Principal> {
-    let below = below(name, domain)?;
+    let below = strip_domain(name, domain)?;
     let (rest, datacenter) = below.rsplit_once('.')?;
     let (node, role) = rest.rsplit_once('.').map_or((None, rest), |(node, role)| (Some(node), role));
     match (node, role) {
@@ -189,7 +189,7 @@ fn of_dns_name(name: &str, domain: &str) -> Option<Principal> {
 fn of_uri(uri: &str, domain: &str) -> Option<Principal> {
     let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
     // Consul's built-in CA prefixes the domain with its cluster ID.
-    if !same(trust_domain, domain.trim_end_matches('.')) && below(trust_domain, domain).is_none() {
+    if !same(trust_domain, domain.trim_end_matches('.')) && strip_domain(trust_domain, domain).is_none() {
         return None;
     }
     let (role, path) = path.strip_prefix("agent/")?.split_once("/dc/")?;
@@ -198,7 +198,7 @@ fn of_uri(uri: &str, domain: &str) -> Option<Principal> {
 }
 
 /// Returns the part of `name` before `.domain`.
-fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
+fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     let (name, domain) = (name.trim_end_matches('.'), domain.trim_matches('.'));
     let (below, end) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
     below.strip_suffix('.').filter(|below| !below.is_empty() && same(end, domain))

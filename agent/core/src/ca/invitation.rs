@@ -22,13 +22,13 @@ const VERSION: u8 = 2;
 pub const ADDRESSES_MAX: usize = 8;
 
 /// The length in bytes of the checksum, a truncated digest that shows the line is intact.
-const CHECK_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 
 /// The maximum number of servers listed. A new agent needs only one that responds.
 pub const SERVERS_MAX: usize = 5;
 
 /// Whether a join address is meant as an invitation, even a damaged one. Such text must never be logged.
-pub fn is_meant(text: &str) -> bool {
+pub fn looks_like_invitation(text: &str) -> bool {
     // A host name ending in "invitation" is followed by a port, not a secret.
     let is_secret = |(_, rest): (&str, &str)| rest.trim().parse::<u16>().is_err();
     text.to_ascii_lowercase().split_once("invitation:").is_some_and(is_secret)
@@ -136,7 +136,7 @@ impl fmt::Display for Invitation {
         };
         let body = body.expect("postcard supports every type in an invitation");
         let digest = Digest::of(&body);
-        let check = &digest.as_bytes()[..CHECK_BYTES];
+        let check = &digest.as_bytes()[..CHECKSUM_BYTES];
         write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode([&[version], check, &body].concat()))
     }
 }
@@ -166,9 +166,9 @@ impl Invitation {
         let digits = line.strip_prefix(PREFIX).ok_or_else(|| format!("an invitation must start with {PREFIX}"))?;
         let bytes = URL_SAFE_NO_PAD.decode(digits).map_err(|_| incomplete)?;
         match bytes.split_first() {
-            Some((&version @ 1..=VERSION, rest)) if rest.len() > CHECK_BYTES => {
-                let (check, body) = rest.split_at(CHECK_BYTES);
-                if Digest::of(body).as_bytes()[..CHECK_BYTES] != *check {
+            Some((&version @ 1..=VERSION, rest)) if rest.len() > CHECKSUM_BYTES => {
+                let (check, body) = rest.split_at(CHECKSUM_BYTES);
+                if Digest::of(body).as_bytes()[..CHECKSUM_BYTES] != *check {
                     return Err(incomplete.to_owned());
                 }
                 let (invitation, rest) = postcard::take_from_bytes(body).map_err(|_| incomplete)?;
@@ -225,7 +225,7 @@ mod tests {
             assert!(refused.contains("truncated"), "{length}: {refused}");
         }
         assert_eq!(Invitation::parse(&format!("\"{line}\"")), Ok(invitation()));
-        assert!(is_meant(&format!("KEY='{}", &line[3..])) && !is_meant("my-invitation:8301"));
+        assert!(looks_like_invitation(&format!("KEY='{}", &line[3..])) && !looks_like_invitation("my-invitation:8301"));
         assert!(Invitation::parse("10.0.0.1").unwrap_err().contains("must start with"));
     }
 

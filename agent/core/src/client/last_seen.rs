@@ -14,14 +14,14 @@ pub struct StaleCache<V> {
     bytes: usize,
     /// A use counter. The entry with the smallest value is the least recently used.
     clock: u64,
-    answers: BTreeMap<Box<[u8]>, Kept<V>>,
+    answers: BTreeMap<Box<[u8]>, StaleCacheEntry<V>>,
     by_use: BTreeMap<u64, Box<[u8]>>,
     /// The keys of `by_use` that are negative answers.
     negative: BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug)]
-struct Kept<V> {
+struct StaleCacheEntry<V> {
     value: V,
     bytes: usize,
     used: u64,
@@ -46,8 +46,8 @@ impl<V: Clone> StaleCache<V> {
 
     /// Caches a response of `size` bytes, replacing any older response to the same request. An entry larger than a
     /// quarter of the capacity is not cached, but still evicts the older one.
-    pub fn keep(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
-        self.forget(question);
+    pub fn insert(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
+        self.evict(question);
         let bytes = size.saturating_add(2 * question.len()).saturating_add(OVERHEAD_BYTES);
         if bytes > self.bytes_max / 4 {
             return;
@@ -55,17 +55,17 @@ impl<V: Clone> StaleCache<V> {
         while self.bytes + bytes > self.bytes_max {
             let used = self.negative.first().or(self.by_use.keys().next());
             let Some(oldest) = used.and_then(|used| self.by_use.get(used)).cloned() else { break };
-            self.forget(&oldest);
+            self.evict(&oldest);
         }
         self.clock += 1;
         self.bytes += bytes;
         self.by_use.insert(self.clock, question.into());
-        self.answers.insert(question.into(), Kept { value, bytes, used: self.clock, since: now });
+        self.answers.insert(question.into(), StaleCacheEntry { value, bytes, used: self.clock, since: now });
     }
 
-    /// As [`StaleCache::keep`], for a response that reports that the requested data does not exist.
-    pub fn keep_negative(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
-        self.keep(now, question, value, size);
+    /// As [`StaleCache::insert`], for a response that reports that the requested data does not exist.
+    pub fn insert_negative(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
+        self.insert(now, question, value, size);
         self.negative.extend(self.answers.get(question).map(|kept| kept.used));
     }
 
@@ -105,11 +105,11 @@ impl<V: Clone> StaleCache<V> {
     /// Evicts all entries whose keys end with `suffix`.
     pub fn evict_by_suffix(&mut self, suffix: &[u8]) {
         let evicted: Vec<_> = self.answers.keys().filter(|question| question.ends_with(suffix)).cloned().collect();
-        evicted.iter().for_each(|question| self.forget(question));
+        evicted.iter().for_each(|question| self.evict(question));
     }
 
     /// Evicts one entry.
-    pub fn forget(&mut self, question: &[u8]) {
+    pub fn evict(&mut self, question: &[u8]) {
         if let Some(kept) = self.answers.remove(question) {
             self.by_use.remove(&kept.used);
             self.negative.remove(&kept.used);
@@ -127,9 +127,9 @@ mod tests {
     #[test]
     fn negative_answers_are_evicted_first() {
         let mut cache = StaleCache::new(10_000);
-        cache.keep(Instant::START, b"web", 1, 100);
+        cache.insert(Instant::START, b"web", 1, 100);
         for name in 0..400u32 {
-            cache.keep_negative(Instant::START, &name.to_be_bytes(), 0, 100);
+            cache.insert_negative(Instant::START, &name.to_be_bytes(), 0, 100);
             assert!(cache.find(&name.to_be_bytes()).is_some());
         }
         assert!(cache.contains(b"web") && cache.bytes() <= 10_000);
@@ -139,8 +139,8 @@ mod tests {
     fn a_lookup_returns_the_latest_response_and_its_insertion_time() {
         let mut seen = StaleCache::new(10_000);
         let later = Instant::START + Duration::from_secs(5);
-        seen.keep(Instant::START, b"q", 1, 10);
-        seen.keep(later, b"q", 2, 10);
+        seen.insert(Instant::START, b"q", 1, 10);
+        seen.insert(later, b"q", 2, 10);
         assert_eq!(seen.find(b"q"), Some((2, later)));
         assert_eq!(seen.find(b"other"), None);
     }
@@ -149,7 +149,7 @@ mod tests {
     fn the_least_recently_used_entry_is_evicted() {
         let mut seen = StaleCache::new(10_000);
         for number in 0..20_u8 {
-            seen.keep(Instant::START, &[number], number, 1_000);
+            seen.insert(Instant::START, &[number], number, 1_000);
             // This entry is used constantly, so it is never evicted.
             assert!(seen.find(&[0]).is_some(), "{number}");
             assert!(seen.bytes() <= 10_000);
@@ -160,8 +160,8 @@ mod tests {
     #[test]
     fn an_oversized_response_evicts_the_entry_it_would_replace() {
         let mut seen = StaleCache::new(10_000);
-        seen.keep(Instant::START, b"q", 1, 10);
-        seen.keep(Instant::START, b"q", 2, 5_000);
+        seen.insert(Instant::START, b"q", 1, 10);
+        seen.insert(Instant::START, b"q", 2, 5_000);
         assert_eq!((seen.find(b"q"), seen.bytes()), (None, 0));
     }
 
@@ -169,7 +169,7 @@ mod tests {
     fn eviction_removes_entries_from_both_maps() {
         let mut seen = StaleCache::new(4_000);
         for number in 0..1_000_u16 {
-            seen.keep(Instant::START, &number.to_be_bytes(), number, 300);
+            seen.insert(Instant::START, &number.to_be_bytes(), number, 300);
         }
         assert_eq!(seen.answers.len(), seen.by_use.len());
         assert!(seen.answers.len() < 10);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::Instant;
 use crate::leader::autopilot::Candidate;
 use crate::leader::reconcile::Presence;
-use crate::split_mix::mixed;
+use crate::split_mix::mix_bits;
 
 /// How long an unresponsive server stays at the end of the list, and so how often clients rebalance onto recovered
 /// servers. Consul rebalances every two minutes or more.
@@ -110,7 +110,7 @@ impl ServerList {
     }
 
     fn replace(&mut self, candidates: &[Candidate]) -> Vec<Output> {
-        let cluster = cluster_of_most(candidates);
+        let cluster = most_common_cluster(candidates);
         let staying = candidates.iter().filter(|candidate| candidate.server.presence != Presence::Gone);
         let old = std::mem::take(&mut self.order);
         self.order = staying
@@ -121,7 +121,7 @@ impl ServerList {
                     is_alive: candidate.server.presence == Presence::Alive,
                     is_member: candidate.cluster.is_some() && candidate.cluster == cluster,
                     has_failed: old.iter().any(|entry| entry.address == address && entry.has_failed),
-                    place: place(self.seed, &candidate.server.id),
+                    place: rendezvous_hash(self.seed, &candidate.server.id),
                 }
             })
             .collect();
@@ -156,15 +156,15 @@ impl ServerList {
 }
 
 /// Returns the cluster that most servers report. Two clusters in one pool are a temporary fault.
-fn cluster_of_most(candidates: &[Candidate]) -> Option<u128> {
+fn most_common_cluster(candidates: &[Candidate]) -> Option<u128> {
     let count = |cluster: u128| candidates.iter().filter(|candidate| candidate.cluster == Some(cluster)).count();
     candidates.iter().filter_map(|candidate| candidate.cluster).max_by_key(|cluster| (count(*cluster), *cluster))
 }
 
 /// Returns a server's sort key for the client with this seed. Keys are evenly distributed and independent of the other
 /// servers (rendezvous hashing with FNV-1a and the SplitMix64 finalizer).
-fn place(seed: u64, id: &str) -> u64 {
-    mixed(crate::fnv::seeded(seed, id.bytes()))
+fn rendezvous_hash(seed: u64, id: &str) -> u64 {
+    mix_bits(crate::fnv::seeded(seed, id.bytes()))
 }
 
 #[cfg(test)]

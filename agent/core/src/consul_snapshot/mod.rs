@@ -20,7 +20,7 @@ const CONSUL: &str = "consul";
 const MEMBER_CHECK: &str = "serfHealth";
 
 /// The ID prefix of built-in records.
-const BUILT_IN: &str = "00000000-0000-0000-0000-";
+const BUILT_IN_ID_PREFIX: &str = "00000000-0000-0000-0000-";
 
 /// A KV entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -127,15 +127,19 @@ impl ConsulState {
         match kind {
             kind::REGISTRATION => self.registrations.extend(registration(record)),
             kind::KEY => self.keys.push(key(record)),
-            kind::QUERY => self.queries.push(without(record, &[])),
-            kind::TOKEN if record.text("AccessorID").starts_with(BUILT_IN) && no_links(record) => {}
-            kind::TOKEN => self.tokens.push(without(record, &["Hash", "CreateTime", "ExpirationTTL", "Type", "Rules"])),
+            kind::QUERY => self.queries.push(json_without_fields(record, &[])),
+            kind::TOKEN if record.text("AccessorID").starts_with(BUILT_IN_ID_PREFIX) && has_no_links(record) => {}
+            kind::TOKEN => {
+                self.tokens.push(json_without_fields(record, &["Hash", "CreateTime", "ExpirationTTL", "Type", "Rules"]))
+            }
             kind::POLICY if built_in_policy(&record.text("ID")).is_some() => {}
-            kind::POLICY => self.policies.push(without(record, &["Hash", "Syntax"])),
-            kind::ROLE => self.roles.push(without(record, &["Hash"])),
-            kind::BINDING_RULE => self.binding_rules.push(without(record, &[])),
-            kind::AUTH_METHOD => self.auth_methods.push(without(record, &[])),
-            kind::INTENTION => self.intentions.push(without(record, &["Hash", "Precedence", "CreatedAt", "UpdatedAt"])),
+            kind::POLICY => self.policies.push(json_without_fields(record, &["Hash", "Syntax"])),
+            kind::ROLE => self.roles.push(json_without_fields(record, &["Hash"])),
+            kind::BINDING_RULE => self.binding_rules.push(json_without_fields(record, &[])),
+            kind::AUTH_METHOD => self.auth_methods.push(json_without_fields(record, &[])),
+            kind::INTENTION => {
+                self.intentions.push(json_without_fields(record, &["Hash", "Precedence", "CreatedAt", "UpdatedAt"]))
+            }
             kind::CONFIG_ENTRY => match entry(record) {
                 Some(entry) => self.entries.push(entry),
                 None => self.skip("unreadable config entries", entry_kind(record).unwrap_or_default()),
@@ -154,7 +158,7 @@ impl ConsulState {
             };
             match (root.get("Active"), of(kind::CA_PROVIDER).find(has_key).zip(of(kind::CA_CONFIG).next())) {
                 (Some(Item::Bool(true)), Some((provider, settings))) => {
-                    let config = settings.get("Config").map(|config| said(config, &[]));
+                    let config = settings.get("Config").map(|config| non_default_fields(config, &[]));
                     let mut config = config.filter(Value::is_object).unwrap_or_default();
                     config["RootCert"] = certificate.into();
                     config["PrivateKey"] = provider.text("PrivateKey").into();
@@ -194,7 +198,8 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
         kind::TOKEN if has("ExpirationTime") => ("tokens that expire", "AccessorID"),
         kind::TOKEN if has("Rules") => ("legacy tokens", "AccessorID"),
         kind::TOKEN
-            if !record.text("AccessorID").starts_with(BUILT_IN) && uuid_error(&record.text("SecretID")).is_some() =>
+            if !record.text("AccessorID").starts_with(BUILT_IN_ID_PREFIX)
+                && uuid_error(&record.text("SecretID")).is_some() =>
         {
             ("tokens whose secret is not a UUID", "AccessorID")
         }
@@ -233,8 +238,8 @@ fn entry(record: &Item) -> Option<Value> {
     };
     let mut entry = match reader.item()?.get("Entry")? {
         // `proxy-defaults` has a third layer of encoding.
-        Item::Bytes(packed) => without(&Reader::new(packed).item()?, &["Hash"]),
-        entry => without(entry, &["Hash"]),
+        Item::Bytes(packed) => json_without_fields(&Reader::new(packed).item()?, &["Hash"]),
+        entry => json_without_fields(entry, &["Hash"]),
     };
     entry.as_object_mut()?.iter_mut().filter(|(name, _)| *name != "Config").for_each(|(_, value)| remove_nulls(value));
     entry.as_object_mut()?.insert("Kind".to_owned(), kind.into());
@@ -265,7 +270,7 @@ fn remove_nulls(value: &mut Value) {
 }
 
 /// Whether a token links to no policies, roles or identities.
-fn no_links(token: &Item) -> bool {
+fn has_no_links(token: &Item) -> bool {
     let links = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];
     links.iter().all(|name| !matches!(token.get(name), Some(Item::List(links)) if !links.is_empty()))
 }
@@ -282,13 +287,13 @@ fn registration(record: &Item) -> Option<Value> {
         if service.text("Service") == CONSUL {
             return None;
         }
-        wanted["Service"] = said(service, &["Proxy", "Connect", "Expose", "MeshGateway"]);
+        wanted["Service"] = non_default_fields(service, &["Proxy", "Connect", "Expose", "MeshGateway"]);
     }
     if let Some(check @ Item::Map(_)) = record.get("Check") {
         if check.text("CheckID") == MEMBER_CHECK {
             return None;
         }
-        wanted["Check"] = said(check, &["Definition"]);
+        wanted["Check"] = non_default_fields(check, &["Definition"]);
         for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"] {
             if let Some(nanoseconds) = wanted["Check"]["Definition"].get(name).and_then(Value::as_i64) {
                 wanted["Check"]["Definition"][name] = format!("{nanoseconds}ns").into();
@@ -300,11 +305,11 @@ fn registration(record: &Item) -> Option<Value> {
 
 /// Returns the fields with non-default values, recursing into those named in `within`. Indexes are dropped, because
 /// they have no meaning in another cluster.
-fn said(record: &Item, within: &[&str]) -> Value {
+fn non_default_fields(record: &Item, within: &[&str]) -> Value {
     let Item::Map(fields) = record else { return record.json() };
     let fields = fields.iter().filter(|(name, _)| !matches!(name.as_str(), "CreateIndex" | "ModifyIndex"));
     let fields = fields.map(|(name, item)| {
-        (name.clone(), if within.contains(&name.as_str()) { said(item, within) } else { item.json() })
+        (name.clone(), if within.contains(&name.as_str()) { non_default_fields(item, within) } else { item.json() })
     });
     let says = |value: &Value| match value {
         Value::Null | Value::Bool(false) => false,
@@ -318,8 +323,8 @@ fn said(record: &Item, within: &[&str]) -> Value {
 }
 
 /// Converts a record, omitting its indexes and the `left_out` fields.
-fn without(record: &Item, left_out: &[&str]) -> Value {
-    let mut record = said(record, &[]);
+fn json_without_fields(record: &Item, left_out: &[&str]) -> Value {
+    let mut record = non_default_fields(record, &[]);
     if let Value::Object(fields) = &mut record {
         fields.retain(|name, _| !left_out.iter().chain(&["RaftIndex", "EnterpriseMeta"]).any(|field| field == name));
     }

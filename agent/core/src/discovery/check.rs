@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::health::spec::{CheckKind, CheckSpec};
-use crate::interpolation::{Fault, fill};
+use crate::interpolation::{InterpolationError, fill};
 use crate::local::{LocalCheck, Source};
 use crate::origin::Origin;
 use crate::secret::reference::{self, Part};
@@ -116,7 +116,9 @@ fn substitute_variables(template: &str, address: &str, port: u16) -> Result<Stri
         _ => None,
     };
     fill(&template, value).map_err(|fault| match fault {
-        Fault::Open { .. } => "a variable has no closing brace: write ${address} or ${port}".to_owned(),
-        Fault::Unknown { variable, .. } => format!("unknown variable ${{{variable}}}: use ${{address}} or ${{port}}"),
+        InterpolationError::Open { .. } => "a variable has no closing brace: write ${address} or ${port}".to_owned(),
+        InterpolationError::Unknown { variable, .. } => {
+            format!("unknown variable ${{{variable}}}: use ${{address}} or ${{port}}")
+        }
     })
 }

@@ -43,7 +43,7 @@ pub struct View<'a> {
 
 impl View<'_> {
     /// Whether the client is authorized to read a node or service.
-    pub(super) fn shows(&self, resource: Resource<'_>) -> bool {
+    pub(super) fn can_read(&self, resource: Resource<'_>) -> bool {
         self.rights.is_none_or(|rights| rights.allows(Access::Read, resource))
     }
 }
@@ -98,26 +98,26 @@ pub fn answer_within(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) 
     | Question::Connect { datacenter: Some(named), .. }
     | Question::Ingress { datacenter: Some(named), .. }
     | Question::Query { datacenter: Some(named), .. } = question
-        && !is_here(view, Some(named))
+        && !is_local_datacenter(view, Some(named))
         && !matches!(kind, Kind::Axfr | Kind::Soa | Kind::Ns)
     {
-        let mut otherwise = missing(view);
-        speak_of_asked_domain(view.config, name, &mut otherwise);
+        let mut otherwise = nxdomain(view);
+        rewrite_to_alt_domain(view.config, name, &mut otherwise);
         return Decision::Remote { datacenter: named.to_owned(), otherwise };
     }
     let mut answer = match kind {
         Kind::Axfr => Answer::empty(Code::NotImp),
-        Kind::Soa => authority(view),
+        Kind::Soa => soa_answer(view),
         Kind::Ns => name_servers(view),
         Kind::A | Kind::Aaaa | Kind::Any | Kind::Srv | Kind::Txt | Kind::Other => lookup(view, question, scope),
     };
-    speak_of_asked_domain(view.config, name, &mut answer);
+    rewrite_to_alt_domain(view.config, name, &mut answer);
     Decision::Answer(answer)
 }
 
 /// Renames records owned by the main domain to the alternate domain if `name` is in it. Resolvers reject records for a
 /// different domain.
-pub(super) fn speak_of_asked_domain(config: &DnsConfig, name: &str, answer: &mut Answer) {
+pub(super) fn rewrite_to_alt_domain(config: &DnsConfig, name: &str, answer: &mut Answer) {
     let (main, second) = (&config.domain, &config.alt_domain);
     if strip_domain(name, main).is_some() || strip_domain(name, second).is_none() {
         return;
@@ -132,22 +132,28 @@ pub(super) fn speak_of_asked_domain(config: &DnsConfig, name: &str, answer: &mut
 fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
     let Scope { kind, depth, .. } = scope;
     match question {
-        Question::Node { name, datacenter } if is_here(view, datacenter) => node(view, name, kind, depth),
-        Question::Service { name, tag, port: Some(port), datacenter } if is_here(view, datacenter) => {
-            service::of_named_port(view, name, tag, port, scope)
+        Question::Node { name, datacenter } if is_local_datacenter(view, datacenter) => node(view, name, kind, depth),
+        Question::Service { name, tag, port: Some(port), datacenter } if is_local_datacenter(view, datacenter) => {
+            service::named_port_answer(view, name, tag, port, scope)
         }
-        Question::Service { name, tag, port: None, datacenter } if is_here(view, datacenter) => {
+        Question::Service { name, tag, port: None, datacenter } if is_local_datacenter(view, datacenter) => {
             service::answer(view, name, tag, scope)
         }
-        Question::Connect { name, datacenter } if is_here(view, datacenter) => service::connect(view, name, scope),
-        Question::Ingress { name, datacenter } if is_here(view, datacenter) => service::ingress(view, name, scope),
-        Question::Query { name, datacenter } if is_here(view, datacenter) => service::of_query(view, name, scope),
+        Question::Connect { name, datacenter } if is_local_datacenter(view, datacenter) => {
+            service::connect(view, name, scope)
+        }
+        Question::Ingress { name, datacenter } if is_local_datacenter(view, datacenter) => {
+            service::ingress(view, name, scope)
+        }
+        Question::Query { name, datacenter } if is_local_datacenter(view, datacenter) => {
+            service::prepared_query_answer(view, name, scope)
+        }
         Question::OfPeer { peer, name, tag, connect } if depth == 0 => {
-            service::of_peer(view, peer, (name, tag), connect)
+            service::peer_service_answer(view, peer, (name, tag), connect)
         }
         Question::Address(ip) => {
             let mut answer = Answer::empty(Code::NoError);
-            answer.answers.push(asked(view.config.node_ttl_s, Data::address(ip)));
+            answer.answers.push(question_record(view.config.node_ttl_s, Data::address(ip)));
             answer
         }
         Question::NoAddress => Answer::empty(Code::NoError),
@@ -159,22 +165,22 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
         | Question::OfPeer { .. }
         | Question::Reverse(_)
         | Question::Unknown
-        | Question::Foreign => missing(view),
+        | Question::Foreign => nxdomain(view),
     }
 }
 
 /// Whether a question is for the local datacenter.
-pub(super) fn is_here(view: &View<'_>, datacenter: Option<&str>) -> bool {
+pub(super) fn is_local_datacenter(view: &View<'_>, datacenter: Option<&str>) -> bool {
     datacenter.is_none_or(|named| named.eq_ignore_ascii_case(view.datacenter))
 }
 
 /// Returns a record owned by the queried name.
-pub(super) fn asked(ttl_s: u32, data: Data) -> Record {
+pub(super) fn question_record(ttl_s: u32, data: Data) -> Record {
     Record { owner: Owner::Question, ttl_s, data }
 }
 
 /// Returns an NXDOMAIN answer.
-pub(super) fn missing(view: &View<'_>) -> Answer {
+pub(super) fn nxdomain(view: &View<'_>) -> Answer {
     let mut answer = Answer::empty(Code::NxDomain);
     answer.authorities.push(soa(view));
     answer
@@ -192,7 +198,7 @@ pub(super) fn soa(view: &View<'_>) -> Record {
     Record { owner: Owner::Name(domain.clone()), ttl_s: timers.min_ttl_s, data }
 }
 
-fn authority(view: &View<'_>) -> Answer {
+fn soa_answer(view: &View<'_>) -> Answer {
     let mut answer = Answer::empty(Code::NoError);
     let servers = name_servers(view);
     answer.answers.push(soa(view));
@@ -221,8 +227,8 @@ pub(super) fn node_name(view: &View<'_>, node: &Node) -> String {
 }
 
 fn node(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
-    let node = view.state.node(name).value.filter(|node| view.shows(Resource::Node(&node.name)));
-    let Some(mut node) = node else { return missing(view) };
+    let node = view.state.node(name).value.filter(|node| view.can_read(Resource::Node(&node.name)));
+    let Some(mut node) = node else { return nxdomain(view) };
     if view.config.wan_addresses {
         node = node.at_wan_address();
     }
@@ -235,11 +241,11 @@ fn node(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
         Ok(ip) => {
             let wanted = if ip.is_ipv4() { Kind::A } else { Kind::Aaaa };
             if kind == wanted || kind == Kind::Any {
-                answer.answers.push(asked(ttl_s, Data::address(ip)));
+                answer.answers.push(question_record(ttl_s, Data::address(ip)));
             }
         }
         Err(_) if kind != Kind::Txt => {
-            answer.answers.push(asked(ttl_s, Data::Cname(without_dot(&node.address).to_owned())));
+            answer.answers.push(question_record(ttl_s, Data::Cname(without_dot(&node.address).to_owned())));
             let records = chase(view, &node.address, depth, &mut answer.unresolved);
             answer.answers.extend(records);
         }
@@ -286,28 +292,28 @@ pub(super) fn chase(view: &View<'_>, target: &str, depth: usize, unresolved: &mu
         let scope = Scope { kind: Kind::Any, depth: depth + 1, answers_max: usize::MAX };
         let found = lookup(view, parse(&folded, Kind::Any, view.config), scope);
         for name in found.unresolved {
-            note(unresolved, name);
+            add_unresolved(unresolved, name);
         }
         let points = found.answers.into_iter().filter(|record| !matches!(record.data, Data::Txt(_)));
-        return points.map(|record| renamed(record, target)).collect();
+        return points.map(|record| with_explicit_owner(record, target)).collect();
     }
     match view.resolved.get(&folded) {
-        Some(records) => records.iter().cloned().map(|record| renamed(record, target)).collect(),
+        Some(records) => records.iter().cloned().map(|record| with_explicit_owner(record, target)).collect(),
         None => {
-            note(unresolved, folded);
+            add_unresolved(unresolved, folded);
             Vec::new()
         }
     }
 }
 
-fn note(unresolved: &mut Vec<String>, name: String) {
+fn add_unresolved(unresolved: &mut Vec<String>, name: String) {
     if !unresolved.contains(&name) {
         unresolved.push(name);
     }
 }
 
 /// Makes the owner of a nested lookup's record explicit, since it is not the outer question's name.
-fn renamed(record: Record, asked: &str) -> Record {
+fn with_explicit_owner(record: Record, asked: &str) -> Record {
     match record.owner {
         Owner::Question => Record { owner: Owner::Name(asked.to_owned()), ..record },
         Owner::Name(_) => record,
@@ -319,18 +325,18 @@ fn reverse(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Option<Answer> {
     let ip = ip?;
     let same = |address: &str| address.parse::<IpAddr>() == Ok(ip);
     let mut nodes = view.state.nodes.values();
-    let node = nodes.find(|node| same(&node.address) && view.shows(Resource::Node(&node.name)));
+    let node = nodes.find(|node| same(&node.address) && view.can_read(Resource::Node(&node.name)));
     let name = node.map(|node| node_name(view, node)).or_else(|| {
         let mut services = view.state.services.values();
         let service = services.find(|service| {
             same(&service.address)
-                && view.shows(Resource::Service(&service.name))
-                && view.shows(Resource::Node(&service.node))
+                && view.can_read(Resource::Service(&service.name))
+                && view.can_read(Resource::Node(&service.node))
         })?;
         Some(format!("{}.service.{}.{}", service.name, view.datacenter, view.config.domain))
     })?;
     let mut answer = Answer::empty(Code::NoError);
-    answer.answers.push(asked(0, Data::Ptr(name)));
+    answer.answers.push(question_record(0, Data::Ptr(name)));
     if kind == Kind::Soa {
         answer.authorities.push(soa(view));
     }

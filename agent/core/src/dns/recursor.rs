@@ -9,10 +9,10 @@ use std::time::Duration;
 use crate::Instant;
 
 /// How long a responsive recursor's addresses are used before its name is resolved again.
-const FRESH: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The delay before resolving again the name of a recursor that is unresponsive or has no address.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of addresses used per recursor.
 pub const ADDRESSES_MAX: usize = 4;
@@ -73,7 +73,7 @@ impl KnownAddresses {
 
     /// Whether the name should be resolved again.
     pub fn is_due(&self, now: Instant) -> bool {
-        let lasts = if self.is_reliable() { FRESH } else { RETRY };
+        let lasts = if self.is_reliable() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
         self.looked_up.is_none_or(|at| now >= at + lasts)
     }
 
@@ -93,7 +93,7 @@ impl KnownAddresses {
     }
 
     /// Records the result of a lookup. `None` means that it failed, and keeps the previous addresses.
-    pub fn found(&mut self, now: Instant, addresses: Option<Vec<SocketAddr>>) {
+    pub fn record_lookup(&mut self, now: Instant, addresses: Option<Vec<SocketAddr>>) {
         self.looked_up = Some(now);
         let Some(mut addresses) = addresses else {
             self.in_doubt |= self.addresses.is_empty();
@@ -108,7 +108,7 @@ impl KnownAddresses {
     }
 
     /// Records a response from this address.
-    pub fn answered(&mut self, address: SocketAddr) {
+    pub fn record_response(&mut self, address: SocketAddr) {
         self.in_doubt = false;
         if let Some(place) = self.addresses.iter().position(|known| *known == address) {
             self.addresses[..=place].rotate_right(1);
@@ -151,13 +151,13 @@ mod tests {
         let mut place = KnownAddresses::default();
         assert!(place.is_due(after(0)));
 
-        place.found(after(0), Some(vec![address("10.0.0.1:53")]));
+        place.record_lookup(after(0), Some(vec![address("10.0.0.1:53")]));
         assert_eq!((place.is_due(after(29)), place.is_due(after(30))), (false, true));
 
         place.record_no_response();
         assert_eq!((place.is_due(after(0)), place.is_due(after(1))), (false, true));
 
-        place.found(after(1), Some(vec![address("10.0.0.2:53")]));
+        place.record_lookup(after(1), Some(vec![address("10.0.0.2:53")]));
         assert_eq!((place.is_reliable(), place.is_due(after(30)), place.is_due(after(31))), (true, false, true));
     }
 
@@ -167,33 +167,33 @@ mod tests {
         let mut place = KnownAddresses::default();
         assert_eq!(place.lookup_timeout(limit), limit);
 
-        place.found(after(0), None);
+        place.record_lookup(after(0), None);
         assert_eq!(place.lookup_timeout(limit), Duration::from_secs(1));
 
-        place.found(after(1), Some(vec![address("10.0.0.1:53")]));
+        place.record_lookup(after(1), Some(vec![address("10.0.0.1:53")]));
         assert_eq!(place.lookup_timeout(limit), Duration::ZERO);
     }
 
     #[test]
     fn an_unresponsive_recursor_at_the_same_address_is_unreliable_until_it_responds() {
         let mut place = KnownAddresses::default();
-        place.found(after(0), Some(vec![address("10.0.0.1:53")]));
+        place.record_lookup(after(0), Some(vec![address("10.0.0.1:53")]));
         place.record_no_response();
-        place.found(after(1), Some(vec![address("10.0.0.1:53")]));
+        place.record_lookup(after(1), Some(vec![address("10.0.0.1:53")]));
         assert!(!place.is_reliable());
 
-        place.answered(address("10.0.0.1:53"));
+        place.record_response(address("10.0.0.1:53"));
         assert!(place.is_reliable());
     }
 
     #[test]
     fn a_failed_lookup_keeps_the_previous_addresses() {
         let mut place = KnownAddresses::default();
-        place.found(after(0), None);
+        place.record_lookup(after(0), None);
         assert_eq!((place.addresses(), place.is_due(after(0)), place.is_due(after(1))), (&[][..], false, true));
 
-        place.found(after(1), Some(vec![address("10.0.0.1:53")]));
-        place.found(after(31), None);
+        place.record_lookup(after(1), Some(vec![address("10.0.0.1:53")]));
+        place.record_lookup(after(31), None);
         assert_eq!(place.addresses(), [address("10.0.0.1:53")]);
     }
 
@@ -201,12 +201,12 @@ mod tests {
     fn the_address_that_responded_last_is_tried_first() {
         let all: Vec<SocketAddr> = (1..=9).map(|last| SocketAddr::from(([10, 0, 0, last], 53))).collect();
         let mut place = KnownAddresses::default();
-        place.found(after(0), Some(all.clone()));
-        place.answered(all[2]);
+        place.record_lookup(after(0), Some(all.clone()));
+        place.record_response(all[2]);
         let expected = [all[2], all[0], all[1], all[3]];
         assert_eq!(place.addresses(), expected);
 
-        place.found(after(30), Some(all));
+        place.record_lookup(after(30), Some(all));
         assert_eq!(place.addresses(), expected);
     }
 

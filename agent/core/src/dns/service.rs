@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::answer::{Scope, View, asked, chase, metadata, missing, node_name, soa, without_dot};
+use super::answer::{Scope, View, chase, metadata, node_name, nxdomain, question_record, soa, without_dot};
 use super::record::{Answer, Code, Data, Kind, Owner, Record};
 use super::sample::in_random_order;
 use crate::acl::resolve::{TokenScope, resolve};
@@ -17,46 +17,52 @@ use crate::state::tables::{Status, fold};
 
 /// The answer for a service. It stops after `answers_max` records.
 pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: Scope) -> Answer {
-    of_instances(view, healthy(view, name, tag), view.config.service_ttl_s(name), scope)
+    instances_answer(view, healthy(view, name, tag), view.config.service_ttl_s(name), scope)
 }
 
 /// The answer for one port of a multi-port service. Instances without that port are omitted.
-pub(super) fn of_named_port(view: &View<'_>, name: &str, tag: Option<&str>, port_name: &str, scope: Scope) -> Answer {
+pub(super) fn named_port_answer(
+    view: &View<'_>,
+    name: &str,
+    tag: Option<&str>,
+    port_name: &str,
+    scope: Scope,
+) -> Answer {
     let instances = healthy(view, name, tag).filter_map(|instance| {
         let number = instance.service.named_port(port_name)?;
         let mut instance = instance.into_owned();
         Arc::make_mut(&mut instance.service).port = number;
         Some(instance)
     });
-    of_instances(view, instances, view.config.service_ttl_s(name), scope)
+    instances_answer(view, instances, view.config.service_ttl_s(name), scope)
 }
 
 /// Answers with a service's mesh-capable instances.
 pub(super) fn connect(view: &View<'_>, name: &str, scope: Scope) -> Answer {
-    on_behalf_of(view, name, view.state.mesh_instances(name), scope)
+    proxy_answer(view, name, view.state.mesh_instances(name), scope)
 }
 
 /// Answers with a service's ingress gateways.
 pub(super) fn ingress(view: &View<'_>, name: &str, scope: Scope) -> Answer {
-    on_behalf_of(view, name, view.state.ingress_instances(name), scope)
+    proxy_answer(view, name, view.state.ingress_instances(name), scope)
 }
 
 /// Answers with the given proxies or gateways of a service.
-fn on_behalf_of(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>, scope: Scope) -> Answer {
-    if !view.shows(Resource::Service(name)) {
-        return missing(view);
+fn proxy_answer(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>, scope: Scope) -> Answer {
+    if !view.can_read(Resource::Service(name)) {
+        return nxdomain(view);
     }
     instances.retain(|instance| is_healthy(view, instance));
-    of_instances(view, visible(view, instances), view.config.service_ttl_s(name), scope)
+    instances_answer(view, visible(view, instances), view.config.service_ttl_s(name), scope)
 }
 
 /// Answers a prepared query.
-pub(super) fn of_query(view: &View<'_>, name: &str, scope: Scope) -> Answer {
-    let Ok(Some(query)) = Query::find(view.state, name) else { return missing(view) };
-    let Some(rights) = rights_of_query(view, &query.token) else { return missing(view) };
+pub(super) fn prepared_query_answer(view: &View<'_>, name: &str, scope: Scope) -> Answer {
+    let Ok(Some(query)) = Query::find(view.state, name) else { return nxdomain(view) };
+    let Some(rights) = query_token_permissions(view, &query.token) else { return nxdomain(view) };
     let view = &View { rights: rights.as_ref().or(view.rights), ..*view };
     let instances = visible(view, query.instances(view.state));
-    let mut answer = of_instances(view, &instances, ttl_s(view, &query), scope);
+    let mut answer = instances_answer(view, &instances, ttl_s(view, &query), scope);
     if instances.is_empty() && query.has_failover_targets() {
         answer.failover = Some(Box::new(query));
     }
@@ -65,9 +71,14 @@ pub(super) fn of_query(view: &View<'_>, name: &str, scope: Scope) -> Answer {
 
 /// Answers for a peer's service. Its instances are not stored locally, so the lookup is forwarded like a prepared
 /// query's failover.
-pub(super) fn of_peer(view: &View<'_>, peer: &str, (name, tag): (&str, Option<&str>), connect: bool) -> Answer {
-    let mut answer = missing(view);
-    if view.shows(Resource::Service(name)) {
+pub(super) fn peer_service_answer(
+    view: &View<'_>,
+    peer: &str,
+    (name, tag): (&str, Option<&str>),
+    connect: bool,
+) -> Answer {
+    let mut answer = nxdomain(view);
+    if view.can_read(Resource::Service(name)) {
         let wanted = ServiceQuery {
             service: name.to_owned(),
             failover: Failover { peer: peer.to_owned(), ..Failover::default() },
@@ -84,7 +95,12 @@ pub(super) fn of_peer(view: &View<'_>, peer: &str, (name, tag): (&str, Option<&s
 /// Answers a prepared query with instances from another datacenter. `view` describes that datacenter.
 #[must_use]
 pub fn remote_query_answer(view: &View<'_>, query: &Query, kind: Kind, instances: Vec<HealthInstance>) -> Answer {
-    of_instances(view, visible(view, instances), ttl_s(view, query), Scope { kind, depth: 0, answers_max: usize::MAX })
+    instances_answer(
+        view,
+        visible(view, instances),
+        ttl_s(view, query),
+        Scope { kind, depth: 0, answers_max: usize::MAX },
+    )
 }
 
 fn ttl_s(view: &View<'_>, query: &Query) -> u32 {
@@ -93,7 +109,7 @@ fn ttl_s(view: &View<'_>, query: &Query) -> u32 {
 
 /// Returns the permissions of a prepared query's token, which override the client's. `Some(None)` means that the
 /// client's own permissions apply, and `None` that the token is unknown.
-fn rights_of_query(view: &View<'_>, token: &str) -> Option<Option<Permissions>> {
+fn query_token_permissions(view: &View<'_>, token: &str) -> Option<Option<Permissions>> {
     let Some(asker) = view.rights.filter(|asker| !token.is_empty() && !asker.is_intersection()) else {
         return Some(None);
     };
@@ -102,7 +118,7 @@ fn rights_of_query(view: &View<'_>, token: &str) -> Option<Option<Permissions>> 
     Some(Some(resolved.rights))
 }
 
-fn of_instances(
+fn instances_answer(
     view: &View<'_>,
     instances: impl IntoIterator<Item: Borrow<HealthInstance>>,
     ttl_s: u32,
@@ -110,12 +126,12 @@ fn of_instances(
 ) -> Answer {
     let mut instances = instances.into_iter().peekable();
     if instances.peek().is_none() {
-        return missing(view);
+        return nxdomain(view);
     }
     let mut answer = Answer::empty(Code::NoError);
     answer.trims = true;
     match scope.kind {
-        Kind::Srv => ports(view, instances, ttl_s, scope, &mut answer),
+        Kind::Srv => add_srv_records(view, instances, ttl_s, scope, &mut answer),
         Kind::A | Kind::Aaaa | Kind::Any | Kind::Txt | Kind::Ns | Kind::Soa | Kind::Axfr | Kind::Other => {
             addresses(view, instances, ttl_s, scope, &mut answer);
         }
@@ -136,12 +152,12 @@ pub(super) fn healthy<'a>(
     let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
     let instances = view.state.instances(&fold(name)).map(|instances| instances.iter().collect::<Vec<_>>());
     let shuffled = in_random_order(instances.unwrap_or_default(), view.seed);
-    let selected = shuffled.filter(move |instance| is_answered(view, instance, &tags));
-    selected.map(|instance| as_addressed(view, instance))
+    let selected = shuffled.filter(move |instance| is_eligible(view, instance, &tags));
+    selected.map(|instance| with_view_addresses(view, instance))
 }
 
 /// Whether an instance is in the answer to a question with these tags.
-pub(super) fn is_answered(view: &View<'_>, instance: &HealthInstance, tags: &[String]) -> bool {
+pub(super) fn is_eligible(view: &View<'_>, instance: &HealthInstance, tags: &[String]) -> bool {
     tagged(&instance.service, tags) && is_healthy(view, instance) && is_visible(view, instance)
 }
 
@@ -150,11 +166,11 @@ fn is_healthy(view: &View<'_>, instance: &HealthInstance) -> bool {
 }
 
 fn is_visible(view: &View<'_>, instance: &HealthInstance) -> bool {
-    view.shows(Resource::Node(&instance.node.name)) && view.shows(Resource::Service(&instance.service.name))
+    view.can_read(Resource::Node(&instance.node.name)) && view.can_read(Resource::Service(&instance.service.name))
 }
 
 /// Returns the instance with its WAN addresses if the view requires them.
-pub(super) fn as_addressed<'a>(view: &View<'_>, instance: &'a HealthInstance) -> Cow<'a, HealthInstance> {
+pub(super) fn with_view_addresses<'a>(view: &View<'_>, instance: &'a HealthInstance) -> Cow<'a, HealthInstance> {
     if !view.config.wan_addresses {
         return Cow::Borrowed(instance);
     }
@@ -166,7 +182,7 @@ pub(super) fn as_addressed<'a>(view: &View<'_>, instance: &'a HealthInstance) ->
 fn visible(view: &View<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthInstance> {
     instances.retain(|instance| is_visible(view, instance));
     if view.config.wan_addresses {
-        instances = instances.iter().map(|instance| as_addressed(view, instance).into_owned()).collect();
+        instances = instances.iter().map(|instance| with_view_addresses(view, instance).into_owned()).collect();
     }
     shuffle(&mut instances, view.seed);
     instances
@@ -188,8 +204,8 @@ fn addresses(
     for instance in instances {
         let address = instance.borrow().address();
         match address.parse::<IpAddr>() {
-            Ok(ip) if gives(kind, ip) && seen.insert(address.to_owned()) => {
-                answer.answers.push(asked(ttl_s, Data::address(ip)));
+            Ok(ip) if matches_address_type(kind, ip) && seen.insert(address.to_owned()) => {
+                answer.answers.push(question_record(ttl_s, Data::address(ip)));
             }
             Ok(_) => continue,
             // A CNAME must be the only record of its name, so it is returned only if there are no addresses.
@@ -203,7 +219,7 @@ fn addresses(
         }
     }
     if let (Some(host), true) = (alias.as_deref(), answer.answers.is_empty()) {
-        answer.answers.push(asked(ttl_s, Data::Cname(without_dot(host).to_owned())));
+        answer.answers.push(question_record(ttl_s, Data::Cname(without_dot(host).to_owned())));
         let behind = chase(view, host, depth, &mut answer.unresolved);
         answer.answers.extend(behind.into_iter().map(|record| Record { ttl_s, ..record }));
         // Clients need the CNAME chain first, whatever order the recursor used.
@@ -212,7 +228,7 @@ fn addresses(
 }
 
 /// Whether this address is returned for a question of this kind. As in Consul, TXT questions return addresses.
-pub(super) fn gives(kind: Kind, ip: IpAddr) -> bool {
+pub(super) fn matches_address_type(kind: Kind, ip: IpAddr) -> bool {
     match kind {
         Kind::A => ip.is_ipv4(),
         Kind::Aaaa => ip.is_ipv6(),
@@ -221,7 +237,7 @@ pub(super) fn gives(kind: Kind, ip: IpAddr) -> bool {
     }
 }
 
-fn ports(
+fn add_srv_records(
     view: &View<'_>,
     instances: impl Iterator<Item: Borrow<HealthInstance>>,
     ttl_s: u32,
@@ -232,7 +248,7 @@ fn ports(
     for instance in instances {
         let instance = instance.borrow();
         if seen.insert((instance.node.name.clone(), instance.address().to_owned(), instance.service.port)) {
-            let (port, behind) = port(view, instance, ttl_s, depth, &mut answer.unresolved);
+            let (port, behind) = srv_records(view, instance, ttl_s, depth, &mut answer.unresolved);
             answer.answers.push(port);
             answer.additionals.extend(behind);
         }
@@ -243,7 +259,7 @@ fn ports(
 }
 
 /// Returns an instance's SRV record and the additional records for its target.
-pub(super) fn port(
+pub(super) fn srv_records(
     view: &View<'_>,
     instance: &HealthInstance,
     ttl_s: u32,
@@ -267,7 +283,7 @@ pub(super) fn port(
     if view.config.node_meta_txt && !node.meta.is_empty() {
         behind.extend(metadata(node, &Owner::Name(node_name(view, node)), ttl_s));
     }
-    (asked(ttl_s, Data::Srv { weight, port: service.port, target }), behind)
+    (question_record(ttl_s, Data::Srv { weight, port: service.port, target }), behind)
 }
 
 /// Returns the `addr` name that encodes an IP address in hexadecimal.

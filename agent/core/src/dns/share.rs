@@ -10,10 +10,10 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::answer::{View, asked, is_here, soa, speak_of_asked_domain};
+use super::answer::{View, is_local_datacenter, question_record, rewrite_to_alt_domain, soa};
 use super::name::{Question, parse};
 use super::record::{Answer, Code, Data, Kind, Record};
-use super::service::{as_addressed, gives, is_answered, port};
+use super::service::{is_eligible, matches_address_type, srv_records, with_view_addresses};
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Index, ServiceName, fold};
 
@@ -61,14 +61,14 @@ pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Sh
     let Question::Service { name, tag, port: None, datacenter } = parse(asked_name, kind, view.config) else {
         return None;
     };
-    if !is_here(view, datacenter) || !matches!(kind, Kind::A | Kind::Aaaa | Kind::Srv) {
+    if !is_local_datacenter(view, datacenter) || !matches!(kind, Kind::A | Kind::Aaaa | Kind::Srv) {
         return None;
     }
     let service = fold(name);
     let index = view.state.service_index(&service);
     let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
-    let instances = view.state.instances(&service)?.iter().filter(|instance| is_answered(view, instance, &tags));
-    let instances = instances.map(|instance| as_addressed(view, instance));
+    let instances = view.state.instances(&service)?.iter().filter(|instance| is_eligible(view, instance, &tags));
+    let instances = instances.map(|instance| with_view_addresses(view, instance));
     let Some(list) = list(view, instances, kind, view.config.service_ttl_s(name)) else {
         return Some(Err(Unshared { service, index }));
     };
@@ -76,7 +76,7 @@ pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Sh
     let mut without = Answer::empty(Code::NoError);
     if list.is_empty() {
         without.authorities.push(soa(view));
-        speak_of_asked_domain(view.config, asked_name, &mut without);
+        rewrite_to_alt_domain(view.config, asked_name, &mut without);
     }
     Some(Ok(Shares { service, index, list, without, answers_max }))
 }
@@ -92,7 +92,7 @@ fn list<'a>(
     let mut listed = Vec::new();
     for instance in instances {
         let ip: IpAddr = instance.address().parse().ok()?;
-        if kind == Kind::Srv || gives(kind, ip) {
+        if kind == Kind::Srv || matches_address_type(kind, ip) {
             listed.push((instance, ip));
         }
         if listed.len() > SHARES_MAX {
@@ -105,10 +105,10 @@ fn list<'a>(
         let next = numbers.len();
         let mut number = |node, port| *numbers.entry((node, instance.address(), port)).or_insert(next);
         list.push(if kind == Kind::Srv {
-            let (answer, behind) = port(view, instance, ttl_s, 0, &mut Vec::new());
+            let (answer, behind) = srv_records(view, instance, ttl_s, 0, &mut Vec::new());
             Share { answer, behind, same: number(instance.node.name.as_str(), instance.service.port) }
         } else {
-            Share { answer: asked(ttl_s, Data::address(*ip)), behind: Vec::new(), same: number("", 0) }
+            Share { answer: question_record(ttl_s, Data::address(*ip)), behind: Vec::new(), same: number("", 0) }
         });
     }
     Some(list)

@@ -14,7 +14,7 @@ mod schema;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use agent_compat::go::{Fault, RegexCompiler, int_literal, parse_bool, quote, strconv_error};
+use agent_compat::go::{RegexCompiler, StrconvError, int_literal, parse_bool, quote, strconv_error};
 use regex::Regex;
 
 use crate::state::tables::ServiceAddress;
@@ -162,7 +162,7 @@ fn check_match(found: Match, shape: &Shape, regexes: &mut RegexCompiler) -> Resu
     let selector = path.join(".");
     let leaf =
         shape.resolve(&path).map_err(|known| format!("Selector {} is not valid", quote(&path[..known].join("."))))?;
-    if !leaf.takes(operator) {
+    if !leaf.supports_operator(operator) {
         return Err(format!("Invalid match operator {} for selector {}", quote(operator.name()), quote(&selector)));
     }
     let operand = match operator {
@@ -174,13 +174,13 @@ fn check_match(found: Match, shape: &Shape, regexes: &mut RegexCompiler) -> Resu
 }
 
 fn coerce(leaf: &Shape, value: String, selector: &str) -> Result<Operand, String> {
-    let refuse = |function: &str, fault: Fault| {
+    let refuse = |function: &str, fault: StrconvError| {
         let why = strconv_error(function, &value, fault);
         format!("Failed to coerce value {} for selector {}: {why}", quote(&value), quote(selector))
     };
     match leaf {
         Shape::Int => int_literal(&value).map(Operand::Int).map_err(|fault| refuse("ParseInt", fault)),
-        Shape::Bool => parse_bool(&value).map(Operand::Bool).ok_or_else(|| refuse("ParseBool", Fault::Syntax)),
+        Shape::Bool => parse_bool(&value).map(Operand::Bool).ok_or_else(|| refuse("ParseBool", StrconvError::Syntax)),
         Shape::Untyped => Ok(Operand::Untyped(value)),
         Shape::Text | Shape::Strings | Shape::Map(_) | Shape::Record(_) | Shape::Records(_) => Ok(Operand::Text(value)),
     }
@@ -214,7 +214,7 @@ impl Test {
 fn value_passes(value: &Value<'_>, operator: Operator, operand: &Operand) -> bool {
     match value {
         Value::Each(values) => return values.iter().any(|value| value_passes(value, operator, operand)),
-        Value::Missing => return operator.holds_for_missing_key(),
+        Value::Missing => return operator.matches_missing_key(),
         Value::Text(_)
         | Value::Int(_)
         | Value::Bool(_)

@@ -66,7 +66,7 @@ impl Operator {
     }
 
     /// Returns Consul's result for a missing map key. `matches` passes, deliberately, because it does in Consul.
-    pub(super) fn holds_for_missing_key(self) -> bool {
+    pub(super) fn matches_missing_key(self) -> bool {
         match self {
             Operator::Equal | Operator::In | Operator::IsNotEmpty => false,
             Operator::NotEqual | Operator::NotIn | Operator::IsEmpty | Operator::Matches | Operator::NotMatches => true,
@@ -103,13 +103,13 @@ struct Parser<'t> {
     depth: usize,
 }
 
-type Found<T> = Option<(T, usize)>;
+type ParseResult<T> = Option<(T, usize)>;
 
 impl Parser<'_> {
-    fn or(&mut self, at: usize) -> Found<Expression> {
+    fn or(&mut self, at: usize) -> ParseResult<Expression> {
         self.depth += 1;
         let found = if self.depth > DEPTH_MAX {
-            self.refuse(at, None, &format!("the expression is nested deeper than {DEPTH_MAX} levels"));
+            self.record_error(at, None, &format!("the expression is nested deeper than {DEPTH_MAX} levels"));
             None
         } else {
             self.joined(at, r#""or""#, Self::and, Expression::Any)
@@ -118,7 +118,7 @@ impl Parser<'_> {
         found
     }
 
-    fn and(&mut self, at: usize) -> Found<Expression> {
+    fn and(&mut self, at: usize) -> ParseResult<Expression> {
         self.joined(at, r#""and""#, Self::not, Expression::All)
     }
 
@@ -127,9 +127,9 @@ impl Parser<'_> {
         &mut self,
         at: usize,
         word: &'static str,
-        rule: fn(&mut Self, usize) -> Found<Expression>,
+        rule: fn(&mut Self, usize) -> ParseResult<Expression>,
         wrap: fn(Vec<Expression>) -> Expression,
-    ) -> Found<Expression> {
+    ) -> ParseResult<Expression> {
         let (first, mut at) = rule(self, at)?;
         let mut list = vec![first];
         while let Some((next, after)) = self.words(at, &[word], true).and_then(|after| rule(self, after)) {
@@ -140,7 +140,7 @@ impl Parser<'_> {
         Some((only.unwrap_or_else(|| wrap(list)), at))
     }
 
-    fn not(&mut self, start: usize) -> Found<Expression> {
+    fn not(&mut self, start: usize) -> ParseResult<Expression> {
         // Consecutive `not`s are parsed in a loop, so that stack depth does not depend on the input.
         let mut at = start;
         let mut starts = vec![start];
@@ -148,7 +148,7 @@ impl Parser<'_> {
             at = after;
             starts.push(at);
             if starts.len() > DEPTH_MAX {
-                self.refuse(at, None, &format!("the expression is nested deeper than {DEPTH_MAX} levels"));
+                self.record_error(at, None, &format!("the expression is nested deeper than {DEPTH_MAX} levels"));
                 return None;
             }
         }
@@ -164,19 +164,19 @@ impl Parser<'_> {
         None
     }
 
-    fn group(&mut self, at: usize) -> Found<Expression> {
+    fn group(&mut self, at: usize) -> ParseResult<Expression> {
         let Some(inside) = self.literal(at, r#""(""#) else { return self.comparison(at) };
         let inside = self.optional_space(inside);
         let (expression, after) = self.or(inside)?;
         let after = self.optional_space(after);
         let Some(end) = self.literal(after, r#"")""#) else {
-            self.refuse(after, Some("grouping"), "Unmatched parentheses");
+            self.record_error(after, Some("grouping"), "Unmatched parentheses");
             return None;
         };
         Some((expression, end))
     }
 
-    fn comparison(&mut self, at: usize) -> Found<Expression> {
+    fn comparison(&mut self, at: usize) -> ParseResult<Expression> {
         let selected = self.selector(at);
         if let Some((path, after)) = &selected {
             if let Some((operator, after)) = self.infix(*after)
@@ -194,14 +194,14 @@ impl Parser<'_> {
         };
         let (operator, after) = self.membership(after)?;
         let Some((path, end)) = self.selector(after) else {
-            self.refuse(after, Some("match"), "Invalid selector");
+            self.record_error(after, Some("match"), "Invalid selector");
             return None;
         };
         Some((matching(path, operator, value), end))
     }
 
     /// Parses an operator between a selector and a value.
-    fn infix(&mut self, at: usize) -> Found<Operator> {
+    fn infix(&mut self, at: usize) -> ParseResult<Operator> {
         for (literal, operator) in [(r#""==""#, Operator::Equal), (r#""!=""#, Operator::NotEqual)] {
             let spaced = self.optional_space(at);
             if let Some(after) = self.literal(spaced, literal) {
@@ -222,7 +222,7 @@ impl Parser<'_> {
     }
 
     /// Parses an operator that takes no value.
-    fn suffix(&mut self, at: usize) -> Found<Operator> {
+    fn suffix(&mut self, at: usize) -> ParseResult<Operator> {
         if let Some(after) = self.words(at, &[r#""is""#, r#""empty""#], false) {
             return Some((Operator::IsEmpty, after));
         }
@@ -230,7 +230,7 @@ impl Parser<'_> {
     }
 
     /// Parses an operator between a value and a selector.
-    fn membership(&mut self, at: usize) -> Found<Operator> {
+    fn membership(&mut self, at: usize) -> ParseResult<Operator> {
         if let Some(after) = self.words(at, &[r#""in""#], true) {
             return Some((Operator::In, after));
         }
@@ -247,14 +247,14 @@ impl Parser<'_> {
         if trailing { self.space(at) } else { Some(at) }
     }
 
-    fn value(&mut self, at: usize) -> Found<String> {
+    fn value(&mut self, at: usize) -> ParseResult<String> {
         if let Some((path, after)) = self.selector(at) {
             return Some((path.join("."), after));
         }
         self.number(at).or_else(|| self.string(at))
     }
 
-    fn selector(&mut self, at: usize) -> Found<Vec<String>> {
+    fn selector(&mut self, at: usize) -> ParseResult<Vec<String>> {
         let (first, mut at) = self.name(at)?;
         let mut path = vec![first];
         loop {
@@ -268,7 +268,7 @@ impl Parser<'_> {
         }
     }
 
-    fn name(&mut self, at: usize) -> Found<String> {
+    fn name(&mut self, at: usize) -> ParseResult<String> {
         let mut end = self.class(at, "[a-zA-Z]", |c| c.is_ascii_alphabetic())?;
         while let Some(after) = self.class(end, "[a-zA-Z0-9_]", |c| c.is_ascii_alphanumeric() || c == '_') {
             end = after;
@@ -276,22 +276,22 @@ impl Parser<'_> {
         Some((self.text[at..end].to_owned(), end))
     }
 
-    fn index(&mut self, at: usize) -> Found<String> {
+    fn index(&mut self, at: usize) -> ParseResult<String> {
         let open = self.literal(at, r#""[""#)?;
         let open = self.optional_space(open);
         let Some((key, after)) = self.string(open) else {
-            self.refuse(open, Some("index"), "Invalid index");
+            self.record_error(open, Some("index"), "Invalid index");
             return None;
         };
         let after = self.optional_space(after);
         let Some(end) = self.literal(after, r#""]""#) else {
-            self.refuse(after, Some("index"), "Unclosed index expression");
+            self.record_error(after, Some("index"), "Unclosed index expression");
             return None;
         };
         Some((key, end))
     }
 
-    fn number(&mut self, start: usize) -> Found<String> {
+    fn number(&mut self, start: usize) -> ParseResult<String> {
         let digit = |c: char| c.is_ascii_digit();
         let at = self.literal(start, r#""-""#).unwrap_or(start);
         let mut end = match self.literal(at, r#""0""#) {
@@ -312,25 +312,25 @@ impl Parser<'_> {
         }
         // A number must be followed by whitespace, `)` or the end of the input.
         if self.space(end).is_none() && !self.end(end) && self.literal(end, r#"")""#).is_none() {
-            self.refuse(end, Some("number"), "Invalid number literal");
+            self.record_error(end, Some("number"), "Invalid number literal");
             return None;
         }
         Some((self.text[start..end].to_owned(), end))
     }
 
-    fn string(&mut self, at: usize) -> Found<String> {
+    fn string(&mut self, at: usize) -> ParseResult<String> {
         let (quote, open) = match self.literal(at, "\"`\"") {
             Some(open) => ('`', open),
             None => ('"', self.literal(at, "\"\\\"\"")?),
         };
         let Some(length) = self.text[open..].find(quote) else {
-            self.refuse(self.text.len(), Some("string"), "Unterminated string literal");
+            self.record_error(self.text.len(), Some("string"), "Unterminated string literal");
             return None;
         };
         let end = open + length + 1;
         // An invalid escape is an error, but parsing continues after the closing quote.
         let value = unquote(&self.text[at..end]).unwrap_or_else(|| {
-            self.refuse(at, Some("string"), "invalid syntax");
+            self.record_error(at, Some("string"), "invalid syntax");
             String::new()
         });
         Some((value, end))
@@ -358,7 +358,7 @@ impl Parser<'_> {
         if self.text[at..].starts_with(literal) {
             return Some(at + literal.len());
         }
-        self.wanted(at, shown);
+        self.record_expected(at, shown);
         None
     }
 
@@ -366,7 +366,7 @@ impl Parser<'_> {
         match self.text[at..].chars().next() {
             Some(c) if member(c) => Some(at + c.len_utf8()),
             _ => {
-                self.wanted(at, shown);
+                self.record_expected(at, shown);
                 None
             }
         }
@@ -374,12 +374,12 @@ impl Parser<'_> {
 
     fn end(&mut self, at: usize) -> bool {
         if at < self.text.len() {
-            self.wanted(at, "EOF");
+            self.record_expected(at, "EOF");
         }
         at == self.text.len()
     }
 
-    fn wanted(&mut self, at: usize, shown: &'static str) {
+    fn record_expected(&mut self, at: usize, shown: &'static str) {
         if at > self.furthest {
             self.furthest = at;
             self.expected.clear();
@@ -389,7 +389,7 @@ impl Parser<'_> {
         }
     }
 
-    fn refuse(&mut self, at: usize, rule: Option<&str>, why: &str) {
+    fn record_error(&mut self, at: usize, rule: Option<&str>, why: &str) {
         let rule = rule.map(|rule| format!("rule \"{rule}\": ")).unwrap_or_default();
         let text = format!("{}: {rule}{why}", self.position(at));
         if !self.errors.contains(&text) {

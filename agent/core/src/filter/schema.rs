@@ -85,7 +85,7 @@ impl Shape {
         found.ok_or(1_usize)?.resolve(rest).map_err(|length| length + 1)
     }
 
-    pub(super) fn takes(&self, operator: Operator) -> bool {
+    pub(super) fn supports_operator(&self, operator: Operator) -> bool {
         let equality = matches!(operator, Operator::Equal | Operator::NotEqual);
         let membership = matches!(operator, Operator::In | Operator::NotIn);
         let emptiness = matches!(operator, Operator::IsEmpty | Operator::IsNotEmpty);

@@ -6,7 +6,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 
 use super::{Labels, PinnedCa, check_labels, decode, encode, is_name_byte, load, store, unwritten};
-use crate::ca::enrollment::{REMEMBERED_MS, Record};
+use crate::ca::enrollment::{INVITATION_RETENTION_MS, Record};
 use crate::plugin::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
@@ -67,7 +67,7 @@ pub(super) fn document_id(id: u64) -> String {
 
 pub(super) fn update(id: u64, record: &Record<SiteInvitation>) -> DocumentOp {
     let mut document = encode(&document_id(id), record);
-    document.expires_ms = record.content.known.until_ms.saturating_add(REMEMBERED_MS);
+    document.expires_ms = record.content.known.until_ms.saturating_add(INVITATION_RETENTION_MS);
     DocumentOp::Put { document: Box::new(document), cas: Some(record.index) }
 }
 

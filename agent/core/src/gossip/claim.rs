@@ -24,7 +24,7 @@ const CLAIMS_MAX: usize = 64;
 const WAITING_MAX: usize = 8;
 
 /// The number of UDP pings sent to a holder, one per [`Timing::probe_timeout`](super::Timing::probe_timeout).
-pub(super) const ASKED_MAX: u32 = 4;
+pub(super) const HOLDER_PINGS_MAX: u32 = 4;
 
 /// A claim to the name or node ID of a live member.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl Gossip {
 
     /// Probes the holder when a broadcast claims its name or ID for another member. Returns whether a probe is in
     /// flight.
-    pub(super) fn look_into_rumour(
+    pub(super) fn probe_claim_from_broadcast(
         &mut self,
         now: Instant,
         conflict: &Conflict,
@@ -69,7 +69,7 @@ impl Gossip {
         claimant: &Arc<Profile>,
         spreads: bool,
     ) -> bool {
-        let Some(seq) = self.look_into(now, conflict, incarnation, claimant) else { return false };
+        let Some(seq) = self.start_claim_probe(now, conflict, incarnation, claimant) else { return false };
         if let Some(claim) = self.claims.get_mut(&seq) {
             claim.spreads |= spreads;
         }
@@ -78,7 +78,7 @@ impl Gossip {
 
     /// Probes the holder when a member that claims its name or ID requests a state sync. Returns the claimant's
     /// snapshot if the request must be answered immediately.
-    pub(super) fn look_into_request(
+    pub(super) fn probe_claim_from_request(
         &mut self,
         now: Instant,
         conflict: &Conflict,
@@ -89,7 +89,7 @@ impl Gossip {
             return Some(theirs);
         };
         let (incarnation, claimant) = (known.incarnation, Arc::clone(&known.profile));
-        let seq = self.look_into(now, conflict, incarnation, &claimant);
+        let seq = self.start_claim_probe(now, conflict, incarnation, &claimant);
         match seq.and_then(|seq| self.claims.get_mut(&seq)) {
             Some(claim) if claim.waiting.len() < WAITING_MAX => {
                 claim.spreads = true;
@@ -102,7 +102,7 @@ impl Gossip {
 
     /// Starts a probe of the holder unless one is in flight, and returns its sequence number. Returns `None` if the
     /// holder cannot be probed, or if a different claimant is already pending.
-    fn look_into(
+    fn start_claim_probe(
         &mut self,
         now: Instant,
         conflict: &Conflict,
@@ -134,7 +134,7 @@ impl Gossip {
             is_stream_over: false,
         };
         self.claims.insert(seq, claim);
-        self.ask_holder(now, seq);
+        self.ping_holder(now, seq);
         if let Some(to) = self.table.find(&holder).and_then(|slot| self.address_of(slot)) {
             let request = Request::Ping { target: holder, source: self.my_name(), messages: Vec::new() };
             let is_open = self.open_stream(to, StreamUse::Holder(seq), &request);
@@ -146,9 +146,9 @@ impl Gossip {
     }
 
     /// Pings the holder again, or settles the claim if the holder has had enough time to respond.
-    pub(super) fn ask_holder(&mut self, now: Instant, seq: u32) {
+    pub(super) fn ping_holder(&mut self, now: Instant, seq: u32) {
         let Some(claim) = self.claims.get_mut(&seq) else { return };
-        if claim.asked >= ASKED_MAX || (claim.is_stream_over && claim.asked > 0) {
+        if claim.asked >= HOLDER_PINGS_MAX || (claim.is_stream_over && claim.asked > 0) {
             let is_there = claim.is_answered;
             return self.settle_claim(now, seq, is_there);
         }
@@ -162,13 +162,13 @@ impl Gossip {
 
     /// Handles a UDP ack and returns whether it belongs to a claim. The ack is not conclusive: the claimant sends it if
     /// its host still has the old address.
-    pub(super) fn hear_holder_ack(&mut self, seq: u32) -> bool {
+    pub(super) fn handle_holder_ack(&mut self, seq: u32) -> bool {
         let claim = self.claims.get_mut(&seq);
         claim.map(|claim| claim.is_answered = true).is_some()
     }
 
     /// Handles the holder's TCP ack, which carries the responding agent's current profile revision.
-    pub(super) fn hear_holder(&mut self, now: Instant, seq: u32, messages: &[Vec<u8>]) {
+    pub(super) fn handle_holder_stream_ack(&mut self, now: Instant, seq: u32, messages: &[Vec<u8>]) {
         let Some(claim) = self.claims.get(&seq) else { return };
         // If the node ID and revision are the claimant's, one agent has both addresses.
         let has_moved = self.table.holder(claim.claimant.id).is_some_and(|entry| entry.profile.name == claim.holder);
@@ -181,7 +181,7 @@ impl Gossip {
     }
 
     /// Records that the TCP ping to a holder failed. A UDP ack may still arrive.
-    pub(super) fn holder_stream_over(&mut self, seq: u32) {
+    pub(super) fn holder_stream_failed(&mut self, seq: u32) {
         if let Some(claim) = self.claims.get_mut(&seq) {
             claim.is_stream_over = true;
         }
@@ -198,34 +198,34 @@ impl Gossip {
             for (request, theirs) in waiting {
                 match self.conflict_of_sender(now, &theirs) {
                     Some(conflict) => self.refuse_sender(request, &theirs, conflict),
-                    None => self.answer_exchange(now, request, theirs),
+                    None => self.respond_to_exchange(now, request, theirs),
                 }
             }
             return;
         }
-        self.give_up_holder(now, &holder, incarnation, &claimant);
+        self.mark_holder_missing(now, &holder, incarnation, &claimant);
         let (name, revision) = (Arc::clone(&claimant.name), claimant.revision);
-        self.hear_alive(now, &name, incarnation, revision, Some(claimant), spreads);
+        self.handle_alive(now, &name, incarnation, revision, Some(claimant), spreads);
         for (request, theirs) in waiting {
-            self.answer_exchange(now, request, theirs);
+            self.respond_to_exchange(now, request, theirs);
         }
     }
 
     /// Marks an unreachable holder as missing, so that the claimant can take its name or ID. If the claimant supersedes
     /// the entry under the same name, no `Dead` message is sent, because other members would apply it to the claimant.
-    fn give_up_holder(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, claimant: &Profile) {
+    fn mark_holder_missing(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, claimant: &Profile) {
         let Some(entry) = self.table.find(name).and_then(|slot| self.table.get_mut(slot)) else { return };
         entry.is_missing = true;
         let (is_living, known) = (entry.is_living(), entry.incarnation);
         let is_outbid = claimant.name == *name && incarnation >= known && claimant.revision > entry.profile.revision;
         if is_living && !is_outbid {
             let accuser = self.my_name();
-            self.hear_dead(now, name, known, &accuser);
+            self.handle_dead(now, name, known, &accuser);
         }
     }
 
     /// Restarts the ping count after a local stall, during which acks may have been missed.
-    pub(super) fn excuse_holders(&mut self) {
+    pub(super) fn restart_holder_pings(&mut self) {
         self.claims.values_mut().for_each(|claim| claim.asked = 0);
     }
 
@@ -237,7 +237,7 @@ impl Gossip {
 
     /// Retires the old name of a member that returns under a new one. A node ID belongs to one data directory, and no
     /// other member can be at the same address.
-    pub(super) fn end_former_name(&mut self, now: Instant, profile: &Profile) {
+    pub(super) fn retire_former_name(&mut self, now: Instant, profile: &Profile) {
         let Some(former) = self.table.holder(profile.id) else { return };
         let (name, incarnation) = (Arc::clone(&former.profile.name), former.incarnation);
         let is_here = former.profile.address == profile.address && former.profile.revision < profile.revision;
@@ -245,10 +245,10 @@ impl Gossip {
             return;
         }
         match former.state {
-            State::Alive | State::Suspect if is_here => self.hear_dead(now, &name, incarnation, &name.clone()),
+            State::Alive | State::Suspect if is_here => self.handle_dead(now, &name, incarnation, &name.clone()),
             State::Failed => {
                 if let Some(slot) = self.table.find(&name) {
-                    self.leave_by_force(now, slot);
+                    self.mark_left(now, slot);
                 }
             }
             State::Alive | State::Suspect | State::Left => {}

@@ -13,7 +13,7 @@ use rand::RngExt;
 use super::input::{Event, Note, RequestId, StreamId, Ticket};
 use super::machine::Gossip;
 use super::membership::Conflict;
-use super::probe::STREAM_RUMOURS_MAX;
+use super::probe::STREAM_BROADCASTS_MAX;
 use super::queue::Subject;
 use super::table::{Entry, ME, State};
 use super::timers::Timer;
@@ -27,7 +27,7 @@ const JOIN_ADDRESSES_MAX: usize = 64;
 const JOINS_MAX: usize = 64;
 
 /// The number of recent user events included in a state sync.
-const EVENTS_TOLD: usize = 32;
+const SYNCED_EVENTS_MAX: usize = 32;
 
 /// The purpose of an outbound stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,13 +97,13 @@ impl Gossip {
         let living = self.table.choose(1, &mut self.rng, |_, entry| entry.is_living());
         let Some(to) = living.first().and_then(|slot| self.address_of(*slot)) else { return };
         self.exchange_with(now, to);
-        let wait = self.config.timing.exchange_every(self.table.living());
+        let wait = self.config.timing.scaled_exchange_interval(self.table.living());
         self.timers.set(Timer::Exchange, now + wait);
     }
 
-    pub(super) fn reconnect_later(&mut self, now: Instant) {
+    pub(super) fn schedule_reconnect(&mut self, now: Instant) {
         if !self.timers.is_set(Timer::Reconnect) {
-            let delay = self.some_of(self.config.timing.reconnect_interval);
+            let delay = self.jitter(self.config.timing.reconnect_interval);
             self.timers.set(Timer::Reconnect, now + delay);
         }
     }
@@ -129,14 +129,14 @@ impl Gossip {
     pub(super) fn receive_request(&mut self, now: Instant, request: RequestId, from: SocketAddr, bytes: &[u8]) {
         self.counters.streams_in += 1;
         let answer = match self.read_request(from, bytes) {
-            Ok(Request::Exchange(theirs)) => return self.answer_exchange(now, request, theirs),
+            Ok(Request::Exchange(theirs)) => return self.respond_to_exchange(now, request, theirs),
             Ok(Request::Ping { target, source: _, messages }) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
                 self.is_me(&target).then(|| {
                     // A sender that holds an old suspicion gets the refutation here, even after it has left the
                     // broadcast queue.
-                    let mut messages: Vec<Vec<u8>> = self.objection().iter().map(Message::encode).collect();
-                    messages.extend(self.queue.peek(STREAM_RUMOURS_MAX));
+                    let mut messages: Vec<Vec<u8>> = self.refutation().iter().map(Message::encode).collect();
+                    messages.extend(self.queue.peek(STREAM_BROADCASTS_MAX));
                     StreamResponse::Ack { messages }
                 })
             }
@@ -153,7 +153,7 @@ impl Gossip {
     }
 
     /// Handles an inbound stream that carried no complete frame.
-    pub(super) fn receive_broken(&mut self, from: SocketAddr) {
+    pub(super) fn receive_broken_stream(&mut self, from: SocketAddr) {
         self.counters.streams_in += 1;
         if self.admits(from) {
             self.refuse(from, super::envelope::Refusal::Malformed);
@@ -181,12 +181,12 @@ impl Gossip {
     }
 
     /// Responds to a state sync. The response is delayed if the sender claims another member's name or ID.
-    pub(super) fn answer_exchange(&mut self, now: Instant, request: RequestId, theirs: Snapshot) {
+    pub(super) fn respond_to_exchange(&mut self, now: Instant, request: RequestId, theirs: Snapshot) {
         if self.is_own_join(&theirs) {
             return self.answer(request, &StreamResponse::Exchange(theirs));
         }
         if let Some(conflict) = self.conflict_of_sender(now, &theirs) {
-            if let Some(theirs) = self.look_into_request(now, &conflict, request, theirs) {
+            if let Some(theirs) = self.probe_claim_from_request(now, &conflict, request, theirs) {
                 self.refuse_sender(request, &theirs, conflict);
             }
             return;
@@ -212,7 +212,7 @@ impl Gossip {
         if self.is_me(&sender.name) {
             return Some(Conflict::Name { holder: self.config.address });
         }
-        self.end_former_name(now, sender);
+        self.retire_former_name(now, sender);
         self.conflict(now, sender)
     }
 
@@ -231,7 +231,7 @@ impl Gossip {
     }
 
     /// Handles the response on an outbound stream.
-    pub(super) fn receive_answer(&mut self, now: Instant, stream: StreamId, bytes: &[u8]) {
+    pub(super) fn receive_stream_response(&mut self, now: Instant, stream: StreamId, bytes: &[u8]) {
         let Some(stream_use) = self.streams.remove(&stream) else { return };
         let answer = match self.envelope.open(bytes) {
             Ok(body) => StreamResponse::decode(&body).ok_or(super::envelope::Refusal::Malformed),
@@ -252,22 +252,24 @@ impl Gossip {
             (Ok(StreamResponse::Exchange(theirs)), StreamUse::Exchange(_)) => self.merge(now, theirs, true),
             (Ok(StreamResponse::Ack { messages }), StreamUse::Ping(seq)) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
-                self.hear_stream_ack(seq);
+                self.handle_stream_ack(seq);
             }
-            (Ok(StreamResponse::Ack { messages }), StreamUse::Holder(seq)) => self.hear_holder(now, seq, &messages),
+            (Ok(StreamResponse::Ack { messages }), StreamUse::Holder(seq)) => {
+                self.handle_holder_stream_ack(now, seq, &messages)
+            }
             (Ok(StreamResponse::Ack { messages }), StreamUse::Refutation(_)) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
             }
-            (Ok(StreamResponse::Refused(reason)), stream_use) => self.give_up_stream(stream_use, &reason),
+            (Ok(StreamResponse::Refused(reason)), stream_use) => self.abandon_stream(stream_use, &reason),
             (Err(refusal), stream_use) => {
                 let reason = refusal.to_string();
                 if let StreamUse::Join(_, from) | StreamUse::Exchange(from) = stream_use {
                     self.refuse(from, refusal);
                 }
-                self.give_up_stream(stream_use, &reason);
+                self.abandon_stream(stream_use, &reason);
             }
             (Ok(StreamResponse::Exchange(_) | StreamResponse::Ack { .. }), stream_use) => {
-                self.give_up_stream(stream_use, "the peer sent an unexpected response");
+                self.abandon_stream(stream_use, "the peer sent an unexpected response");
             }
         }
     }
@@ -284,30 +286,30 @@ impl Gossip {
                     self.note_once(Note::ExchangeFailed { address, reason: reason.to_owned() });
                 }
             }
-            StreamUse::Holder(seq) => self.holder_stream_over(seq),
+            StreamUse::Holder(seq) => self.holder_stream_failed(seq),
             // Probes and suspicions have their own timers.
             StreamUse::Ping(_) | StreamUse::Refutation(_) | StreamUse::Deliver => {}
         }
     }
 
-    fn give_up_stream(&mut self, stream_use: StreamUse, reason: &str) {
+    fn abandon_stream(&mut self, stream_use: StreamUse, reason: &str) {
         match stream_use {
             StreamUse::Join(ticket, address) => self.join_failed(ticket, address, reason.to_owned()),
             StreamUse::Exchange(address) => {
                 self.note_once(Note::ExchangeRefused { address, reason: reason.to_owned() });
             }
-            StreamUse::Holder(seq) => self.holder_stream_over(seq),
+            StreamUse::Holder(seq) => self.holder_stream_failed(seq),
             StreamUse::Ping(_) | StreamUse::Refutation(_) | StreamUse::Deliver => {}
         }
     }
 
     fn join_reached(&mut self, now: Instant, ticket: Ticket) {
         // Announce this member to the pool, with a join intent that overrides any earlier leave.
-        self.spread_alive(now, ME, true);
+        self.broadcast_alive(now, ME, true);
         let (name, time) = (self.my_name(), self.clock.tick());
         self.table.me_mut().time = time;
         let (leaves, prune) = (false, false);
-        self.spread(now, Subject::Intent(Arc::clone(&name)), &Message::Intent { name, time, leaves, prune });
+        self.broadcast(now, Subject::Intent(Arc::clone(&name)), &Message::Intent { name, time, leaves, prune });
         self.count_contact(ticket);
     }
 
@@ -343,9 +345,9 @@ impl Gossip {
 
     /// Returns the full local state.
     fn snapshot(&self, now: Instant, join: bool) -> Snapshot {
-        let events = self.events.recent().rev().take(EVENTS_TOLD).map(|event| (**event).clone());
+        let events = self.events.recent().rev().take(SYNCED_EVENTS_MAX).map(|event| (**event).clone());
         let events = if join { Vec::new() } else { events.collect() };
-        let members = self.table.iter().map(|entry| known(now, entry)).collect();
+        let members = self.table.iter().map(|entry| member_record(now, entry)).collect();
         let (time, event_time) = (self.clock.time(), self.events.time());
         Snapshot { join, sender: self.my_name(), time, event_time, members, events }
     }
@@ -358,7 +360,7 @@ impl Gossip {
             self.merge_one(now, known, &sender, spreads);
         }
         // Deliver the oldest event first, in the order they were fired.
-        theirs.events.into_iter().rev().for_each(|event| self.hear_user_event(now, event));
+        theirs.events.into_iter().rev().for_each(|event| self.handle_user_event(now, event));
     }
 
     fn merge_one(&mut self, now: Instant, known: MemberRecord, sender: &Arc<str>, spreads: bool) {
@@ -368,12 +370,12 @@ impl Gossip {
         let is_known = self.is_me(&name) || self.table.find(&name).is_some();
         match state {
             KnownState::Failed | KnownState::Left if !is_known => {
-                return self.adopt_gone(now, profile, incarnation, state, time, age_s);
+                return self.add_departed_member(now, profile, incarnation, state, time, age_s);
             }
-            KnownState::Failed => return self.hear_suspect(now, &name, incarnation, sender),
+            KnownState::Failed => return self.handle_suspect(now, &name, incarnation, sender),
             KnownState::Left => {
-                self.hear_dead(now, &name, incarnation, &name.clone());
-                return self.hear_forced_leave(now, &name, time);
+                self.handle_dead(now, &name, incarnation, &name.clone());
+                return self.handle_forced_leave(now, &name, time);
             }
             KnownState::Alive | KnownState::Suspect | KnownState::Leaving => {}
         }
@@ -382,19 +384,19 @@ impl Gossip {
             return;
         }
         let revision = profile.revision;
-        self.hear_alive(now, &name, incarnation, revision, Some(profile), spreads);
+        self.handle_alive(now, &name, incarnation, revision, Some(profile), spreads);
         if state == KnownState::Suspect {
-            self.hear_suspect(now, &name, incarnation, sender);
+            self.handle_suspect(now, &name, incarnation, sender);
         }
         if state == KnownState::Leaving {
-            self.hear_intent(now, &name, time, true, false);
+            self.handle_intent(now, &name, time, true, false);
         } else if let Some(entry) = self.table.find(&name).and_then(|slot| self.table.get_mut(slot)) {
             entry.time = entry.time.max(time);
         }
     }
 }
 
-fn known(now: Instant, entry: &Entry) -> MemberRecord {
+fn member_record(now: Instant, entry: &Entry) -> MemberRecord {
     let state = match (entry.state, entry.leaving) {
         (State::Alive, false) => KnownState::Alive,
         (State::Suspect, false) => KnownState::Suspect,

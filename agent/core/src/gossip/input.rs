@@ -292,7 +292,7 @@ pub enum Note {
 
 impl Note {
     /// Whether any host that can send a packet can trigger this note, with any spoofed source address.
-    pub(super) fn is_about_packets(&self) -> bool {
+    pub(super) fn is_spoofable(&self) -> bool {
         match self {
             Note::OtherPool { .. }
             | Note::OtherVersion { .. }

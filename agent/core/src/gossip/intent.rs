@@ -23,7 +23,7 @@ use crate::Instant;
 const INTENTS_MAX: usize = 1024;
 
 /// How long a pruned name is remembered, so that a peer that missed the prune cannot reintroduce it.
-const PRUNED_FOR: Duration = Duration::from_secs(24 * 3600);
+const PRUNED_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// The progress of the local member's graceful leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Intents {
     }
 
     fn prune(&mut self, now: Instant, name: Arc<str>, time: LamportTime) {
-        self.pruned.retain(|_, (_, at)| now.saturating_since(*at) < PRUNED_FOR);
+        self.pruned.retain(|_, (_, at)| now.saturating_since(*at) < PRUNED_RETENTION);
         if self.pruned.len() < INTENTS_MAX {
             self.pruned.insert(name, (time, now));
         }
@@ -101,13 +101,13 @@ impl Gossip {
             let messages = vec![intent.encode(), dead.encode()];
             self.open_stream(to, StreamUse::Deliver, &Request::Deliver { messages });
         }
-        self.spread(now, Subject::Intent(Arc::clone(&name)), &intent);
-        self.spread(now, Subject::Member(name), &dead);
+        self.broadcast(now, Subject::Intent(Arc::clone(&name)), &intent);
+        self.broadcast(now, Subject::Member(name), &dead);
         self.timers.set(Timer::Leave, now + self.config.timing.leave_timeout);
     }
 
     /// Completes the leave once its broadcast has been retransmitted enough times.
-    pub(super) fn has_left(&mut self, _now: Instant) {
+    pub(super) fn finish_leaving_if_announced(&mut self, _now: Instant) {
         if self.leaving == LeaveState::Announcing && !self.queue.holds(&Subject::Member(self.my_name())) {
             self.finish_leaving();
         }
@@ -124,20 +124,27 @@ impl Gossip {
     pub(super) fn force_leave(&mut self, now: Instant, name: &str, prune: bool) {
         if !self.is_me(name) && self.table.find(name).is_some() {
             let time = self.clock.tick();
-            self.hear_intent(now, &name.into(), time, true, prune);
+            self.handle_intent(now, &name.into(), time, true, prune);
         }
     }
 
     /// Handles a join, leave or force-leave intent.
-    pub(super) fn hear_intent(&mut self, now: Instant, name: &Arc<str>, time: LamportTime, leaves: bool, prune: bool) {
+    pub(super) fn handle_intent(
+        &mut self,
+        now: Instant,
+        name: &Arc<str>,
+        time: LamportTime,
+        leaves: bool,
+        prune: bool,
+    ) {
         self.clock.witness(time);
         if self.is_me(name) {
-            return self.hear_my_intent(now, time, leaves);
+            return self.handle_own_intent(now, time, leaves);
         }
         let message = Message::Intent { name: Arc::clone(name), time, leaves, prune };
         let Some(slot) = self.table.find(name) else {
             if self.intents.remember(name, Intent { time, leaves }) {
-                self.spread(now, Subject::Intent(Arc::clone(name)), &message);
+                self.broadcast(now, Subject::Intent(Arc::clone(name)), &message);
             }
             return;
         };
@@ -145,32 +152,32 @@ impl Gossip {
         entry.time = time;
         match (entry.state, leaves) {
             (State::Alive | State::Suspect, leaves) => entry.leaving = leaves,
-            (State::Failed, true) => self.leave_by_force(now, slot),
+            (State::Failed, true) => self.mark_left(now, slot),
             (State::Left | State::Failed, _) => {}
         }
-        self.spread(now, Subject::Intent(Arc::clone(name)), &message);
+        self.broadcast(now, Subject::Intent(Arc::clone(name)), &message);
         let is_gone = self.table.get(slot).is_some_and(|entry| entry.state == State::Left);
         if leaves && prune && is_gone {
             self.intents.prune(now, Arc::clone(name), time);
-            self.forget(slot);
+            self.remove_member(slot);
         }
     }
 
     /// Handles a peer's report that a failed member was forced to leave.
-    pub(super) fn hear_forced_leave(&mut self, now: Instant, name: &str, time: LamportTime) {
+    pub(super) fn handle_forced_leave(&mut self, now: Instant, name: &str, time: LamportTime) {
         let slot = self.table.find(name).filter(|slot| *slot != ME);
         let is_news = |entry: &Entry| entry.state == State::Failed && entry.time < time;
         if let Some(slot) = slot.filter(|slot| self.table.get(*slot).is_some_and(is_news)) {
             if let Some(entry) = self.table.get_mut(slot) {
                 entry.time = time;
             }
-            self.leave_by_force(now, slot);
+            self.mark_left(now, slot);
         }
     }
 
     /// Adds a member that had already failed or left when it was discovered, so that it is listed, retried and reaped
     /// locally too.
-    pub(super) fn adopt_gone(
+    pub(super) fn add_departed_member(
         &mut self,
         now: Instant,
         profile: Arc<Profile>,
@@ -193,13 +200,13 @@ impl Gossip {
         let state = if has_left { State::Left } else { State::Failed };
         let entry = Entry { time, ..Entry::new(profile, incarnation, state, since) };
         let slot = self.table.insert(entry, &mut self.rng);
-        self.gone(now, slot, has_left);
+        self.handle_departure(now, slot, has_left);
     }
 
     /// Whether a record of a member predates its pruning.
     pub(super) fn was_pruned(&self, now: Instant, name: &str, time: LamportTime) -> bool {
         let pruned = self.intents.pruned.get(name);
-        pruned.is_some_and(|(at, since)| time <= *at && now.saturating_since(*since) < PRUNED_FOR)
+        pruned.is_some_and(|(at, since)| time <= *at && now.saturating_since(*since) < PRUNED_RETENTION)
     }
 
     /// Removes failed and left members whose retention has expired.
@@ -214,14 +221,14 @@ impl Gossip {
             self.table.others().filter_map(|(slot, entry)| Some((slot, end(entry)?))).collect();
         for (slot, at) in ends {
             if at <= now {
-                self.forget(slot);
+                self.remove_member(slot);
             } else {
                 self.timers.set_no_later(Timer::Reap, at);
             }
         }
     }
 
-    fn hear_my_intent(&mut self, now: Instant, time: LamportTime, leaves: bool) {
+    fn handle_own_intent(&mut self, now: Instant, time: LamportTime, leaves: bool) {
         let me = self.table.me_mut();
         let is_old = time <= me.time;
         me.time = me.time.max(time);
@@ -230,17 +237,17 @@ impl Gossip {
             let (name, time) = (self.my_name(), self.clock.tick());
             self.table.me_mut().time = time;
             let (leaves, prune) = (false, false);
-            self.spread(now, Subject::Intent(Arc::clone(&name)), &Message::Intent { name, time, leaves, prune });
+            self.broadcast(now, Subject::Intent(Arc::clone(&name)), &Message::Intent { name, time, leaves, prune });
         }
     }
 
-    pub(super) fn leave_by_force(&mut self, now: Instant, slot: Slot) {
+    pub(super) fn mark_left(&mut self, now: Instant, slot: Slot) {
         let since = self.table.get(slot).map_or(now, |entry| entry.since);
         self.table.set_state(slot, State::Left, since);
-        self.gone(now, slot, true);
+        self.handle_departure(now, slot, true);
     }
 
-    fn forget(&mut self, slot: Slot) {
+    fn remove_member(&mut self, slot: Slot) {
         self.timers.cancel(Timer::Suspect(slot));
         self.locator.forget(slot);
         if self.probe.as_ref().is_some_and(|probe| probe.is_of(slot)) {

@@ -19,12 +19,12 @@ pub(super) const NONCE_BYTES: usize = 12;
 pub(super) const SEAL_BYTES: usize = NONCE_BYTES + 16;
 
 /// The HKDF info string for 24-byte keys. It must not change, or members would derive different keys.
-const DERIVED_FOR: &[u8] = b"lictor gossip AES-256-GCM";
+const HKDF_INFO: &[u8] = b"lictor gossip AES-256-GCM";
 
 /// A gossip key as the operator supplied it: 16 bytes (AES-128-GCM), 32 bytes (AES-256-GCM) or 24 bytes.
 ///
 /// Consul uses AES-192 for 24-byte keys, which `ring` does not support. Since the protocol is lictor's own, such a key
-/// is expanded to an AES-256-GCM key by HKDF-SHA256, with no salt and `DERIVED_FOR` as the info. It is displayed,
+/// is expanded to an AES-256-GCM key by HKDF-SHA256, with no salt and `HKDF_INFO` as the info. It is displayed,
 /// stored and compared as supplied.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
@@ -54,7 +54,7 @@ impl Key {
             16 => as_written(&AES_128_GCM),
             24 => {
                 let derived = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
-                let derived = derived.expand(&[DERIVED_FOR], &AES_256_GCM);
+                let derived = derived.expand(&[HKDF_INFO], &AES_256_GCM);
                 UnboundKey::from(derived.expect("HKDF can derive 32 bytes"))
             }
             _ => as_written(&AES_256_GCM),

@@ -18,16 +18,16 @@ use super::wire::{KeyQuery, KeyResponse, Message};
 use crate::Instant;
 
 /// The maximum number of local queries in flight.
-const ASKED_MAX: usize = 16;
+const PENDING_QUERIES_MAX: usize = 16;
 
 /// The maximum number of members to which a query is resent, each over its own stream.
-const ASKED_AGAIN_MAX: usize = 64;
+const RESENDS_MAX: usize = 64;
 
 /// Queries further than this behind the newest, in Lamport time, are ignored.
 const WINDOW: u64 = 256;
 
 /// The maximum number of received queries remembered for deduplication.
-const HEARD_MAX: usize = 1024;
+const RECEIVED_QUERIES_MAX: usize = 1024;
 
 /// The query timeout in gossip rounds per digit of the pool size, as in Serf.
 const ROUNDS: u32 = 16;
@@ -36,14 +36,14 @@ const ROUNDS: u32 = 16;
 #[derive(Debug, Default)]
 pub(super) struct KeyQueries {
     clock: LamportClock,
-    asked: BTreeMap<u64, Asked>,
+    asked: BTreeMap<u64, PendingKeyQuery>,
     /// The received queries, each with its error, if any.
     heard: BTreeMap<(LamportTime, u64), Option<String>>,
     oldest: LamportTime,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingKeyQuery {
     ticket: Ticket,
     query: KeyQuery,
     waiting: BTreeSet<Arc<str>>,
@@ -59,8 +59,8 @@ impl KeyQueries {
 
 impl Gossip {
     /// Sends a keyring query to all members, including the local one.
-    pub(super) fn ask_about_keys(&mut self, now: Instant, ticket: Ticket, operation: KeyOperation) {
-        if self.key_queries.asked.len() >= ASKED_MAX {
+    pub(super) fn start_key_query(&mut self, now: Instant, ticket: Ticket, operation: KeyOperation) {
+        if self.key_queries.asked.len() >= PENDING_QUERIES_MAX {
             let errors = [(
                 self.config.name.to_string(),
                 "too many keyring operations are in progress: try again later".to_owned(),
@@ -74,14 +74,15 @@ impl Gossip {
         let query = KeyQuery { time, id, origin, answer_to, again: false, operation };
         let living = self.table.iter().filter(|entry| entry.is_living());
         let waiting = living.map(|entry| Arc::clone(&entry.profile.name)).collect();
-        let time = self.key_query_time();
-        let asked = Asked { ticket, query: query.clone(), waiting, answers: BTreeMap::new(), end: now + time };
+        let time = self.key_query_timeout();
+        let asked =
+            PendingKeyQuery { ticket, query: query.clone(), waiting, answers: BTreeMap::new(), end: now + time };
         self.key_queries.asked.insert(id, asked);
         self.timers.set(Timer::Keys(id), now + time / 2);
-        self.hear_key_query(now, query);
+        self.handle_key_query(now, query);
     }
 
-    pub(super) fn hear_key_query(&mut self, now: Instant, query: KeyQuery) {
+    pub(super) fn handle_key_query(&mut self, now: Instant, query: KeyQuery) {
         let queries = &mut self.key_queries;
         queries.clock.witness(query.time);
         queries.oldest = queries.oldest.max(LamportTime(queries.clock.time().0.saturating_sub(WINDOW)));
@@ -96,22 +97,22 @@ impl Gossip {
                 let error = self.change_keys(&query.operation).err();
                 self.remember_key_query(turn, error.clone());
                 let query = KeyQuery { again: false, ..query.clone() };
-                self.spread(now, Subject::Keys(query.id), &Message::KeyQuery(query));
+                self.broadcast(now, Subject::Keys(query.id), &Message::KeyQuery(query));
                 error
             }
         };
         let keys = self.envelope.ring.keys().cloned().collect();
         let answer = KeyResponse { id: query.id, name: self.my_name(), error, keys };
         if self.is_me(&query.origin) {
-            self.hear_key_answer(answer);
+            self.handle_key_response(answer);
         } else if query.again {
             self.deliver(query.answer_to, &Message::KeyAnswer(answer));
         } else {
-            self.send_whole(query.answer_to, Message::KeyAnswer(answer));
+            self.send_or_stream(query.answer_to, Message::KeyAnswer(answer));
         }
     }
 
-    pub(super) fn hear_key_answer(&mut self, answer: KeyResponse) {
+    pub(super) fn handle_key_response(&mut self, answer: KeyResponse) {
         let Some(asked) = self.key_queries.asked.get_mut(&answer.id) else { return };
         if asked.waiting.remove(&answer.name) {
             asked.answers.insert(Arc::clone(&answer.name), answer);
@@ -120,21 +121,21 @@ impl Gossip {
 
     /// Completes the queries that every member has responded to.
     pub(super) fn finish_key_queries(&mut self) {
-        let complete = |asked: &Asked| asked.waiting.is_empty();
+        let complete = |asked: &PendingKeyQuery| asked.waiting.is_empty();
         while let Some(id) = self.key_queries.asked.iter().find(|(_, asked)| complete(asked)).map(|(id, _)| *id) {
             self.finish_key_query(id);
         }
     }
 
     /// Resends a query to the members that have not responded, or completes it if it has timed out.
-    pub(super) fn key_query_late(&mut self, now: Instant, id: u64) {
+    pub(super) fn key_query_timer_expired(&mut self, now: Instant, id: u64) {
         let Some(asked) = self.key_queries.asked.get(&id) else { return };
         if asked.end <= now {
             return self.finish_key_query(id);
         }
         let end = asked.end;
         let query = KeyQuery { again: true, ..asked.query.clone() };
-        let silent: Vec<Arc<str>> = asked.waiting.iter().take(ASKED_AGAIN_MAX).cloned().collect();
+        let silent: Vec<Arc<str>> = asked.waiting.iter().take(RESENDS_MAX).cloned().collect();
         let message = Message::KeyQuery(query);
         for name in silent {
             if let Some(to) = self.table.find(&name).and_then(|slot| self.address_of(slot)) {
@@ -173,14 +174,14 @@ impl Gossip {
         let queries = &mut self.key_queries;
         queries.heard.insert(turn, error);
         queries.heard = queries.heard.split_off(&(queries.oldest, 0));
-        while queries.heard.len() > HEARD_MAX {
+        while queries.heard.len() > RECEIVED_QUERIES_MAX {
             if let Some(((time, _), _)) = queries.heard.pop_first() {
                 queries.oldest = queries.oldest.max(LamportTime(time.0.saturating_add(1)));
             }
         }
     }
 
-    fn key_query_time(&self) -> Duration {
+    fn key_query_timeout(&self) -> Duration {
         let digits = ((self.table.living() + 1) as f64).log10().ceil() as u32;
         self.config.timing.gossip_interval * ROUNDS * digits
     }

@@ -13,7 +13,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::awareness::Awareness;
-use super::claim::{ASKED_MAX, Claims};
+use super::claim::{Claims, HOLDER_PINGS_MAX};
 use super::config::{Config, DATAGRAM_BYTES_MAX, Timing};
 use super::counters::Counters;
 use super::envelope::{Envelope, Refusal};
@@ -44,7 +44,7 @@ pub(super) const STREAMS_MAX: usize = 256;
 const RECENT_PEERS_MAX: usize = 256;
 
 /// How late the driver may call before the delay is treated as a local stall.
-const STALL: Duration = Duration::from_secs(1);
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// One member's view of a gossip pool.
 ///
@@ -155,19 +155,19 @@ impl Gossip {
         if self.leaving == LeaveState::Done {
             return self.refuse_after_leaving(input);
         }
-        self.excuse_stall(now);
+        self.compensate_for_stall(now);
         match input {
             Input::Datagram { from, bytes } => self.receive_datagram(now, from, &bytes),
             Input::StreamRequest { request, from, bytes } => self.receive_request(now, request, from, &bytes),
-            Input::StreamBroken { from } => self.receive_broken(from),
-            Input::StreamReply { stream, bytes } => self.receive_answer(now, stream, &bytes),
+            Input::StreamBroken { from } => self.receive_broken_stream(from),
+            Input::StreamReply { stream, bytes } => self.receive_stream_response(now, stream, &bytes),
             Input::StreamFailed { stream, reason } => self.stream_failed(stream, &reason),
             Input::Join { ticket, addresses } => self.join(now, ticket, addresses),
             Input::Leave => self.leave(now),
             Input::ForceLeave { name, prune } => self.force_leave(now, &name, prune),
             Input::SetTags(tags) => self.set_tags(now, tags),
             Input::Fire(fired) => self.fire(now, fired),
-            Input::Keys { ticket, operation } => self.ask_about_keys(now, ticket, operation),
+            Input::Keys { ticket, operation } => self.start_key_query(now, ticket, operation),
             Input::Tick => {}
         }
         while let Some(timer) = self.timers.pop(now) {
@@ -211,7 +211,7 @@ impl Gossip {
 
     /// Returns the local network coordinate.
     pub fn coordinate(&self) -> &Coordinate {
-        self.locator.place()
+        self.locator.coordinate()
     }
 
     /// Returns another member's last reported coordinate; `None` until it has been probed.
@@ -259,58 +259,58 @@ impl Gossip {
 
     /// Adds members as alive without contacting them, sharing their profiles. Intended for simulations of large pools,
     /// which would otherwise spend most of their time joining.
-    pub fn assume(&mut self, now: Instant, profiles: &[Arc<Profile>]) {
+    pub fn assume_alive(&mut self, now: Instant, profiles: &[Arc<Profile>]) {
         let unknown = profiles.iter().filter(|profile| self.table.find(&profile.name).is_none());
         let entry = |profile: &Arc<Profile>| Entry::new(Arc::clone(profile), profile.revision, State::Alive, now);
         let entries: Vec<Entry> = unknown.map(entry).collect();
         self.table.extend(entries.into_iter());
-        self.keep_time(now);
+        self.start_periodic_timers(now);
     }
 
     fn run(&mut self, now: Instant, timer: Timer) {
         match timer {
             Timer::Gossip => self.gossip(now),
             Timer::Probe => self.probe_next(now),
-            Timer::ProbeTimeout => self.ask_others_to_probe(now),
-            Timer::Relay(seq) => self.relay_late(now, seq),
-            Timer::Suspect(slot) => self.suspicion_ran_out(now, slot),
+            Timer::ProbeTimeout => self.probe_indirectly(now),
+            Timer::Relay(seq) => self.relay_timed_out(now, seq),
+            Timer::Suspect(slot) => self.suspicion_expired(now, slot),
             Timer::Exchange => self.exchange(now),
             Timer::Reconnect => self.reconnect(now),
             Timer::Reap => self.reap(now),
             Timer::Leave => self.finish_leaving(),
-            Timer::Keys(id) => self.key_query_late(now, id),
-            Timer::Claim(seq) => self.ask_holder(now, seq),
+            Timer::Keys(id) => self.key_query_timer_expired(now, id),
+            Timer::Claim(seq) => self.ping_holder(now, seq),
         }
     }
 
     /// Starts the probe and state sync timers, unless the local member is alone.
-    pub(super) fn keep_time(&mut self, now: Instant) {
+    pub(super) fn start_periodic_timers(&mut self, now: Instant) {
         if self.table.living() <= 1 {
             return;
         }
         let Timing { probe_interval, .. } = self.config.timing;
         if !self.timers.is_set(Timer::Probe) {
-            let delay = self.some_of(probe_interval);
+            let delay = self.jitter(probe_interval);
             self.timers.set(Timer::Probe, now + delay);
         }
         if !self.timers.is_set(Timer::Exchange) {
-            let delay = self.some_of(self.config.timing.exchange_every(self.table.living()));
+            let delay = self.jitter(self.config.timing.scaled_exchange_interval(self.table.living()));
             self.timers.set(Timer::Exchange, now + delay);
         }
     }
 
     /// Compensates for a local stall, which must not count against other members: cancels the probe and extends
     /// suspicions by the delay.
-    fn excuse_stall(&mut self, now: Instant) {
+    fn compensate_for_stall(&mut self, now: Instant) {
         let Some((due, _)) = self.timers.next() else { return };
         let late = now.saturating_since(due);
-        if late < STALL {
+        if late < STALL_THRESHOLD {
             return;
         }
         self.awareness.worsen(1);
         self.probe = None;
         self.timers.cancel(Timer::ProbeTimeout);
-        self.excuse_holders();
+        self.restart_holder_pings();
         let slots: Vec<Slot> = self.table.others().filter(|(_, entry)| entry.suspicion.is_some()).map(first).collect();
         for slot in slots {
             if let Some(suspicion) = self.table.get_mut(slot).and_then(|entry| entry.suspicion.as_mut()) {
@@ -374,48 +374,48 @@ impl Gossip {
             (Message::Suspect { name, incarnation, .. } | Message::Dead { name, incarnation, .. }, Some(from))
                 if self.was_refuted(&name, incarnation) =>
             {
-                let objection = self.objection();
+                let objection = self.refutation();
                 self.send(from, objection.as_slice());
             }
-            (message, _) => self.hear(now, message),
+            (message, _) => self.handle_message(now, message),
         }
     }
 
-    fn hear(&mut self, now: Instant, message: Message) {
+    fn handle_message(&mut self, now: Instant, message: Message) {
         match message {
             Message::Ping { .. } | Message::IndirectPing { .. } => self.counters.messages_skipped += 1,
-            Message::Ack { seq, coordinate } => self.hear_ack(now, seq, coordinate),
-            Message::Nack { seq } => self.hear_nack(seq),
+            Message::Ack { seq, coordinate } => self.handle_ack(now, seq, coordinate),
+            Message::Nack { seq } => self.handle_nack(seq),
             Message::Alive { name, incarnation, revision, profile } => {
-                self.hear_alive(now, &name, incarnation, revision, profile, true);
+                self.handle_alive(now, &name, incarnation, revision, profile, true);
             }
-            Message::Suspect { name, incarnation, accuser } => self.hear_suspect(now, &name, incarnation, &accuser),
-            Message::Dead { name, incarnation, accuser } => self.hear_dead(now, &name, incarnation, &accuser),
-            Message::Intent { name, time, leaves, prune } => self.hear_intent(now, &name, time, leaves, prune),
-            Message::UserEvent(event) => self.hear_user_event(now, event),
-            Message::KeyQuery(query) => self.hear_key_query(now, query),
-            Message::KeyAnswer(answer) => self.hear_key_answer(answer),
+            Message::Suspect { name, incarnation, accuser } => self.handle_suspect(now, &name, incarnation, &accuser),
+            Message::Dead { name, incarnation, accuser } => self.handle_dead(now, &name, incarnation, &accuser),
+            Message::Intent { name, time, leaves, prune } => self.handle_intent(now, &name, time, leaves, prune),
+            Message::UserEvent(event) => self.handle_user_event(now, event),
+            Message::KeyQuery(query) => self.handle_key_query(now, query),
+            Message::KeyAnswer(answer) => self.handle_key_response(answer),
         }
     }
 
     /// Queues a broadcast and schedules a gossip round.
-    pub(super) fn spread(&mut self, now: Instant, subject: Subject, message: &Message) {
+    pub(super) fn broadcast(&mut self, now: Instant, subject: Subject, message: &Message) {
         let has_profile = matches!(message, Message::Alive { profile: Some(_), .. });
         let dropped = self.queue.push(subject, message.encode(), has_profile, self.table.len());
         self.counters.rumours_dropped += dropped;
         if self.table.living() > 1 {
-            self.gossip_soon(now);
+            self.schedule_gossip(now);
         }
     }
 
     /// Schedules a gossip round after a short delay, so that several broadcasts can share a packet.
-    pub(super) fn gossip_soon(&mut self, now: Instant) {
+    pub(super) fn schedule_gossip(&mut self, now: Instant) {
         if self.queue.is_empty() || self.timers.is_set(Timer::Gossip) {
             return;
         }
         let interval = self.config.timing.gossip_interval;
         let earliest = self.gossiped_at.map_or(now, |at| at + interval).max(now);
-        let delay = self.some_of(interval / 4);
+        let delay = self.jitter(interval / 4);
         self.timers.set(Timer::Gossip, earliest + delay);
     }
 
@@ -433,7 +433,7 @@ impl Gossip {
         if !self.queue.is_empty() && !listeners.is_empty() {
             self.timers.set(Timer::Gossip, now + gossip_interval);
         }
-        self.has_left(now);
+        self.finish_leaving_if_announced(now);
     }
 
     /// Sends messages in one datagram, and fills the remaining space with queued broadcasts.
@@ -453,7 +453,7 @@ impl Gossip {
     }
 
     /// Sends a message in a datagram, or over a stream if it is too large.
-    pub(super) fn send_whole(&mut self, to: SocketAddr, message: Message) {
+    pub(super) fn send_or_stream(&mut self, to: SocketAddr, message: Message) {
         let bytes = message.encode();
         if self.envelope.overhead() + wire::LENGTH_BYTES + bytes.len() <= DATAGRAM_BYTES_MAX {
             self.send(to, &[message]);
@@ -477,7 +477,7 @@ impl Gossip {
         self.counters.streams_out += 1;
         let timeout = match stream_use {
             StreamUse::Ping(_) => self.awareness.scale(self.config.timing.probe_interval),
-            StreamUse::Holder(_) => self.config.timing.probe_timeout * ASKED_MAX,
+            StreamUse::Holder(_) => self.config.timing.probe_timeout * HOLDER_PINGS_MAX,
             StreamUse::Refutation(wait) => wait.min(self.config.timing.stream_timeout),
             _ => self.config.timing.stream_timeout,
         };
@@ -506,7 +506,7 @@ impl Gossip {
     }
 
     /// Returns a random fraction of `time`, so that members do not act in lockstep.
-    pub(super) fn some_of(&mut self, time: Duration) -> Duration {
+    pub(super) fn jitter(&mut self, time: Duration) -> Duration {
         time.mul_f64(self.rng.random::<f64>())
     }
 
@@ -520,7 +520,7 @@ impl Gossip {
 
     /// Reports a note unless it was reported before.
     pub(super) fn note_once(&mut self, note: Note) {
-        let noted = if note.is_about_packets() { &mut self.noted_of_packets } else { &mut self.noted };
+        let noted = if note.is_spoofable() { &mut self.noted_of_packets } else { &mut self.noted };
         if noted.len() < NOTES_MAX && noted.insert(note.clone()) {
             self.note(note);
         }
@@ -530,15 +530,15 @@ impl Gossip {
         // The daemon reports an oversized event to the client. Here it is only dropped.
         if fired.is_within(self.config.event_bytes_max.min(super::config::EVENT_BYTES_LIMIT)) {
             let event = self.events.stamp(fired);
-            self.hear_user_event(now, event);
+            self.handle_user_event(now, event);
         }
     }
 
-    pub(super) fn hear_user_event(&mut self, now: Instant, event: UserEvent) {
+    pub(super) fn handle_user_event(&mut self, now: Instant, event: UserEvent) {
         let subject = Subject::Event(event.time.0, event.fired.id);
-        if let Some(event) = self.events.hear(event) {
+        if let Some(event) = self.events.record_if_new(event) {
             self.counters.events += 1;
-            self.spread(now, subject, &Message::UserEvent((*event).clone()));
+            self.broadcast(now, subject, &Message::UserEvent((*event).clone()));
             self.emit(Event::UserEvent(event));
         }
     }

@@ -36,7 +36,7 @@ pub(super) enum Conflict {
 
 impl Gossip {
     /// Handles an `Alive` message. `spreads` is false if the rest of the pool already knows.
-    pub(super) fn hear_alive(
+    pub(super) fn handle_alive(
         &mut self,
         now: Instant,
         name: &Arc<str>,
@@ -46,7 +46,7 @@ impl Gossip {
         spreads: bool,
     ) {
         if self.is_me(name) {
-            return self.hear_of_myself(now, incarnation, profile.as_deref());
+            return self.handle_own_alive(now, incarnation, profile.as_deref());
         }
         if let Some(profile) = &profile {
             let known = self.table.find(name).and_then(|slot| self.table.get(slot));
@@ -56,22 +56,22 @@ impl Gossip {
                 // This is a stale record of the member's old address, its old name, or the name's previous holder.
                 return;
             }
-            self.end_former_name(now, profile);
+            self.retire_former_name(now, profile);
             if let Some(conflict) = self.conflict(now, profile) {
-                if !self.look_into_rumour(now, &conflict, incarnation, profile, spreads) {
+                if !self.probe_claim_from_broadcast(now, &conflict, incarnation, profile, spreads) {
                     self.refuse_member(name, profile.address, conflict);
                 }
                 return;
             }
         }
         match self.table.find(name) {
-            Some(slot) => self.known_alive(now, slot, incarnation, revision, profile, spreads),
+            Some(slot) => self.update_alive_member(now, slot, incarnation, revision, profile, spreads),
             // Without a profile only the name is known. The rest arrives with the next full state sync.
-            None => profile.into_iter().for_each(|profile| self.new_alive(now, profile, incarnation, spreads)),
+            None => profile.into_iter().for_each(|profile| self.add_alive_member(now, profile, incarnation, spreads)),
         }
     }
 
-    fn new_alive(&mut self, now: Instant, profile: Arc<Profile>, incarnation: u64, spreads: bool) {
+    fn add_alive_member(&mut self, now: Instant, profile: Arc<Profile>, incarnation: u64, spreads: bool) {
         let name = Arc::clone(&profile.name);
         let entry = Entry::new(profile, incarnation, State::Alive, now);
         let slot = self.table.insert(entry, &mut self.rng);
@@ -82,13 +82,13 @@ impl Gossip {
             entry.leaving = intent.leaves;
         }
         if spreads {
-            self.spread_alive(now, slot, true);
+            self.broadcast_alive(now, slot, true);
         }
         self.emit_member(slot, Event::MemberUp);
-        self.keep_time(now);
+        self.start_periodic_timers(now);
     }
 
-    fn known_alive(
+    fn update_alive_member(
         &mut self,
         now: Instant,
         slot: Slot,
@@ -98,7 +98,7 @@ impl Gossip {
         spreads: bool,
     ) {
         let Some(entry) = self.table.get_mut(slot) else { return };
-        if !is_possible(entry.incarnation, incarnation) {
+        if !is_plausible_incarnation(entry.incarnation, incarnation) {
             return;
         }
         let fresh = profile.filter(|profile| profile.revision == revision && revision > entry.profile.revision);
@@ -124,11 +124,11 @@ impl Gossip {
             self.table.set_profile(slot, profile);
         }
         if spreads {
-            self.spread_alive(now, slot, is_changed);
+            self.broadcast_alive(now, slot, is_changed);
         }
         if !was_living {
             self.emit_member(slot, Event::MemberUp);
-            self.keep_time(now);
+            self.start_periodic_timers(now);
         } else if is_changed {
             self.emit_member(slot, Event::MemberChanged);
         }
@@ -143,18 +143,18 @@ impl Gossip {
         }
         let slot = self.table.find(name)?;
         let entry = self.table.get(slot)?;
-        let is_current = incarnation >= entry.incarnation && is_possible(entry.incarnation, incarnation);
+        let is_current = incarnation >= entry.incarnation && is_plausible_incarnation(entry.incarnation, incarnation);
         (is_current && entry.is_living()).then_some(slot)
     }
 
     /// Handles a `Suspect` message.
-    pub(super) fn hear_suspect(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) {
+    pub(super) fn handle_suspect(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) {
         let Some(slot) = self.accused(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
         if let Some(suspicion) = &mut entry.suspicion {
             if suspicion.confirm(accuser) {
                 self.timers.set(Timer::Suspect(slot), suspicion.deadline());
-                self.spread_suspicion(now, slot, accuser);
+                self.broadcast_suspicion(now, slot, accuser);
             }
             return;
         }
@@ -171,24 +171,24 @@ impl Gossip {
         }
         self.counters.suspicions += 1;
         self.note(Note::Suspected { name: name.to_owned() });
-        self.spread_suspicion(now, slot, accuser);
+        self.broadcast_suspicion(now, slot, accuser);
         // The accuser requests a refutation. In a tiny pool every member does, since each declares the failure without
         // confirmations.
         if self.is_me(accuser) || confirmations == 0 {
-            self.ask_for_objection(slot, deadline.saturating_since(now));
+            self.request_refutation(slot, deadline.saturating_since(now));
         }
     }
 
     /// Marks a member as failed when its suspicion times out.
-    pub(super) fn suspicion_ran_out(&mut self, now: Instant, slot: Slot) {
+    pub(super) fn suspicion_expired(&mut self, now: Instant, slot: Slot) {
         let Some(entry) = self.table.get(slot).filter(|entry| entry.state == State::Suspect) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
         let accuser = self.my_name();
-        self.hear_dead(now, &name, incarnation, &accuser);
+        self.handle_dead(now, &name, incarnation, &accuser);
     }
 
     /// Handles a `Dead` message. The member has failed, or has left if it is its own accuser.
-    pub(super) fn hear_dead(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, accuser: &Arc<str>) {
+    pub(super) fn handle_dead(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, accuser: &Arc<str>) {
         let Some(slot) = self.accused(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
         let leaves = name == accuser || entry.leaving;
@@ -197,17 +197,17 @@ impl Gossip {
         self.timers.cancel(Timer::Suspect(slot));
         self.table.set_state(slot, if leaves { State::Left } else { State::Failed }, now);
         let (name, accuser) = (Arc::clone(name), Arc::clone(accuser));
-        self.spread(now, Subject::Member(Arc::clone(&name)), &Message::Dead { name, incarnation, accuser });
-        self.gone(now, slot, leaves);
+        self.broadcast(now, Subject::Member(Arc::clone(&name)), &Message::Dead { name, incarnation, accuser });
+        self.handle_departure(now, slot, leaves);
     }
 
     /// Emits the event and starts the timers for a member that failed or left.
-    pub(super) fn gone(&mut self, now: Instant, slot: Slot, has_left: bool) {
+    pub(super) fn handle_departure(&mut self, now: Instant, slot: Slot, has_left: bool) {
         let (event, wait): (fn(_) -> Event, _) = if has_left {
             (Event::MemberLeft, self.config.tombstone_timeout)
         } else {
             self.counters.failures += 1;
-            self.reconnect_later(now);
+            self.schedule_reconnect(now);
             (Event::MemberFailed, self.config.reconnect_timeout)
         };
         self.emit_member(slot, event);
@@ -222,29 +222,29 @@ impl Gossip {
         me.incarnation = me.incarnation.saturating_add(1);
         let profile = Profile { tags, revision: me.incarnation, ..(*me.profile).clone() };
         self.table.set_profile(ME, Arc::new(profile));
-        self.spread_alive(now, ME, true);
+        self.broadcast_alive(now, ME, true);
         self.emit_member(ME, Event::MemberChanged);
     }
 
     /// Broadcasts that a member is alive. Includes its profile if that is new or is still queued for broadcast.
-    pub(super) fn spread_alive(&mut self, now: Instant, slot: Slot, is_new: bool) {
+    pub(super) fn broadcast_alive(&mut self, now: Instant, slot: Slot, is_new: bool) {
         let Some(entry) = self.table.get(slot) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
         let subject = Subject::Member(Arc::clone(&name));
         let carries = is_new || self.queue.holds_profile(&subject);
         let profile = carries.then(|| Arc::clone(&entry.profile));
         let revision = entry.profile.revision;
-        self.spread(now, subject, &Message::Alive { name, incarnation, revision, profile });
+        self.broadcast(now, subject, &Message::Alive { name, incarnation, revision, profile });
     }
 
-    fn spread_suspicion(&mut self, now: Instant, slot: Slot, accuser: &Arc<str>) {
+    fn broadcast_suspicion(&mut self, now: Instant, slot: Slot, accuser: &Arc<str>) {
         let Some(entry) = self.table.get(slot) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
         let subject = Subject::Member(Arc::clone(&name));
-        self.spread(now, subject, &Message::Suspect { name, incarnation, accuser: Arc::clone(accuser) });
+        self.broadcast(now, subject, &Message::Suspect { name, incarnation, accuser: Arc::clone(accuser) });
     }
 
-    fn hear_of_myself(&mut self, now: Instant, incarnation: u64, profile: Option<&Profile>) {
+    fn handle_own_alive(&mut self, now: Instant, incarnation: u64, profile: Option<&Profile>) {
         let me = self.table.me();
         // A different ID at the local address is this node before it lost its data directory.
         let is_other = |theirs: &&Profile| theirs.id != me.profile.id && theirs.address != me.profile.address;
@@ -270,7 +270,7 @@ impl Gossip {
     }
 
     /// Returns the local member's current `Alive` message; `None` while it is leaving.
-    pub(super) fn objection(&self) -> Option<Message> {
+    pub(super) fn refutation(&self) -> Option<Message> {
         let me = self.table.me();
         let (name, incarnation, revision) = (self.my_name(), me.incarnation, me.profile.revision);
         (!self.is_leaving()).then_some(Message::Alive { name, incarnation, revision, profile: None })
@@ -280,7 +280,7 @@ impl Gossip {
     pub(super) fn refute(&mut self, now: Instant, incarnation: u64, accuser: &Arc<str>) {
         let is_leaving = self.is_leaving();
         let me = self.table.me_mut();
-        if is_leaving || incarnation < me.incarnation || !is_possible(me.incarnation, incarnation) {
+        if is_leaving || incarnation < me.incarnation || !is_plausible_incarnation(me.incarnation, incarnation) {
             return;
         }
         let is_of_earlier_life = incarnation > me.incarnation;
@@ -292,7 +292,7 @@ impl Gossip {
         }
         self.awareness.worsen(1);
         self.counters.refutations += 1;
-        self.spread_alive(now, ME, is_of_earlier_life);
+        self.broadcast_alive(now, ME, is_of_earlier_life);
         self.note(Note::Refuted { accuser: accuser.to_string() });
     }
 
@@ -308,7 +308,7 @@ impl Gossip {
             return Some(Conflict::Id { holder: Arc::clone(&holder.profile.name) });
         }
         match self.table.find(&profile.name).and_then(|slot| self.table.get(slot)) {
-            Some(known) if !self.may_become(now, known, profile) => {
+            Some(known) if !self.can_take_over_name(now, known, profile) => {
                 Some(Conflict::Name { holder: known.profile.address })
             }
             Some(_) => None,
@@ -319,7 +319,7 @@ impl Gossip {
     /// Whether `profile` may take over the name of `known`. A node at the same address may, whatever its node ID. The
     /// same node may, unless it is alive at its old address. Another node may if the holder has left, has been failed
     /// for long enough, or did not respond to a probe.
-    fn may_become(&self, now: Instant, known: &Entry, profile: &Profile) -> bool {
+    fn can_take_over_name(&self, now: Instant, known: &Entry, profile: &Profile) -> bool {
         let is_same = known.profile.id == profile.id;
         if known.profile.address == profile.address {
             return true;
@@ -362,6 +362,6 @@ impl Gossip {
     }
 }
 
-fn is_possible(known: u64, claimed: u64) -> bool {
+fn is_plausible_incarnation(known: u64, claimed: u64) -> bool {
     claimed.saturating_sub(known) <= INCARNATION_JUMP_MAX
 }

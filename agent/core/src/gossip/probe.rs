@@ -26,7 +26,7 @@ const RELAYS_MAX: usize = 1024;
 const BLOCKED_AFTER: u8 = 2;
 
 /// The maximum number of broadcasts piggybacked on a stream probe.
-pub(super) const STREAM_RUMOURS_MAX: usize = 64;
+pub(super) const STREAM_BROADCASTS_MAX: usize = 64;
 
 /// The probe in flight.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub(super) struct Relay {
 impl Gossip {
     /// Evaluates the previous probe and starts the next.
     pub(super) fn probe_next(&mut self, now: Instant) {
-        self.judge_probe(now);
+        self.evaluate_probe(now);
         let Some(slot) = self.table.next_to_probe(&mut self.rng) else { return };
         let Some(entry) = self.table.get(slot) else { return };
         let (target, incarnation, to) = (Arc::clone(&entry.profile.name), entry.incarnation, entry.profile.address);
@@ -78,7 +78,7 @@ impl Gossip {
     }
 
     /// Falls back to indirect probes and a stream after the direct probe times out.
-    pub(super) fn ask_others_to_probe(&mut self, _now: Instant) {
+    pub(super) fn probe_indirectly(&mut self, _now: Instant) {
         let Some(Probe { seq, slot, .. }) = self.probe else { return };
         let Some(entry) = self.table.get(slot) else { return };
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
@@ -96,14 +96,14 @@ impl Gossip {
             probe.is_indirect = true;
             probe.helpers = helpers.len() as u32;
         }
-        messages.extend(self.queue.peek(STREAM_RUMOURS_MAX));
+        messages.extend(self.queue.peek(STREAM_BROADCASTS_MAX));
         let request = Request::Ping { target, source: self.my_name(), messages };
         self.open_stream(to, StreamUse::Ping(seq), &request);
     }
 
     /// Notifies a suspected member over a stream, so that it can refute. On a lossy network, gossip may drop the
     /// suspicion or the refutation. A stream retransmits for as long as the suspicion lasts.
-    pub(super) fn ask_for_objection(&mut self, slot: Slot, wait: Duration) {
+    pub(super) fn request_refutation(&mut self, slot: Slot, wait: Duration) {
         let Some(entry) = self.table.get(slot) else { return };
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
         let messages = accusation(entry).iter().map(Message::encode).collect();
@@ -116,17 +116,17 @@ impl Gossip {
             self.counters.messages_skipped += 1;
             return;
         }
-        let coordinate = Some(self.locator.place().clone());
+        let coordinate = Some(self.locator.coordinate().clone());
         self.send(from, &[Message::Ack { seq, coordinate }]);
     }
 
-    pub(super) fn hear_ack(&mut self, now: Instant, seq: u32, coordinate: Option<Coordinate>) {
+    pub(super) fn handle_ack(&mut self, now: Instant, seq: u32, coordinate: Option<Coordinate>) {
         if let Some(relay) = self.relays.remove(&seq) {
             self.timers.cancel(Timer::Relay(seq));
             self.send(relay.asked_by, &[Message::Ack { seq: relay.seq, coordinate: None }]);
             return;
         }
-        if self.hear_holder_ack(seq) {
+        if self.handle_holder_ack(seq) {
             return;
         }
         let Some(probe) = self.probe.take_if(|probe| probe.seq == seq) else { return };
@@ -143,13 +143,13 @@ impl Gossip {
     }
 
     /// Records an ack over the stream. A direct or indirect UDP ack may still arrive before the probe ends.
-    pub(super) fn hear_stream_ack(&mut self, seq: u32) {
+    pub(super) fn handle_stream_ack(&mut self, seq: u32) {
         if let Some(probe) = self.probe.as_mut().filter(|probe| probe.seq == seq) {
             probe.by_stream = true;
         }
     }
 
-    pub(super) fn hear_nack(&mut self, seq: u32) {
+    pub(super) fn handle_nack(&mut self, seq: u32) {
         if let Some(probe) = self.probe.as_mut().filter(|probe| probe.seq == seq) {
             probe.nacks = (probe.nacks + 1).min(probe.helpers);
         }
@@ -171,7 +171,7 @@ impl Gossip {
     }
 
     /// Sends a nack when a relayed probe first times out, and drops the probe on the second timeout.
-    pub(super) fn relay_late(&mut self, now: Instant, seq: u32) {
+    pub(super) fn relay_timed_out(&mut self, now: Instant, seq: u32) {
         let Some(relay) = self.relays.get_mut(&seq) else { return };
         if relay.is_late {
             self.relays.remove(&seq);
@@ -183,7 +183,7 @@ impl Gossip {
         self.timers.set(Timer::Relay(seq), now + self.config.timing.probe_interval);
     }
 
-    fn judge_probe(&mut self, now: Instant) {
+    fn evaluate_probe(&mut self, now: Instant) {
         let Some(probe) = self.probe.take() else { return };
         self.timers.cancel(Timer::ProbeTimeout);
         if probe.by_stream {
@@ -196,7 +196,7 @@ impl Gossip {
         let Some(entry) = self.table.get(probe.slot) else { return };
         let name = Arc::clone(&entry.profile.name);
         let accuser = self.my_name();
-        self.hear_suspect(now, &name, probe.incarnation, &accuser);
+        self.handle_suspect(now, &name, probe.incarnation, &accuser);
     }
 
     /// Handles a probe that was acknowledged only over the stream. It still counts as a success.

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use super::wire;
 
 /// The base queue capacity. Each member adds 2 more slots.
-const RUMOURS_MAX: usize = 4096;
+const BROADCASTS_MAX: usize = 4096;
 
 /// The minimum size of a broadcast. A packet with less free space is full.
-const RUMOUR_BYTES_MIN: usize = 8;
+const BROADCAST_BYTES_MIN: usize = 8;
 
 /// The subject of a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,10 +39,10 @@ impl Subject {
     }
 }
 
-type Turn = (u8, u32, Reverse<u64>);
+type QueuePosition = (u8, u32, Reverse<u64>);
 
 #[derive(Debug)]
-struct Rumour {
+struct QueuedBroadcast {
     subject: Subject,
     bytes: Vec<u8>,
     has_profile: bool,
@@ -51,8 +51,8 @@ struct Rumour {
 /// The queued broadcasts, in transmission order.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    turns: BTreeMap<Turn, Rumour>,
-    subjects: BTreeMap<Subject, Turn>,
+    turns: BTreeMap<QueuePosition, QueuedBroadcast>,
+    subjects: BTreeMap<Subject, QueuePosition>,
     next: u64,
 }
 
@@ -65,8 +65,8 @@ impl Queue {
         let turn = (subject.class(), 0, Reverse(self.next));
         self.next += 1;
         self.subjects.insert(subject.clone(), turn);
-        self.turns.insert(turn, Rumour { subject, bytes, has_profile });
-        self.give_up(RUMOURS_MAX + 2 * members)
+        self.turns.insert(turn, QueuedBroadcast { subject, bytes, has_profile });
+        self.drop_excess(BROADCASTS_MAX + 2 * members)
     }
 
     /// Appends as many broadcasts to `body` as fit in `bytes_max`. Each is transmitted at most `limit` times across all
@@ -74,7 +74,7 @@ impl Queue {
     pub(super) fn fill(&mut self, body: &mut Vec<u8>, bytes_max: usize, limit: u32) {
         let mut told = Vec::new();
         for (turn, rumour) in &self.turns {
-            if body.len() + RUMOUR_BYTES_MIN > bytes_max {
+            if body.len() + BROADCAST_BYTES_MIN > bytes_max {
                 break;
             }
             if body.len() + wire::LENGTH_BYTES + rumour.bytes.len() <= bytes_max {
@@ -82,7 +82,7 @@ impl Queue {
                 told.push(*turn);
             }
         }
-        told.into_iter().for_each(|turn| self.count(turn, limit));
+        told.into_iter().for_each(|turn| self.record_transmission(turn, limit));
     }
 
     /// Returns up to `count` broadcasts, membership first, without counting them as transmitted.
@@ -113,7 +113,7 @@ impl Queue {
         (self.subjects.len() - keys - events, keys, events)
     }
 
-    fn count(&mut self, turn: Turn, limit: u32) {
+    fn record_transmission(&mut self, turn: QueuePosition, limit: u32) {
         let Some(rumour) = self.turns.remove(&turn) else { return };
         let (class, told, id) = turn;
         if told + 1 >= limit {
@@ -125,7 +125,7 @@ impl Queue {
         self.turns.insert(turn, rumour);
     }
 
-    fn give_up(&mut self, count_max: usize) -> u64 {
+    fn drop_excess(&mut self, count_max: usize) -> u64 {
         let mut dropped = 0;
         while self.turns.len() > count_max {
             if let Some((_, rumour)) = self.turns.pop_last() {

@@ -21,7 +21,7 @@ pub(super) type Slot = u32;
 pub(super) const ME: Slot = 0;
 
 /// The pool size up to which members are chosen by a full scan. Larger pools use random sampling.
-const GUESS_FROM: usize = 64;
+const FULL_SCAN_MAX: usize = 64;
 
 /// A member's SWIM state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -237,7 +237,7 @@ impl Table {
     /// Chooses up to `count` random members that satisfy `wanted`, excluding the local one.
     pub(super) fn choose(&self, count: usize, rng: &mut impl Rng, wanted: impl Fn(Slot, &Entry) -> bool) -> Vec<Slot> {
         let is_wanted = |slot: Slot| self.get(slot).is_some_and(|entry| wanted(slot, entry));
-        if self.order.len() <= GUESS_FROM {
+        if self.order.len() <= FULL_SCAN_MAX {
             let mut candidates: Vec<Slot> = self.order.iter().copied().filter(|slot| is_wanted(*slot)).collect();
             shuffle(&mut candidates, rng);
             candidates.truncate(count);

@@ -23,7 +23,7 @@ pub const RECENT_MAX: usize = 256;
 const WINDOW: u64 = 512;
 
 /// The maximum number of events remembered for deduplication.
-const HEARD_MAX: usize = 4096;
+const RECEIVED_EVENTS_MAX: usize = 4096;
 
 /// A user event that is within the broadcast size limit. See [`BoundedEvent::within`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +94,7 @@ impl UserEvents {
     }
 
     /// Records an event and returns it, unless it is a duplicate.
-    pub(super) fn hear(&mut self, event: UserEvent) -> Option<Arc<UserEvent>> {
+    pub(super) fn record_if_new(&mut self, event: UserEvent) -> Option<Arc<UserEvent>> {
         self.clock.witness(event.time);
         self.oldest = self.oldest.max(LamportTime(self.clock.time().0.saturating_sub(WINDOW)));
         if event.time < self.oldest || event.time > self.clock.time() {
@@ -103,7 +103,7 @@ impl UserEvents {
         if !self.heard.insert((event.time, event.fired.id)) {
             return None;
         }
-        self.forget();
+        self.evict_old();
         let event = Arc::new(event);
         if self.recent.len() == RECENT_MAX {
             self.recent.pop_front();
@@ -127,9 +127,9 @@ impl UserEvents {
         self.clock.time()
     }
 
-    fn forget(&mut self) {
+    fn evict_old(&mut self) {
         self.heard = self.heard.split_off(&(self.oldest, 0));
-        while self.heard.len() > HEARD_MAX {
+        while self.heard.len() > RECEIVED_EVENTS_MAX {
             if let Some((time, _)) = self.heard.pop_first() {
                 self.oldest = self.oldest.max(LamportTime(time.0.saturating_add(1)));
             }
@@ -154,29 +154,29 @@ mod tests {
     #[test]
     fn duplicate_events_are_ignored() {
         let mut events = UserEvents::default();
-        assert!(events.hear(event(3, 1)).is_some());
-        assert!(events.hear(event(3, 1)).is_none());
-        assert!(events.hear(event(3, 2)).is_some());
+        assert!(events.record_if_new(event(3, 1)).is_some());
+        assert!(events.record_if_new(event(3, 1)).is_none());
+        assert!(events.record_if_new(event(3, 2)).is_some());
         assert_eq!(events.stamp(fired(9)).time, LamportTime(4));
     }
 
     #[test]
     fn old_events_are_ignored() {
         let mut events = UserEvents::default();
-        events.hear(event(1000, 1));
-        assert!(events.hear(event(487, 2)).is_none());
-        assert!(events.hear(event(488, 2)).is_some());
+        events.record_if_new(event(1000, 1));
+        assert!(events.record_if_new(event(487, 2)).is_none());
+        assert!(events.record_if_new(event(488, 2)).is_some());
         let mut joined = UserEvents::default();
         joined.skip_until(LamportTime(10));
-        assert!(joined.hear(event(10, 1)).is_none());
-        assert!(joined.hear(event(11, 1)).is_some());
+        assert!(joined.record_if_new(event(10, 1)).is_none());
+        assert!(joined.record_if_new(event(11, 1)).is_some());
     }
 
     #[test]
     fn only_the_latest_events_are_retained() {
         let mut events = UserEvents::default();
         for id in 0..300 {
-            events.hear(event(id, id.into()));
+            events.record_if_new(event(id, id.into()));
         }
         let kept: Vec<u128> = events.recent().map(|event| event.fired.id).collect();
         assert_eq!((kept.len(), kept[0], kept[255]), (RECENT_MAX, 44, 299));
@@ -186,9 +186,9 @@ mod tests {
     fn the_deduplication_set_is_bounded_for_a_single_timestamp() {
         let mut events = UserEvents::default();
         for id in 0..5000 {
-            events.hear(event(7, id));
+            events.record_if_new(event(7, id));
         }
-        assert!(events.heard.len() <= HEARD_MAX);
+        assert!(events.heard.len() <= RECEIVED_EVENTS_MAX);
     }
 
     #[test]

@@ -12,10 +12,10 @@ use crate::state::tables::CheckId;
 
 /// The tick to which runs are aligned, so that many start in one process wakeup. On a mostly idle machine, a wakeup
 /// costs several times as much as a short check. No run is shifted by more than half a tick.
-const BEAT: Duration = Duration::from_millis(100);
+const SCHEDULER_TICK: Duration = Duration::from_millis(100);
 
 /// The shortest interval whose runs are aligned to a tick.
-const MOVED_MIN: Duration = Duration::from_secs(1);
+const ALIGNED_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 enum Phase {
@@ -42,7 +42,7 @@ impl Schedule {
     /// any.
     pub fn start(&mut self, now: Instant, id: &str, interval: Duration, stagger: Duration) -> Option<RunId> {
         let called_off = self.stop(id);
-        let until = on_beat(now + stagger, interval);
+        let until = align_to_tick(now + stagger, interval);
         self.waiting.insert((until, id.to_owned()));
         self.entries.insert(id.to_owned(), Entry { interval, phase: Phase::Waiting { until } });
         called_off
@@ -78,7 +78,7 @@ impl Schedule {
         let Some(entry) = self.entries.get_mut(id) else { return false };
         match entry.phase {
             Phase::Running { run: current } if current == run => {
-                let until = on_beat(now + entry.interval, entry.interval);
+                let until = align_to_tick(now + entry.interval, entry.interval);
                 entry.phase = Phase::Waiting { until };
                 self.waiting.insert((until, id.to_owned()));
                 true
@@ -94,12 +94,12 @@ impl Schedule {
 }
 
 /// Rounds `at` to the nearest tick, unless the interval is so short that the shift would matter.
-fn on_beat(at: Instant, interval: Duration) -> Instant {
-    if interval < MOVED_MIN {
+fn align_to_tick(at: Instant, interval: Duration) -> Instant {
+    if interval < ALIGNED_INTERVAL_MIN {
         return at;
     }
-    let since_start = at.since_start() + BEAT / 2;
-    let over = since_start.as_nanos() % BEAT.as_nanos();
+    let since_start = at.since_start() + SCHEDULER_TICK / 2;
+    let over = since_start.as_nanos() % SCHEDULER_TICK.as_nanos();
     Instant::from_start(
         since_start
             - Duration::from_nanos(u64::try_from(over).expect("the remainder of a scheduler tick fits in 64 bits")),

@@ -3,7 +3,7 @@
 //! [`Autopilot`] compares the servers in gossip with the Raft membership and returns one change at a time. A new server
 //! starts as a non-voter and is promoted after a stabilization period, so a flapping server cannot cost the quorum. A
 //! server that left is removed immediately. A failed server is removed only if a majority remains, or if another server
-//! has taken its name. See Consul's "Autopilot" page. [`founders`] selects the initial servers of a new cluster.
+//! has taken its name. See Consul's "Autopilot" page. [`bootstrap_servers`] selects the initial servers of a new cluster.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ pub use report::{Report, ServerReport, report};
 
 /// How long a server must be unknown to gossip and silent in Raft before it counts as dead. This is long enough for a
 /// restarted gossip pool to converge.
-const MISSED_FOR: Duration = Duration::from_secs(120);
+const MISSING_SERVER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The operator's settings (`autopilot` in the configuration, `operator autopilot set-config`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,13 +129,13 @@ pub struct Autopilot {
 impl Autopilot {
     /// Evaluates the servers and returns the next membership change, if one is due. Call it again after the change is
     /// applied or rejected.
-    pub fn look(&mut self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
-        self.remember(now, settings, view);
-        replaced(view)
-            .or_else(|| missing(view))
-            .or_else(|| gone(view))
-            .or_else(|| self.deserving(now, settings, view))
-            .or_else(|| self.dead(now, settings, view))
+    pub fn evaluate(&mut self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
+        self.update_health(now, settings, view);
+        remove_replaced_server(view)
+            .or_else(|| add_missing_server(view))
+            .or_else(|| remove_left_server(view))
+            .or_else(|| self.promote_stable_server(now, settings, view))
+            .or_else(|| self.remove_dead_server(now, settings, view))
     }
 
     /// Returns each Raft server's health at the last evaluation, keyed by ID.
@@ -143,7 +143,7 @@ impl Autopilot {
         &self.health
     }
 
-    fn remember(&mut self, now: Instant, settings: &Settings, view: View<'_>) {
+    fn update_health(&mut self, now: Instant, settings: &Settings, view: View<'_>) {
         self.health.retain(|id, _| view.peers.iter().any(|peer| peer.id == *id));
         for peer in view.peers {
             let healthy = is_healthy(peer, settings, view);
@@ -155,7 +155,7 @@ impl Autopilot {
     }
 
     /// Promotes a non-voter that has been healthy for long enough.
-    fn deserving(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
+    fn promote_stable_server(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
         let is_stable = |peer: &&Peer| {
             let health = self.health.get(&peer.id).filter(|health| health.healthy);
             health.is_some_and(|health| now.saturating_since(health.since) >= settings.stabilization)
@@ -166,7 +166,7 @@ impl Autopilot {
 
     /// Removes a dead server. A voter is removed only if fewer than half of the voters (rounded down) are dead and
     /// enough remain.
-    fn dead(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
+    fn remove_dead_server(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
         if !settings.cleanup_dead_servers {
             return None;
         }
@@ -186,7 +186,7 @@ impl Autopilot {
         let is_silent = peer.silence.is_none_or(|silence| silence > settings.last_contact_max);
         let is_missed = || {
             let health = self.health.get(&peer.id).filter(|health| !health.healthy);
-            health.is_some_and(|health| now.saturating_since(health.since) >= MISSED_FOR)
+            health.is_some_and(|health| now.saturating_since(health.since) >= MISSING_SERVER_TIMEOUT)
         };
         match find(&peer.id, view) {
             Some(known) => known.presence == Presence::Failed,
@@ -211,7 +211,7 @@ fn presence(id: &str, view: View<'_>) -> Presence {
 }
 
 /// Removes a server whose name now belongs to another one. It lost its disk or its host, and will not return.
-fn replaced(view: View<'_>) -> Option<Step> {
+fn remove_replaced_server(view: View<'_>) -> Option<Step> {
     let has_heir = |peer: &&Peer| {
         let is_heir =
             |known: &GossipServer| known.presence == Presence::Alive && known.name == peer.name && known.id != peer.id;
@@ -222,7 +222,7 @@ fn replaced(view: View<'_>) -> Option<Step> {
 
 /// Adds a live server that is not in the Raft membership, or whose name or address has changed. A lone leader does not
 /// update its own entry, since no other server needs it.
-fn missing(view: View<'_>) -> Option<Step> {
+fn add_missing_server(view: View<'_>) -> Option<Step> {
     let is_as_known = |peer: &Peer, known: &GossipServer| {
         peer.id == known.id && peer.address == known.address && peer.name == known.name
     };
@@ -234,7 +234,7 @@ fn missing(view: View<'_>) -> Option<Step> {
 
 /// Removes a server that left. A server that is unknown to gossip does not count as left, because after a restart the
 /// others have not been discovered yet.
-fn gone(view: View<'_>) -> Option<Step> {
+fn remove_left_server(view: View<'_>) -> Option<Step> {
     let left = |peer: &&Peer| {
         view.known.iter().any(|known| known.id == peer.id && known.presence == Presence::Gone) && peer.id != view.own_id
     };
@@ -251,7 +251,7 @@ pub fn failure_tolerance(voters: usize, healthy: usize) -> usize {
 ///
 /// # Errors
 /// The servers' settings conflict, so waiting will not help. The message is meant for the log.
-pub fn founders(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<GossipServer>>, String> {
+pub fn bootstrap_servers(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<GossipServer>>, String> {
     let living = || candidates.iter().filter(|candidate| candidate.server.presence == Presence::Alive);
     if let Some(other) = living().find(|candidate| candidate.expect != 0 && candidate.expect != expect) {
         return Err(format!(
@@ -276,13 +276,13 @@ pub fn founders(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<Go
 
 /// Returns the servers that the leader of `cluster` manages. It excludes members of another cluster, and servers below
 /// the datacenter's feature `level`, which could not read the log.
-pub fn of_cluster(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<GossipServer> {
+pub fn managed_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<GossipServer> {
     let ours = candidates.iter().filter(|candidate| candidate.is_of(cluster) && candidate.level >= level);
     ours.map(|candidate| candidate.server.clone()).collect()
 }
 
 /// Returns the servers that are excluded only because they are below the datacenter's feature level.
-pub fn too_old(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&GossipServer> {
+pub fn outdated_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&GossipServer> {
     let is_there = |candidate: &&Candidate| candidate.server.presence == Presence::Alive && candidate.is_of(cluster);
     let old = candidates.iter().filter(is_there).filter(|candidate| candidate.level < level);
     old.map(|candidate| &candidate.server).collect()

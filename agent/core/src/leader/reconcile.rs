@@ -77,7 +77,7 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
         // A failed member whose ID is alive under another name was renamed, so its old name counts as left.
         let is_renamed = member.presence == Presence::Failed && living.contains(member.id.as_str());
         let presence = if is_renamed { Presence::Gone } else { member.presence };
-        [renew_node(member, state), settle(member, presence, &own, state)].into_iter().flatten()
+        [renew_node(member, state), reconcile_member(member, presence, &own, state)].into_iter().flatten()
     };
     let mut commands: Vec<Command> = members.iter().flat_map(one_by_one).collect();
     if forget_unknown {
@@ -95,7 +95,7 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
 /// along with its sessions and its services, which are no longer at that address. A host that only moved keeps them.
 fn renew_node(member: &Member, state: &State) -> Option<Command> {
     let known = state.nodes.get(&fold(&member.name)).filter(|_| member.presence == Presence::Alive)?;
-    if !is_of(known, member) {
+    if !belongs_to_member(known, member) {
         return Some(deregister(&known.name));
     }
     if known.address == member.address {
@@ -108,24 +108,25 @@ fn renew_node(member: &Member, state: &State) -> Option<Command> {
 }
 
 /// Whether the node belongs to this member, and not to another agent with the same name. Dashes in a UUID are ignored.
-fn is_of(node: &Node, member: &Member) -> bool {
+fn belongs_to_member(node: &Node, member: &Member) -> bool {
     let digits = |id: &str| fold(&id.replace('-', ""));
     node.id.is_empty() || digits(&node.id) == digits(&member.id)
 }
 
 /// Returns the command that brings the catalog up to date for one member, if any.
-fn settle(member: &Member, presence: Presence, own: &str, state: &State) -> Option<Command> {
+fn reconcile_member(member: &Member, presence: Presence, own: &str, state: &State) -> Option<Command> {
     let folded = fold(&member.name);
     let node = state.nodes.get(&folded);
     match presence {
         Presence::Alive if !is_registered(member, state) => Some(register(member, Status::Passing)),
         // Do not report a failure for a node that is not in the catalog, or whose name now belongs to another agent.
         Presence::Failed
-            if node.is_some_and(|node| is_of(node, member)) && !has_health(member, Status::Critical, state) =>
+            if node.is_some_and(|node| belongs_to_member(node, member))
+                && !has_health(member, Status::Critical, state) =>
         {
             Some(register(member, Status::Critical))
         }
-        Presence::Gone if folded != own && node.is_some_and(|node| is_of(node, member)) => {
+        Presence::Gone if folded != own && node.is_some_and(|node| belongs_to_member(node, member)) => {
             Some(deregister(&member.name))
         }
         Presence::Alive | Presence::Failed | Presence::Gone => None,
@@ -144,7 +145,7 @@ fn has_health(member: &Member, status: Status, state: &State) -> bool {
 fn is_registered(member: &Member, state: &State) -> bool {
     let folded = fold(&member.name);
     let node = state.nodes.get(&folded);
-    let is_known = node.is_some_and(|node| is_of(node, member));
+    let is_known = node.is_some_and(|node| belongs_to_member(node, member));
     let is_served = member.server.as_ref().is_none_or(|tags| {
         let service = state.services.get(&(folded, SERVER_SERVICE.to_owned()));
         service.is_some_and(|service| service.port == tags.port && *service.meta == tags.meta)
@@ -204,13 +205,13 @@ mod tests {
     }
 
     /// Returns the plan of the leader, Alpha.
-    fn duties(members: &[Member], state: &State) -> Vec<Command> {
+    fn leader_plan(members: &[Member], state: &State) -> Vec<Command> {
         plan(members, "alpha", false, state)
     }
 
     fn registered(members: &[Member]) -> State {
         let mut state = State::default();
-        run(duties(members, &state), &mut state);
+        run(leader_plan(members, &state), &mut state);
         state
     }
 
@@ -219,7 +220,7 @@ mod tests {
         let members = [server(), client(Presence::Alive)];
         let state = registered(&members);
         assert_eq!(state.nodes.len(), 2);
-        assert_eq!(duties(&members, &state), Vec::new());
+        assert_eq!(leader_plan(&members, &state), Vec::new());
     }
 
     /// Registers an agent's own records on the node `beta`.
@@ -237,12 +238,12 @@ mod tests {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         register_web(&mut state);
         let moved = [server(), Member { address: "127.0.0.2".to_owned(), ..client(Presence::Alive) }];
-        run(duties(&moved, &state), &mut state);
+        run(leader_plan(&moved, &state), &mut state);
         let node = &state.nodes["beta"];
         let tagged: Vec<&str> = node.tagged_addresses.values().map(String::as_str).collect();
         assert_eq!((&*node.address, tagged, &*node.meta["rack"]), ("127.0.0.2", vec!["127.0.0.2", "1.2.3.4"], "1"));
         assert!(state.services.contains_key(&("beta".to_owned(), "web".to_owned())));
-        assert_eq!(duties(&moved, &state), Vec::new());
+        assert_eq!(leader_plan(&moved, &state), Vec::new());
     }
 
     #[test]
@@ -252,12 +253,12 @@ mod tests {
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
         let new = Member { id, address: "127.0.0.9".to_owned(), ..client(Presence::Alive) };
         let members = [server(), new.clone()];
-        run(duties(&members, &state), &mut state);
+        run(leader_plan(&members, &state), &mut state);
         let health = state.checks.find("beta", SERF_HEALTH).unwrap();
         assert_eq!((&state.nodes["beta"].id, health.status), (&new.id, Status::Passing));
         assert_eq!(state.nodes["beta"].address, new.address);
         assert!(!state.services.contains_key(&("beta".to_owned(), "web".to_owned())));
-        assert_eq!(duties(&members, &state), Vec::new());
+        assert_eq!(leader_plan(&members, &state), Vec::new());
     }
 
     #[test]
@@ -266,8 +267,8 @@ mod tests {
         let node = Node { id: id.replace('-', ""), name, address, ..Node::default() };
         let mut state = State::default();
         run(vec![Command::Register(Box::new(Register { node, ..Register::default() }))], &mut state);
-        run(duties(&[server()], &state), &mut state);
-        assert_eq!((state.nodes["alpha"].id.len(), duties(&[server()], &state)), (32, Vec::new()));
+        run(leader_plan(&[server()], &state), &mut state);
+        assert_eq!((state.nodes["alpha"].id.len(), leader_plan(&[server()], &state)), (32, Vec::new()));
     }
 
     #[test]
@@ -276,7 +277,7 @@ mod tests {
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
         let old = Member { id, ..client(Presence::Failed) };
         let before = state.checks.clone();
-        run(duties(&[server(), old], &state), &mut state);
+        run(leader_plan(&[server(), old], &state), &mut state);
         assert_eq!(state.checks, before);
     }
 
@@ -292,9 +293,9 @@ mod tests {
             let renamed = Member { name: name.to_owned(), ..client(Presence::Alive) };
             let mut members = [server(), client(presence), renamed];
             members.sort_by(|a, b| a.name.cmp(&b.name));
-            run(duties(&members, &state), &mut state);
+            run(leader_plan(&members, &state), &mut state);
             assert!(state.nodes.len() == 2 && state.nodes.contains_key(name), "{name}: {:?}", state.nodes);
-            assert_eq!(duties(&members, &state), Vec::new());
+            assert_eq!(leader_plan(&members, &state), Vec::new());
         }
     }
 
@@ -305,17 +306,17 @@ mod tests {
             let check = state.checks.find("beta", SERF_HEALTH).unwrap();
             (check.status, check.output.clone())
         };
-        run(duties(&[client(Presence::Failed)], &state), &mut state);
+        run(leader_plan(&[client(Presence::Failed)], &state), &mut state);
         assert_eq!(health(&state), (Status::Critical, SERF_FAILED_OUTPUT.to_owned()));
-        assert_eq!(duties(&[client(Presence::Failed)], &state), Vec::new());
+        assert_eq!(leader_plan(&[client(Presence::Failed)], &state), Vec::new());
 
-        run(duties(&[client(Presence::Alive)], &state), &mut state);
+        run(leader_plan(&[client(Presence::Alive)], &state), &mut state);
         assert_eq!(health(&state), (Status::Passing, SERF_ALIVE_OUTPUT.to_owned()));
     }
 
     #[test]
     fn a_failed_agent_that_is_not_in_the_catalog_is_not_registered() {
-        assert_eq!(duties(&[client(Presence::Failed)], &State::default()), Vec::new());
+        assert_eq!(leader_plan(&[client(Presence::Failed)], &State::default()), Vec::new());
     }
 
     #[test]
@@ -323,9 +324,9 @@ mod tests {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         let leader = Member { presence: Presence::Gone, ..server() };
         let namesake = Member { id: "0b6b2f4c-0000-4000-8000-000000000003".to_owned(), ..client(Presence::Gone) };
-        assert_eq!(duties(&[leader, namesake], &state), Vec::new());
+        assert_eq!(leader_plan(&[leader, namesake], &state), Vec::new());
 
-        run(duties(&[client(Presence::Gone)], &state), &mut state);
+        run(leader_plan(&[client(Presence::Gone)], &state), &mut state);
         assert_eq!(state.nodes.keys().collect::<Vec<_>>(), ["alpha"]);
     }
 
@@ -335,7 +336,7 @@ mod tests {
         let external =
             Register { node: Node { name: "external".to_owned(), ..Node::default() }, ..Register::default() };
         run(vec![Command::Register(Box::new(external))], &mut state);
-        assert_eq!(duties(&[server()], &state), Vec::new());
+        assert_eq!(leader_plan(&[server()], &state), Vec::new());
 
         let cache_evictor = plan(&[server()], "alpha", true, &state);
         assert_eq!(cache_evictor, [deregister("beta")]);

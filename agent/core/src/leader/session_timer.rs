@@ -80,12 +80,12 @@ impl SessionTimer {
             Input::BecameLeader(leases) => {
                 *self = SessionTimer { leading: true, ..SessionTimer::default() };
                 for lease in leases {
-                    self.see(now, lease);
+                    self.track(now, lease);
                 }
             }
             Input::LostLeadership => *self = SessionTimer::default(),
-            Input::Sessions(leases) => self.see_all(now, leases),
-            Input::SessionSeen(lease) => self.see(now, lease),
+            Input::Sessions(leases) => self.track_all(now, leases),
+            Input::SessionSeen(lease) => self.track(now, lease),
             Input::Renewed(id) => {
                 if let Some(timer) = self.sessions.get(&id).copied() {
                     self.arm(id, Timer { at: now + timer.grace, ..timer });
@@ -102,21 +102,21 @@ impl SessionTimer {
         self.due.first().map(|(at, _)| (*at, "waiting for the next session TTL to expire"))
     }
 
-    fn see(&mut self, now: Instant, lease: Lease) {
+    fn track(&mut self, now: Instant, lease: Lease) {
         if self.leading && lease.ttl_ms > 0 && !self.sessions.contains_key(&lease.id) {
             let grace = Duration::from_millis(lease.ttl_ms).saturating_mul(GRACE_TTLS);
             self.arm(lease.id, Timer { grace, at: now + grace });
         }
     }
 
-    fn see_all(&mut self, now: Instant, leases: Vec<Lease>) {
+    fn track_all(&mut self, now: Instant, leases: Vec<Lease>) {
         let living: BTreeSet<&SessionId> = leases.iter().map(|lease| &lease.id).collect();
         let gone: Vec<SessionId> = self.sessions.keys().filter(|id| !living.contains(id)).cloned().collect();
         for id in gone {
             self.disarm(&id);
         }
         for lease in leases {
-            self.see(now, lease);
+            self.track(now, lease);
         }
     }
 

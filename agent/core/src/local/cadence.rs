@@ -18,13 +18,13 @@ const RETRY: Duration = Duration::from_secs(15);
 
 /// The maximum delay after the servers change, per doubling of the cluster beyond [`SMALL_CLUSTER`] members. Smaller
 /// clusters sync immediately.
-const SERVERS_CHANGED: Duration = Duration::from_secs(3);
+const SERVERS_CHANGED_JITTER: Duration = Duration::from_secs(3);
 
 /// The minimum delay before a full sync after an external catalog change.
-const DIFFERS: Duration = Duration::from_secs(1);
+const RECHECK_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// The jitter of that delay in a cluster of up to [`SMALL_CLUSTER`] members.
-const DIFFERS_SPREAD: Duration = Duration::from_secs(2);
+const RECHECK_JITTER: Duration = Duration::from_secs(2);
 
 /// The cluster size up to which the jitter is one interval. Each doubling beyond it adds another interval.
 const SMALL_CLUSTER: usize = 128;
@@ -49,7 +49,7 @@ pub(super) enum SyncAction {
 
 /// The sync schedule.
 #[derive(Debug)]
-pub(super) struct Cadence {
+pub(super) struct SyncSchedule {
     interval: Duration,
     cluster_size: usize,
     phase: Phase,
@@ -66,16 +66,16 @@ pub(super) struct Cadence {
     last_id: SyncId,
 }
 
-impl Cadence {
+impl SyncSchedule {
     /// Creates a schedule whose first full sync is due immediately.
     pub(super) fn new(interval: Duration) -> Self {
-        Cadence {
+        SyncSchedule {
             interval,
             cluster_size: 1,
             phase: Phase::Idle,
             full_at: Instant::START,
             recheck_at: None,
-            recheck: Backoff::new(DIFFERS, interval.max(DIFFERS)),
+            recheck: Backoff::new(RECHECK_DELAY_MIN, interval.max(RECHECK_DELAY_MIN)),
             is_different: false,
             may_write: false,
             is_hopeful: false,
@@ -88,7 +88,7 @@ impl Cadence {
     }
 
     /// Returns the action that is due. `pending` is whether there are changes to write.
-    pub(super) fn turn(&self, now: Instant, pending: bool) -> SyncAction {
+    pub(super) fn next_action(&self, now: Instant, pending: bool) -> SyncAction {
         match self.phase {
             Phase::Reading | Phase::Writing { .. } => SyncAction::Rest,
             Phase::Idle if now >= self.compare_at() => SyncAction::Compare,
@@ -115,7 +115,7 @@ impl Cadence {
             self.recheck.reset();
             self.is_different = false;
         }
-        self.full_at = now + self.interval + part(self.interval * scale(self.cluster_size), random);
+        self.full_at = now + self.interval + random_fraction(self.interval * scale(self.cluster_size), random);
     }
 
     pub(super) fn writing(&mut self, covered: Vec<Vec<SyncedRecords>>) -> SyncId {
@@ -140,9 +140,9 @@ impl Cadence {
     pub(super) fn failed(&mut self, now: Instant, random: u64) {
         self.phase = Phase::Idle;
         self.may_write = false;
-        let retry = RETRY + part(RETRY * scale(self.cluster_size), random);
+        let retry = RETRY + random_fraction(RETRY * scale(self.cluster_size), random);
         let wait = if std::mem::take(&mut self.is_hopeful) {
-            self.spread(random)
+            self.servers_changed_jitter(random)
         } else if self.is_different {
             // Retry sooner, because newly started servers may not have a leader yet.
             self.wait_before_recheck(random).min(retry)
@@ -155,12 +155,12 @@ impl Cadence {
     /// Schedules an early comparison because the servers changed.
     pub(super) fn servers_changed(&mut self, now: Instant, random: u64) {
         self.is_hopeful = !matches!(self.phase, Phase::Idle);
-        self.full_at = self.full_at.min(now + self.spread(random));
+        self.full_at = self.full_at.min(now + self.servers_changed_jitter(random));
     }
 
     /// Schedules an early comparison because the catalog was changed externally, or its servers are new and lack this
     /// node's records.
-    pub(super) fn differs(&mut self, now: Instant, random: u64) {
+    pub(super) fn catalog_differs(&mut self, now: Instant, random: u64) {
         self.is_different = true;
         if matches!(self.phase, Phase::Writing { .. }) {
             // The write in flight will change the catalog again. If it is rejected, the cause may already be gone.
@@ -172,12 +172,12 @@ impl Cadence {
 
     /// Returns the backoff, which doubles each time until the catalog is in sync.
     fn wait_before_recheck(&mut self, random: u64) -> Duration {
-        self.recheck.next_delay() + part(DIFFERS_SPREAD * scale(self.cluster_size), random)
+        self.recheck.next_delay() + random_fraction(RECHECK_JITTER * scale(self.cluster_size), random)
     }
 
     /// Returns the jitter after the servers change, so that a large cluster does not sync all at once.
-    fn spread(&self, random: u64) -> Duration {
-        part(SERVERS_CHANGED * (scale(self.cluster_size) - 1), random)
+    fn servers_changed_jitter(&self, random: u64) -> Duration {
+        random_fraction(SERVERS_CHANGED_JITTER * (scale(self.cluster_size) - 1), random)
     }
 
     pub(super) fn deadline(&self) -> Option<(Instant, &'static str)> {
@@ -189,7 +189,7 @@ impl Cadence {
 }
 
 /// Scales `span` by `random` as a fraction of the `u64` range, giving a duration from zero up to `span`.
-pub(super) fn part(span: Duration, random: u64) -> Duration {
+pub(super) fn random_fraction(span: Duration, random: u64) -> Duration {
     let nanos = u128::from(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX));
     let share = (u128::from(random) * nanos) >> 64;
     Duration::from_nanos(u64::try_from(share).expect("a fraction of a u64 fits in a u64"))
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn only_a_large_cluster_delays_the_sync_after_servers_change() {
         let wait = |members| {
-            let mut cadence = Cadence::new(Duration::from_secs(60));
+            let mut cadence = SyncSchedule::new(Duration::from_secs(60));
             cadence.set_cluster_size(members);
             cadence.reading();
             cadence.compared(Instant::START, 0, true);

@@ -75,7 +75,7 @@ impl Local {
         if registered.as_ref().is_some_and(|found| found.source != Source::Hub) {
             return Err(Refusal::DefinedLocally);
         }
-        self.give_port(&mut spec)?;
+        self.assign_sidecar_port(&mut spec)?;
         let mut checks = std::mem::take(&mut spec.checks);
         checks.iter_mut().for_each(|check| check.service_id.clone_from(&spec.service.id));
         if let Some(registered) = registered.filter(|_| spec.service.enable_tag_override) {
@@ -85,7 +85,7 @@ impl Local {
     }
 
     fn put_hub_check(&mut self, now: Instant, mut spec: CheckSpec) -> Result<(), Refusal> {
-        self.fill_in(&mut spec);
+        self.apply_check_defaults(&mut spec);
         spec.origin = Origin::Hub;
         match self.view.checks.get(&spec.id) {
             Some(found) if found.source != Source::Hub => return Err(Refusal::DefinedLocally),

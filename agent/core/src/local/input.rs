@@ -269,7 +269,7 @@ pub enum Output {
 
 /// The severity of a log line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Weight {
+pub enum LogSeverity {
     /// Diagnostic detail.
     Debug,
     /// A normal event of interest to operators.
@@ -283,7 +283,7 @@ pub enum Weight {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogLine {
     /// The severity.
-    pub weight: Weight,
+    pub weight: LogSeverity,
     /// The message.
     pub message: &'static str,
     /// The affected service.
@@ -298,7 +298,7 @@ pub struct LogLine {
 
 impl LogLine {
     /// Creates a line with only a message.
-    pub fn new(weight: Weight, message: &'static str) -> Self {
+    pub fn new(weight: LogSeverity, message: &'static str) -> Self {
         LogLine { weight, message, ..LogLine::default() }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::anti_entropy::{Pending, Remote};
-use super::cadence::{Cadence, part};
+use super::cadence::{SyncSchedule, random_fraction};
 use super::input::{Definitions, Input, LogLine, Output, Plugins, Refusal, TtlState};
 use super::timers::Timers;
 use super::view::LocalView;
@@ -65,7 +65,7 @@ impl Settings {
 
 /// The runtime state of a check that is not part of its catalog record.
 #[derive(Debug, Default)]
-pub(super) struct Track {
+pub(super) struct CheckTracker {
     pub(super) streak: Streak,
     /// When a result made the check critical. The initial critical status does not count.
     pub(super) critical_since: Option<Instant>,
@@ -82,10 +82,10 @@ pub(super) struct Track {
 pub struct Local {
     pub(super) settings: Settings,
     pub(super) view: LocalView,
-    pub(super) tracks: BTreeMap<CheckId, Track>,
+    pub(super) tracks: BTreeMap<CheckId, CheckTracker>,
     pub(super) schedule: Schedule,
     pub(super) timers: Timers,
-    pub(super) cadence: Cadence,
+    pub(super) cadence: SyncSchedule,
     /// The changes not yet synced to the catalog.
     pub(super) pending: Pending,
     /// The tokens of locally deregistered services, retained until the catalog has removed the services too.
@@ -126,7 +126,7 @@ impl Local {
             tracks: BTreeMap::new(),
             schedule: Schedule::default(),
             timers: Timers::default(),
-            cadence: Cadence::new(settings.sync_interval),
+            cadence: SyncSchedule::new(settings.sync_interval),
             pending: Pending::default(),
             parting_services: BTreeMap::new(),
             parting_checks: BTreeMap::new(),
@@ -280,8 +280,8 @@ impl Local {
     }
 
     /// Returns a random duration from zero up to `span`.
-    pub(super) fn draw(&mut self, span: Duration) -> Duration {
+    pub(super) fn random_duration(&mut self, span: Duration) -> Duration {
         let random = self.random.next_u64();
-        part(span, random)
+        random_fraction(span, random)
     }
 }

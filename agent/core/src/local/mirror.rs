@@ -14,7 +14,7 @@ use crate::state::tables::NodeName;
 
 impl Local {
     /// Marks a local service (the node, if `service_id` is empty) or one of its checks as changed.
-    pub(super) fn touch(&mut self, service_id: &str) {
+    pub(super) fn mark_alias_target_changed(&mut self, service_id: &str) {
         self.touched.insert((NodeName::new(), service_id.to_owned()));
     }
 
@@ -32,7 +32,7 @@ impl Local {
                 return;
             }
             let results: Vec<_> =
-                self.aliases.iter().filter_map(|id| Some((id.clone(), self.look(id, &touched)?))).collect();
+                self.aliases.iter().filter_map(|id| Some((id.clone(), self.evaluate_alias(id, &touched)?))).collect();
             for (id, Outcome { status, output }) in results {
                 // Aliases of each other must not grow each other's output without bound.
                 let output = text::cap_note(output, self.settings.output_bytes_max);
@@ -43,7 +43,7 @@ impl Local {
     }
 
     /// Evaluates the alias check `id`. Returns `None` if its target is unchanged or not yet known.
-    fn look(&self, id: &str, touched: &BTreeSet<(NodeName, String)>) -> Option<Outcome> {
+    fn evaluate_alias(&self, id: &str, touched: &BTreeSet<(NodeName, String)>) -> Option<Outcome> {
         let local = self.view.checks.get(id)?;
         let CheckKind::Alias { node, service } = &local.spec.kind else { return None };
         let of_node = (node.clone(), String::new());

@@ -29,8 +29,8 @@ mod view;
 pub use external::ExternalSource;
 pub use hub::HubStatus;
 pub use input::{
-    Definitions, Input, LogLine, Output, PersistedState, Plugins, Record, Refusal, RunId, SyncId, SyncResult, TtlState,
-    Weight,
+    Definitions, Input, LogLine, LogSeverity, Output, PersistedState, Plugins, Record, Refusal, RunId, SyncId,
+    SyncResult, TtlState,
 };
 pub use machine::{Local, Settings};
 pub use permits::ProxyAddresses;

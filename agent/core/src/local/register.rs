@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::input::{Definitions, LogLine, Output, PersistedState, Record, Refusal, Weight};
-use super::machine::{Local, Track};
+use super::input::{Definitions, LogLine, LogSeverity, Output, PersistedState, Record, Refusal};
+use super::machine::{CheckTracker, Local};
 use super::permits::ProxyAddresses;
 use super::sidecar::PROXY;
 use super::timers::Alarm;
@@ -38,7 +38,7 @@ impl Local {
                 self.emit(Output::ForgetService(id));
             } else if let Err(refusal) = self.restore_service(now, spec) {
                 self.log(
-                    LogLine::new(Weight::Warn, "could not restore a service registration from the data directory")
+                    LogLine::new(LogSeverity::Warn, "could not restore a service registration from the data directory")
                         .service(&id)
                         .error(refusal),
                 );
@@ -54,7 +54,7 @@ impl Local {
                 self.emit(Output::ForgetCheck(id));
             } else if let Err(refusal) = self.restore_check(now, spec) {
                 self.log(
-                    LogLine::new(Weight::Warn, "could not restore a check registration from the data directory")
+                    LogLine::new(LogSeverity::Warn, "could not restore a check registration from the data directory")
                         .check(&id)
                         .error(refusal),
                 );
@@ -123,14 +123,14 @@ impl Local {
         for spec in definitions.services {
             let (id, name) = (spec.service.id.clone(), spec.service.name.clone());
             if let Err(refusal) = self.add_service(now, spec, Source::Config, false) {
-                self.log(LogLine::new(Weight::Warn, "could not register a service").service(&id).error(&refusal));
+                self.log(LogLine::new(LogSeverity::Warn, "could not register a service").service(&id).error(&refusal));
                 first = first.and(Err(Refusal::DefinedService { name, why: Box::new(refusal) }));
             }
         }
         for spec in definitions.checks {
             let (id, name) = (spec.id.clone(), spec.name.clone());
             if let Err(refusal) = self.add_check(now, spec, Source::Config) {
-                self.log(LogLine::new(Weight::Warn, "could not register a check").check(&id).error(&refusal));
+                self.log(LogLine::new(LogSeverity::Warn, "could not register a check").check(&id).error(&refusal));
                 first = first.and(Err(Refusal::DefinedCheck { name, why: Box::new(refusal) }));
             }
         }
@@ -147,7 +147,7 @@ impl Local {
         let id = spec.service.id.clone();
         spec.origin = source.origin(spec.origin);
         self.admit_service(&spec)?;
-        self.give_port(&mut spec)?;
+        self.assign_sidecar_port(&mut spec)?;
         for check in &mut spec.checks {
             (check.service_id, check.origin) = (id.clone(), spec.origin);
             self.admit_check(check, Some(&spec.service), source)?;
@@ -197,7 +197,7 @@ impl Local {
         })?;
         // The hub's check may need a plugin version that is not active yet. Each run validates the config.
         if let (CheckKind::Plugin { plugin, config }, Source::Api | Source::Config) = (&spec.kind, source) {
-            self.admit_config(plugin, config)?;
+            self.validate_plugin_config(plugin, config)?;
         }
         if !self.view.checks.contains_key(&spec.id) && self.view.checks.len() >= CHECKS_MAX {
             return Err(Refusal::TooMany);
@@ -206,7 +206,7 @@ impl Local {
     }
 
     /// Validates a plugin check's config. If the plugin has no active version yet, the config is validated at run time.
-    fn admit_config(&self, plugin: &str, config: &str) -> Result<(), Refusal> {
+    fn validate_plugin_config(&self, plugin: &str, config: &str) -> Result<(), Refusal> {
         let known = self.settings.plugins.get(plugin).ok_or_else(|| Refusal::UnknownPlugin(plugin.to_owned()))?;
         let Some(schema) = known else { return Ok(()) };
         let wrong = |mistakes| Refusal::PluginConfig { plugin: plugin.to_owned(), mistakes };
@@ -235,20 +235,20 @@ impl Local {
         if self.view.services.get(&id).is_some_and(|known| **known == local) {
             return;
         }
-        self.name_checks(&local.service);
+        self.copy_service_to_checks(&local.service);
         match ProxyAddresses::of(&local.service, origin).filter(|_| self.view.policy.runs_proxies) {
             Some(target) => self.view.proxies.insert(id.clone(), target),
             None => self.view.proxies.remove(&id),
         };
         self.view.services.insert(id.clone(), Arc::new(local));
         self.pending.gone_services.remove(&id);
-        self.touch(&id);
+        self.mark_alias_target_changed(&id);
         self.pending.services.insert(id);
         self.changed();
     }
 
     /// Copies a service's name and tags to its checks.
-    fn name_checks(&mut self, service: &Service) {
+    fn copy_service_to_checks(&mut self, service: &Service) {
         let is_stale = |c: &Check| c.service_name != service.name || c.service_tags != service.tags;
         let stale: Vec<_> =
             self.view.checks_of(&service.id).filter(|c| is_stale(&c.check)).map(|c| c.check.id.clone()).collect();
@@ -260,7 +260,7 @@ impl Local {
     }
 
     pub(super) fn put_check(&mut self, now: Instant, mut spec: CheckSpec, source: Source) {
-        self.fill_in(&mut spec);
+        self.apply_check_defaults(&mut spec);
         let id = spec.id.clone();
         let previous = self.view.checks.get(&id).cloned();
         match source {
@@ -273,9 +273,9 @@ impl Local {
         let check = self.record(&spec, previous.as_deref());
         let starts_over = previous.as_ref().is_none_or(|p| *p.spec != spec);
         if let Some(previous) = &previous {
-            self.touch(&previous.check.service_id);
+            self.mark_alias_target_changed(&previous.check.service_id);
         }
-        self.touch(&check.service_id);
+        self.mark_alias_target_changed(&check.service_id);
         if previous.as_ref().is_none_or(|p| p.check != check) {
             self.pending.checks.insert(id.clone());
         }
@@ -286,7 +286,7 @@ impl Local {
         self.arm(now, &spec, starts_over);
     }
 
-    pub(super) fn fill_in(&self, spec: &mut CheckSpec) {
+    pub(super) fn apply_check_defaults(&self, spec: &mut CheckSpec) {
         if spec.kind.is_probed() {
             spec.interval_ms = spec.interval_ms.max(INTERVAL_FLOOR_MS);
         }
@@ -328,7 +328,7 @@ impl Local {
             self.disarm(&spec.id);
             let note = self.restored.remove(&spec.id).map(|state| state.output).unwrap_or_default();
             let track = self.tracks.entry(spec.id.clone()).or_default();
-            *track = Track { critical_since: track.critical_since, note, ..Track::default() };
+            *track = CheckTracker { critical_since: track.critical_since, note, ..CheckTracker::default() };
         }
         match &spec.kind {
             CheckKind::Ttl { ttl_ms } => {
@@ -348,7 +348,7 @@ impl Local {
             | CheckKind::Plugin { .. } => {
                 if starts_over {
                     let interval = Duration::from_millis(spec.interval_ms);
-                    let stagger = self.draw(interval);
+                    let stagger = self.random_duration(interval);
                     self.schedule.start(now, &spec.id, interval, stagger);
                 }
             }
@@ -359,7 +359,7 @@ impl Local {
     /// Moves the next run of a probed check to a random time within `spread`, or within its interval if that is less.
     pub(super) fn probe_within(&mut self, now: Instant, spec: &CheckSpec, spread: Duration) {
         let interval = Duration::from_millis(spec.interval_ms);
-        let stagger = self.draw(interval.min(spread));
+        let stagger = self.random_duration(interval.min(spread));
         if let Some(run) = self.schedule.start(now, &spec.id, interval, stagger) {
             self.emit(Output::Cancel { id: spec.id.clone(), run });
         }
@@ -388,9 +388,9 @@ impl Local {
         if !service.token.is_empty() {
             self.parting_services.insert(id.to_owned(), service.token.clone());
         }
-        self.touch(id);
+        self.mark_alias_target_changed(id);
         self.changed();
-        self.log(LogLine::new(Weight::Debug, "removed service").service(id));
+        self.log(LogLine::new(LogSeverity::Debug, "removed service").service(id));
     }
 
     pub(super) fn remove_check(&mut self, id: &str) {
@@ -403,7 +403,7 @@ impl Local {
         if check.source == Source::Api || matches!(check.spec.kind, CheckKind::Ttl { .. }) {
             self.emit(Output::ForgetCheck(id.to_owned()));
         }
-        self.touch(&check.check.service_id);
+        self.mark_alias_target_changed(&check.check.service_id);
         self.pending.checks.remove(id);
         let token = self.token_of_check(&check).to_owned();
         if !token.is_empty() {
@@ -411,7 +411,7 @@ impl Local {
         }
         self.pending.gone_checks.insert(id.to_owned(), check.check.service_id.clone());
         self.changed();
-        self.log(LogLine::new(Weight::Debug, "removed check").check(id));
+        self.log(LogLine::new(LogSeverity::Debug, "removed check").check(id));
     }
 
     pub(super) fn node_maintenance(&mut self, now: Instant, enable: bool, reason: String) -> Result<(), Refusal> {
@@ -454,7 +454,7 @@ impl Local {
         } else {
             self.remove_check(&spec.id);
         }
-        let line = |message| LogLine::new(Weight::Info, message);
+        let line = |message| LogLine::new(LogSeverity::Info, message);
         self.log(match (service_id.as_str(), enable) {
             ("", true) => line("Node entered maintenance mode"),
             ("", false) => line("Node left maintenance mode"),

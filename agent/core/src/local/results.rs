@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::input::{LogLine, Output, Record, Refusal, RunId, TtlState, Weight};
+use super::input::{LogLine, LogSeverity, Output, Record, Refusal, RunId, TtlState};
 use super::machine::Local;
 use super::timers::Alarm;
 use crate::Instant;
@@ -29,7 +29,7 @@ impl Local {
         self.timers.set(Alarm::Expire(id.to_owned()), now + Duration::from_millis(ttl_ms));
         let state = TtlState { status, output: output.clone() };
         self.emit(Output::Persist(Record::Ttl { id: id.to_owned(), state, ttl_ms }));
-        self.log(updated(id, status));
+        self.log(status_updated_line(id, status));
         self.set_result(now, id, Outcome { status, output });
         Ok(())
     }
@@ -37,7 +37,7 @@ impl Local {
     pub(super) fn expire(&mut self, now: Instant, id: &str) {
         let note = self.tracks.get(id).map(|t| t.note.as_str()).unwrap_or_default();
         let output = text::ttl_expired(note);
-        self.log(LogLine::new(Weight::Warn, "Check missed TTL, is now critical").check(id));
+        self.log(LogLine::new(LogSeverity::Warn, "Check missed TTL, is now critical").check(id));
         self.set_result(now, id, Outcome { status: Status::Critical, output });
     }
 
@@ -86,7 +86,7 @@ impl Local {
         check.status = status;
         check.output = output;
         let service_id = check.service_id.clone();
-        self.touch(&service_id);
+        self.mark_alias_target_changed(&service_id);
         self.changed();
         if is_new_status || self.settings.check_update_interval.is_zero() {
             self.pending.checks.insert(id.to_owned());
@@ -102,9 +102,9 @@ impl Local {
             return;
         }
         self.log(match status {
-            Status::Critical => LogLine::new(Weight::Warn, "Check is now critical").check(id),
-            Status::Warning => LogLine::new(Weight::Warn, "Check is now warning").check(id),
-            Status::Passing => updated(id, status),
+            Status::Critical => LogLine::new(LogSeverity::Warn, "Check is now critical").check(id),
+            Status::Warning => LogLine::new(LogSeverity::Warn, "Check is now warning").check(id),
+            Status::Passing => status_updated_line(id, status),
         });
     }
 
@@ -127,7 +127,7 @@ impl Local {
             return;
         }
         let interval = self.settings.check_update_interval;
-        let wait = interval / 2 + self.draw(interval);
+        let wait = interval / 2 + self.random_duration(interval);
         self.timers.set(alarm, now + wait);
     }
 
@@ -150,7 +150,7 @@ impl Local {
         for (id, service_id) in overdue {
             if self.view.services.contains_key(&service_id) {
                 let message = "Check for service has been critical for too long; deregistered service";
-                self.log(LogLine::new(Weight::Warn, message).service(&service_id).check(&id));
+                self.log(LogLine::new(LogSeverity::Warn, message).service(&service_id).check(&id));
                 self.remove_service(&service_id);
             }
         }
@@ -161,6 +161,6 @@ impl Local {
 }
 
 /// Returns the debug log line for a passing status or a TTL update.
-fn updated(id: &str, status: Status) -> LogLine {
-    LogLine { status: Some(status), ..LogLine::new(Weight::Debug, "Check status updated").check(id) }
+fn status_updated_line(id: &str, status: Status) -> LogLine {
+    LogLine { status: Some(status), ..LogLine::new(LogSeverity::Debug, "Check status updated").check(id) }
 }

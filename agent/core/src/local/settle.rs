@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::anti_entropy::{self, Drift, Remote, SyncedRecords};
 use super::cadence::SyncAction;
-use super::input::{LogLine, Output, SyncId, SyncResult, Weight};
+use super::input::{LogLine, LogSeverity, Output, SyncId, SyncResult};
 use super::machine::Local;
 use super::timers::Alarm;
 use super::view::{LocalCheck, Source};
@@ -40,7 +40,7 @@ impl Local {
     }
 
     fn sync(&mut self, now: Instant) {
-        match self.cadence.turn(now, !self.pending.is_empty()) {
+        match self.cadence.next_action(now, !self.pending.is_empty()) {
             SyncAction::Rest => {}
             SyncAction::Compare => {
                 self.cadence.reading();
@@ -89,7 +89,7 @@ impl Local {
         let random = self.random.next_u64();
         match remote {
             Ok(remote) => {
-                self.look_for_node(&remote);
+                self.track_node_presence(&remote);
                 if !std::mem::replace(&mut self.has_compared, true) {
                     self.resume(now, &remote, &self.drift(&remote));
                 }
@@ -98,7 +98,7 @@ impl Local {
                 self.adopt(drift);
             }
             Err(why) => {
-                self.log(LogLine::new(Weight::Warn, "failed to sync remote state").error(why));
+                self.log(LogLine::new(LogSeverity::Warn, "failed to sync remote state").error(why));
                 self.cadence.failed(now, random);
             }
         }
@@ -106,14 +106,14 @@ impl Local {
 
     /// Handles a change to this node's catalog records, usually caused by this agent's own write.
     pub(super) fn remote_changed(&mut self, now: Instant, remote: &Remote) {
-        self.look_for_node(remote);
+        self.track_node_presence(remote);
         if !self.drift(remote).is_empty() {
             let random = self.random.next_u64();
-            self.cadence.differs(now, random);
+            self.cadence.catalog_differs(now, random);
         }
     }
 
-    fn look_for_node(&mut self, remote: &Remote) {
+    fn track_node_presence(&mut self, remote: &Remote) {
         let is_there = remote.node.is_some();
         if std::mem::replace(&mut self.was_there, is_there) && !is_there {
             self.emit(Output::Introduce);
@@ -155,18 +155,18 @@ impl Local {
                 SyncResult::Done => {
                     self.log_synced(&covered);
                     self.note_blocked(&covered, false);
-                    covered.into_iter().for_each(|c| self.settled(c));
+                    covered.into_iter().for_each(|c| self.mark_synced(c));
                 }
-                SyncResult::Blocked(why) => self.give_up(covered, &why),
+                SyncResult::Blocked(why) => self.skip_blocked_records(covered, &why),
                 SyncResult::Deferred(why) => {
-                    self.log(LogLine::new(Weight::Warn, "failed to sync changes").error(why));
+                    self.log(LogLine::new(LogSeverity::Warn, "failed to sync changes").error(why));
                     covered.into_iter().for_each(|covered| self.skip_until_full_sync(covered));
                 }
                 SyncResult::Failed(why) => failure = Some(why),
             }
         }
         if let Some(why) = failure {
-            self.log(LogLine::new(Weight::Warn, "failed to sync changes").error(why));
+            self.log(LogLine::new(LogSeverity::Warn, "failed to sync changes").error(why));
             let random = self.random.next_u64();
             self.cadence.failed(now, random);
         }
@@ -191,9 +191,9 @@ impl Local {
     }
 
     /// Logs records that ACLs blocked, and skips them until the next full sync.
-    fn give_up(&mut self, covered: Vec<SyncedRecords>, why: &str) {
+    fn skip_blocked_records(&mut self, covered: Vec<SyncedRecords>, why: &str) {
         self.note_blocked(&covered, true);
-        let line = |message| LogLine::new(Weight::Warn, message).error(why);
+        let line = |message| LogLine::new(LogSeverity::Warn, message).error(why);
         for covered in covered {
             self.log(match &covered {
                 SyncedRecords::Node(_) => line("Node info update blocked by ACLs"),
@@ -208,13 +208,13 @@ impl Local {
 
     fn skip_until_full_sync(&mut self, covered: SyncedRecords) {
         let was_there = self.was_there;
-        self.settled(covered);
+        self.mark_synced(covered);
         self.was_there = was_there;
     }
 
     /// Logs the synced records. Checks synced together with their service are not logged separately.
     fn log_synced(&mut self, covered: &[SyncedRecords]) {
-        let line = |message| LogLine::new(Weight::Info, message);
+        let line = |message| LogLine::new(LogSeverity::Info, message);
         let of_service = covered.iter().any(|c| matches!(c, SyncedRecords::Service(_) | SyncedRecords::GoneService(_)));
         for covered in covered {
             match covered {
@@ -229,7 +229,7 @@ impl Local {
     }
 
     /// Marks a record as synced, unless it has changed again in the meantime.
-    fn settled(&mut self, covered: SyncedRecords) {
+    fn mark_synced(&mut self, covered: SyncedRecords) {
         match covered {
             SyncedRecords::Node(sent) => {
                 self.pending.node &= *sent != self.settings.node;

@@ -17,7 +17,7 @@ pub const PROXY: &str = "connect-proxy";
 pub const SUFFIX: &str = "-sidecar-proxy";
 
 /// The placeholder for the proxy's port in a check's address.
-const ITS_PORT: &str = ":0";
+const PROXY_PORT_PLACEHOLDER: &str = ":0";
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -28,7 +28,7 @@ struct Proxy {
 
 impl Local {
     /// Assigns a port to a proxy that has none: its previous port, or else the first free one.
-    pub(super) fn give_port(&self, spec: &mut ServiceSpec) -> Result<(), Refusal> {
+    pub(super) fn assign_sidecar_port(&self, spec: &mut ServiceSpec) -> Result<(), Refusal> {
         let service = &mut spec.service;
         if service.kind != PROXY || service.port != 0 {
             return Ok(());
@@ -46,7 +46,7 @@ impl Local {
         }
         for check in &mut spec.checks {
             if let CheckKind::Tcp { address, .. } = &mut check.kind
-                && let Some(host) = address.strip_suffix(ITS_PORT)
+                && let Some(host) = address.strip_suffix(PROXY_PORT_PLACEHOLDER)
             {
                 *address = format!("{host}:{}", service.port);
             }

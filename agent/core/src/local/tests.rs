@@ -83,8 +83,8 @@ impl World {
                     Output::WatchNodes(nodes) => self.watched = nodes,
                     Output::Introduce => self.introductions += 1,
                     Output::Reply(result) => reply = Some(result),
-                    Output::Log(line) if line.weight == Weight::Debug => {}
-                    Output::Log(line) => self.log.push(described(&line)),
+                    Output::Log(line) if line.weight == LogSeverity::Debug => {}
+                    Output::Log(line) => self.log.push(format_log_line(&line)),
                 }
             }
         }
@@ -155,7 +155,7 @@ impl World {
     }
 }
 
-fn described(line: &LogLine) -> String {
+fn format_log_line(line: &LogLine) -> String {
     let LogLine { weight, message, service, check, status: _, error } = line;
     let fields = [("service", service), ("check", check), ("error", error)];
     let fields = fields.iter().filter_map(|(name, value)| Some(format!(" {name}={}", value.as_ref()?)));

@@ -208,12 +208,12 @@ impl Compiler<'_> {
         if (self.find)("service-splitter", service).is_none() {
             return self.resolver(self.target(service, ""));
         }
-        let splits = self.shares(service, above)?;
+        let splits = self.flatten_splits(service, above)?;
         Ok(self.add(Node::Splitter { name: format!("{service}.default"), splits }))
     }
 
     /// Returns a splitter's splits, with nested splitters flattened.
-    fn shares(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<Split>, String> {
+    fn flatten_splits(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<Split>, String> {
         let Some(splitter) = (self.find)("service-splitter", service) else {
             let next_node = self.resolver(self.target(service, ""))?;
             return Ok(vec![Split { definition: Value::Null, weight: 100.0, next_node }]);
@@ -232,7 +232,7 @@ impl Compiler<'_> {
             if above.iter().any(|one| one == wanted) {
                 return Err(format!("detected circular reference: [{} -> {wanted}]", above.join(" -> ")));
             }
-            for inner in self.shares(wanted, above)? {
+            for inner in self.flatten_splits(wanted, above)? {
                 let definition = split_headers(&inner.definition, split);
                 shares.push(Split { definition, weight: (weight * inner.weight).round() / 100.0, ..inner });
             }
@@ -242,7 +242,7 @@ impl Compiler<'_> {
     }
 
     /// Follows all redirects, and returns the final target and its resolver entry.
-    fn redirected(&self, mut target: TargetKey) -> Result<(TargetKey, Option<Entry>), String> {
+    fn follow_redirects(&self, mut target: TargetKey) -> Result<(TargetKey, Option<Entry>), String> {
         let mut seen = vec![target.clone()];
         loop {
             if !target.peer.is_empty() {
@@ -282,9 +282,9 @@ impl Compiler<'_> {
     }
 
     fn resolver(&mut self, target: TargetKey) -> Result<String, String> {
-        let (target, resolver) = self.redirected(target)?;
+        let (target, resolver) = self.follow_redirects(target)?;
         self.check_protocol(&target)?;
-        let id = self.lead_to(&target, resolver.as_ref())?;
+        let id = self.add_target(&target, resolver.as_ref())?;
         let said = resolver.as_ref().map_or("", |resolver| resolver.text("ConnectTimeout"));
         let mut timeout = if said.is_empty() { CONNECT_TIMEOUT } else { said };
         let wanted = &*self.question.connect_timeout;
@@ -333,17 +333,17 @@ impl Compiler<'_> {
         }
         let mut ids = Vec::new();
         for other in others {
-            let (other, resolver) = self.redirected(other)?;
+            let (other, resolver) = self.follow_redirects(other)?;
             self.check_protocol(&other)?;
             if other != *target {
-                ids.push(self.lead_to(&other, resolver.as_ref())?);
+                ids.push(self.add_target(&other, resolver.as_ref())?);
             }
         }
         Ok(ids)
     }
 
     /// Adds a target to the chain and returns its ID.
-    fn lead_to(&mut self, target: &TargetKey, resolver: Option<&Entry>) -> Result<String, String> {
+    fn add_target(&mut self, target: &TargetKey, resolver: Option<&Entry>) -> Result<String, String> {
         let subsets = resolver.and_then(|resolver| resolver.members.get("Subsets"));
         let subset = subsets.and_then(|subsets| subsets.get(&target.subset));
         if !target.subset.is_empty() && subset.is_none() {

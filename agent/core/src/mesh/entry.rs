@@ -56,7 +56,7 @@ fn stored_name<'a>(kind: &str, name: &'a str) -> &'a str {
 #[must_use]
 pub fn order(kind: &str) -> Vec<&'static str> {
     let own = KINDS.iter().find(|(known, _)| *known == kind).map_or(&[][..], |(_, members)| members);
-    let own = own.iter().map(|shape::Member(name, ..)| *name);
+    let own = own.iter().map(|shape::FieldShape(name, ..)| *name);
     ["Kind", "Name"].into_iter().chain(own).chain(["Meta", "CreateIndex", "ModifyIndex"]).collect()
 }
 

@@ -224,7 +224,7 @@ impl Intention {
         let mut sources = entry.list_of("Sources").to_vec();
         sources.retain(|source| text_in(source, "LegacyID") != self.id);
         sources.push(self.source());
-        entry.members.insert("Sources".to_owned(), in_order(sources).into());
+        entry.members.insert("Sources".to_owned(), sort_sources(sources).into());
         ops.push(entry.put(Some(cas)));
         Ok(ops)
     }
@@ -269,7 +269,7 @@ impl filter::Selectable for Intention {
 }
 
 /// Sorts sources by name, with the wildcard last.
-fn in_order(mut sources: Vec<Value>) -> Vec<Value> {
+fn sort_sources(mut sources: Vec<Value>) -> Vec<Value> {
     sources.sort_by_cached_key(|source| (text_in(source, "Name") == ALL, text_in(source, "Name").to_owned()));
     sources
 }
@@ -353,7 +353,7 @@ pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
         source["Type"] = "consul".into();
         checked.push(source);
     }
-    entry.members.insert("Sources".to_owned(), in_order(checked).into());
+    entry.members.insert("Sources".to_owned(), sort_sources(checked).into());
     Ok(())
 }
 

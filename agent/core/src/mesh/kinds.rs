@@ -5,255 +5,259 @@
 use super::gateway::shapes::{API_GATEWAY, CERTIFICATE, HTTP_ROUTE, TCP_ROUTE};
 use super::shape::FieldVisibility::{Always, IfSet};
 use super::shape::Shape::{Any, Duration, Flag, Integer, List, Map, Number, Object, Text};
-use super::shape::{Member, Shape};
+use super::shape::{FieldShape, Shape};
 
 pub(super) const TEXTS: Shape = List(&Text);
 
-const MESH_GATEWAY: Shape = Object(&[Member("Mode", Text, IfSet)]);
+const MESH_GATEWAY: Shape = Object(&[FieldShape("Mode", Text, IfSet)]);
 
 const EXPOSE: Shape = Object(&[
-    Member("Checks", Flag, IfSet),
-    Member(
+    FieldShape("Checks", Flag, IfSet),
+    FieldShape(
         "Paths",
         List(&Object(&[
-            Member("ListenerPort", Integer, IfSet),
-            Member("Path", Text, IfSet),
-            Member("LocalPathPort", Integer, IfSet),
-            Member("Protocol", Text, IfSet),
-            Member("ParsedFromCheck", Flag, Always),
+            FieldShape("ListenerPort", Integer, IfSet),
+            FieldShape("Path", Text, IfSet),
+            FieldShape("LocalPathPort", Integer, IfSet),
+            FieldShape("Protocol", Text, IfSet),
+            FieldShape("ParsedFromCheck", Flag, Always),
         ])),
         IfSet,
     ),
 ]);
 
-const SERVICE_DEFAULTS: &[Member] = &[
-    Member("Protocol", Text, Always),
-    Member("Mode", Text, IfSet),
-    Member("TransparentProxy", Any, IfSet),
-    Member("MutualTLSMode", Text, IfSet),
-    Member("MeshGateway", MESH_GATEWAY, Always),
-    Member("Expose", EXPOSE, Always),
-    Member("ExternalSNI", Text, IfSet),
-    Member("UpstreamConfig", Any, IfSet),
-    Member("Destination", Any, IfSet),
-    Member("MaxInboundConnections", Integer, IfSet),
-    Member("LocalConnectTimeoutMs", Integer, IfSet),
-    Member("LocalRequestTimeoutMs", Integer, IfSet),
-    Member("BalanceInboundConnections", Text, IfSet),
-    Member("RateLimits", Any, IfSet),
-    Member("EnvoyExtensions", Any, IfSet),
+const SERVICE_DEFAULTS: &[FieldShape] = &[
+    FieldShape("Protocol", Text, Always),
+    FieldShape("Mode", Text, IfSet),
+    FieldShape("TransparentProxy", Any, IfSet),
+    FieldShape("MutualTLSMode", Text, IfSet),
+    FieldShape("MeshGateway", MESH_GATEWAY, Always),
+    FieldShape("Expose", EXPOSE, Always),
+    FieldShape("ExternalSNI", Text, IfSet),
+    FieldShape("UpstreamConfig", Any, IfSet),
+    FieldShape("Destination", Any, IfSet),
+    FieldShape("MaxInboundConnections", Integer, IfSet),
+    FieldShape("LocalConnectTimeoutMs", Integer, IfSet),
+    FieldShape("LocalRequestTimeoutMs", Integer, IfSet),
+    FieldShape("BalanceInboundConnections", Text, IfSet),
+    FieldShape("RateLimits", Any, IfSet),
+    FieldShape("EnvoyExtensions", Any, IfSet),
 ];
 
-const PROXY_DEFAULTS: &[Member] = &[
-    Member("Config", Any, IfSet),
-    Member("Mode", Text, IfSet),
-    Member("TransparentProxy", Any, IfSet),
-    Member("MutualTLSMode", Text, IfSet),
-    Member("MeshGateway", MESH_GATEWAY, Always),
-    Member("Expose", EXPOSE, Always),
-    Member("AccessLogs", Any, IfSet),
-    Member("EnvoyExtensions", Any, IfSet),
-    Member("FailoverPolicy", Any, IfSet),
-    Member("PrioritizeByLocality", Any, IfSet),
+const PROXY_DEFAULTS: &[FieldShape] = &[
+    FieldShape("Config", Any, IfSet),
+    FieldShape("Mode", Text, IfSet),
+    FieldShape("TransparentProxy", Any, IfSet),
+    FieldShape("MutualTLSMode", Text, IfSet),
+    FieldShape("MeshGateway", MESH_GATEWAY, Always),
+    FieldShape("Expose", EXPOSE, Always),
+    FieldShape("AccessLogs", Any, IfSet),
+    FieldShape("EnvoyExtensions", Any, IfSet),
+    FieldShape("FailoverPolicy", Any, IfSet),
+    FieldShape("PrioritizeByLocality", Any, IfSet),
 ];
 
 pub(super) const HEADER_MATCH: Shape = Object(&[
-    Member("Name", Text, Always),
-    Member("Present", Flag, IfSet),
-    Member("Exact", Text, IfSet),
-    Member("Prefix", Text, IfSet),
-    Member("Suffix", Text, IfSet),
-    Member("Contains", Text, IfSet),
-    Member("Regex", Text, IfSet),
-    Member("IgnoreCase", Flag, IfSet),
-    Member("Invert", Flag, IfSet),
+    FieldShape("Name", Text, Always),
+    FieldShape("Present", Flag, IfSet),
+    FieldShape("Exact", Text, IfSet),
+    FieldShape("Prefix", Text, IfSet),
+    FieldShape("Suffix", Text, IfSet),
+    FieldShape("Contains", Text, IfSet),
+    FieldShape("Regex", Text, IfSet),
+    FieldShape("IgnoreCase", Flag, IfSet),
+    FieldShape("Invert", Flag, IfSet),
 ]);
 
-const ROUTE_MATCH: Shape = Object(&[Member(
+const ROUTE_MATCH: Shape = Object(&[FieldShape(
     "HTTP",
     Object(&[
-        Member("PathExact", Text, IfSet),
-        Member("PathPrefix", Text, IfSet),
-        Member("PathRegex", Text, IfSet),
-        Member("CaseInsensitive", Flag, IfSet),
-        Member("Header", List(&HEADER_MATCH), IfSet),
-        Member(
+        FieldShape("PathExact", Text, IfSet),
+        FieldShape("PathPrefix", Text, IfSet),
+        FieldShape("PathRegex", Text, IfSet),
+        FieldShape("CaseInsensitive", Flag, IfSet),
+        FieldShape("Header", List(&HEADER_MATCH), IfSet),
+        FieldShape(
             "QueryParam",
             List(&Object(&[
-                Member("Name", Text, Always),
-                Member("Present", Flag, IfSet),
-                Member("Exact", Text, IfSet),
-                Member("Regex", Text, IfSet),
+                FieldShape("Name", Text, Always),
+                FieldShape("Present", Flag, IfSet),
+                FieldShape("Exact", Text, IfSet),
+                FieldShape("Regex", Text, IfSet),
             ])),
             IfSet,
         ),
-        Member("Methods", TEXTS, IfSet),
+        FieldShape("Methods", TEXTS, IfSet),
     ]),
     IfSet,
 )]);
 
 const ROUTE_DESTINATION: Shape = Object(&[
-    Member("Service", Text, IfSet),
-    Member("ServiceSubset", Text, IfSet),
-    Member("Namespace", Text, IfSet),
-    Member("Partition", Text, IfSet),
-    Member("PrefixRewrite", Text, IfSet),
-    Member("RequestTimeout", Duration, IfSet),
-    Member("IdleTimeout", Duration, IfSet),
-    Member("NumRetries", Integer, IfSet),
-    Member("RetryOnConnectFailure", Flag, IfSet),
-    Member("RetryOn", TEXTS, IfSet),
-    Member("RetryOnStatusCodes", List(&Integer), IfSet),
-    Member("RequestHeaders", Any, IfSet),
-    Member("ResponseHeaders", Any, IfSet),
+    FieldShape("Service", Text, IfSet),
+    FieldShape("ServiceSubset", Text, IfSet),
+    FieldShape("Namespace", Text, IfSet),
+    FieldShape("Partition", Text, IfSet),
+    FieldShape("PrefixRewrite", Text, IfSet),
+    FieldShape("RequestTimeout", Duration, IfSet),
+    FieldShape("IdleTimeout", Duration, IfSet),
+    FieldShape("NumRetries", Integer, IfSet),
+    FieldShape("RetryOnConnectFailure", Flag, IfSet),
+    FieldShape("RetryOn", TEXTS, IfSet),
+    FieldShape("RetryOnStatusCodes", List(&Integer), IfSet),
+    FieldShape("RequestHeaders", Any, IfSet),
+    FieldShape("ResponseHeaders", Any, IfSet),
 ]);
 
-const SERVICE_ROUTER: &[Member] = &[Member(
+const SERVICE_ROUTER: &[FieldShape] = &[FieldShape(
     "Routes",
-    List(&Object(&[Member("Match", ROUTE_MATCH, IfSet), Member("Destination", ROUTE_DESTINATION, IfSet)])),
+    List(&Object(&[FieldShape("Match", ROUTE_MATCH, IfSet), FieldShape("Destination", ROUTE_DESTINATION, IfSet)])),
     Always,
 )];
 
-const SERVICE_SPLITTER: &[Member] = &[Member(
+const SERVICE_SPLITTER: &[FieldShape] = &[FieldShape(
     "Splits",
     List(&Object(&[
-        Member("Weight", Number, Always),
-        Member("Service", Text, IfSet),
-        Member("ServiceSubset", Text, IfSet),
-        Member("Namespace", Text, IfSet),
-        Member("Partition", Text, IfSet),
-        Member("RequestHeaders", Any, IfSet),
-        Member("ResponseHeaders", Any, IfSet),
+        FieldShape("Weight", Number, Always),
+        FieldShape("Service", Text, IfSet),
+        FieldShape("ServiceSubset", Text, IfSet),
+        FieldShape("Namespace", Text, IfSet),
+        FieldShape("Partition", Text, IfSet),
+        FieldShape("RequestHeaders", Any, IfSet),
+        FieldShape("ResponseHeaders", Any, IfSet),
     ])),
     Always,
 )];
 
-const SERVICE_RESOLVER: &[Member] = &[
-    Member("DefaultSubset", Text, IfSet),
-    Member("Subsets", Map(&Object(&[Member("Filter", Text, IfSet), Member("OnlyPassing", Flag, IfSet)])), IfSet),
-    Member(
+const SERVICE_RESOLVER: &[FieldShape] = &[
+    FieldShape("DefaultSubset", Text, IfSet),
+    FieldShape(
+        "Subsets",
+        Map(&Object(&[FieldShape("Filter", Text, IfSet), FieldShape("OnlyPassing", Flag, IfSet)])),
+        IfSet,
+    ),
+    FieldShape(
         "Redirect",
         Object(&[
-            Member("Service", Text, IfSet),
-            Member("ServiceSubset", Text, IfSet),
-            Member("Namespace", Text, IfSet),
-            Member("Partition", Text, IfSet),
-            Member("Datacenter", Text, IfSet),
-            Member("Peer", Text, IfSet),
-            Member("SamenessGroup", Text, IfSet),
+            FieldShape("Service", Text, IfSet),
+            FieldShape("ServiceSubset", Text, IfSet),
+            FieldShape("Namespace", Text, IfSet),
+            FieldShape("Partition", Text, IfSet),
+            FieldShape("Datacenter", Text, IfSet),
+            FieldShape("Peer", Text, IfSet),
+            FieldShape("SamenessGroup", Text, IfSet),
         ]),
         IfSet,
     ),
-    Member(
+    FieldShape(
         "Failover",
         Map(&Object(&[
-            Member("Service", Text, IfSet),
-            Member("ServiceSubset", Text, IfSet),
-            Member("Namespace", Text, IfSet),
-            Member("Datacenters", TEXTS, IfSet),
-            Member(
+            FieldShape("Service", Text, IfSet),
+            FieldShape("ServiceSubset", Text, IfSet),
+            FieldShape("Namespace", Text, IfSet),
+            FieldShape("Datacenters", TEXTS, IfSet),
+            FieldShape(
                 "Targets",
                 List(&Object(&[
-                    Member("Service", Text, IfSet),
-                    Member("ServiceSubset", Text, IfSet),
-                    Member("Namespace", Text, IfSet),
-                    Member("Partition", Text, IfSet),
-                    Member("Datacenter", Text, IfSet),
-                    Member("Peer", Text, IfSet),
+                    FieldShape("Service", Text, IfSet),
+                    FieldShape("ServiceSubset", Text, IfSet),
+                    FieldShape("Namespace", Text, IfSet),
+                    FieldShape("Partition", Text, IfSet),
+                    FieldShape("Datacenter", Text, IfSet),
+                    FieldShape("Peer", Text, IfSet),
                 ])),
                 IfSet,
             ),
-            Member("Policy", Any, IfSet),
-            Member("SamenessGroup", Text, IfSet),
+            FieldShape("Policy", Any, IfSet),
+            FieldShape("SamenessGroup", Text, IfSet),
         ])),
         IfSet,
     ),
-    Member("ConnectTimeout", Duration, IfSet),
-    Member("RequestTimeout", Duration, IfSet),
-    Member("LoadBalancer", Any, IfSet),
-    Member("PrioritizeByLocality", Any, IfSet),
+    FieldShape("ConnectTimeout", Duration, IfSet),
+    FieldShape("RequestTimeout", Duration, IfSet),
+    FieldShape("LoadBalancer", Any, IfSet),
+    FieldShape("PrioritizeByLocality", Any, IfSet),
 ];
 
-const SERVICE_INTENTIONS: &[Member] = &[
-    Member(
+const SERVICE_INTENTIONS: &[FieldShape] = &[
+    FieldShape(
         "Sources",
         List(&Object(&[
-            Member("Name", Text, Always),
-            Member("Namespace", Text, IfSet),
-            Member("Partition", Text, IfSet),
-            Member("Peer", Text, IfSet),
-            Member("SamenessGroup", Text, IfSet),
-            Member("Action", Text, IfSet),
-            Member("Permissions", Any, IfSet),
-            Member("Precedence", Integer, Always),
-            Member("LegacyID", Text, IfSet),
-            Member("Type", Text, Always),
-            Member("Description", Text, IfSet),
-            Member("LegacyMeta", Any, IfSet),
-            Member("LegacyCreateTime", Text, IfSet),
-            Member("LegacyUpdateTime", Text, IfSet),
+            FieldShape("Name", Text, Always),
+            FieldShape("Namespace", Text, IfSet),
+            FieldShape("Partition", Text, IfSet),
+            FieldShape("Peer", Text, IfSet),
+            FieldShape("SamenessGroup", Text, IfSet),
+            FieldShape("Action", Text, IfSet),
+            FieldShape("Permissions", Any, IfSet),
+            FieldShape("Precedence", Integer, Always),
+            FieldShape("LegacyID", Text, IfSet),
+            FieldShape("Type", Text, Always),
+            FieldShape("Description", Text, IfSet),
+            FieldShape("LegacyMeta", Any, IfSet),
+            FieldShape("LegacyCreateTime", Text, IfSet),
+            FieldShape("LegacyUpdateTime", Text, IfSet),
         ])),
         Always,
     ),
-    Member("JWT", Any, IfSet),
+    FieldShape("JWT", Any, IfSet),
 ];
 
-const INGRESS_GATEWAY: &[Member] = &[
-    Member("TLS", Any, IfSet),
-    Member(
+const INGRESS_GATEWAY: &[FieldShape] = &[
+    FieldShape("TLS", Any, IfSet),
+    FieldShape(
         "Listeners",
         List(&Object(&[
-            Member("Port", Integer, Always),
-            Member("Protocol", Text, Always),
-            Member("TLS", Any, IfSet),
-            Member(
+            FieldShape("Port", Integer, Always),
+            FieldShape("Protocol", Text, Always),
+            FieldShape("TLS", Any, IfSet),
+            FieldShape(
                 "Services",
                 List(&Object(&[
-                    Member("Name", Text, Always),
-                    Member("Hosts", TEXTS, Always),
-                    Member("Namespace", Text, IfSet),
-                    Member("Partition", Text, IfSet),
-                    Member("TLS", Any, IfSet),
-                    Member("RequestHeaders", Any, IfSet),
-                    Member("ResponseHeaders", Any, IfSet),
-                    Member("MaxConnections", Integer, IfSet),
-                    Member("MaxPendingRequests", Integer, IfSet),
-                    Member("MaxConcurrentRequests", Integer, IfSet),
-                    Member("PassiveHealthCheck", Any, IfSet),
+                    FieldShape("Name", Text, Always),
+                    FieldShape("Hosts", TEXTS, Always),
+                    FieldShape("Namespace", Text, IfSet),
+                    FieldShape("Partition", Text, IfSet),
+                    FieldShape("TLS", Any, IfSet),
+                    FieldShape("RequestHeaders", Any, IfSet),
+                    FieldShape("ResponseHeaders", Any, IfSet),
+                    FieldShape("MaxConnections", Integer, IfSet),
+                    FieldShape("MaxPendingRequests", Integer, IfSet),
+                    FieldShape("MaxConcurrentRequests", Integer, IfSet),
+                    FieldShape("PassiveHealthCheck", Any, IfSet),
                 ])),
                 Always,
             ),
         ])),
         Always,
     ),
-    Member("Defaults", Any, IfSet),
+    FieldShape("Defaults", Any, IfSet),
 ];
 
-const TERMINATING_GATEWAY: &[Member] = &[Member(
+const TERMINATING_GATEWAY: &[FieldShape] = &[FieldShape(
     "Services",
     List(&Object(&[
-        Member("Name", Text, IfSet),
-        Member("Namespace", Text, IfSet),
-        Member("CAFile", Text, IfSet),
-        Member("CertFile", Text, IfSet),
-        Member("KeyFile", Text, IfSet),
-        Member("SNI", Text, IfSet),
-        Member("DisableAutoHostRewrite", Flag, IfSet),
+        FieldShape("Name", Text, IfSet),
+        FieldShape("Namespace", Text, IfSet),
+        FieldShape("CAFile", Text, IfSet),
+        FieldShape("CertFile", Text, IfSet),
+        FieldShape("KeyFile", Text, IfSet),
+        FieldShape("SNI", Text, IfSet),
+        FieldShape("DisableAutoHostRewrite", Flag, IfSet),
     ])),
     IfSet,
 )];
 
-const EXPORTED_SERVICES: &[Member] = &[Member(
+const EXPORTED_SERVICES: &[FieldShape] = &[FieldShape(
     "Services",
     List(&Object(&[
-        Member("Name", Text, Always),
-        Member("Namespace", Text, IfSet),
-        Member(
+        FieldShape("Name", Text, Always),
+        FieldShape("Namespace", Text, IfSet),
+        FieldShape(
             "Consumers",
             List(&Object(&[
-                Member("Peer", Text, IfSet),
-                Member("Partition", Text, IfSet),
-                Member("SamenessGroup", Text, IfSet),
+                FieldShape("Peer", Text, IfSet),
+                FieldShape("Partition", Text, IfSet),
+                FieldShape("SamenessGroup", Text, IfSet),
             ])),
             Always,
         ),
@@ -261,80 +265,84 @@ const EXPORTED_SERVICES: &[Member] = &[Member(
     Always,
 )];
 
-const MESH: &[Member] = &[
-    Member("TransparentProxy", Any, IfSet),
-    Member("AllowEnablingPermissiveMutualTLS", Flag, IfSet),
-    Member("TLS", Any, IfSet),
-    Member("HTTP", Any, IfSet),
-    Member("Peering", Any, IfSet),
-    Member("ValidateClusters", Flag, IfSet),
+const MESH: &[FieldShape] = &[
+    FieldShape("TransparentProxy", Any, IfSet),
+    FieldShape("AllowEnablingPermissiveMutualTLS", Flag, IfSet),
+    FieldShape("TLS", Any, IfSet),
+    FieldShape("HTTP", Any, IfSet),
+    FieldShape("Peering", Any, IfSet),
+    FieldShape("ValidateClusters", Flag, IfSet),
 ];
 
 const JWKS_CERTIFICATES: Shape = Object(&[
-    Member("CaCertificateProviderInstance", Any, IfSet),
-    Member(
+    FieldShape("CaCertificateProviderInstance", Any, IfSet),
+    FieldShape(
         "TrustedCA",
         Object(&[
-            Member("Filename", Text, IfSet),
-            Member("EnvironmentVariable", Text, IfSet),
-            Member("InlineString", Text, IfSet),
-            Member("InlineBytes", Text, IfSet),
+            FieldShape("Filename", Text, IfSet),
+            FieldShape("EnvironmentVariable", Text, IfSet),
+            FieldShape("InlineString", Text, IfSet),
+            FieldShape("InlineBytes", Text, IfSet),
         ]),
         IfSet,
     ),
 ]);
 
 const REMOTE_JWKS: Shape = Object(&[
-    Member("URI", Text, IfSet),
-    Member("RequestTimeoutMs", Integer, IfSet),
-    Member("CacheDuration", Duration, IfSet),
-    Member("FetchAsynchronously", Flag, IfSet),
-    Member("UseSNI", Flag, IfSet),
-    Member("RetryPolicy", Any, IfSet),
-    Member(
+    FieldShape("URI", Text, IfSet),
+    FieldShape("RequestTimeoutMs", Integer, IfSet),
+    FieldShape("CacheDuration", Duration, IfSet),
+    FieldShape("FetchAsynchronously", Flag, IfSet),
+    FieldShape("UseSNI", Flag, IfSet),
+    FieldShape("RetryPolicy", Any, IfSet),
+    FieldShape(
         "JWKSCluster",
         Object(&[
-            Member("DiscoveryType", Text, IfSet),
-            Member("ConnectTimeout", Duration, IfSet),
-            Member("TLSCertificates", JWKS_CERTIFICATES, IfSet),
+            FieldShape("DiscoveryType", Text, IfSet),
+            FieldShape("ConnectTimeout", Duration, IfSet),
+            FieldShape("TLSCertificates", JWKS_CERTIFICATES, IfSet),
         ]),
         IfSet,
     ),
 ]);
 
 const JWT_LOCATION: Shape = Object(&[
-    Member(
+    FieldShape(
         "Header",
-        Object(&[Member("Name", Text, IfSet), Member("ValuePrefix", Text, IfSet), Member("Forward", Flag, IfSet)]),
-        IfSet,
-    ),
-    Member("QueryParam", Object(&[Member("Name", Text, IfSet)]), IfSet),
-    Member("Cookie", Object(&[Member("Name", Text, IfSet)]), IfSet),
-]);
-
-const JWT_PROVIDER: &[Member] = &[
-    Member(
-        "JSONWebKeySet",
         Object(&[
-            Member("Local", Object(&[Member("JWKS", Text, IfSet), Member("Filename", Text, IfSet)]), IfSet),
-            Member("Remote", REMOTE_JWKS, IfSet),
+            FieldShape("Name", Text, IfSet),
+            FieldShape("ValuePrefix", Text, IfSet),
+            FieldShape("Forward", Flag, IfSet),
         ]),
         IfSet,
     ),
-    Member("Issuer", Text, IfSet),
-    Member("Audiences", TEXTS, IfSet),
-    Member("Locations", List(&JWT_LOCATION), IfSet),
-    Member(
-        "Forwarding",
-        Object(&[Member("HeaderName", Text, IfSet), Member("PadForwardPayloadHeader", Flag, IfSet)]),
+    FieldShape("QueryParam", Object(&[FieldShape("Name", Text, IfSet)]), IfSet),
+    FieldShape("Cookie", Object(&[FieldShape("Name", Text, IfSet)]), IfSet),
+]);
+
+const JWT_PROVIDER: &[FieldShape] = &[
+    FieldShape(
+        "JSONWebKeySet",
+        Object(&[
+            FieldShape("Local", Object(&[FieldShape("JWKS", Text, IfSet), FieldShape("Filename", Text, IfSet)]), IfSet),
+            FieldShape("Remote", REMOTE_JWKS, IfSet),
+        ]),
         IfSet,
     ),
-    Member("ClockSkewSeconds", Integer, IfSet),
-    Member("CacheConfig", Any, IfSet),
+    FieldShape("Issuer", Text, IfSet),
+    FieldShape("Audiences", TEXTS, IfSet),
+    FieldShape("Locations", List(&JWT_LOCATION), IfSet),
+    FieldShape(
+        "Forwarding",
+        Object(&[FieldShape("HeaderName", Text, IfSet), FieldShape("PadForwardPayloadHeader", Flag, IfSet)]),
+        IfSet,
+    ),
+    FieldShape("ClockSkewSeconds", Integer, IfSet),
+    FieldShape("CacheConfig", Any, IfSet),
 ];
 
 /// The kinds, by name, with the members that only they have.
-pub(super) const KINDS: &[(&str, &[Member])] = &[
+pub(super) const KINDS: &[(&str, &[FieldShape])] = &[
     ("api-gateway", API_GATEWAY),
     ("exported-services", EXPORTED_SERVICES),
     ("file-system-certificate", CERTIFICATE),

@@ -9,7 +9,7 @@ use super::intention::ALL;
 pub const DEFAULT: &str = "default";
 
 /// Separates the namespace from the name in entry names. Service names cannot contain NUL.
-const BETWEEN: char = '\0';
+const NAMESPACE_SEPARATOR: char = '\0';
 
 /// A service name qualified by a namespace. Either part may be a wildcard.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +49,7 @@ impl Namespaced {
     /// Parses the name of a config entry.
     #[must_use]
     pub fn of_entry(name: &str) -> Namespaced {
-        let (namespace, name) = name.split_once(BETWEEN).unwrap_or((DEFAULT, name));
+        let (namespace, name) = name.split_once(NAMESPACE_SEPARATOR).unwrap_or((DEFAULT, name));
         Namespaced::new(namespace, name)
     }
 
@@ -58,7 +58,7 @@ impl Namespaced {
     pub fn entry(&self) -> String {
         match self.namespace.eq_ignore_ascii_case(DEFAULT) {
             true => self.name.clone(),
-            false => format!("{}{BETWEEN}{}", self.namespace, self.name),
+            false => format!("{}{NAMESPACE_SEPARATOR}{}", self.namespace, self.name),
         }
     }
 

@@ -9,18 +9,18 @@ use serde_json::Value;
 
 use super::shape::FieldVisibility::IfSet;
 use super::shape::Shape::{Flag, Object, Text};
-use super::shape::{self, Member};
+use super::shape::{self, FieldShape};
 
-const NORMALIZATION: &[Member] = &[
-    Member("InsecureDisablePathNormalization", Flag, IfSet),
-    Member("MergeSlashes", Flag, IfSet),
-    Member("PathWithEscapedSlashesAction", Text, IfSet),
-    Member("HeadersWithUnderscoresAction", Text, IfSet),
+const NORMALIZATION: &[FieldShape] = &[
+    FieldShape("InsecureDisablePathNormalization", Flag, IfSet),
+    FieldShape("MergeSlashes", Flag, IfSet),
+    FieldShape("PathWithEscapedSlashesAction", Text, IfSet),
+    FieldShape("HeadersWithUnderscoresAction", Text, IfSet),
 ];
 
-const HTTP: &[Member] = &[
-    Member("SanitizeXForwardedClientCert", Flag, IfSet),
-    Member("Incoming", Object(&[Member("RequestNormalization", Object(NORMALIZATION), IfSet)]), IfSet),
+const HTTP: &[FieldShape] = &[
+    FieldShape("SanitizeXForwardedClientCert", Flag, IfSet),
+    FieldShape("Incoming", Object(&[FieldShape("RequestNormalization", Object(NORMALIZATION), IfSet)]), IfSet),
 ];
 
 /// How a proxy rewrites or rejects a request before it matches the request against any rule.

@@ -18,13 +18,13 @@ impl Overrides {
     #[must_use]
     pub fn hash(&self) -> String {
         let timeout_ns = duration::parse(&self.connect_timeout).unwrap_or(0);
-        let gateway = structure("MeshGatewayConfig", &[("Mode", fnv(self.mesh_gateway.as_bytes()))]);
+        let gateway = hash_struct("MeshGatewayConfig", &[("Mode", fnv(self.mesh_gateway.as_bytes()))]);
         let members = [
             ("OverrideMeshGateway", gateway),
             ("OverrideProtocol", fnv(self.protocol.as_bytes())),
             ("OverrideConnectTimeout", fnv(&timeout_ns.to_le_bytes())),
         ];
-        let digits = format!("{:x}", structure("", &members));
+        let digits = format!("{:x}", hash_struct("", &members));
         digits.chars().take(8).collect()
     }
 }
@@ -35,7 +35,7 @@ fn fnv(bytes: &[u8]) -> u64 {
 }
 
 /// Hashes a struct. The result does not depend on field order.
-fn structure(name: &str, members: &[(&str, u64)]) -> u64 {
+fn hash_struct(name: &str, members: &[(&str, u64)]) -> u64 {
     let member = |(name, value): &(&str, u64)| fnv(&[fnv(name.as_bytes()).to_le_bytes(), value.to_le_bytes()].concat());
     members.iter().map(member).fold(fnv(name.as_bytes()), |hash, member| hash ^ member)
 }

@@ -8,15 +8,15 @@ use super::normalization::Normalization;
 use super::routing::{ExposedPath, InboundSettings, UpstreamSettings, flag, text};
 use super::shape::FieldVisibility::IfSet;
 use super::shape::Shape::{List, Object, Text};
-use super::shape::{self, Member, Shape, select};
+use super::shape::{self, FieldShape, Shape, select};
 
 const DIRECTION: Shape = Object(&[
-    Member("TLSMinVersion", Text, IfSet),
-    Member("TLSMaxVersion", Text, IfSet),
-    Member("CipherSuites", List(&Text), IfSet),
+    FieldShape("TLSMinVersion", Text, IfSet),
+    FieldShape("TLSMaxVersion", Text, IfSet),
+    FieldShape("CipherSuites", List(&Text), IfSet),
 ]);
 
-const TLS: &[Member] = &[Member("Incoming", DIRECTION, IfSet), Member("Outgoing", DIRECTION, IfSet)];
+const TLS: &[FieldShape] = &[FieldShape("Incoming", DIRECTION, IfSet), FieldShape("Outgoing", DIRECTION, IfSet)];
 
 /// The TLS 1.2 cipher suites that work with leaf certificates, whose keys are ECDSA.
 const CIPHER_SUITES: [&str; 3] = [

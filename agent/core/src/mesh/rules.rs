@@ -12,7 +12,7 @@ use super::{gateway, intention, unsupported};
 use crate::filter::{Family, Filter};
 
 /// The sum of the weights of a splitter.
-const WEIGHTS: f64 = 100.0;
+const TOTAL_WEIGHT: f64 = 100.0;
 
 /// Validates an entry and normalizes it for storage.
 ///
@@ -64,7 +64,7 @@ pub(super) fn check_routing(entry: &Entry) -> Result<(), String> {
     Ok(())
 }
 
-fn given(object: &Value, members: &[&str]) -> usize {
+fn count_set_fields(object: &Value, members: &[&str]) -> usize {
     members.iter().filter(|member| object.get(**member).is_some()).count()
 }
 
@@ -76,7 +76,7 @@ fn router(entry: &mut Entry) -> Result<(), String> {
         let http = route.get_mut("Match").and_then(|found| found.get_mut("HTTP"));
         let mut names_path = false;
         if let Some(http) = http {
-            if given(http, &["PathExact", "PathPrefix", "PathRegex"]) > 1 {
+            if count_set_fields(http, &["PathExact", "PathPrefix", "PathRegex"]) > 1 {
                 return wrong("should only contain at most one of PathExact, PathPrefix, or PathRegex".to_owned());
             }
             for path in ["PathExact", "PathPrefix"] {
@@ -98,7 +98,7 @@ fn router(entry: &mut Entry) -> Result<(), String> {
                     if text_in(one, "Name").is_empty() {
                         return wrong(format!("{list}[{at}] missing required Name field"));
                     }
-                    if given(one, ways) != 1 {
+                    if count_set_fields(one, ways) != 1 {
                         return wrong(format!("{list}[{at}] should only contain one of {words}"));
                     }
                 }
@@ -150,7 +150,7 @@ fn splitter(entry: &mut Entry) -> Result<(), String> {
         sum += weight;
     }
     // Differences below 0.01 are lost in rounding.
-    match ((sum - WEIGHTS) * 100.0).round() == 0.0 {
+    match ((sum - TOTAL_WEIGHT) * 100.0).round() == 0.0 {
         true => Ok(()),
         false => Err(format!("the sum of all split weights must be 100, not {sum:.6}")),
     }
@@ -205,7 +205,9 @@ fn resolver(entry: &mut Entry) -> Result<(), String> {
         if subset != "*" && !is_subset(subset) {
             return Err(format!("Bad Failover[{subset:?}]: not a valid subset"));
         }
-        if given(to, &["Service", "ServiceSubset", "Namespace", "Datacenters", "Targets", "SamenessGroup"]) == 0 {
+        if count_set_fields(to, &["Service", "ServiceSubset", "Namespace", "Datacenters", "Targets", "SamenessGroup"])
+            == 0
+        {
             return Err(format!(
                 "Bad Failover[{subset:?}] one of Service, ServiceSubset, Namespace, or Datacenters is required"
             ));
@@ -290,7 +292,9 @@ fn terminating(entry: &mut Entry) -> Result<(), String> {
             return Err(format!("Service {name:?} was specified more than once"));
         }
         // `CAFile` alone is valid: the gateway then presents no client certificate.
-        if given(service, &["CertFile", "KeyFile"]) > 0 && given(service, &["CAFile", "CertFile", "KeyFile"]) < 3 {
+        if count_set_fields(service, &["CertFile", "KeyFile"]) > 0
+            && count_set_fields(service, &["CAFile", "CertFile", "KeyFile"]) < 3
+        {
             return Err(format!(
                 "Service {name:?} must have a CertFile, CAFile, and KeyFile specified for TLS origination"
             ));
@@ -308,7 +312,7 @@ fn exported(entry: &mut Entry) -> Result<(), String> {
         if consumers.is_empty() {
             return Err(format!("Services[{place}]: must have at least one consumer"));
         }
-        if consumers.iter().any(|consumer| given(consumer, &["Peer", "Partition", "SamenessGroup"]) != 1) {
+        if consumers.iter().any(|consumer| count_set_fields(consumer, &["Peer", "Partition", "SamenessGroup"]) != 1) {
             return Err(format!("Services[{place}]: each consumer must name one peer in its Peer field"));
         }
     }
@@ -322,7 +326,7 @@ mod tests {
     use super::*;
 
     /// Returns the validation error for an entry, or an empty string if it is valid.
-    fn judged(kind: &str, members: Value) -> String {
+    fn validation_error(kind: &str, members: Value) -> String {
         let mut written = members;
         written["Kind"] = kind.into();
         written["Name"] = "db".into();
@@ -368,9 +372,10 @@ mod tests {
                 "Service \"a\" must have a CertFile, CAFile, and KeyFile specified for TLS origination",
             ),
         ] {
-            assert_eq!(judged(kind, members.clone()), expected, "{members}");
+            assert_eq!(validation_error(kind, members.clone()), expected, "{members}");
         }
-        let wrong = judged("service-resolver", json!({"Subsets": {"v1": {"Filter": "Service.Meta.version =="}}}));
+        let wrong =
+            validation_error("service-resolver", json!({"Subsets": {"v1": {"Filter": "Service.Meta.version =="}}}));
         assert!(wrong.starts_with("Filter for subset \"v1\" is not a valid expression: "), "{wrong}");
     }
 }

@@ -26,11 +26,11 @@ pub(super) enum Shape {
     /// A list.
     List(&'static Shape),
     /// An object with these fields.
-    Object(&'static [Member]),
+    Object(&'static [FieldShape]),
 }
 
 /// A field: its name, its type, and whether it is included when empty.
-pub(super) struct Member(pub &'static str, pub Shape, pub FieldVisibility);
+pub(super) struct FieldShape(pub &'static str, pub Shape, pub FieldVisibility);
 
 /// When a field is included in the result.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub(super) enum FieldVisibility {
 ///
 /// # Errors
 /// Lists the problems in Consul's format. Type errors take precedence over unknown fields.
-pub(super) fn read(value: &Value, members: &'static [Member]) -> Result<Map<String, Value>, String> {
+pub(super) fn read(value: &Value, members: &'static [FieldShape]) -> Result<Map<String, Value>, String> {
     let mut reader = Reader::default();
     let found = reader.object(value, members, "");
     if !reader.mistakes.is_empty() {
@@ -75,7 +75,7 @@ pub(super) fn is_same(written: &str, name: &str) -> bool {
 pub(super) fn select<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     match value {
         Value::Array(items) => items.iter().flat_map(|item| select(item, path)).collect(),
-        _ if says_nothing(value) => Vec::new(),
+        _ if is_unset(value) => Vec::new(),
         _ if path.is_empty() => vec![value],
         Value::Object(fields) => select_in(fields, path),
         _ => Vec::new(),
@@ -89,12 +89,12 @@ pub(super) fn select_in<'a>(fields: &'a Map<String, Value>, path: &str) -> Vec<&
     matching.flat_map(|(_, value)| select(value, rest)).collect()
 }
 
-fn below(path: &str, name: &str) -> String {
+fn child_path(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
 
 /// Returns the zero value of a type.
-fn nothing(shape: &Shape) -> Value {
+fn zero_value(shape: &Shape) -> Value {
     match shape {
         Shape::Text | Shape::Duration => "".into(),
         Shape::Flag => false.into(),
@@ -105,7 +105,7 @@ fn nothing(shape: &Shape) -> Value {
 }
 
 /// Whether a value is equivalent to unset. An empty object counts as set, because it was written explicitly.
-fn says_nothing(value: &Value) -> bool {
+fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Number(number) => number.as_f64() == Some(0.0),
@@ -116,11 +116,11 @@ fn says_nothing(value: &Value) -> bool {
 }
 
 impl Reader {
-    fn object(&mut self, value: &Value, members: &'static [Member], path: &str) -> Map<String, Value> {
+    fn object(&mut self, value: &Value, members: &'static [FieldShape], path: &str) -> Map<String, Value> {
         let mut found = Map::new();
-        for Member(name, shape, shown) in members {
+        for FieldShape(name, shape, shown) in members {
             if *shown == FieldVisibility::Always {
-                found.insert((*name).to_owned(), nothing(shape));
+                found.insert((*name).to_owned(), zero_value(shape));
             }
         }
         let object = match value {
@@ -136,12 +136,13 @@ impl Reader {
             }
         };
         for (written, value) in object {
-            let Some(Member(name, shape, _)) = members.iter().find(|Member(name, ..)| is_same(written, name)) else {
-                self.unknown.push(format!("invalid config key {:?}", below(path, written)));
+            let Some(FieldShape(name, shape, _)) = members.iter().find(|FieldShape(name, ..)| is_same(written, name))
+            else {
+                self.unknown.push(format!("invalid config key {:?}", child_path(path, written)));
                 continue;
             };
-            let value = self.value(value, shape, &below(path, name));
-            if !says_nothing(&value) {
+            let value = self.value(value, shape, &child_path(path, name));
+            if !is_unset(&value) {
                 found.insert((*name).to_owned(), value);
             }
         }
@@ -261,11 +262,11 @@ fn number(value: &Value) -> Result<Value, String> {
     // Consul and its snapshots store weights such as 33.33 as `float32`.
     let half = number as f32;
     let number = if f64::from(half) == number { half.to_string().parse().unwrap_or(number) } else { number };
-    Ok(short(number))
+    Ok(compact_number(number))
 }
 
 /// Converts a number to JSON, as an integer if it has no fractional part.
-pub(super) fn short(number: f64) -> Value {
+pub(super) fn compact_number(number: f64) -> Value {
     match number.fract() == 0.0 && number.abs() < 1e15 {
         true => (number as i64).into(),
         false => Number::from_f64(number).map_or(Value::Null, Value::Number),
@@ -291,13 +292,13 @@ mod tests {
     use super::FieldVisibility::{Always, IfSet};
     use super::*;
 
-    const MEMBERS: &[Member] = &[
-        Member("Name", Shape::Text, Always),
-        Member("ConnectTimeout", Shape::Duration, IfSet),
-        Member("Weight", Shape::Number, Always),
-        Member("Paths", Shape::List(&Shape::Object(&[Member("LocalPort", Shape::Integer, Always)])), IfSet),
-        Member("Subsets", Shape::Map(&Shape::Object(&[Member("OnlyPassing", Shape::Flag, IfSet)])), IfSet),
-        Member("Config", Shape::Any, IfSet),
+    const MEMBERS: &[FieldShape] = &[
+        FieldShape("Name", Shape::Text, Always),
+        FieldShape("ConnectTimeout", Shape::Duration, IfSet),
+        FieldShape("Weight", Shape::Number, Always),
+        FieldShape("Paths", Shape::List(&Shape::Object(&[FieldShape("LocalPort", Shape::Integer, Always)])), IfSet),
+        FieldShape("Subsets", Shape::Map(&Shape::Object(&[FieldShape("OnlyPassing", Shape::Flag, IfSet)])), IfSet),
+        FieldShape("Config", Shape::Any, IfSet),
     ];
 
     #[test]

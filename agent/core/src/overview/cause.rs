@@ -10,7 +10,7 @@ use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::{Check, UnixMs};
 
 /// The maximum number of causes listed. The rest are only counted.
-pub(super) const TOLD_MAX: usize = 6;
+pub(super) const CAUSES_LISTED_MAX: usize = 6;
 
 /// The maximum number of nodes or services listed per cause.
 const NAMED_MAX: usize = 3;
@@ -55,7 +55,7 @@ pub struct Cause {
 }
 
 /// Replaces each number in an output with `0`, because outputs of the same failure differ in addresses and times.
-fn without_figures(output: &str) -> String {
+fn mask_numbers(output: &str) -> String {
     let mut text = String::with_capacity(output.len());
     for letter in output.trim().chars() {
         let letter = if letter.is_ascii_digit() { '0' } else { letter };
@@ -73,7 +73,7 @@ pub(super) fn of(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
         let Check { node, id, service_id, service_name, output, .. } = trouble.check;
         let same = match service_id.is_empty() {
             true => (trouble.condition, node.as_str(), id.clone()),
-            false => (trouble.condition, service_name.as_str(), without_figures(output)),
+            false => (trouble.condition, service_name.as_str(), mask_numbers(output)),
         };
         groups.entry((service_id.is_empty(), same)).or_default().push(trouble);
     }

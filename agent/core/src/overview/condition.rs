@@ -59,7 +59,7 @@ impl Condition {
     }
 
     /// Whether the condition needs an operator's attention.
-    pub(super) fn is_trouble(self) -> bool {
+    pub(super) fn needs_attention(self) -> bool {
         matches!(self, Condition::Failing | Condition::Warning)
     }
 }

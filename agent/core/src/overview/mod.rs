@@ -104,17 +104,17 @@ fn instance(of_node: &[Timeline<Condition>], own: Vec<Timeline<Condition>>, sinc
 
 /// A service whose instances are being collected.
 #[derive(Default)]
-struct Draft<'a> {
+struct ServiceRowBuilder<'a> {
     name: &'a str,
     tags: BTreeSet<String>,
     instances: Vec<Timeline<Condition>>,
 }
 
 /// Builds an overview.
-struct Making<'a> {
+struct OverviewBuilder<'a> {
     state: &'a State,
     history: &'a History,
-    services: Vec<Draft<'a>>,
+    services: Vec<ServiceRowBuilder<'a>>,
     places: BTreeMap<&'a str, usize>,
     troubles: Vec<FailingCheck<'a>>,
 }
@@ -126,10 +126,10 @@ impl Overview {
         let names: Vec<&str> = names.keys().map(String::as_str).collect();
         let is_shown = |name: &&&str| **name != SERVER_SERVICE && sees(Resource::Service(name));
         let shown: Vec<&str> = names.iter().filter(is_shown).copied().collect();
-        let mut making = Making {
+        let mut making = OverviewBuilder {
             state,
             history,
-            services: shown.iter().map(|name| Draft { name, ..Draft::default() }).collect(),
+            services: shown.iter().map(|name| ServiceRowBuilder { name, ..ServiceRowBuilder::default() }).collect(),
             places: BTreeMap::new(),
             troubles: Vec::new(),
         };
@@ -140,7 +140,7 @@ impl Overview {
         let nodes = visible.map(|(folded, node)| making.node(folded, node)).collect();
         let mut causes = cause::of(&making.troubles);
         let cause_count = causes.len();
-        causes.truncate(cause::TOLD_MAX);
+        causes.truncate(cause::CAUSES_LISTED_MAX);
         let services = making.services.into_iter().map(|draft| draft.row(history)).collect();
         let first_instances = state.instances.values().filter_map(|instances| instances.iter().next());
         let gateways = first_instances.filter(|one| gateway::KINDS.contains(&one.service.kind.as_str()));
@@ -151,7 +151,7 @@ impl Overview {
     }
 }
 
-impl<'a> Making<'a> {
+impl<'a> OverviewBuilder<'a> {
     /// Adds a node and its services.
     fn node(&mut self, folded: &'a String, node: &'a Node) -> NodeRow {
         let history = self.history;
@@ -185,7 +185,7 @@ impl<'a> Making<'a> {
             name: node.name.clone(),
             address: node.address.clone(),
             condition: story.last().map_or(Condition::Unknown, |(_, counts)| counts.of_service()),
-            story: timeline::shown(story, history.latest_ms()),
+            story: timeline::trim_for_chart(story, history.latest_ms()),
             services,
         }
     }
@@ -193,7 +193,7 @@ impl<'a> Making<'a> {
     /// Records a check if it needs attention.
     fn note(&mut self, check: &'a Check, services: BTreeSet<&'a str>) {
         let condition = Condition::of_check(check, Some(check.status));
-        if condition.is_trouble() {
+        if condition.needs_attention() {
             self.troubles.push(FailingCheck {
                 check,
                 condition,
@@ -204,14 +204,14 @@ impl<'a> Making<'a> {
     }
 }
 
-impl Draft<'_> {
+impl ServiceRowBuilder<'_> {
     fn row(self, history: &History) -> ServiceRow {
         let story = timeline::combined(&self.instances, history.since_ms(), Counts::of);
         ServiceRow {
             name: self.name.to_owned(),
             tags: self.tags,
             condition: story.last().map_or(Condition::Unchecked, |(_, counts)| counts.of_service()),
-            story: timeline::shown(story, history.latest_ms()),
+            story: timeline::trim_for_chart(story, history.latest_ms()),
         }
     }
 }

@@ -114,7 +114,7 @@ fn detail(history: &History, one: &HealthInstance) -> InstanceDetail {
         meta: BTreeMap::clone(&service.meta),
         condition,
         is_away: checks.iter().any(|check| check.id == SERF_HEALTH && check.condition == Condition::Failing),
-        story: timeline::shown(drawn, history.latest_ms()),
+        story: timeline::trim_for_chart(drawn, history.latest_ms()),
         checks,
     }
 }

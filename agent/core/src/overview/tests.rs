@@ -6,11 +6,11 @@ use super::{Overview, ServiceDetail};
 use crate::acl::Resource;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::{Check, Status};
-use crate::state::trial::{Trial, check, node, registration, service};
+use crate::state::trial::{StateHarness, check, node, registration, service};
 use Status::{Critical, Passing, Warning};
 
 /// Registers a node with the given services, each with one check.
-fn site(trial: &mut Trial, name: &str, services: &[(&str, Status, &str)]) {
+fn register_node(trial: &mut StateHarness, name: &str, services: &[(&str, Status, &str)]) {
     trial.add(registration(node(name), None, vec![check(SERF_HEALTH, "", Passing)]));
     for (service_name, status, output) in services {
         let check =
@@ -19,7 +19,7 @@ fn site(trial: &mut Trial, name: &str, services: &[(&str, Status, &str)]) {
     }
 }
 
-fn overview(trial: &Trial) -> Value {
+fn overview(trial: &StateHarness) -> Value {
     serde_json::to_value(Overview::of(&trial.state, &trial.history, &|_| true)).expect("it is plain data")
 }
 
@@ -31,9 +31,9 @@ fn rows(list: &Value, members: &[&str]) -> Value {
 
 #[test]
 fn an_unreachable_node_is_one_cause_for_all_its_services() {
-    let mut trial = Trial::new();
-    site(&mut trial, "till-1", &[("printer", Passing, ""), ("till", Passing, "")]);
-    site(&mut trial, "till-2", &[("till", Passing, "")]);
+    let mut trial = StateHarness::new();
+    register_node(&mut trial, "till-1", &[("printer", Passing, ""), ("till", Passing, "")]);
+    register_node(&mut trial, "till-2", &[("till", Passing, "")]);
     trial.now_ms += 5_000;
     trial.add(registration(node("till-1"), None, vec![check(SERF_HEALTH, "", Critical)]));
 
@@ -49,12 +49,16 @@ fn an_unreachable_node_is_one_cause_for_all_its_services() {
 
 #[test]
 fn the_same_failure_on_many_nodes_is_one_cause() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     for number in 1..=7 {
         let output = format!("dial tcp 10.0.0.{number}:9100: connection refused");
-        site(&mut trial, &format!("till-{number}"), &[("printer", Critical, &output), ("till", Warning, "slow")]);
+        register_node(
+            &mut trial,
+            &format!("till-{number}"),
+            &[("printer", Critical, &output), ("till", Warning, "slow")],
+        );
     }
-    site(&mut trial, "till-8", &[("printer", Critical, "no paper")]);
+    register_node(&mut trial, "till-8", &[("printer", Critical, "no paper")]);
     let causes = rows(&overview(&trial)["Causes"], &["Condition", "Service", "NodeCount", "Nodes"]);
     let first = json!(["till-1", "till-2", "till-3"]);
     let expected =
@@ -64,8 +68,8 @@ fn the_same_failure_on_many_nodes_is_one_cause() {
 
 #[test]
 fn maintenance_is_not_a_failure() {
-    let mut trial = Trial::new();
-    site(&mut trial, "n1", &[("web", Critical, "stopped")]);
+    let mut trial = StateHarness::new();
+    register_node(&mut trial, "n1", &[("web", Critical, "stopped")]);
     let sign = check("_service_maintenance:web", "web", Critical);
     trial.add(registration(node("n1"), None, vec![sign]));
     let seen = overview(&trial);
@@ -76,9 +80,9 @@ fn maintenance_is_not_a_failure() {
 
 #[test]
 fn unreadable_nodes_and_services_are_filtered_out() {
-    let mut trial = Trial::new();
-    site(&mut trial, "n1", &[("secret", Critical, "down"), ("web", Passing, "")]);
-    site(&mut trial, "n2", &[("web", Critical, "")]);
+    let mut trial = StateHarness::new();
+    register_node(&mut trial, "n1", &[("secret", Critical, "down"), ("web", Passing, "")]);
+    register_node(&mut trial, "n2", &[("web", Critical, "")]);
     let sees = |resource: Resource<'_>| !matches!(resource, Resource::Service("secret") | Resource::Node("n2"));
     let seen = serde_json::to_string(&Overview::of(&trial.state, &trial.history, &sees)).expect("it is plain data");
     assert!(!seen.contains("secret") && !seen.contains("n2") && !seen.contains("down"), "{seen}");
@@ -88,9 +92,9 @@ fn unreadable_nodes_and_services_are_filtered_out() {
 
 #[test]
 fn service_details_count_the_discoverable_instances() {
-    let mut trial = Trial::new();
-    site(&mut trial, "n1", &[("web", Passing, "")]);
-    site(&mut trial, "n2", &[("web", Passing, "")]);
+    let mut trial = StateHarness::new();
+    register_node(&mut trial, "n1", &[("web", Passing, "")]);
+    register_node(&mut trial, "n2", &[("web", Passing, "")]);
     trial.now_ms += 1_000;
     let failed = Check { output: "refused".to_owned(), ..check("of web", "web", Critical) };
     trial.add(registration(node("n2"), None, vec![failed]));

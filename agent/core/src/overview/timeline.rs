@@ -8,7 +8,7 @@ use crate::state::tables::{Check, UnixMs};
 pub type Timeline<T> = Vec<(UnixMs, T)>;
 
 /// The time span of a chart, in milliseconds.
-const SHOWN_MS: u64 = 3_600_000;
+const CHART_SPAN_MS: u64 = 3_600_000;
 
 /// A timeline with more steps than this is reduced to one step per minute.
 const STEPS_MAX: usize = 60;
@@ -45,8 +45,8 @@ pub(super) fn combined<T: PartialEq>(
 }
 
 /// Trims a timeline to a chart's time span. If it has too many steps, keeps the worst of each minute.
-pub(super) fn shown(mut story: Timeline<Counts>, latest_ms: UnixMs) -> Timeline<Counts> {
-    let from = latest_ms.saturating_sub(SHOWN_MS);
+pub(super) fn trim_for_chart(mut story: Timeline<Counts>, latest_ms: UnixMs) -> Timeline<Counts> {
+    let from = latest_ms.saturating_sub(CHART_SPAN_MS);
     let begins = story.iter().rposition(|(at, _)| *at <= from).unwrap_or(0);
     story.drain(..begins);
     if story.len() > STEPS_MAX {
@@ -89,12 +89,12 @@ mod tests {
     fn a_chart_covers_the_last_hour_and_keeps_short_failures() {
         let (failing, passing) = (Counts::of(&[Failing]), Counts::of(&[Passing]));
         let step = |number: u64| (number * 10_000, if number == 1_001 { failing } else { passing });
-        let all = shown((0..=1_200).map(step).collect(), 12_000_000);
+        let all = trim_for_chart((0..=1_200).map(step).collect(), 12_000_000);
         assert!(all.len() <= STEPS_MAX + 2, "{}", all.len());
         assert_eq!(all[0].0, 8_400_000);
         assert_eq!(all.iter().filter(|(_, counts)| *counts == failing).count(), 1);
         assert_eq!(all.last(), Some(&(12_000_000, passing)));
         let short = vec![(1, passing), (9_000_000, failing)];
-        assert_eq!(shown(short.clone(), 10_000_000), short);
+        assert_eq!(trim_for_chart(short.clone(), 10_000_000), short);
     }
 }

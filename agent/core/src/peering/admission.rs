@@ -123,7 +123,7 @@ mod tests {
         PeerInfo { datacenter: "dc1".to_owned(), trust_domain: trust_domain.to_owned() }
     }
 
-    fn come(secret: &str, authority: &[u8]) -> PeerHandshake {
+    fn handshake_with(secret: &str, authority: &[u8]) -> PeerHandshake {
         PeerHandshake {
             to: "id of east".to_owned(),
             from: "id of us".to_owned(),
@@ -135,7 +135,7 @@ mod tests {
     }
 
     /// Returns a state with an unused token for `east`.
-    fn invited() -> State {
+    fn state_with_unused_token() -> State {
         let mut state = State::default();
         let secret = Some(Digest::of(b"secret"));
         peer(&mut state, "east", Peer { id: "id of east".to_owned(), secret, ..Peer::default() });
@@ -144,43 +144,49 @@ mod tests {
 
     #[test]
     fn a_token_admits_one_cluster_which_can_then_reconnect() {
-        let mut state = invited();
+        let mut state = state_with_unused_token();
         let refused = |state: &State, who| state.admit_peer(&who).expect_err("a rejection").to_string();
-        assert!(refused(&state, come("guess", b"a")).contains("generate a new token"));
-        assert!(refused(&state, come("", b"")).contains("generate a new token"), "nobody has come yet");
+        assert!(refused(&state, handshake_with("guess", b"a")).contains("generate a new token"));
+        assert!(refused(&state, handshake_with("", b"")).contains("generate a new token"), "nobody has come yet");
 
-        let admitted = state.admit_peer(&come("secret", b"a")).expect("it has the secret");
+        let admitted = state.admit_peer(&handshake_with("secret", b"a")).expect("it has the secret");
         assert_eq!(admitted.name, "east");
         write(&mut state, admitted.change.expect("it is new"));
         let known = state.peer("east").expect("it is kept").content.known;
         assert_eq!((known.trust_domain.as_str(), known.secret), ("east.consul", None));
 
-        assert!(refused(&state, come("secret", b"b")).contains("used already"));
+        assert!(refused(&state, handshake_with("secret", b"b")).contains("used already"));
         let again = Admission { name: "east".to_owned(), change: None };
-        assert_eq!(state.admit_peer(&come("", b"a")), Ok(again), "nothing is new");
+        assert_eq!(state.admit_peer(&handshake_with("", b"a")), Ok(again), "nothing is new");
         write(&mut state, super::super::delete("east"));
-        assert_eq!(refused(&state, come("", b"a")), Disconnect::Deleted.to_wire());
+        assert_eq!(refused(&state, handshake_with("", b"a")), Disconnect::Deleted.to_wire());
     }
 
     #[test]
     fn the_current_peer_stays_admitted_until_a_newer_token_is_used() {
-        let mut state = invited();
-        let first = state.admit_peer(&come("secret", b"a")).expect("it has the secret");
+        let mut state = state_with_unused_token();
+        let first = state.admit_peer(&handshake_with("secret", b"a")).expect("it has the secret");
         write(&mut state, first.change.expect("it is new"));
         let known = state.peer("east").expect("it is kept").content.known;
         peer(&mut state, "east", Peer { secret: Some(Digest::of(b"newer")), ..known });
 
-        assert_eq!(state.admit_peer(&come("", b"a")).expect("it is the peer").change, None);
-        let other = state.admit_peer(&come("newer", b"b")).expect("it has the secret");
+        assert_eq!(state.admit_peer(&handshake_with("", b"a")).expect("it is the peer").change, None);
+        let other = state.admit_peer(&handshake_with("newer", b"b")).expect("it has the secret");
         write(&mut state, other.change.expect("it is another cluster"));
-        assert!(state.admit_peer(&come("", b"a")).is_err(), "another has its place");
+        assert!(state.admit_peer(&handshake_with("", b"a")).is_err(), "another has its place");
     }
 
     #[test]
     fn a_peer_cannot_claim_another_peers_trust_domain() {
-        let mut state = invited();
+        let mut state = state_with_unused_token();
         peer(&mut state, "west", Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() });
-        assert!(state.admit_peer(&come("secret", b"a")).expect_err("west has it").to_string().contains("east.consul"));
+        assert!(
+            state
+                .admit_peer(&handshake_with("secret", b"a"))
+                .expect_err("west has it")
+                .to_string()
+                .contains("east.consul")
+        );
         assert!(state.update_peer_info("east", about("east.consul")).is_err());
         assert_eq!(
             state.update_peer_info("west", about("east.consul")).map(|change| change.is_some()),

@@ -128,7 +128,7 @@ fn is_whole(number: &serde_json::Number) -> bool {
 }
 
 /// Appends a segment to a JSON pointer.
-fn below(pointer: &str, name: &str) -> String {
+fn child_pointer(pointer: &str, name: &str) -> String {
     format!("{pointer}/{}", name.replace('~', "~0").replace('/', "~1"))
 }
 

@@ -103,7 +103,7 @@ pub struct Dns {
 pub const HIDDEN: &str = "<hidden>";
 
 /// The index key of the catch-all template. User-defined names cannot contain NUL.
-const EVERY_NAME: &str = "\0";
+const CATCH_ALL_NAME: &str = "\0";
 
 impl Query {
     /// Decodes a document. Returns `None` if this version cannot parse it.
@@ -137,7 +137,7 @@ impl Query {
     pub fn document(&self) -> Document {
         let text = serde_json::to_string(self).expect("a prepared query is serializable");
         let name = match self.name.is_empty() {
-            true => self.is_template().then(|| EVERY_NAME.to_owned()),
+            true => self.is_template().then(|| CATCH_ALL_NAME.to_owned()),
             false => Some(self.name.to_ascii_lowercase()),
         };
         Document { names: Vec::from_iter(name), ..Document::new(Collection::Query, &self.id, text.into()) }
@@ -245,7 +245,7 @@ impl Query {
 
     /// Returns the failover datacenters in order. `nearest` lists the other datacenters, nearest first.
     #[must_use]
-    pub fn elsewhere(&self, nearest: &[String]) -> Vec<String> {
+    pub fn failover_datacenters(&self, nearest: &[String]) -> Vec<String> {
         let Failover { nearest_n, datacenters, .. } = &self.service.failover;
         let count = usize::try_from(*nearest_n).unwrap_or(0);
         let mut all: Vec<String> = nearest.iter().take(count).cloned().collect();
@@ -272,34 +272,34 @@ mod tests {
     use super::*;
     use crate::state::command::{Command, Reply};
     use crate::state::tables::{Check, DocumentOp, Service};
-    use crate::state::trial::{Trial, check, node, registration, service, session};
+    use crate::state::trial::{StateHarness, check, node, registration, service, session};
     use Status::{Critical, Passing, Warning};
 
     fn query(value: Value) -> Query {
         serde_json::from_value(value).expect("it is well formed")
     }
 
-    fn put(trial: &mut Trial, query: &Query) {
+    fn put(trial: &mut StateHarness, query: &Query) {
         assert_eq!(query.check(), Ok(()));
         let op = DocumentOp::Put { document: Box::new(query.document()), cas: None };
         assert_eq!(trial.apply(Command::Documents(vec![op])), Reply::Bool(true));
     }
 
-    fn web(trial: &mut Trial, id: &str, tags: &[&str], status: Status) {
+    fn web(trial: &mut StateHarness, id: &str, tags: &[&str], status: Status) {
         let tags = tags.iter().map(|tag| (*tag).to_owned()).collect();
         let web = Service { tags, ..service(id, "web") };
         let check = Check { name: "c".to_owned(), ..check(&format!("c-{id}"), id, status) };
         trial.add(registration(node("n1"), Some(web), vec![check]));
     }
 
-    fn found(trial: &Trial, asked: &str) -> Option<Vec<String>> {
+    fn found(trial: &StateHarness, asked: &str) -> Option<Vec<String>> {
         let query = Query::find(&trial.state, asked).expect("it is no template")?;
         Some(query.instances(&trial.state).iter().map(|one| one.service.id.clone()).collect())
     }
 
     #[test]
     fn a_query_returns_the_matching_instances() {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         for (id, tags, status) in [("w1", &["a", "b"][..], Passing), ("w2", &["b"], Warning), ("w3", &["b"], Critical)]
         {
             web(&mut trial, id, tags, status);
@@ -329,7 +329,7 @@ mod tests {
 
     #[test]
     fn a_template_matches_names_by_prefix() {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         web(&mut trial, "w1", &["a"], Passing);
         let template = |regexp: &str| json!({"Type": "name_prefix_match", "Regexp": regexp});
         let geo = json!({"ID": "g", "Name": "geo-", "Template": template("^geo-(.*?)-([^-]+?)$"),
@@ -345,7 +345,7 @@ mod tests {
 
     #[test]
     fn a_query_is_deleted_with_its_session() {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         trial.add(registration(node("n1"), None, vec![]));
         trial.session(session("s1", "n1", &[]));
         put(&mut trial, &query(json!({"ID": "q", "Session": "s1", "Service": {"Service": "web"}})));
@@ -358,6 +358,6 @@ mod tests {
     fn failover_tries_the_nearest_datacenters_then_the_listed_ones() {
         let query = query(json!({"Service": {"Failover": {"NearestN": 2, "Datacenters": ["dc3", "dc9"]}}}));
         let nearest = ["dc2", "dc3", "dc4"].map(str::to_owned);
-        assert_eq!(query.elsewhere(&nearest), ["dc2", "dc3", "dc9"]);
+        assert_eq!(query.failover_datacenters(&nearest), ["dc2", "dc3", "dc9"]);
     }
 }

@@ -4,7 +4,7 @@ use agent_compat::go;
 use regex::{Captures, Regex};
 
 use super::{Query, ServiceQuery};
-use crate::interpolation::{Fault, fill};
+use crate::interpolation::{InterpolationError, fill};
 
 /// The largest compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
@@ -14,7 +14,7 @@ fn pattern(text: &str) -> Result<Regex, String> {
 }
 
 /// Returns the strings that may contain variables, each with its field path.
-fn texts(wanted: &mut ServiceQuery) -> Vec<(String, &mut String)> {
+fn interpolated_fields(wanted: &mut ServiceQuery) -> Vec<(String, &mut String)> {
     let ServiceQuery { service, failover, ignore_check_ids, near, tags, node_meta, service_meta, .. } = wanted;
     let mut texts = vec![("Service".to_owned(), service), ("Near".to_owned(), near)];
     for (place, list) in
@@ -53,10 +53,10 @@ pub(super) fn check(query: &Query) -> Result<(), String> {
         return Err(format!("Bad Template.Type '{}'", template.kind));
     }
     pattern(&template.regexp).map_err(|why| format!("Bad Regexp: {why}"))?;
-    for (place, text) in texts(&mut query.service.clone()) {
+    for (place, text) in interpolated_fields(&mut query.service.clone()) {
         fill(text, |variable| value(variable, "", "", None)).map_err(|fault| match fault {
-            Fault::Open { .. } => format!("Bad format '{text}' in Service.{place}: {fault}"),
-            Fault::Unknown { .. } => format!("Bad evaluation for '{text}' in Service.{place}: {fault}"),
+            InterpolationError::Open { .. } => format!("Bad format '{text}' in Service.{place}: {fault}"),
+            InterpolationError::Unknown { .. } => format!("Bad evaluation for '{text}' in Service.{place}: {fault}"),
         })?;
     }
     Ok(())
@@ -66,7 +66,7 @@ pub(super) fn check(query: &Query) -> Result<(), String> {
 pub(super) fn rendered(query: &Query, asked: &str) -> Query {
     let found = pattern(&query.template.regexp).ok().and_then(|pattern| pattern.captures(asked));
     let mut query = query.clone();
-    for (_, text) in texts(&mut query.service) {
+    for (_, text) in interpolated_fields(&mut query.service) {
         // A string that cannot be interpolated was written by a newer version. Leave it unchanged.
         if let Ok(filled) = fill(text, |variable| value(variable, asked, &query.name, found.as_ref())) {
             *text = filled;

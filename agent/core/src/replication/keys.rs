@@ -72,7 +72,7 @@ impl Rule {
     }
 
     /// Maps a source key to its local key. Returns `None` if the key is not replicated.
-    fn here(&self, there: &str) -> Option<String> {
+    fn local_key(&self, there: &str) -> Option<String> {
         let rest = there.strip_prefix(&self.source).filter(|_| !self.excludes(there))?;
         Some(format!("{}{rest}", self.destination()))
     }
@@ -87,7 +87,7 @@ impl Rule {
     /// Whether the key that selects this plugin's version is replicated under its own name.
     #[must_use]
     pub fn covers_plugin(&self, name: &str) -> bool {
-        self.here(&plugin::key(name)) == Some(plugin::key(name))
+        self.local_key(&plugin::key(name)) == Some(plugin::key(name))
     }
 
     fn excludes(&self, there: &str) -> bool {
@@ -102,7 +102,7 @@ impl Rule {
         let mut ops = Vec::new();
         let mut there = BTreeSet::new();
         for Entry { key, flags, value } in news.changed {
-            let Some(here) = self.here(&key) else { continue };
+            let Some(here) = self.local_key(&key) else { continue };
             let value = STANDARD
                 .decode(value.unwrap_or_default())
                 .map_err(|error| format!("could not decode the value of {key}: {error}"))?;
@@ -115,7 +115,7 @@ impl Rule {
             }
         }
         let gone: Vec<String> = match news.reset && !news.is_partial {
-            false => news.deleted.iter().filter_map(|key| self.here(key)).collect(),
+            false => news.deleted.iter().filter_map(|key| self.local_key(key)).collect(),
             true => {
                 let ours = state.kv_list(self.destination()).value.into_iter().map(|entry| entry.key.to_string());
                 let is_kept = |here: &String| {
@@ -179,7 +179,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::state::trial::Trial;
+    use crate::state::trial::StateHarness;
 
     fn rule() -> Rule {
         let (datacenter, source) = ("dc1".to_owned(), "app/".to_owned());
@@ -194,7 +194,7 @@ mod tests {
     }
 
     /// Applies the plan, and returns the number of transactions and the resulting keys.
-    fn copied(trial: &mut Trial, news: KeyChanges) -> (usize, Vec<String>) {
+    fn replicate_keys(trial: &mut StateHarness, news: KeyChanges) -> (usize, Vec<String>) {
         let commands = rule().plan(news, &trial.state).expect("the values can be read");
         let count = commands.len();
         commands.into_iter().for_each(|command| drop(trial.apply(command)));
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn local_keys_converge_to_the_source() {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         for key in ["copy/old", "copy/own/x", "other"] {
             let write = KvWrite { key: key.to_owned(), ..KvWrite::default() };
             trial.apply(Command::Kv(KvOp::Set(write)));
@@ -217,22 +217,25 @@ mod tests {
             all.sort();
             all
         };
-        assert_eq!(copied(&mut trial, news(true, &[], &all)), (1, with(&["copy/a=1", "copy/b="])));
-        assert_eq!(copied(&mut trial, news(true, &[], &all)).0, 0, "nothing is written twice");
+        assert_eq!(replicate_keys(&mut trial, news(true, &[], &all)), (1, with(&["copy/a=1", "copy/b="])));
+        assert_eq!(replicate_keys(&mut trial, news(true, &[], &all)).0, 0, "nothing is written twice");
         let changed = news(false, &["app/b", "app/own/x", "app/never"], &[("app/a", "2")]);
-        assert_eq!(copied(&mut trial, changed), (1, with(&["copy/a=2"])));
+        assert_eq!(replicate_keys(&mut trial, changed), (1, with(&["copy/a=2"])));
         let unseen = KeyChanges { is_partial: true, ..news(true, &[], &[]) };
-        assert_eq!(copied(&mut trial, unseen).0, 0, "who may see nothing removes nothing");
-        assert_eq!(copied(&mut trial, news(true, &[], &[])), (1, with(&[])));
+        assert_eq!(replicate_keys(&mut trial, unseen).0, 0, "who may see nothing removes nothing");
+        assert_eq!(replicate_keys(&mut trial, news(true, &[], &[])), (1, with(&[])));
     }
 
     #[test]
     fn many_keys_take_several_transactions() {
         let names: Vec<String> = (0..=OPS_MAX).map(|number| format!("app/{number}")).collect();
         let many: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "x")).collect();
-        assert_eq!(copied(&mut Trial::new(), news(false, &[], &many)).0, 2);
+        assert_eq!(replicate_keys(&mut StateHarness::new(), news(false, &[], &many)).0, 2);
         let large = "x".repeat(VALUE_BYTES_MAX);
-        assert_eq!(copied(&mut Trial::new(), news(false, &[], &[("app/a", &large), ("app/b", &large)])).0, 2);
+        assert_eq!(
+            replicate_keys(&mut StateHarness::new(), news(false, &[], &[("app/a", &large), ("app/b", &large)])).0,
+            2
+        );
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub struct RecordChanges {
 
 /// Returns the changes to these collections since an index. Topics: those of the collections.
 #[must_use]
-pub fn news(state: &State, collections: &[Collection], since: Index) -> QueryResult<RecordChanges> {
+pub fn record_changes_since(state: &State, collections: &[Collection], since: Index) -> QueryResult<RecordChanges> {
     let lists: Vec<_> = collections.iter().map(|collection| state.document_list(*collection)).collect();
     let index = lists.iter().map(|list| list.index).max().unwrap_or(1);
     let since = if since > index { 0 } else { since };
@@ -151,27 +151,32 @@ mod tests {
     use super::*;
     use crate::mesh::Entry;
     use crate::state::command::Reply;
-    use crate::state::trial::Trial;
+    use crate::state::trial::StateHarness;
 
-    fn put(trial: &mut Trial, collection: Collection, id: &str, name: &str, members: serde_json::Value) {
+    fn put(trial: &mut StateHarness, collection: Collection, id: &str, name: &str, members: serde_json::Value) {
         let mut record = Record::new(collection, id, name);
         record.members = members.as_object().expect("an object").clone();
         let op = DocumentOp::Put { document: Box::new(record.document()), cas: None };
         assert_eq!(trial.apply(Command::Documents(vec![op])), Reply::Bool(true));
     }
 
-    fn delete(trial: &mut Trial, collection: Collection, id: &str) {
+    fn delete(trial: &mut StateHarness, collection: Collection, id: &str) {
         let op = DocumentOp::Delete { collection, id: id.to_owned(), cas: None };
         trial.apply(Command::Documents(vec![op]));
     }
 
     /// Replicates the changes since an index. Returns the next index and the records with name conflicts.
-    fn copy(primary: &Trial, other: &mut Trial, since: Index) -> (Index, Vec<String>) {
+    fn copy(primary: &StateHarness, other: &mut StateHarness, since: Index) -> (Index, Vec<String>) {
         copy_of(ACCESS, primary, other, since)
     }
 
-    fn copy_of(what: &[Collection], primary: &Trial, other: &mut Trial, since: Index) -> (Index, Vec<String>) {
-        let QueryResult { index, value } = news(&primary.state, what, since);
+    fn copy_of(
+        what: &[Collection],
+        primary: &StateHarness,
+        other: &mut StateHarness,
+        since: Index,
+    ) -> (Index, Vec<String>) {
+        let QueryResult { index, value } = record_changes_since(&primary.state, what, since);
         let sent = postcard::to_allocvec(&value).expect("it is plain data");
         let (commands, in_the_way) = plan(postcard::from_bytes(&sent).expect("the same"), what, "dc1", &other.state);
         for command in commands {
@@ -180,13 +185,13 @@ mod tests {
         (index, in_the_way)
     }
 
-    fn names(trial: &Trial, collection: Collection) -> Vec<String> {
+    fn names(trial: &StateHarness, collection: Collection) -> Vec<String> {
         trial.state.document_list(collection).value.iter().map(|document| document.names[0].clone()).collect()
     }
 
     #[test]
     fn replicas_track_their_source_records() {
-        let (mut primary, mut other) = (Trial::new(), Trial::new());
+        let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
         put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "x"}));
         put(&mut primary, Collection::AclPolicy, "p2", "write", json!({"Rules": "y"}));
         put(&mut primary, Collection::AclToken, "t1", "secret", json!({"Policies": ["p1"]}));
@@ -213,7 +218,7 @@ mod tests {
 
     #[test]
     fn local_records_are_not_overwritten() {
-        let (mut primary, mut other) = (Trial::new(), Trial::new());
+        let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
         put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "theirs"}));
         put(&mut primary, Collection::AclRole, "r1", "ops", json!({"Policies": ["p1"]}));
         put(&mut other, Collection::AclPolicy, "p9", "read", json!({"Rules": "ours"}));
@@ -227,15 +232,15 @@ mod tests {
     }
     #[test]
     fn config_entries_are_replicated_without_overwriting_local_ones() {
-        let write = |trial: &mut Trial, name: &str, protocol: &str| {
+        let write = |trial: &mut StateHarness, name: &str, protocol: &str| {
             let entry = json!({"Kind": "service-defaults", "Name": name, "Protocol": protocol});
             trial.apply(Command::Documents(vec![Entry::read(&entry).expect("it is one").put(None)]));
         };
-        let protocols = |trial: &Trial| {
+        let protocols = |trial: &StateHarness| {
             let all = Entry::list(&trial.state, None).into_iter();
             all.map(|entry| format!("{} {} {}", entry.name, entry.text("Protocol"), entry.source)).collect::<Vec<_>>()
         };
-        let (mut primary, mut other) = (Trial::new(), Trial::new());
+        let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
         write(&mut primary, "web", "http");
         write(&mut primary, "db", "tcp");
         write(&mut other, "db", "grpc");

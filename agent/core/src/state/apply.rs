@@ -13,7 +13,7 @@ use super::write::Write;
 pub fn apply(state: &mut State, index: Index, proposal: &Proposal) -> ApplyResult {
     state.index = index;
     let mut write = Write::new(state, index, proposal.now_ms);
-    write.forget_old_restore();
+    write.expire_stale_restore();
     let reply = proposal.command.run(&mut write);
     ApplyResult { index, reply, changes: write.touched.into_iter().collect(), turns: write.turns }
 }

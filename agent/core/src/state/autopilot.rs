@@ -84,22 +84,22 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::trial::Trial;
+    use crate::state::trial::StateHarness;
     use crate::state::{Command, snapshot};
 
-    fn put(trial: &mut Trial, min_quorum: u64, cas: Option<Index>) -> Reply {
+    fn put(trial: &mut StateHarness, min_quorum: u64, cas: Option<Index>) -> Reply {
         let config = AutopilotConfig { min_quorum, create_index: 77, modify_index: 88, ..AutopilotConfig::default() };
         trial.apply(Command::Autopilot { config: Box::new(config), cas })
     }
 
     /// Returns the record's minimum quorum, create index and modify index.
-    fn stored(trial: &Trial) -> Option<(u64, Index, Index)> {
+    fn stored(trial: &StateHarness) -> Option<(u64, Index, Index)> {
         trial.state.autopilot.as_ref().map(|config| (config.min_quorum, config.create_index, config.modify_index))
     }
 
     #[test]
     fn an_update_keeps_the_create_index() {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         assert_eq!(put(&mut trial, 1, None), Reply::Done);
         assert_eq!(stored(&trial), Some((1, 10, 10)));
         assert_eq!(put(&mut trial, 1, None), Reply::Done);
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn check_and_set_compares_the_modify_index() {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         assert_eq!(put(&mut trial, 1, Some(9)), Reply::Bool(false));
         assert_eq!(put(&mut trial, 2, Some(0)), Reply::Bool(true));
         assert_eq!(put(&mut trial, 3, Some(0)), Reply::Bool(false));
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn the_config_survives_a_snapshot_round_trip() {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         put(&mut trial, 5, None);
         assert_eq!(snapshot::decode(&snapshot::encode(&trial.state)), Ok(trial.state));
     }

@@ -98,7 +98,7 @@ impl Collection {
     }
 
     /// Whether token permissions depend on the collection.
-    fn grants_rights(self) -> bool {
+    fn affects_permissions(self) -> bool {
         matches!(self, Collection::AclToken | Collection::AclPolicy | Collection::AclRole)
     }
 
@@ -331,7 +331,7 @@ impl Documents {
     /// Sets the change indexes of a collection.
     pub(super) fn set_indexes(&mut self, collection: Collection, indexes: DocumentIndexes) {
         self.indexes.insert(collection, indexes);
-        if collection.grants_rights() {
+        if collection.affects_permissions() {
             self.permissions_index = self.permissions_index.max(indexes.changed);
         }
     }
@@ -529,7 +529,7 @@ pub(super) fn invariants(state: &State) -> Result<(), String> {
         let changed = state.document_indexes(document.collection).changed;
         indexes_in_order("documents", [(document.create_index, document.modify_index)].into_iter(), changed)?;
     }
-    let granting = indexes.iter().filter(|(collection, _)| collection.grants_rights());
+    let granting = indexes.iter().filter(|(collection, _)| collection.affects_permissions());
     let latest = granting.map(|(_, indexes)| indexes.changed).max().unwrap_or(0);
     ensure(latest == *permissions_index, || {
         format!("the latest ACL change has index {latest}, but the recorded index is {permissions_index}")

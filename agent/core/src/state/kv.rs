@@ -36,7 +36,7 @@ const LOCK_DELAY_MS_MAX: u64 = 60_000;
 impl State {
     /// Whether any key is under a lock delay at `now_ms`.
     pub fn has_lock_delay(&self, now_ms: UnixMs) -> bool {
-        self.lock_delays.values().any(|until_ms| delays(*until_ms, now_ms))
+        self.lock_delays.values().any(|until_ms| is_lock_delay_active(*until_ms, now_ms))
     }
 
     /// Looks up a key. The index is that of its last change or deletion. Topic: `KvKey`.
@@ -191,7 +191,7 @@ impl Write<'_> {
         if !self.state.sessions.contains_key(session) {
             return Err(Refusal::InvalidSession(session.clone()));
         }
-        if self.state.lock_delays.get(&write.key).is_some_and(|until_ms| delays(*until_ms, self.now_ms)) {
+        if self.state.lock_delays.get(&write.key).is_some_and(|until_ms| is_lock_delay_active(*until_ms, self.now_ms)) {
             return Ok(KvOutcome::LockDelay);
         }
         let lock_index = match self.state.kv.get(&write.key) {
@@ -313,7 +313,7 @@ impl Write<'_> {
         }
         self.state.reap_directories();
         let now_ms = self.now_ms;
-        let over = self.state.lock_delays.iter().filter(|(_, until_ms)| !delays(**until_ms, now_ms));
+        let over = self.state.lock_delays.iter().filter(|(_, until_ms)| !is_lock_delay_active(**until_ms, now_ms));
         let over: Vec<String> = over.take(REAPED_MAX).map(|(key, _)| key.clone()).collect();
         for key in over {
             self.state.lock_delays.remove(&key);
@@ -323,7 +323,7 @@ impl Write<'_> {
 
 /// Whether a lock delay is active. A remaining time above the maximum means that the clock has been set back. Such a
 /// delay is ignored, or it would block the lock for the length of the jump.
-fn delays(until_ms: u64, now_ms: u64) -> bool {
+fn is_lock_delay_active(until_ms: u64, now_ms: u64) -> bool {
     until_ms > now_ms && until_ms - now_ms <= LOCK_DELAY_MS_MAX
 }
 

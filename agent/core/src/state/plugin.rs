@@ -124,14 +124,14 @@ pub enum VersionSelector {
 
 /// A plugin and the version that its KV key selects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PluginFound {
+pub struct ResolvedPlugin {
     /// The record.
     pub plugin: Arc<Plugin>,
     /// The selected version.
     pub wanted: VersionSelector,
 }
 
-impl PluginFound {
+impl ResolvedPlugin {
     /// Returns the selected version, if it exists.
     pub fn version(&self) -> Option<&PluginVersion> {
         match self.wanted {
@@ -153,7 +153,7 @@ impl Topic {
 
 impl State {
     /// Looks up a plugin. Topics: `plugin`, and `KvKey` of [`key`].
-    pub fn plugin(&self, name: &str) -> QueryResult<Option<PluginFound>> {
+    pub fn plugin(&self, name: &str) -> QueryResult<Option<ResolvedPlugin>> {
         let wanted = self.kv_get_ref(&key(name)).index;
         let plugin = self.plugins.get(name);
         let index = plugin.map_or(self.plugin_indexes.extinction, |plugin| plugin.modify_index).max(wanted);
@@ -161,14 +161,14 @@ impl State {
     }
 
     /// Lists all plugins, sorted by name. Topics: `PLUGINS`, and `KvPrefix` of [`KEY_PREFIX`].
-    pub fn plugin_list(&self) -> QueryResult<Vec<PluginFound>> {
+    pub fn plugin_list(&self) -> QueryResult<Vec<ResolvedPlugin>> {
         let wanted = self.kv_prefix_index(KEY_PREFIX);
         let value = self.plugins.values().map(|plugin| self.plugin_found(plugin)).collect();
         QueryResult { index: self.plugin_indexes.changed.max(wanted), value }
     }
 
-    fn plugin_found(&self, plugin: &Arc<Plugin>) -> PluginFound {
-        PluginFound { plugin: Arc::clone(plugin), wanted: self.plugin_wanted(plugin) }
+    fn plugin_found(&self, plugin: &Arc<Plugin>) -> ResolvedPlugin {
+        ResolvedPlugin { plugin: Arc::clone(plugin), wanted: self.plugin_wanted(plugin) }
     }
 
     fn plugin_wanted(&self, plugin: &Plugin) -> VersionSelector {

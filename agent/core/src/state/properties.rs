@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use super::catalog::{CheckState, SERF_HEALTH};
 use super::command::{CatalogVerb, Command, KvOp, KvWrite, Proposal, Register, Reply, TxnOp};
 use super::tables::{Check, Index, Node, Service, Session, SessionBehavior, State, Status};
-use super::trial::Trial;
+use super::trial::StateHarness;
 use super::{QueryResult, snapshot, trial};
 use crate::watch::Topic;
 
@@ -153,7 +153,7 @@ pub struct Observation {
     value: String,
 }
 
-pub fn seen<T: std::fmt::Debug>(answer: QueryResult<T>) -> Observation {
+pub fn observe_result<T: std::fmt::Debug>(answer: QueryResult<T>) -> Observation {
     Observation { index: answer.index, value: format!("{:?}", answer.value) }
 }
 
@@ -162,38 +162,38 @@ fn queries(state: &State) -> Vec<Query> {
     let mut all = Vec::new();
     let mut ask = |what: String, topic: Topic, seen: Observation| all.push(Query { what, topics: vec![topic], seen });
     for key in KEYS {
-        ask(format!("kv_get {key}"), Topic::KvKey(key.to_string()), seen(state.kv_get(key)));
+        ask(format!("kv_get {key}"), Topic::KvKey(key.to_string()), observe_result(state.kv_get(key)));
     }
     for prefix in PREFIXES {
         let topic = Topic::KvPrefix(prefix.to_string());
-        ask(format!("kv_list {prefix}"), topic.clone(), seen(state.kv_list(prefix)));
-        ask(format!("kv_keys {prefix}"), topic, seen(state.kv_keys(prefix, "/")));
+        ask(format!("kv_list {prefix}"), topic.clone(), observe_result(state.kv_list(prefix)));
+        ask(format!("kv_keys {prefix}"), topic, observe_result(state.kv_keys(prefix, "/")));
     }
     for name in ["n1", "n2", &trial::id('x'), &trial::id('y')] {
-        ask(format!("node {name}"), Topic::node(name), seen(state.node(name)));
-        ask(format!("node_services {name}"), Topic::node_services(name), seen(state.node_services(name)));
-        ask(format!("node_checks {name}"), Topic::node(name), seen(state.node_checks(name)));
-        ask(format!("node_sessions {name}"), Topic::SESSIONS, seen(state.node_sessions(name)));
+        ask(format!("node {name}"), Topic::node(name), observe_result(state.node(name)));
+        ask(format!("node_services {name}"), Topic::node_services(name), observe_result(state.node_services(name)));
+        ask(format!("node_checks {name}"), Topic::node(name), observe_result(state.node_checks(name)));
+        ask(format!("node_sessions {name}"), Topic::SESSIONS, observe_result(state.node_sessions(name)));
     }
     for meta in [BTreeMap::new(), BTreeMap::from([("rack".to_string(), "1".to_string())])] {
-        ask(format!("node_list {meta:?}"), Topic::Nodes, seen(state.node_list(&meta)));
-        ask(format!("service_list {meta:?}"), Topic::Services, seen(state.service_list(&meta)));
+        ask(format!("node_list {meta:?}"), Topic::Nodes, observe_result(state.node_list(&meta)));
+        ask(format!("service_list {meta:?}"), Topic::Services, observe_result(state.service_list(&meta)));
     }
     for name in SERVICES {
         let topic = Topic::service(name);
         let tags = ["red".to_string()];
         let instances = Topic::service_instances(name);
-        ask(format!("service_instances {name}"), instances, seen(state.service_instances(name, &tags)));
-        ask(format!("health_instances {name}"), topic.clone(), seen(state.health_instances(name, &[])));
-        ask(format!("service_checks {name}"), topic, seen(state.service_checks(name)));
+        ask(format!("service_instances {name}"), instances, observe_result(state.service_instances(name, &tags)));
+        ask(format!("health_instances {name}"), topic.clone(), observe_result(state.health_instances(name, &[])));
+        ask(format!("service_checks {name}"), topic, observe_result(state.service_checks(name)));
     }
     for wanted in [CheckState::Any, CheckState::Only(Status::Critical)] {
-        ask(format!("checks {wanted:?}"), Topic::Checks, seen(state.checks_in_state(wanted)));
+        ask(format!("checks {wanted:?}"), Topic::Checks, observe_result(state.checks_in_state(wanted)));
     }
     for id in SESSIONS {
-        ask(format!("session {id}"), Topic::session(id), seen(state.session(id)));
+        ask(format!("session {id}"), Topic::session(id), observe_result(state.session(id)));
     }
-    ask("session_list".to_string(), Topic::SESSIONS, seen(state.session_list()));
+    ask("session_list".to_string(), Topic::SESSIONS, observe_result(state.session_list()));
     all
 }
 
@@ -202,7 +202,7 @@ fn queries(state: &State) -> Vec<Query> {
 /// # Errors
 /// An index decreased, or a blocking query would miss a change.
 pub fn no_change_is_missed(commands: Vec<Command>, queries: fn(&State) -> Vec<Query>) -> Result<(), TestCaseError> {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let mut before = queries(&trial.state);
     for command in commands {
         trial.now_ms += 500;
@@ -236,7 +236,7 @@ pub fn damage() -> impl Strategy<Value = Damage> {
 
 /// Decodes a corrupted command and snapshot. Decoding may fail, but must not panic.
 pub fn read_damaged(command: Command, damage: &Damage) {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.apply(command.clone());
     let proposal = Proposal { id: 1, now_ms: 2, command };
     for mut bytes in [proposal.encode(), snapshot::encode(&trial.state)] {
@@ -261,7 +261,7 @@ proptest! {
 
     #[test]
     fn the_kv_store_behaves_like_a_map(ops in prop::collection::vec(kv_op(), 1..60)) {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         let mut model: BTreeMap<String, (KvWrite, Index)> = BTreeMap::new();
         for op in ops {
             let reply = trial.kv(op.clone());

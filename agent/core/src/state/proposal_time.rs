@@ -22,7 +22,7 @@ pub struct ProposalTime {
 impl ProposalTime {
     /// Returns the timestamp for a proposal made at `now`, when the wall clock reads `wall_ms`. `matters` reports
     /// whether a replicated deadline is still pending at a given time.
-    pub fn tell(&mut self, now: Instant, wall_ms: UnixMs, matters: impl FnOnce(UnixMs) -> bool) -> UnixMs {
+    pub fn timestamp(&mut self, now: Instant, wall_ms: UnixMs, matters: impl FnOnce(UnixMs) -> bool) -> UnixMs {
         let steady_ms = self.followed.map_or(wall_ms, |(at, then_ms)| {
             let passed: Duration = now.saturating_since(at);
             then_ms.saturating_add(u64::try_from(passed.as_millis()).unwrap_or(u64::MAX))
@@ -51,19 +51,19 @@ mod tests {
         for (before, after) in [(5_000, TODAY_MS), (TODAY_MS, 5_000)] {
             let mut time = ProposalTime::default();
             let end = before + 15_000;
-            assert_eq!(time.tell(at(0), before, until_ms(end)), before);
-            assert_eq!(time.tell(at(10), after + 10_000, until_ms(end)), before + 10_000);
-            assert_eq!(time.tell(at(14), after + 14_000, until_ms(end)), before + 14_000);
-            assert_eq!(time.tell(at(15), after + 15_000, until_ms(end)), after + 15_000);
-            assert_eq!(time.tell(at(16), after + 16_000, |_| true), after + 16_000);
+            assert_eq!(time.timestamp(at(0), before, until_ms(end)), before);
+            assert_eq!(time.timestamp(at(10), after + 10_000, until_ms(end)), before + 10_000);
+            assert_eq!(time.timestamp(at(14), after + 14_000, until_ms(end)), before + 14_000);
+            assert_eq!(time.timestamp(at(15), after + 15_000, until_ms(end)), after + 15_000);
+            assert_eq!(time.timestamp(at(16), after + 16_000, |_| true), after + 16_000);
         }
     }
 
     #[test]
     fn a_small_clock_adjustment_is_adopted_immediately() {
         let mut time = ProposalTime::default();
-        time.tell(at(0), TODAY_MS, |_| true);
-        assert_eq!(time.tell(at(1), TODAY_MS + 1_900, |_| true), TODAY_MS + 1_900);
-        assert_eq!(time.tell(at(2), TODAY_MS + 2_000, |_| true), TODAY_MS + 2_000);
+        time.timestamp(at(0), TODAY_MS, |_| true);
+        assert_eq!(time.timestamp(at(1), TODAY_MS + 1_900, |_| true), TODAY_MS + 1_900);
+        assert_eq!(time.timestamp(at(2), TODAY_MS + 2_000, |_| true), TODAY_MS + 2_000);
     }
 }

@@ -47,7 +47,7 @@ pub(super) enum Rules {
 }
 
 /// How long to wait for the next chunk before discarding the staged ones.
-const PATIENCE_MS: u64 = 600_000;
+const CHUNK_TIMEOUT_MS: u64 = 600_000;
 
 /// A chunk of a snapshot that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,12 +96,12 @@ impl RestoreDraft {
 }
 
 /// Reads staged chunks, and frees each one that has been read.
-struct Pieces {
+struct StagedChunkReader {
     pieces: VecDeque<Arc<[u8]>>,
     at: usize,
 }
 
-impl Read for Pieces {
+impl Read for StagedChunkReader {
     fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
         while let Some(first) = self.pieces.front() {
             let count = (&first[self.at..]).read(room)?;
@@ -133,7 +133,7 @@ impl State {
     }
 
     /// Loads a staged chunk of a restore in progress from a snapshot.
-    pub(super) fn restore_piece(&mut self, piece: RestoreChunk, until_ms: UnixMs) {
+    pub(super) fn restore_staged_chunk(&mut self, piece: RestoreChunk, until_ms: UnixMs) {
         let RestoreChunk { id, size, bytes, .. } = piece;
         let begun = || Arc::new(RestoreDraft { id, size, until_ms, pieces: Vec::new() });
         Arc::make_mut(self.restoring.get_or_insert_with(begun)).push(bytes);
@@ -142,7 +142,7 @@ impl State {
 
 impl Write<'_> {
     /// Abandons a restore whose next chunk is overdue.
-    pub(super) fn forget_old_restore(&mut self) {
+    pub(super) fn expire_stale_restore(&mut self) {
         if self.state.restoring.as_ref().is_some_and(|draft| draft.until_ms < self.now_ms) {
             self.state.restoring = None;
         }
@@ -168,7 +168,7 @@ impl Write<'_> {
         }
         let known = Arc::make_mut(&mut draft);
         known.push(Arc::clone(bytes));
-        known.until_ms = self.now_ms + PATIENCE_MS;
+        known.until_ms = self.now_ms + CHUNK_TIMEOUT_MS;
         if draft.have() < *size {
             self.state.restoring = Some(draft);
             return Ok(());
@@ -178,11 +178,11 @@ impl Write<'_> {
 
     fn replace_state(&mut self, RestoreDraft { id, pieces, .. }: RestoreDraft, rules: Rules) -> Result<(), Refusal> {
         let mut saved_index = 0;
-        let saved = snapshot::read_as(&mut Pieces { pieces: pieces.into(), at: 0 }, |record| {
+        let saved = snapshot::read_transformed(&mut StagedChunkReader { pieces: pieces.into(), at: 0 }, |record| {
             if let Record::Start { index, .. } = record {
                 saved_index = index;
             }
-            renewed(record, self.index)
+            with_indexes_at(record, self.index)
         });
         let mut saved = saved.map_err(|error| Refusal::Other(error.to_string()))?;
         if saved.level() > self.state.level() {
@@ -205,7 +205,7 @@ fn refuse(why: &str) -> Result<(), Refusal> {
 }
 
 /// Rewrites a record's indexes as if it had been written at `index`.
-fn renewed(record: Record, index: Index) -> Record {
+fn with_indexes_at(record: Record, index: Index) -> Record {
     /// Sets both indexes of a shared record.
     macro_rules! at {
         ($record:ident) => {{
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
     use crate::state::command::{Command, Reply};
     use crate::state::tables::{Collection, Document, DocumentOp, Status};
-    use crate::state::trial::{Trial, check, node, registration, service, session};
+    use crate::state::trial::{StateHarness, check, node, registration, service, session};
 
     /// Returns the commands that restore a snapshot.
     fn pieces(bytes: &[u8], id: u128) -> Vec<Command> {
@@ -260,15 +260,15 @@ mod tests {
         bytes.chunks(size).enumerate().map(piece).collect()
     }
 
-    fn put(trial: &mut Trial, collection: Collection, id: &str, text: &str) {
+    fn put(trial: &mut StateHarness, collection: Collection, id: &str, text: &str) {
         let document = Box::new(Document::new(collection, id, text.into()));
         let written = trial.apply(Command::Documents(vec![DocumentOp::Put { document, cas: None }]));
         assert_eq!(written, Reply::Bool(true));
     }
 
     /// Returns a state with many record types that is larger than one chunk.
-    fn filled() -> Trial {
-        let mut trial = Trial::new();
+    fn filled() -> StateHarness {
+        let mut trial = StateHarness::new();
         let checks = vec![check("c1", "web", Status::Passing)];
         trial.add(registration(node("n1"), Some(service("web", "web")), checks));
         trial.session(session("s1", "n1", &[]));
@@ -284,7 +284,7 @@ mod tests {
     }
 
     fn content(state: &State) -> Vec<String> {
-        let without_indexes = |record: Record| format!("{:?}", renewed(record, 1));
+        let without_indexes = |record: Record| format!("{:?}", with_indexes_at(record, 1));
         state.records().map(without_indexes).collect()
     }
 
@@ -292,7 +292,7 @@ mod tests {
     fn a_restore_reproduces_the_saved_state_except_its_indexes() {
         let saved = filled();
         let bytes = snapshot::encode(&saved.state);
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         trial.set("k/1", "newer");
         trial.set("new", "1");
         let (before, commands) = (trial.state.clone(), pieces(&bytes, 7));
@@ -314,11 +314,11 @@ mod tests {
 
     #[test]
     fn joined_chunks_are_stored_and_restored_like_single_ones() {
-        let mut saved = Trial::new();
+        let mut saved = StateHarness::new();
         for number in 0..CHUNKS_PER_BLOCK + 2 {
             saved.set(&format!("k/{number}"), &format!("{number:04}").repeat(CHUNK_LENGTH / 4));
         }
-        let (mut trial, mut commands) = (Trial::new(), pieces(&snapshot::encode(&saved.state), 1));
+        let (mut trial, mut commands) = (StateHarness::new(), pieces(&snapshot::encode(&saved.state), 1));
         let (last, staged) = (commands.pop().unwrap(), commands.len());
         commands.into_iter().for_each(|command| assert_eq!(trial.apply(command), Reply::Done));
         assert_eq!(trial.state.restoring.as_ref().unwrap().pieces.len(), staged - CHUNKS_PER_BLOCK + 1);
@@ -332,7 +332,7 @@ mod tests {
     fn only_the_recovery_command_accepts_more_than_a_gibibyte() {
         let bytes: Arc<[u8]> = vec![0; CHUNK_LENGTH].into();
         let chunk = |id, offset| RestoreChunk { id, size: ORIGINAL_SIZE_BYTES_MAX + 1, offset, bytes: bytes.clone() };
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         assert_ne!(trial.apply(Command::Restore(chunk(1, 0))), Reply::Done);
         assert_eq!(trial.apply(Command::Recover(chunk(2, 0))), Reply::Done);
         assert_ne!(trial.apply(Command::Recover(chunk(1, PIECE_BYTES))), Reply::Done);
@@ -342,7 +342,7 @@ mod tests {
     #[test]
     fn a_restore_keeps_the_current_cas_and_revocations() {
         let bytes = snapshot::encode(&filled().state);
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         put(&mut trial, Collection::Authority, "a2", r#"{"of":"new"}"#);
         put(&mut trial, Collection::Revocation, "r1", "{}");
         put(&mut trial, Collection::AclToken, "t2", "{}");
@@ -358,7 +358,7 @@ mod tests {
     #[test]
     fn out_of_order_or_corrupt_chunks_change_nothing() {
         let bytes = snapshot::encode(&filled().state);
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         trial.set("a", "1");
         let kept = trial.state.kv.clone();
         let good = pieces(&bytes, 1);
@@ -378,7 +378,7 @@ mod tests {
             assert_eq!((&trial.state.kv, &trial.state.restoring), (&kept, &None));
         }
         trial.apply(good[0].clone());
-        trial.now_ms += PATIENCE_MS + 1;
+        trial.now_ms += CHUNK_TIMEOUT_MS + 1;
         trial.set("b", "1");
         assert_eq!(trial.state.restoring, None, "nobody sends the rest");
     }

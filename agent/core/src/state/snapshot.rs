@@ -74,11 +74,14 @@ pub fn decode(mut bytes: &[u8]) -> Result<State, DecodeError> {
 /// # Errors
 /// [`DecodeError`] if the snapshot is from a newer version, truncated or corrupt, or if reading fails.
 pub fn read(from: &mut impl Read) -> Result<State, DecodeError> {
-    read_as(from, |record| record)
+    read_transformed(from, |record| record)
 }
 
 /// Like `read`, but transforms each record with `change`.
-pub(super) fn read_as(from: &mut impl Read, mut change: impl FnMut(Record) -> Record) -> Result<State, DecodeError> {
+pub(super) fn read_transformed(
+    from: &mut impl Read,
+    mut change: impl FnMut(Record) -> Record,
+) -> Result<State, DecodeError> {
     let mut restore = Restore::default();
     read_records(from, |record| restore.record(change(record)))?;
     Ok(restore.state)

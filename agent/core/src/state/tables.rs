@@ -267,7 +267,7 @@ impl Restore {
             Record::PluginChunk(Chunk(bytes)) => self.add_plugin_chunk(bytes)?,
             Record::Document(document) => state.documents.restore(document),
             Record::DocumentIndexes(collection, indexes) => state.documents.set_indexes(collection, indexes),
-            Record::RestoreChunk { piece, until_ms } => state.restore_piece(piece, until_ms),
+            Record::RestoreChunk { piece, until_ms } => state.restore_staged_chunk(piece, until_ms),
             Record::End { .. } => return Err("the snapshot is corrupt: it has unexpected data at the end".to_string()),
         }
         Ok(())

@@ -8,7 +8,7 @@ use crate::watch::Topic;
 
 /// A state with the index and the wall time of its next command.
 #[derive(Clone, Debug)]
-pub struct Trial {
+pub struct StateHarness {
     pub state: State,
     pub index: Index,
     pub now_ms: UnixMs,
@@ -18,10 +18,16 @@ pub struct Trial {
     pub history: History,
 }
 
-impl Trial {
+impl StateHarness {
     /// An empty state whose first command gets index 10.
     pub fn new() -> Self {
-        Trial { state: State::default(), index: 9, now_ms: 1_000_000, changes: Vec::new(), history: History::default() }
+        StateHarness {
+            state: State::default(),
+            index: 9,
+            now_ms: 1_000_000,
+            changes: Vec::new(),
+            history: History::default(),
+        }
     }
 
     /// Applies a command at the next index; every invariant must hold after it.
@@ -31,7 +37,7 @@ impl Trial {
         let applied = apply(&mut self.state, self.index, &proposal);
         invariants::check(&self.state).unwrap();
         self.changes = applied.changes;
-        self.history.note(self.now_ms, applied.turns);
+        self.history.record(self.now_ms, applied.turns);
         applied.reply
     }
 

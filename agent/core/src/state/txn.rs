@@ -138,7 +138,8 @@ pub(super) fn run(write: &mut Write<'_>, ops: &[TxnOp]) -> Reply {
 /// Validates operations independently of the state. As in Consul, only these errors are reported if there are any, and
 /// no operation runs.
 pub fn validate_ops(ops: &[TxnOp]) -> Vec<TxnFailure> {
-    let faults = ops.iter().enumerate().filter_map(|(op_index, op)| Some(failure(op_index, fault(op)?.to_string())));
+    let faults =
+        ops.iter().enumerate().filter_map(|(op_index, op)| Some(failure(op_index, validation_error(op)?.to_string())));
     faults.collect()
 }
 
@@ -146,7 +147,7 @@ fn failure(op_index: usize, what: String) -> TxnFailure {
     TxnFailure { op_index: u32::try_from(op_index).unwrap_or(u32::MAX), what }
 }
 
-fn fault(op: &TxnOp) -> Option<&'static str> {
+fn validation_error(op: &TxnOp) -> Option<&'static str> {
     match op {
         TxnOp::Kv(KvOp::DeleteTree { .. }) | TxnOp::Check { .. } | TxnOp::SessionDelete { .. } => None,
         TxnOp::Kv(op) => key_of(op).is_empty().then_some("Must provide key"),
@@ -256,7 +257,7 @@ impl Write<'_> {
         let name = fold(&node.name);
         let what = format!("node {:?}", node.name);
         let at = self.state.nodes.get(&name).map(|existing| existing.modify_index);
-        if !guard(verb, &what, at, node.modify_index)? {
+        if !check_verb_index(verb, &what, at, node.modify_index)? {
             self.node_remove(&name);
             return Ok(None);
         }
@@ -275,7 +276,7 @@ impl Write<'_> {
         let key = (fold(&service.node), id.clone());
         let what = format!("service {id:?} on node {:?}", service.node);
         let at = self.state.services.get(&key).map(|existing| existing.modify_index);
-        if !guard(verb, &what, at, service.modify_index)? {
+        if !check_verb_index(verb, &what, at, service.modify_index)? {
             self.service_remove(&key.0, id);
             return Ok(None);
         }
@@ -290,7 +291,7 @@ impl Write<'_> {
         let key = (fold(&check.node), id.clone());
         let what = format!("check {id:?} on node {:?}", check.node);
         let at = self.state.checks.get(&key).map(|existing| existing.modify_index);
-        if !guard(verb, &what, at, check.modify_index)? {
+        if !check_verb_index(verb, &what, at, check.modify_index)? {
             self.check_remove(&key.0, id);
             return Ok(None);
         }
@@ -303,7 +304,7 @@ impl Write<'_> {
 
 /// Checks the index of a conditional verb against that of the record, if there is one.
 /// Returns whether the record stays (`false`: the verb removes it).
-fn guard(verb: CatalogVerb, what: &str, at: Option<Index>, wanted: Index) -> Result<bool, String> {
+fn check_verb_index(verb: CatalogVerb, what: &str, at: Option<Index>, wanted: Index) -> Result<bool, String> {
     match verb {
         CatalogVerb::Get | CatalogVerb::Set => Ok(true),
         CatalogVerb::Cas if at.unwrap_or(0) == wanted => Ok(true),

@@ -20,7 +20,7 @@ use crate::mesh::Entry;
 use crate::mesh::gateway::TERMINATING;
 use crate::state::catalog::{Listing, Near};
 use crate::state::tables::Status;
-use crate::state::trial::{Trial, check, node, node_with_id, registration, service};
+use crate::state::trial::{StateHarness, check, node, node_with_id, registration, service};
 use crate::state::{Command, State};
 
 type Token = Option<Arc<ResolvedToken>>;
@@ -134,7 +134,7 @@ proptest! {
     #[test]
     fn a_view_equals_a_direct_read(steps in prop::collection::vec((command(), 0..16u8), 1..60), first in 0..4usize) {
         let tokens = [None, all_except(Kind::Node, "a"), all_except(Kind::Service, "proxy"), all_except(Kind::Service, "web")];
-        let (mut trial, mut servers) = (Trial::new(), [Publisher::new(1), Publisher::new(2)]);
+        let (mut trial, mut servers) = (StateHarness::new(), [Publisher::new(1), Publisher::new(2)]);
         let mut subscribers = [false, true].map(|connect| Subscriber { subject: Subject::new("web", connect).unwrap(), view: None });
         let (mut server, mut token) = (0, first);
         for (command, event) in steps {
@@ -152,12 +152,12 @@ proptest! {
     }
 }
 
-fn set(trial: &mut Trial, name: &str, status: Status) {
+fn set(trial: &mut StateHarness, name: &str, status: Status) {
     trial.add(registration(node(name), Some(service("web", "web")), vec![check("alive", "web", status)]));
 }
 
-fn with_instances(count: usize) -> Trial {
-    let mut trial = Trial::new();
+fn with_instances(count: usize) -> StateHarness {
+    let mut trial = StateHarness::new();
     (0..count).for_each(|number| set(&mut trial, &format!("n{number}"), Status::Passing));
     trial
 }

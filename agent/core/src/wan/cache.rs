@@ -128,7 +128,7 @@ impl RemoteCache {
         for (cache, stored) in entries.iter_mut().zip(image.entries) {
             for (key, entry) in stored {
                 let size = entry.value.bytes.len();
-                cache.keep(now, &key, entry, size);
+                cache.insert(now, &key, entry, size);
             }
         }
         RemoteCache { datacenters: image.datacenters, entries, schedule: WriteSchedule::default() }
@@ -206,7 +206,7 @@ impl RemoteCache {
             Some(_) => (Urgency::Soon, Some(now)),
         };
         let (size, is_storable) = (value.bytes.len(), value.fingerprint.is_some());
-        cache.keep(now, &key.bytes, Entry { value, saved_age_ms: 0, received_ms: None, changed }, size);
+        cache.insert(now, &key.bytes, Entry { value, saved_age_ms: 0, received_ms: None, changed }, size);
         if was_stored || (is_storable && cache.contains(&key.bytes)) {
             self.schedule.request(now, urgency);
         }

@@ -96,7 +96,7 @@ impl DialSchedule {
     /// # Errors
     /// The invitation is malformed.
     pub fn add(&mut self, text: &str, origin: Origin) -> Result<Vec<String>, String> {
-        let is_invitation = invitation::is_meant(text);
+        let is_invitation = invitation::looks_like_invitation(text);
         let invitation = is_invitation.then(|| Invitation::parse(text)).transpose()?;
         let addresses = invitation.as_ref().map_or_else(|| vec![text.to_owned()], Invitation::wan_addresses);
         for address in &addresses {

@@ -22,7 +22,7 @@ type Name = Arc<str>;
 const WAN_RTT_MS: u64 = 100;
 
 /// How long the pool may take to converge after a change.
-const SETTLED: Duration = Duration::from_secs(90);
+const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 enum Event {
@@ -260,7 +260,7 @@ impl World {
         self.departures.push((by.clone(), gone.name.clone()));
         let runs = self.pools.get(&gone.name).is_some_and(|pool| pool.me().life == gone.life);
         if runs
-            && self.now.saturating_since(self.quiet_since) > SETTLED
+            && self.now.saturating_since(self.quiet_since) > CONVERGENCE_TIME
             && reached(&self.links(), by).contains(&gone.name)
         {
             self.wrong.push(format!("{:?}: {by} gave {} up", self.now.since_start(), gone.name));
@@ -365,7 +365,7 @@ fn servers_that_start_together_agree_within_ten_seconds() {
 }
 
 /// Injects broken connections, restarts and hub failures, then lets the pool converge. Returns the violations.
-fn trouble(seed: u64) -> Vec<String> {
+fn run_with_faults(seed: u64) -> Vec<String> {
     let mut world = World::new(seed, 4, 2);
     world.run(Duration::from_secs(20));
     for _ in 0..6 {
@@ -411,7 +411,7 @@ fn trouble(seed: u64) -> Vec<String> {
 #[test]
 fn reachable_servers_stay_alive_and_the_pool_converges() {
     for seed in 0..from_environment("SEEDS", 20) as u64 {
-        assert_eq!(trouble(seed), Vec::<String>::new(), "seed {seed}");
+        assert_eq!(run_with_faults(seed), Vec::<String>::new(), "seed {seed}");
     }
 }
 

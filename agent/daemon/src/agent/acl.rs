@@ -86,7 +86,7 @@ async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
 
 /// Logs what the operator still has to do. Returns once ACLs are enforced.
 async fn report(api: &ServerApi) {
-    while !api.access.holds(&api.store) {
+    while !api.access.enforces_acls(&api.store) {
         tracing::error!(
             "ACLs are enabled but NOT enforced: this datacenter was upgraded from an older version and has no \
              bootstrap token. Run \

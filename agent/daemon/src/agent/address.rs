@@ -15,19 +15,23 @@ use crate::config;
 use crate::config::checked::NetworkConfig;
 
 /// The interval for polling the network interfaces. Polling stops once there is a network.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Waits for a new advertise address for the agent to restart with. `given` are its flags, and `network` is its current
 /// network configuration.
-pub async fn another(given: &ParsedFlags, network: &NetworkConfig) -> IpAddr {
-    if network.is_fallback { better_than_fallback(given).await } else { next_after(given, network.advertise).await }
+pub async fn wait_for_new_address(given: &ParsedFlags, network: &NetworkConfig) -> IpAddr {
+    if network.is_fallback {
+        wait_for_first_address(given).await
+    } else {
+        wait_for_replacement(given, network.advertise).await
+    }
 }
 
-async fn better_than_fallback(given: &ParsedFlags) -> IpAddr {
-    let mut looks = interval(LOOK_EVERY);
+async fn wait_for_first_address(given: &ParsedFlags) -> IpAddr {
+    let mut looks = interval(INTERFACE_POLL_INTERVAL);
     loop {
         looks.tick().await;
-        if let Some(address) = by_now(given).await {
+        if let Some(address) = resolve_advertise_address(given).await {
             return address;
         }
     }
@@ -35,12 +39,12 @@ async fn better_than_fallback(given: &ParsedFlags) -> IpAddr {
 
 /// Waits until the host loses `current`, and returns the replacement. Never resolves if the advertise address is set
 /// explicitly.
-async fn next_after(given: &ParsedFlags, current: IpAddr) -> IpAddr {
+async fn wait_for_replacement(given: &ParsedFlags, current: IpAddr) -> IpAddr {
     let mut addresses = HostAddresses::listen();
     loop {
         // An additional address is no reason to abandon the advertised one.
         let is_gone = tokio::task::spawn_blocking(move || is_gone(current)).await.unwrap_or(false);
-        if is_gone && let Some(address) = by_now(given).await.filter(|address| *address != current) {
+        if is_gone && let Some(address) = resolve_advertise_address(given).await.filter(|address| *address != current) {
             return address;
         }
         addresses.changed().await;
@@ -48,7 +52,7 @@ async fn next_after(given: &ParsedFlags, current: IpAddr) -> IpAddr {
 }
 
 /// Returns the address that an agent starting now would advertise.
-async fn by_now(given: &ParsedFlags) -> Option<IpAddr> {
+async fn resolve_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
     let given = given.clone();
     tokio::task::spawn_blocking(move || config::current_advertise_address(&given)).await.ok().flatten()
 }

@@ -24,7 +24,7 @@ impl Settings {
             let error = "joining with an invitation requires -data-dir, where the agent stores its certificate";
             return if self.invitation.is_some() { Err(error.to_owned()) } else { Ok(()) };
         };
-        let file = CertificateFile::below(data_dir);
+        let file = CertificateFile::for_agent(data_dir);
         self.issued = file.load()?;
         // Certificate files and `auto_encrypt` do not depend on the stored certificate.
         let is_needed = self.agent_tls.cert_file.is_empty() && !self.agent_tls.asks_for_certificate;

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use crate::config::Config;
 
 /// The debounce delay. A certificate and its key are written as two files.
-const SETTLE: Duration = Duration::from_millis(500);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(500);
 
 /// Watches the configuration files and the certificate files that they name.
 pub struct ChangedFiles {
@@ -30,12 +30,12 @@ impl ChangedFiles {
         let mut watches = JoinSet::new();
         for path in if config.auto_reload { paths(given, config) } else { Vec::new() } {
             let watch = match path.is_dir() {
-                true => FileWatch::below(&path),
+                true => FileWatch::for_directory(&path),
                 false => FileWatch::new(&path),
             };
             match watch {
                 Ok(watch) => {
-                    watches.spawn(tell(watch, sender.clone()));
+                    watches.spawn(forward_changes(watch, sender.clone()));
                 }
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "cannot watch this file for automatic reloads: \
@@ -52,12 +52,12 @@ impl ChangedFiles {
             std::future::pending::<()>().await;
         }
         self.is_due = true;
-        while tokio::time::timeout(SETTLE, self.changed.recv()).await.is_ok_and(|more| more.is_some()) {}
+        while tokio::time::timeout(DEBOUNCE_DELAY, self.changed.recv()).await.is_ok_and(|more| more.is_some()) {}
         self.is_due = false;
     }
 }
 
-async fn tell(watch: FileWatch, changed: mpsc::Sender<()>) {
+async fn forward_changes(watch: FileWatch, changed: mpsc::Sender<()>) {
     while watch.changed().await.is_ok() {
         // If the channel is full, a notification is already pending.
         let _ = changed.try_send(());

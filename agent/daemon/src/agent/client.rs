@@ -33,7 +33,7 @@ impl ClientParts {
             cluster: Arc::new(|| None),
             tls,
         };
-        let pool = rpc::Pool::new(env.clone(), identity).counting(Arc::clone(metrics));
+        let pool = rpc::Pool::new(env.clone(), identity).with_metrics(Arc::clone(metrics));
         ClientParts {
             servers: Servers::new(
                 env.clone(),

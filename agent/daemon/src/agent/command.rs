@@ -40,15 +40,15 @@ pub fn run(given: &ParsedFlags, program: &str) -> u8 {
             if let Some(data_dir) = &prepared.loaded.config.data_dir {
                 crash_guard::start(data_dir);
             }
-            let end = runtime.block_on(live(given.clone(), prepared, name, &log));
+            let end = runtime.block_on(run_until_exit(given.clone(), prepared, name, &log));
             crash_guard::stop();
-            let code = u8::from(!matches!(end, End::Left));
-            if !matches!(end, End::Again) {
+            let code = u8::from(!matches!(end, ExitReason::Left));
+            if !matches!(end, ExitReason::Again) {
                 tracing::info!(code, "Exit code");
             }
             log.flush();
             runtime.shutdown_background();
-            if matches!(end, End::Again) {
+            if matches!(end, ExitReason::Again) {
                 eprintln!("==> could not restart the agent: {}", reexec::restart_process());
             }
             code
@@ -125,7 +125,7 @@ enum Event {
 }
 
 /// How an agent ended.
-enum End {
+enum ExitReason {
     /// The agent left the cluster gracefully.
     Left,
     /// The agent stopped without leaving, and is expected to return.
@@ -134,14 +134,14 @@ enum End {
     Again,
 }
 
-async fn live(given: ParsedFlags, prepared: Prepared, name: &str, log: &LogStream) -> End {
+async fn run_until_exit(given: ParsedFlags, prepared: Prepared, name: &str, log: &LogStream) -> ExitReason {
     run_agent(given, prepared, name, log).await.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
-        End::Stopped
+        ExitReason::Stopped
     })
 }
 
-async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &LogStream) -> Result<End, String> {
+async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &LogStream) -> Result<ExitReason, String> {
     let LoadedConfig { config, warnings, ignored, definitions, watches, templates, .. } = prepared.loaded;
     let manager = ServiceManager::from_environment()?;
     let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
@@ -162,8 +162,8 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
     tokio::select! {
         biased;
         enrolled = settings.enroll(&env, &*disks) => enrolled?,
-        _ = signals.interrupt.recv() => return Ok(End::Stopped),
-        _ = signals.terminate.recv() => return Ok(End::Stopped),
+        _ = signals.interrupt.recv() => return Ok(ExitReason::Stopped),
+        _ = signals.terminate.recv() => return Ok(ExitReason::Stopped),
     }
     settings.adjustable.summary = config.summary(&ignored, &[]);
     settings.template_destinations = super::templates::destinations(templates.as_ref());
@@ -177,7 +177,7 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
     let mut agent = Agent::start(settings, env, parts).await.map_err(|error| error.to_string())?;
     agent.discover(config.discover.clone()).await;
     let pid_file = PidFile::write(config.pid_file.as_deref())?;
-    announce(&agent);
+    log_listeners(&agent);
     if !start_join.is_empty() {
         log.print("==> Joining cluster...\n");
         match agent.gossip().join(&start_join).await {
@@ -192,12 +192,12 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
     agent.watch(watches);
     agent.render(templates).await;
     log.print(&format!("==> {name} agent running!\n"));
-    manager.tell(State::Ready);
-    let beats = manager.beats();
+    manager.notify_state(State::Ready);
+    let beats = manager.watchdog_interval();
     let (arguments, network) = (given.clone(), config.network.clone());
-    let mut joining = std::pin::pin!(join_in_time(agent.gossip().clone(), retry_join, network.is_fallback));
-    let mut other_address = std::pin::pin!(address::another(&arguments, &network));
-    let mut broken = agent.broken();
+    let mut joining = std::pin::pin!(retry_join_until_failure(agent.gossip().clone(), retry_join, network.is_fallback));
+    let mut other_address = std::pin::pin!(address::wait_for_new_address(&arguments, &network));
+    let mut broken = agent.raft_failure();
     let files = ChangedFiles::of(&given, &config);
     let mut running = Running { given, config, files, manager, beats, signals };
     let end = loop {
@@ -207,7 +207,7 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
             event = running.signals.next() => event,
             reason = &mut joining => Event::JoinFailed(reason),
             Some(control) = agent.control.recv() => Event::Control(control),
-            () = beat(&mut running.beats) => Event::Beat,
+            () = watchdog_tick(&mut running.beats) => Event::Beat,
             () = running.files.next() => Event::FilesChanged,
             address = &mut other_address => Event::OtherAddress(address),
         };
@@ -217,7 +217,7 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
     };
     drop(broken);
     // Report a restart as a reload, because a service manager kills a process that reports a stop but keeps running.
-    running.manager.tell(if matches!(end, End::Again) { State::Reloading } else { State::Stopping });
+    running.manager.notify_state(if matches!(end, ExitReason::Again) { State::Reloading } else { State::Stopping });
     agent.shutdown().await;
     tracing::info!("shutdown complete");
     drop(pid_file);
@@ -225,7 +225,7 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
 }
 
 /// Retries joining the cluster. Resolves only on permanent failure, and never while the host has no network.
-async fn join_in_time(pool: GossipHandle, wanted: RetryJoin, has_no_network: bool) -> &'static str {
+async fn retry_join_until_failure(pool: GossipHandle, wanted: RetryJoin, has_no_network: bool) -> &'static str {
     match retry_join::maintain_membership(pool, wanted, crate::auto_join::discover).await {
         Err(reason) if !has_no_network => reason,
         Ok(()) | Err(_) => std::future::pending().await,
@@ -233,14 +233,14 @@ async fn join_in_time(pool: GossipHandle, wanted: RetryJoin, has_no_network: boo
 }
 
 /// Resolves when a watchdog notification is due. Never resolves if there is no watchdog.
-async fn beat(beats: &mut Option<Interval>) {
+async fn watchdog_tick(beats: &mut Option<Interval>) {
     match beats {
         Some(beats) => _ = beats.tick().await,
         None => std::future::pending().await,
     }
 }
 
-fn announce(agent: &Agent) {
+fn log_listeners(agent: &Agent) {
     for (addresses, message) in
         [(agent.http_addresses(), "Started HTTP server"), (agent.https_addresses(), "Started HTTPS server")]
     {
@@ -273,7 +273,7 @@ struct Running {
 
 impl Running {
     /// Handles an event. Returns `Some` if the agent must exit or restart.
-    async fn handle(&mut self, agent: &mut Agent, event: Event) -> Option<End> {
+    async fn handle(&mut self, agent: &mut Agent, event: Event) -> Option<ExitReason> {
         match event {
             Event::Hangup | Event::FilesChanged => {
                 match event {
@@ -294,25 +294,25 @@ impl Running {
                 self.leave(agent).await;
                 // The requester may have disconnected. The agent leaves regardless.
                 let _ = reply.send(Ok(()));
-                Some(End::Left)
+                Some(ExitReason::Left)
             }
             Event::Beat => {
-                self.manager.tell(State::Beat);
+                self.manager.notify_state(State::Beat);
                 None
             }
             Event::Interrupt => Some(self.stop(agent, "interrupt", !self.config.leave.skip_on_interrupt).await),
             Event::Terminate => Some(self.stop(agent, "terminated", self.config.leave.on_terminate).await),
             Event::JoinFailed(reason) => {
                 tracing::error!(error = %reason, "Retry join failed");
-                Some(End::Stopped)
+                Some(ExitReason::Stopped)
             }
             Event::OtherAddress(address) => {
                 tracing::info!(%address, "this host now has a routable address: restarting the agent to advertise it");
-                Some(End::Again)
+                Some(ExitReason::Again)
             }
             Event::RaftStopped(reason) => {
                 tracing::error!(error = %reason, "Raft has stopped because of an error; shutting down the agent");
-                Some(End::Stopped)
+                Some(ExitReason::Stopped)
             }
         }
     }
@@ -320,13 +320,13 @@ impl Running {
     /// Rereads the configuration and applies the reloadable settings. Nothing changes if the files are invalid.
     async fn reload(&mut self, agent: &mut Agent) -> Result<(), String> {
         tracing::info!("Reloading configuration...");
-        self.manager.tell(State::Reloading);
-        let result = self.read_again(agent).await;
-        self.manager.tell(State::Ready);
+        self.manager.notify_state(State::Reloading);
+        let result = self.load_and_apply_config(agent).await;
+        self.manager.notify_state(State::Ready);
         result
     }
 
-    async fn read_again(&mut self, agent: &mut Agent) -> Result<(), String> {
+    async fn load_and_apply_config(&mut self, agent: &mut Agent) -> Result<(), String> {
         let given = self.given.clone();
         let loaded = tokio::task::spawn_blocking(move || config::load(&given)).await;
         let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars } = loaded
@@ -351,17 +351,17 @@ impl Running {
         Ok(())
     }
 
-    async fn stop(&mut self, agent: &Agent, signal: &str, graceful: bool) -> End {
+    async fn stop(&mut self, agent: &Agent, signal: &str, graceful: bool) -> ExitReason {
         tracing::info!(signal = %signal, "Caught");
         match graceful {
             true => {
                 tracing::info!("Gracefully shutting down agent...");
                 self.leave(agent).await;
-                End::Left
+                ExitReason::Left
             }
             false => {
                 tracing::info!("Graceful shutdown disabled. Exiting");
-                End::Stopped
+                ExitReason::Stopped
             }
         }
     }
@@ -384,7 +384,7 @@ impl Running {
                 biased;
                 () = &mut over => return,
                 _ = self.signals.next() => return,
-                () = beat(&mut self.beats) => self.manager.tell(State::Beat),
+                () = watchdog_tick(&mut self.beats) => self.manager.notify_state(State::Beat),
             }
         }
     }

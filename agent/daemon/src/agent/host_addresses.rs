@@ -13,10 +13,10 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 use tokio::net::UnixDatagram;
 
 /// The rtnetlink(7) multicast groups for IPv4 and IPv6 address changes.
-const NEWS: u32 = 0x10 | 0x100;
+const ADDRESS_MULTICAST_GROUPS: u32 = 0x10 | 0x100;
 
 /// The debounce delay. A host that switches networks loses its address before it gets a new one.
-const QUIET: Duration = Duration::from_secs(1);
+const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 
 /// A subscription to changes of this host's addresses.
 pub(super) struct HostAddresses(Option<UnixDatagram>);
@@ -33,7 +33,7 @@ impl HostAddresses {
     /// Resolves after an address change, once the debounce delay has passed.
     pub(super) async fn changed(&mut self) {
         self.next().await;
-        while tokio::time::timeout(QUIET, self.next()).await.is_ok() {}
+        while tokio::time::timeout(DEBOUNCE_DELAY, self.next()).await.is_ok() {}
     }
 
     /// Waits for any notification. Its content is ignored, because the caller checks the addresses itself.
@@ -54,7 +54,7 @@ fn open() -> io::Result<UnixDatagram> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     // The default protocol is `NETLINK_ROUTE`.
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, None)?;
-    bind(&socket, &SocketAddrNetlink::new(0, NEWS))?;
+    bind(&socket, &SocketAddrNetlink::new(0, ADDRESS_MULTICAST_GROUPS))?;
     UnixDatagram::from_std(StdDatagram::from(socket))
 }
 

@@ -59,7 +59,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
-use crate::agent::watches::follow;
+use crate::agent::watches::run_watch;
 use disks::Disks;
 
 pub use error::AgentError;
@@ -101,7 +101,7 @@ pub struct Agent {
 }
 
 /// How long a stopping server waits for the leadership transfer.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a hub's leader may take to save the reports of its sites.
 const SAVE_REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -135,7 +135,7 @@ impl Prepared {
         })
     }
 
-    async fn settle(
+    async fn start_raft(
         self,
         disks: &dyn Disks,
         settings: &Settings,
@@ -144,7 +144,7 @@ impl Prepared {
     ) -> Result<RoleParts, AgentError> {
         Ok(match self {
             Prepared::Server(prepared) => {
-                RoleParts::Server(Box::new(prepared.settle(disks, settings, env, metrics).await?))
+                RoleParts::Server(Box::new(prepared.start_raft(disks, settings, env, metrics).await?))
             }
             Prepared::Client(parts) => RoleParts::Client(parts),
         })
@@ -176,7 +176,7 @@ async fn access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
 }
 
 /// Assigns the registration token, if there is one, to configured services and checks that have no token.
-fn give_token(access: &AccessControl, definitions: &mut Definitions) {
+fn assign_registration_token(access: &AccessControl, definitions: &mut Definitions) {
     let Some(token) = access.own_token(TokenUse::Registration) else { return };
     let Definitions { services, checks } = definitions;
     let of_services = services.iter_mut().map(|service| &mut service.token);
@@ -199,12 +199,12 @@ impl Agent {
         let metrics = Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::names()));
         let agent_tls = certificates::for_agents(&settings, &env).await?;
         let access = access_control(&settings, &env).await;
-        give_token(&access, &mut settings.definitions);
+        assign_registration_token(&access, &mut settings.definitions);
         let restored = hub::Restored::load(&mut settings, parts.plugins.as_deref(), &access).await;
         let prepared = Prepared::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
         let views = views(&settings, &env, &metrics);
         let dns = start_dns(&settings, &env, &prepared, (&metrics, &access, &views), &https_tls).await?;
-        let role = prepared.settle(&*parts.disks, &settings, &env, &metrics).await?;
+        let role = prepared.start_raft(&*parts.disks, &settings, &env, &metrics).await?;
         if let RoleParts::Server(server) = &role {
             settings.gossip.identity.cluster = server.cluster();
         }
@@ -240,7 +240,7 @@ impl Agent {
             https_tls,
             access,
             shortages: Default::default(),
-            shedding: settings.memory_bytes_max.map(LoadShedding::below).unwrap_or_default(),
+            shedding: settings.memory_bytes_max.map(LoadShedding::with_limit).unwrap_or_default(),
         };
         let api = Arc::new(match role {
             RoleParts::Server(server) => {
@@ -302,7 +302,7 @@ impl Agent {
     }
 
     /// Resolves with the cause if Raft stops unexpectedly.
-    pub fn broken(&self) -> BoxFuture<'static, String> {
+    pub fn raft_failure(&self) -> BoxFuture<'static, String> {
         match self.server().map(|server| server.consensus.clone()) {
             Some(consensus) => Box::pin(async move { consensus.stopped().await }),
             None => Box::pin(std::future::pending()),
@@ -320,7 +320,7 @@ impl Agent {
     pub fn watch(&mut self, watches: Vec<Watch>) {
         self.watches = JoinSet::new();
         for watch in watches {
-            self.watches.spawn(follow(OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.prober), watch));
+            self.watches.spawn(run_watch(OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.prober), watch));
         }
     }
 
@@ -333,7 +333,7 @@ impl Agent {
     /// Replaces the running templates, unless they are unchanged.
     pub async fn render(&mut self, settings: Option<agent_template::Settings>) {
         if let (Some(running), Some(settings)) = (&self.templates, &settings)
-            && running.are(settings).await
+            && running.is_up_to_date(settings).await
         {
             return;
         }
@@ -372,7 +372,7 @@ impl Agent {
         drop((discovery, watches, hub, api));
         if let Some(consensus) = &consensus {
             // If the transfer times out, the cluster has no leader until the next election.
-            let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, consensus.step_down()).await;
+            let _ = tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, consensus.step_down()).await;
         }
         // Sending fails only if every task has already stopped.
         let _ = stop.send(true);
@@ -413,7 +413,7 @@ async fn listen(settings: &Settings, env: &Env) -> Result<Vec<Box<dyn Listener>>
     if let Some(address) = settings.http_extra_loopback {
         match env.network.listen(&ListenAddress::Tcp(address)).await {
             Ok(listener) => listeners.push(listener),
-            Err(error) => do_without("HTTP", address, &error),
+            Err(error) => warn_loopback_unavailable("HTTP", address, &error),
         }
     }
     Ok(listeners)
@@ -428,15 +428,16 @@ async fn listen_on(
     let mut listeners = Vec::new();
     for address in addresses {
         let refused = |error| AgentError::Listen { what, address: address.clone(), error };
-        unix_socket::clear_way(address).await.map_err(refused)?;
+        unix_socket::remove_stale_socket(address).await.map_err(refused)?;
         listeners.push(env.network.listen(address).await.map_err(refused)?);
-        unix_socket::hand_over(address, &settings.unix_sockets).await.map_err(refused)?;
+        unix_socket::set_socket_permissions(address, &settings.unix_sockets).await.map_err(refused)?;
     }
     Ok(listeners)
 }
 
 /// The response that Go's HTTPS server sends to a plaintext client.
-const SPEAKS_NO_TLS: &str = "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+const PLAINTEXT_CLIENT_RESPONSE: &str =
+    "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
 async fn listen_with_tls(
     settings: &Settings,
@@ -445,12 +446,12 @@ async fn listen_with_tls(
 ) -> Result<Vec<Box<dyn Listener>>, AgentError> {
     let listeners = listen_on("HTTPS", &settings.https, settings, env).await?;
     let timeout = settings.https_tls.handshake_timeout;
-    Ok(listeners.into_iter().map(|listener| tls.secure(listener, timeout, SPEAKS_NO_TLS)).collect())
+    Ok(listeners.into_iter().map(|listener| tls.secure(listener, timeout, PLAINTEXT_CLIENT_RESPONSE)).collect())
 }
 
 /// Logs a failure to bind an implicit loopback address. The agent starts without it, as another process may own the
 /// port.
-fn do_without(what: &str, address: SocketAddr, error: &io::Error) {
+fn warn_loopback_unavailable(what: &str, address: SocketAddr, error: &io::Error) {
     tracing::warn!(%address, %error, "could not listen for {what} on this loopback address; continuing on the agent's other addresses");
 }
 
@@ -478,7 +479,7 @@ async fn start_dns(
     if let Some(address) = settings.dns_extra_loopback {
         match TcpListener::bind(address).await {
             Ok(_) => addresses.push(address),
-            Err(error) => do_without("DNS", address, &error),
+            Err(error) => warn_loopback_unavailable("DNS", address, &error),
         }
     }
     let options = DnsOptions {

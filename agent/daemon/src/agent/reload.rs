@@ -9,7 +9,7 @@ use agent_core::local::{Definitions, Input};
 use agent_endpoints::ReloadableSettings;
 use agent_local::sync::LocalError;
 
-use super::{Agent, give_token, settings};
+use super::{Agent, assign_registration_token, settings};
 use crate::config::Reloadable;
 
 /// Why a reload failed.
@@ -57,9 +57,9 @@ impl Agent {
         self.check_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
         self.api.access.reload(tokens);
         let mut definitions = definitions;
-        give_token(&self.api.access, &mut definitions);
+        assign_registration_token(&self.api.access, &mut definitions);
         // Declare the plugins first, because checks may use new ones.
-        let meta = settings::adjustable(&node_meta, http_conns_per_client_max).meta;
+        let meta = settings::reloadable_settings(&node_meta, http_conns_per_client_max).meta;
         let change = |node: &mut super::hub::NodeConfig| {
             (node.plugins, node.limits, node.meta) = (plugins, fleet, meta);
             (node.policy.secrets, node.policy.shared_ports) = (shared.secrets, shared.ports);
@@ -73,7 +73,7 @@ impl Agent {
              to apply them"
             );
         }
-        let adjustable = settings::adjustable(&node_meta, http_conns_per_client_max);
+        let adjustable = settings::reloadable_settings(&node_meta, http_conns_per_client_max);
         self.local().send(Input::Adjust { node_meta: adjustable.meta.clone(), discard_check_output }).await?;
         self.api.adjustable.store(Arc::new(ReloadableSettings { summary, ..adjustable }));
         if let Some(log) = &self.api.log {

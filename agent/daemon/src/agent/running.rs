@@ -100,7 +100,7 @@ impl Running {
             };
             let source =
                 Source { engine: Engine::at(socket), rules, local: local.clone(), token: containers.token.clone() };
-            self.spawn_until_stopped(source.follow());
+            self.spawn_until_stopped(source.watch_containers());
         }
     }
 

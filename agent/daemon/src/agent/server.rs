@@ -27,7 +27,7 @@ use super::disks::Disks;
 use super::{AgentError, Running, Settings};
 
 /// The capacity of the channel for session renewals to the leader's timers. Senders wait when it is full.
-const RENEWALS: usize = 1024;
+const RENEWAL_QUEUE_CAPACITY: usize = 1024;
 
 /// The resources that a server acquires before Raft starts: everything that the operating system can deny.
 pub(super) struct Prepared {
@@ -107,7 +107,7 @@ impl Prepared {
     }
 
     /// Recovers the stored state and starts Raft.
-    pub(super) async fn settle(
+    pub(super) async fn start_raft(
         self,
         disks: &dyn Disks,
         settings: &Settings,
@@ -128,7 +128,7 @@ impl Prepared {
             hold_time: settings.hold_time,
             disk: Arc::clone(&disk),
             transport: Arc::new(rpc::RpcTransport::new(
-                self.pool.clone().counting(Arc::clone(metrics)),
+                self.pool.clone().with_metrics(Arc::clone(metrics)),
                 Arc::clone(&self.book),
             )),
             store: Arc::clone(&self.store),
@@ -178,7 +178,7 @@ impl ServerParts {
         let Prepared { store, levels, listener, identity, pool, book, cluster, started: _, wan, access } = prepared;
         let known_cluster = Arc::clone(&cluster);
         book.open(agent.gossip.clone(), settings.identity.datacenter.clone());
-        let (renewed, renewals) = mpsc::channel(RENEWALS);
+        let (renewed, renewals) = mpsc::channel(RENEWAL_QUEUE_CAPACITY);
         let duties = leader::Deps {
             env: agent.env.clone(),
             store: Arc::clone(&store),
@@ -230,12 +230,12 @@ impl ServerParts {
             Arc::clone(&identity.tls),
             logged_ca,
         ));
-        run_beside(&api, &identity.tls, &access, running);
+        spawn_server_tasks(&api, &identity.tls, &access, running);
         running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);
         let requests: Arc<dyn rpc::RpcHandlers> =
             Arc::new(AgentRequests { consensus, api: Arc::clone(&api), catalog, dns });
-        running.spawn_until_stopped(link_sites(
+        running.spawn_until_stopped(run_wan_federation(
             Arc::clone(&api),
             Arc::clone(&identity.tls),
             Arc::clone(&requests),
@@ -254,7 +254,7 @@ fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &Ra
 
 /// Starts the server tasks other than the leader loop: replication from other datacenters, and the writes and signing
 /// that wait for a leader.
-fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessControl>, running: &mut Running) {
+fn spawn_server_tasks(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessControl>, running: &mut Running) {
     let copying = replication::Deps {
         env: api.env.clone(),
         store: Arc::clone(&api.store),
@@ -284,7 +284,7 @@ fn run_beside(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessCont
 }
 
 /// Maintains this server's WAN connections to other datacenters, once there are any.
-async fn link_sites(
+async fn run_wan_federation(
     api: Arc<ServerApi>,
     tls: Arc<AgentTls>,
     serve: Arc<dyn rpc::RpcHandlers>,

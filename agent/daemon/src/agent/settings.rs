@@ -139,7 +139,7 @@ pub fn node_id(config: &Config, persist: Option<&RecordStore>, env: &Env) -> io:
 }
 
 /// Returns the address, port and telemetry settings that the API exposes to clients.
-fn shown(config: &Config) -> Map<String, Value> {
+fn debug_config(config: &Config) -> Map<String, Value> {
     let (ports, telemetry) = (&config.network.ports, &config.telemetry);
     let port = |port: Option<u16>| port.map_or(-1, i32::from);
     let network = &config.network;
@@ -178,12 +178,12 @@ fn shown(config: &Config) -> Map<String, Value> {
 impl Settings {
     /// Returns the replication settings.
     pub(super) fn replication(&self) -> Replication {
-        Replication::new(self.replicate.clone(), self.access.replicated_from(), self.entries_from())
+        Replication::new(self.replicate.clone(), self.access.replicated_from(), self.config_entry_source())
     }
 
     /// The primary datacenter, if this is a secondary with a service mesh. Config entries are replicated from there
     /// whether or not tokens are.
-    fn entries_from(&self) -> Option<&str> {
+    fn config_entry_source(&self) -> Option<&str> {
         Some(self.access.primary.as_str()).filter(|primary| self.mesh_authority.is_some() && !primary.is_empty())
     }
 
@@ -200,12 +200,12 @@ impl Settings {
             serf_port: config.network.ports.serf_lan.unwrap_or(0),
             server: config.server.enabled,
             bootstrap: config.server.bootstrap,
-            shown: shown(config),
+            shown: debug_config(config),
         };
         Settings {
             limits: limits(config),
             access: AccessSettings { data_dir: config.data_dir.clone(), ..config.access.clone() },
-            adjustable: adjustable(&config.identity.node_meta, config.limits.http_conns_per_client_max),
+            adjustable: reloadable_settings(&config.identity.node_meta, config.limits.http_conns_per_client_max),
             http: config.network.http.clone(),
             http_extra_loopback: config.network.http_extra_loopback,
             https: config.network.https.clone(),
@@ -263,7 +263,7 @@ impl Settings {
     }
 
     /// Returns the settings of a single in-memory server called `node_name`, for tests and the simulator.
-    pub fn alone(node_name: &str, node_id: &str, http: SocketAddr, seed: u64) -> Settings {
+    pub fn single_server(node_name: &str, node_id: &str, http: SocketAddr, seed: u64) -> Settings {
         let address = http.ip().to_string();
         let identity = AgentIdentity {
             datacenter: "dc1".to_owned(),
@@ -301,7 +301,7 @@ impl Settings {
             hold_time: Duration::from_secs(7),
             wan: WanSettings::default(),
             replicate: Vec::new(),
-            gossip: gossip::PoolSettings::lan(who(&identity, 0), SocketAddr::new(http.ip(), 0)),
+            gossip: gossip::PoolSettings::lan(member_identity(&identity, 0), SocketAddr::new(http.ip(), 0)),
             local: local::Settings::new(node, seed),
             definitions: Definitions::default(),
             data_dir: None,
@@ -345,7 +345,7 @@ fn policy(config: &Config) -> Policy {
 }
 
 /// Returns this agent's identity in the gossip pool.
-fn who(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdentity {
+fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdentity {
     gossip::MemberIdentity {
         name: identity.node_name.clone(),
         id: identity.node_id.clone(),
@@ -389,7 +389,7 @@ fn gossip_of(config: &Config, identity: &AgentIdentity) -> gossip::PoolSettings 
     }
     let port = config.network.ports.serf_lan.unwrap_or(0);
     gossip::PoolSettings {
-        identity: who(identity, config.server.bootstrap_expect),
+        identity: member_identity(identity, config.server.bootstrap_expect),
         bind: SocketAddr::new(gossip.bind.unwrap_or(config.network.bind), port),
         advertise: SocketAddr::new(config.network.advertise, port),
         timing: gossip.timing,
@@ -424,7 +424,7 @@ pub(super) fn node_meta(written: &BTreeMap<String, String>) -> BTreeMap<String, 
 }
 
 /// Returns the reloadable API settings. A connection limit of zero means unlimited.
-pub(super) fn adjustable(
+pub(super) fn reloadable_settings(
     node_meta_written: &BTreeMap<String, String>,
     conns_per_client_max: usize,
 ) -> ReloadableSettings {

@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::template_source::{AgentRenderer, AgentSource};
 
 /// The delay before restarting a failed template runner.
-const PAUSE: Duration = Duration::from_secs(5);
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// How long templates may take to stop, in addition to the kill timeout of their `exec` command.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ impl Templates {
     }
 
     /// Whether the templates are running with these settings and their source files are unchanged.
-    pub(super) async fn are(&self, settings: &Settings) -> bool {
+    pub(super) async fn is_up_to_date(&self, settings: &Settings) -> bool {
         *self.settings == *settings && self.sources == sources(settings).await
     }
 
@@ -123,7 +123,7 @@ async fn render(
         tokio::select! {
             biased;
             _ = controls.recv() => return,
-            () = tokio::time::sleep(PAUSE) => {}
+            () = tokio::time::sleep(RESTART_DELAY) => {}
         }
     }
 }

@@ -18,7 +18,7 @@ mod sites;
 const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
 
 async fn started() -> Agent {
-    let settings = Settings::alone("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
+    let settings = Settings::single_server("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
     let parts = Parts {
         disks: Arc::new(SystemDisks::default()),
         prober: Arc::new(SystemProber::default()),
@@ -68,7 +68,7 @@ async fn the_agent_starts_even_if_the_extra_loopback_address_is_in_use() {
     let taken = Some(others.local_addr().expect("it is bound"));
     let free = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     for (besides, listeners) in [(taken, 1), (free, 2)] {
-        let alone = Settings::alone("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
+        let alone = Settings::single_server("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
         let settings = Settings { http_extra_loopback: besides, dns_extra_loopback: besides, ..alone };
         let parts = Parts {
             disks: Arc::new(SystemDisks::default()),
@@ -87,7 +87,7 @@ async fn the_agent_starts_even_if_the_extra_loopback_address_is_in_use() {
 async fn the_error_for_a_port_in_use_names_the_address() {
     let first = started().await;
     let [ListenAddress::Tcp(address)] = *first.http_addresses() else { panic!("one TCP listener was asked for") };
-    let settings = Settings::alone("two", NODE_ID, address, 1);
+    let settings = Settings::single_server("two", NODE_ID, address, 1);
     let parts = Parts {
         disks: Arc::new(SystemDisks::default()),
         prober: Arc::new(SystemProber::default()),

@@ -14,7 +14,7 @@ use crate::config::UnixSockets;
 ///
 /// # Errors
 /// The socket cannot be removed.
-pub(super) async fn clear_way(address: &ListenAddress) -> io::Result<()> {
+pub(super) async fn remove_stale_socket(address: &ListenAddress) -> io::Result<()> {
     on_path(address, |path| match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.file_type().is_socket() => fs::remove_file(path),
         // The path does not exist or is not a socket.
@@ -27,7 +27,7 @@ pub(super) async fn clear_way(address: &ListenAddress) -> io::Result<()> {
 ///
 /// # Errors
 /// The user does not exist, the group or mode is not a number, or the system call fails.
-pub(super) async fn hand_over(address: &ListenAddress, unix_sockets: &UnixSockets) -> io::Result<()> {
+pub(super) async fn set_socket_permissions(address: &ListenAddress, unix_sockets: &UnixSockets) -> io::Result<()> {
     let unix_sockets = unix_sockets.clone();
     on_path(address, move |path| {
         let named = |text: &str| !text.is_empty();

@@ -11,7 +11,7 @@ use agent_local::checks::Prober;
 use serde_json::Value;
 
 /// Runs a watch until the future is dropped.
-pub async fn follow(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
+pub async fn run_watch(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
     let Watch { plan, handler } = watch;
     let client = api.with_token(&plan.token).client();
     let mut query = plan.query(&client);

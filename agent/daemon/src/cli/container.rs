@@ -22,7 +22,7 @@ const GROUP: u32 = 1000;
 
 /// A command line, and the setup to perform before running it.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Start {
+pub struct EntrypointPlan {
     /// The arguments, without the program's name.
     pub arguments: Vec<String>,
     /// The destination path and contents of `CONSUL_LOCAL_CONFIG`.
@@ -39,12 +39,12 @@ pub struct Container<'a> {
     pub address: &'a dyn Fn(&str) -> Result<IpAddr, String>,
 }
 
-impl Start {
+impl EntrypointPlan {
     /// Derives the command line and setup from the container's arguments and environment.
     ///
     /// # Errors
     /// A variable names an interface that has no address.
-    pub fn of(arguments: &[String], container: &Container<'_>) -> Result<Start, String> {
+    pub fn of(arguments: &[String], container: &Container<'_>) -> Result<EntrypointPlan, String> {
         let set = |name: &str| (container.variable)(name).filter(|value| !value.is_empty());
         let config = set("CONSUL_CONFIG_DIR").unwrap_or_else(|| "/consul/config".to_owned());
         let data = set("CONSUL_DATA_DIR").unwrap_or_else(|| "/consul/data".to_owned());
@@ -57,7 +57,7 @@ impl Start {
             // A full command line specifies its own directories.
             Some((program, rest)) if matches!(program.as_str(), "consul" | "lictor") => rest.to_vec(),
             Some((first, rest)) if is_agent(first) => agent_line(rest, &config, &data, container)?,
-            Some((flag, _)) if flag.starts_with('-') && !asks_about_program(flag) => {
+            Some((flag, _)) if flag.starts_with('-') && !is_help_or_version_flag(flag) => {
                 agent_line(arguments, &config, &data, container)?
             }
             // Pass any other command, or none, through unchanged.
@@ -65,7 +65,7 @@ impl Start {
         };
         let text = set("CONSUL_LOCAL_CONFIG").filter(|_| line.first().is_some_and(is_agent));
         let file = text.map(|text| (Path::new(&config).join("local.json"), text));
-        Ok(Start { arguments: line, file, owned })
+        Ok(EntrypointPlan { arguments: line, file, owned })
     }
 
     /// Writes the configuration file, if any. If the process runs as `root`, drops privileges by re-executing the
@@ -88,7 +88,7 @@ impl Start {
             return Ok(self.arguments);
         }
         for folder in &self.owned {
-            hand_over(folder).map_err(|error| {
+            chown_to_image_user(folder).map_err(|error| {
                 format!(
                     "could not change the owner of {} to user {USER} ({error}): to run as root instead, set the \
                      environment variable CONSUL_DISABLE_PERM_MGMT",
@@ -117,12 +117,12 @@ fn agent_line(given: &[String], config: &str, data: &str, container: &Container<
     Ok(line)
 }
 
-fn asks_about_program(flag: &str) -> bool {
+fn is_help_or_version_flag(flag: &str) -> bool {
     matches!(flag, "-v" | "-version" | "--version" | "-h" | "-help" | "--help")
 }
 
 /// Changes a directory's owner to the image's user. A missing directory is ignored.
-fn hand_over(folder: &Path) -> io::Result<()> {
+fn chown_to_image_user(folder: &Path) -> io::Result<()> {
     match fs::metadata(folder) {
         Ok(found) if found.uid() != USER => chown(folder, Some(USER), Some(GROUP)),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -134,7 +134,7 @@ fn hand_over(folder: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn start(arguments: &[&str], variables: &[(&str, &str)]) -> Result<Start, String> {
+    fn start(arguments: &[&str], variables: &[(&str, &str)]) -> Result<EntrypointPlan, String> {
         let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
         let variable =
             |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
@@ -143,7 +143,7 @@ mod tests {
             "eth1" => Ok(IpAddr::from([10, 0, 1, 5])),
             _ => Err("no such interface".to_owned()),
         };
-        Start::of(&arguments, &Container { variable: &variable, address: &address })
+        EntrypointPlan::of(&arguments, &Container { variable: &variable, address: &address })
     }
 
     fn line(arguments: &[&str], variables: &[(&str, &str)]) -> (String, Option<(PathBuf, String)>) {
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn the_error_for_a_missing_directory_names_the_path() {
         let file = Some((PathBuf::from("/nonexistent/local.json"), String::new()));
-        let error = Start { arguments: Vec::new(), file, owned: Vec::new() }.prepare().unwrap_err();
+        let error = EntrypointPlan { arguments: Vec::new(), file, owned: Vec::new() }.prepare().unwrap_err();
         assert!(error.contains("CONSUL_LOCAL_CONFIG to /nonexistent/local.json"), "{error}");
     }
 }

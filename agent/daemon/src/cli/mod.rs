@@ -26,7 +26,7 @@ use agent_compat::goflag;
 use agent_runtime::interfaces::ipv4_of;
 use command::{Command, Failure, Invocation};
 
-use container::{Container, Start};
+use container::{Container, EntrypointPlan};
 
 /// Runs the command that the process arguments name and returns its exit code.
 pub fn main() -> ExitCode {
@@ -37,7 +37,7 @@ pub fn main() -> ExitCode {
     let mut args: Vec<String> = args.collect();
     if program == container::NAME {
         let container = Container { variable: &variable, address: &ipv4_of };
-        match Start::of(&args, &container).and_then(Start::prepare) {
+        match EntrypointPlan::of(&args, &container).and_then(EntrypointPlan::prepare) {
             Ok(arguments) => args = arguments,
             Err(error) => {
                 eprintln!("{error}");

@@ -125,7 +125,7 @@ fn summary(survivor: &Survivor) -> Vec<String> {
         state.sessions.len()
     );
     let mut lines = vec![
-        format!("Server      {}", named(&survivor.server)),
+        format!("Server      {}", describe_server(&survivor.server)),
         format!("Last entry  term {term}, index {index}"),
         format!("Contents    {held}"),
     ];
@@ -134,11 +134,11 @@ fn summary(survivor: &Survivor) -> Vec<String> {
     }
     match survivor.others.is_empty() {
         true => lines.push("Removes     nothing: this is already the only server in the Raft configuration".to_owned()),
-        false => lines.extend(survivor.others.iter().map(|server| format!("Removes     {}", named(server)))),
+        false => lines.extend(survivor.others.iter().map(|server| format!("Removes     {}", describe_server(server)))),
     }
     lines
 }
 
-fn named(Server { id, node, address, voter }: &Server) -> String {
+fn describe_server(Server { id, node, address, voter }: &Server) -> String {
     format!("{node} ({id}, {address}{})", if *voter { "" } else { ", non-voter" })
 }

@@ -153,13 +153,13 @@ fn from_files(run: &mut Invocation) -> Result<Vec<Value>, Failure> {
     for warning in warnings {
         run.eprint_line(&warning);
     }
-    Ok(services.into_iter().map(for_the_api).collect())
+    Ok(services.into_iter().map(to_api_definition).collect())
 }
 
 /// Converts a service definition from the file format to the API format: a check's `id` becomes `check_id`, and whole
 /// floats become integers.
-fn for_the_api(mut service: Value) -> Value {
-    drop_points(&mut service);
+fn to_api_definition(mut service: Value) -> Value {
+    whole_floats_to_integers(&mut service);
     if let Some(block) = service.get_mut("ports").filter(|ports| ports.is_object()) {
         *block = json!([block.take()]);
     }
@@ -179,7 +179,7 @@ fn for_the_api(mut service: Value) -> Value {
 }
 
 /// Converts whole floats such as `80.0`, which some config generators emit, to integers.
-fn drop_points(value: &mut Value) {
+fn whole_floats_to_integers(value: &mut Value) {
     match value {
         Value::Number(number) => {
             let whole = number.as_f64().filter(|_| number.is_f64()).filter(|found| found.fract() == 0.0);
@@ -188,8 +188,8 @@ fn drop_points(value: &mut Value) {
                 *value = Value::from(whole as i64);
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(drop_points),
-        Value::Object(members) => members.values_mut().for_each(drop_points),
+        Value::Array(items) => items.iter_mut().for_each(whole_floats_to_integers),
+        Value::Object(members) => members.values_mut().for_each(whole_floats_to_integers),
         Value::Null | Value::Bool(_) | Value::String(_) => {}
     }
 }
@@ -203,6 +203,6 @@ mod tests {
         let written = json!({"name": "web", "port": 80.0, "check": {"id": "c", "interval": 1.5}, "meta": {"a": "1.0"}});
         let expected =
             json!({"name": "web", "port": 80, "check": {"check_id": "c", "interval": 1.5}, "meta": {"a": "1.0"}});
-        assert_eq!(for_the_api(written).to_string(), expected.to_string());
+        assert_eq!(to_api_definition(written).to_string(), expected.to_string());
     }
 }

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 /// Runs a command against a server that responds once with `status` and `body`. Returns the exit code, stdout, stderr
 /// and request line.
-fn against(line: &[&str], status: u16, body: &str) -> (u8, String, String, String) {
+fn run_with_response(line: &[&str], status: u16, body: &str) -> (u8, String, String, String) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let answer = format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
@@ -82,7 +82,7 @@ fn every_command_is_listed_once() {
 #[test]
 fn members_prints_a_table() {
     let body = r#"[{"Name":"alpha","Addr":"127.0.0.1","Port":27301,"Status":1,"Tags":{"build":"1.8.7:","dc":"dc1","role":"consul","vsn":"2"}}]"#;
-    let (code, out, _, request) = against(&["members"], 200, body);
+    let (code, out, _, request) = run_with_response(&["members"], 200, body);
     let expected = "Node   Address          Status  Type    Build  Protocol  DC   Segment\nalpha  127.0.0.1:27301  alive   server  1.8.7  2         dc1  <all>\n";
     assert_eq!((code, out.as_str()), (0, expected));
     assert_eq!(request, "GET /v1/agent/members?segment=_all HTTP/1.1");
@@ -92,47 +92,48 @@ fn members_prints_a_table() {
 fn members_show_their_versions_during_an_upgrade() {
     let tags = agent_cluster::gossip::MemberIdentity::default().tags();
     let body = serde_json::json!([{"Name": "new", "Tags": tags}, {"Name": "old", "Tags": {"build": "1.8.7:"}}]);
-    let (_, out, _, _) = against(&["members", "-versions"], 200, &body.to_string());
+    let (_, out, _, _) = run_with_response(&["members", "-versions"], 200, &body.to_string());
     let versions: Vec<_> = out.lines().filter_map(|line| line.split_whitespace().last()).collect();
     assert_eq!(versions, ["Version", env!("CARGO_PKG_VERSION"), "<0.7"]);
 }
 
 #[test]
 fn members_exits_with_2_if_nothing_matches() {
-    assert_eq!(against(&["members"], 200, "[]").0, 2);
+    assert_eq!(run_with_response(&["members"], 200, "[]").0, 2);
 }
 
 #[test]
 fn kv_get_fails_for_a_missing_key() {
-    let (code, _, err, _) = against(&["kv", "get", "nope"], 404, "");
+    let (code, _, err, _) = run_with_response(&["kv", "get", "nope"], 404, "");
     assert_eq!((code, err.as_str()), (1, "Error! No key exists at: nope\n"));
 }
 
 #[test]
 fn kv_get_detailed_prints_all_fields() {
     let body = r#"[{"LockIndex":0,"Key":"x","Flags":0,"Value":"eQ==","CreateIndex":50,"ModifyIndex":57}]"#;
-    let (_, out, _, _) = against(&["kv", "get", "-detailed", "x"], 200, body);
+    let (_, out, _, _) = run_with_response(&["kv", "get", "-detailed", "x"], 200, body);
     let expected = "CreateIndex      50\nFlags            0\nKey              x\nLockIndex        0\nModifyIndex      57\nSession          -\nValue            y\n";
     assert_eq!(out, expected);
 }
 
 #[test]
 fn kv_put_reports_a_failed_cas() {
-    let (code, _, err, request) = against(&["kv", "put", "-cas", "-modify-index=3", "x", "y"], 200, "false\n");
+    let (code, _, err, request) =
+        run_with_response(&["kv", "put", "-cas", "-modify-index=3", "x", "y"], 200, "false\n");
     assert_eq!((code, err.as_str()), (1, "Error! Did not write to x: CAS failed\n"));
     assert_eq!(request, "PUT /v1/kv/x?cas=3 HTTP/1.1");
 }
 
 #[test]
 fn an_error_includes_the_response_status_and_body() {
-    let (code, _, err, _) = against(&["catalog", "nodes", "-datacenter=zz"], 500, "No path to datacenter");
+    let (code, _, err, _) = run_with_response(&["catalog", "nodes", "-datacenter=zz"], 500, "No path to datacenter");
     let expected = "Error listing nodes: Unexpected response code: 500 (No path to datacenter)\n";
     assert_eq!((code, err.as_str()), (1, expected));
 }
 
 #[test]
 fn monitor_fails_when_the_agent_closes_the_stream() {
-    let (code, out, err, request) = against(&["monitor"], 200, "a line\n");
+    let (code, out, err, request) = run_with_response(&["monitor"], 200, "a line\n");
     let ended = "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.\n";
     assert_eq!((code, out, err.as_str()), (1, format!("a line\n{ended}"), ""));
     assert_eq!(request, "GET /v1/agent/monitor?loglevel=INFO HTTP/1.1");
@@ -140,7 +141,7 @@ fn monitor_fails_when_the_agent_closes_the_stream() {
 
 #[test]
 fn catalog_services_prints_tags_in_a_column() {
-    let (_, out, _, _) = against(&["catalog", "services", "-tags"], 200, r#"{"consul":[],"js":["b","a"]}"#);
+    let (_, out, _, _) = run_with_response(&["catalog", "services", "-tags"], 200, r#"{"consul":[],"js":["b","a"]}"#);
     assert_eq!(out, "consul      \njs          a,b\n");
 }
 

@@ -59,7 +59,8 @@ impl From<AddressError> for ConfigError {
 /// An invalid expression or address, or too many addresses.
 pub(super) fn list(key: &str, text: &str, host: &[Interface]) -> Result<Vec<Address>, AddressError> {
     let expanded = sockaddr::expand(text, host).map_err(|error| AddressError::Expression(key.to_owned(), error))?;
-    let addresses: Result<Vec<Address>, _> = expanded.split_whitespace().map(|word| one(key, word)).collect();
+    let addresses: Result<Vec<Address>, _> =
+        expanded.split_whitespace().map(|word| parse_one_address(key, word)).collect();
     let addresses = addresses?;
     if addresses.len() > ADDRESSES_MAX {
         return Err(AddressError::TooMany(key.to_owned()));
@@ -67,7 +68,7 @@ pub(super) fn list(key: &str, text: &str, host: &[Interface]) -> Result<Vec<Addr
     Ok(addresses)
 }
 
-fn one(key: &str, word: &str) -> Result<Address, AddressError> {
+fn parse_one_address(key: &str, word: &str) -> Result<Address, AddressError> {
     if let Some(path) = word.strip_prefix("unix://") {
         return Ok(Address::Unix(PathBuf::from(path)));
     }

@@ -131,7 +131,7 @@ pub(super) fn config(
         discover,
         runs_sidecars: document.bool("connect.sidecars").unwrap_or(false),
         gateways: mesh::gateways(document),
-        mesh_authority: mesh::authority(document, dev, warnings)?,
+        mesh_authority: mesh::initial_ca_config(document, dev, warnings)?,
         mesh_entries: mesh::entries(document, warnings)?,
         mesh_switches,
         log,
@@ -302,7 +302,7 @@ fn checks(reader: &mut Reader<'_>) -> Checks {
 fn plugins(reader: &mut Reader<'_>, resources: &Resources) -> Plugins {
     let document = reader.document;
     let mut mistakes = Vec::new();
-    let declared = settings::declared(&document.definitions("plugins")).unwrap_or_else(|mistake| {
+    let declared = settings::parse_declarations(&document.definitions("plugins")).unwrap_or_else(|mistake| {
         mistakes.push(mistake);
         PluginDeclarations::new()
     });

@@ -9,7 +9,7 @@ use super::schema::{self, Kind, Tier};
 use super::*;
 
 /// Loads a base configuration plus `key`, dropping warnings. Returns `None` if the value is rejected.
-pub(crate) fn with(
+pub(crate) fn load_with_key(
     key: Option<(&str, &Value)>,
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
     let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
@@ -96,9 +96,9 @@ pub(crate) fn values(kind: Kind) -> Vec<Value> {
 
 #[test]
 fn every_used_key_changes_the_configuration() {
-    let before = with(None).expect("a valid configuration");
+    let before = load_with_key(None).expect("a valid configuration");
     let changes = |path: &str, kind| {
-        values(kind).iter().any(|value| with(Some((path, value))).is_some_and(|after| after != before))
+        values(kind).iter().any(|value| load_with_key(Some((path, value))).is_some_and(|after| after != before))
     };
     let used = schema::all().filter(|(_, key)| key.tier == Tier::Used);
     let idle: Vec<&str> = used.filter(|(path, key)| !changes(path, key.kind)).map(|(path, _)| path).collect();

@@ -32,19 +32,19 @@ impl<'a> Fallbacks<'a> {
         let is_missing =
             self.is_offline && text.contains("{{") && self.read(key, text).is_some_and(|found| found.is_empty());
         if is_missing {
-            self.miss(key, text);
+            self.record_missing(key, text);
         }
         is_missing
     }
 
     /// Returns loopback if the host is offline and lacks the single address in `text`; otherwise `None`.
-    pub(super) fn stand_in(&mut self, key: &str, text: &str) -> Option<IpAddr> {
+    pub(super) fn loopback_fallback(&mut self, key: &str, text: &str) -> Option<IpAddr> {
         if self.finds_nothing(key, text) {
             return Some(LOOPBACK);
         }
         let is_missing = self.is_offline && matches!(self.read(key, text)?.as_slice(), [one] if !self.has(one));
         is_missing.then(|| {
-            self.miss(key, text);
+            self.record_missing(key, text);
             LOOPBACK
         })
     }
@@ -57,7 +57,7 @@ impl<'a> Fallbacks<'a> {
         if !self.is_offline || addresses.iter().all(|address| self.has(address)) {
             return addresses;
         }
-        self.miss(key, text);
+        self.record_missing(key, text);
         let present: Vec<Address> = addresses.into_iter().filter(|address| self.has(address)).collect();
         if present.is_empty() { vec![Address::Ip(LOOPBACK)] } else { present }
     }
@@ -83,7 +83,7 @@ impl<'a> Fallbacks<'a> {
         address::list(key, text, self.host).ok()
     }
 
-    fn miss(&mut self, key: &str, text: &str) {
+    fn record_missing(&mut self, key: &str, text: &str) {
         self.missing.push(format!("{key} = {text:?}"));
     }
 }

@@ -8,7 +8,7 @@ use super::raw::Document;
 use super::{ConfigError, Format, decode};
 
 /// The maximum number of files in a config directory.
-const FOLDER_FILES_MAX: usize = 10_000;
+const DIRECTORY_FILES_MAX: usize = 10_000;
 
 /// Merges each file in `paths` into `document`, in order. A directory expands to its files, sorted by name.
 pub(super) fn read(
@@ -55,10 +55,10 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
         if std::fs::metadata(&file).is_ok_and(|metadata| metadata.is_file()) {
             files.push(file);
         }
-        if files.len() > FOLDER_FILES_MAX {
+        if files.len() > DIRECTORY_FILES_MAX {
             let name = path.display();
             return Err(ConfigError::new(format!(
-                "config directory {name} holds more than {FOLDER_FILES_MAX} files: merge or remove some of them"
+                "config directory {name} holds more than {DIRECTORY_FILES_MAX} files: merge or remove some of them"
             )));
         }
     }

@@ -175,7 +175,7 @@ pub(super) fn document(given: &ParsedFlags) -> Result<Document, ConfigError> {
         let value = match known.kind {
             Kind::Text | Kind::Size => Value::from(last),
             Kind::Bool => Value::from(last == "true"),
-            Kind::Int => Value::from(whole(name, last)?),
+            Kind::Int => Value::from(parse_int_flag(name, last)?),
             Kind::List => Value::from(given.all(name).to_vec()),
             Kind::Map => pairs(given.all(name)),
             Kind::Float | Kind::Any => continue,
@@ -185,7 +185,7 @@ pub(super) fn document(given: &ParsedFlags) -> Result<Document, ConfigError> {
     Ok(document)
 }
 
-fn whole(name: &str, text: &str) -> Result<i64, ConfigError> {
+fn parse_int_flag(name: &str, text: &str) -> Result<i64, ConfigError> {
     atoi(text).map_err(|error| {
         ConfigError::new(format!("error parsing flags: invalid value {} for flag -{name}: {error}", quote(text)))
     })

@@ -40,7 +40,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
     let invitation = invitation(document)?;
     let addresses = |key: &str| {
         let written = join_list(document, key, host).into_iter();
-        written.filter(|address| !invitation::is_meant(address)).collect::<Vec<String>>()
+        written.filter(|address| !invitation::looks_like_invitation(address)).collect::<Vec<String>>()
     };
     let invited_by = invitation.iter().flat_map(|invitation| &invitation.servers);
     let invited_by = invited_by.map(|server| SocketAddr::new(server.address, server.gossip_port).to_string());
@@ -102,14 +102,14 @@ pub(super) fn provider_warnings(document: &Document) -> Vec<String> {
 fn is_join_entry(entry: &str) -> bool {
     provider_name(entry).is_some()
         || entry.contains("{{")
-        || invitation::is_meant(entry)
+        || invitation::looks_like_invitation(entry)
         || address::remote(entry, 0).is_some()
 }
 
 /// Reads the single local address in the setting `key`. Falls back to loopback while the host has no network.
 pub(super) fn own_address(reader: &mut Reader<'_>, host: &[Interface], key: &str) -> Option<IpAddr> {
     let text = reader.document.text(key).filter(|text| !text.is_empty())?;
-    Fallbacks::on(host).stand_in(key, text).or_else(|| {
+    Fallbacks::on(host).loopback_fallback(key, text).or_else(|| {
         let found = address::single(key, text, host);
         found.map_err(|error| reader.mistakes.push(error.to_string().trim_end().to_owned())).ok()
     })
@@ -121,7 +121,7 @@ pub(super) fn own_address(reader: &mut Reader<'_>, host: &[Interface], key: &str
 /// The invitation is unusable, or there is more than one.
 pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, ConfigError> {
     let written = [document.list("start_join"), document.list("retry_join")].concat();
-    let mut found = written.iter().filter(|address| invitation::is_meant(address));
+    let mut found = written.iter().filter(|address| invitation::looks_like_invitation(address));
     match (found.next(), found.next()) {
         (None, _) => Ok(None),
         (Some(line), None)

@@ -49,7 +49,7 @@ pub(super) fn switches(reader: &mut Reader<'_>) -> MeshSwitches {
 
 /// Returns the initial CA configuration if the mesh is enabled. `connect.enabled` defaults to true with `-dev` or when
 /// the agent runs proxies.
-pub(super) fn authority(
+pub(super) fn initial_ca_config(
     document: &Document,
     dev: bool,
     warnings: &mut Vec<String>,
@@ -125,7 +125,7 @@ mod tests {
         let read = |connect: Value| {
             let mut warnings = Vec::new();
             let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");
-            (authority(&document, true, &mut warnings).unwrap().unwrap(), warnings.len())
+            (initial_ca_config(&document, true, &mut warnings).unwrap().unwrap(), warnings.len())
         };
         let (settings, warned) =
             read(json!({"ca_config": {"private_key": "k", "leaf_cert_ttl": "7h", "csr_max_concurrent": 1}}));
@@ -156,7 +156,7 @@ mod tests {
     fn the_mesh_is_enabled_explicitly_or_by_dev_mode_or_sidecars() {
         let has_mesh = |connect: Value, dev: bool| {
             let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");
-            authority(&document, dev, &mut Vec::new()).unwrap().is_some()
+            initial_ca_config(&document, dev, &mut Vec::new()).unwrap().is_some()
         };
         let (on, off, sidecars) = (json!({"enabled": true}), json!({"enabled": false}), json!({"sidecars": true}));
         assert_eq!([has_mesh(json!({}), false), has_mesh(json!({}), true)], [false, true]);

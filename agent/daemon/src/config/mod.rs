@@ -206,13 +206,13 @@ fn decode(source: &str, text: &str, format: Format) -> Result<Document, ConfigEr
     let listed = |many: &str| value.get(many).is_some();
     let (services, checks) = (listed("services"), listed("checks"));
     let document = Document::decode(source, value)?;
-    known_keys(source, &document, ["service", "services"], services, definition::decode_services)?;
-    known_keys(source, &document, ["check", "checks"], checks, definition::decode_check)?;
+    reject_unknown_keys(source, &document, ["service", "services"], services, definition::decode_services)?;
+    reject_unknown_keys(source, &document, ["check", "checks"], checks, definition::decode_check)?;
     Ok(document)
 }
 
 /// Rejects the first definition with an unknown key. The error names the key's path in the file.
-fn known_keys<T>(
+fn reject_unknown_keys<T>(
     source: &str,
     document: &Document,
     [one, many]: [&str; 2],

@@ -28,7 +28,7 @@ pub(super) fn config(
     let bind = bind(reader, &mut fallbacks)?;
     // The gossip settings read this key and apply the same fallback. Here it is only recorded as missing.
     if let Some(text) = document.text("serf_lan") {
-        fallbacks.stand_in("serf_lan", text);
+        fallbacks.loopback_fallback("serf_lan", text);
     }
     let Choice { address: advertise, is_fallback } = advertise(reader, bind, &mut fallbacks)?;
     if is_fallback {
@@ -55,14 +55,14 @@ pub(super) fn config(
             Address::Ip(ip) => dns_hosts.push(ip),
         }
     }
-    let dns = at(&dns_hosts, ports.dns);
+    let dns = socket_addresses(&dns_hosts, ports.dns);
     let encrypted_dns = encrypted_dns(reader, &dns_hosts);
     let http = ports.http.map_or_else(Vec::new, |port| http.iter().map(|found| found.listen(port)).collect());
     let https = ports.https.map_or_else(Vec::new, |port| https.iter().map(|found| found.listen(port)).collect());
     let besides = |key: &str, port: Option<u16>| {
         let is_written = ["client_addr", key].iter().any(|key| document.text(key).is_some());
-        let address = SocketAddr::new(OTHER_LOOPBACK, port?);
-        (!is_written && host.iter().any(|found| found.address == OTHER_LOOPBACK)).then_some(address)
+        let address = SocketAddr::new(IPV6_LOOPBACK, port?);
+        (!is_written && host.iter().any(|found| found.address == IPV6_LOOPBACK)).then_some(address)
     };
     let (http_extra_loopback, dns_extra_loopback) =
         (besides("addresses.http", ports.http), besides("addresses.dns", ports.dns));
@@ -86,7 +86,7 @@ pub(super) fn config(
 /// Returns the bind address for traffic between agents.
 fn bind(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Result<IpAddr, ConfigError> {
     let Some(text) = reader.document.text("bind_addr") else { return Ok(IpAddr::V4(Ipv4Addr::UNSPECIFIED)) };
-    if let Some(loopback) = fallbacks.stand_in("bind_addr", text) {
+    if let Some(loopback) = fallbacks.loopback_fallback("bind_addr", text) {
         return Ok(loopback);
     }
     // Consul reports a host name as an empty address.
@@ -96,17 +96,17 @@ fn bind(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Result<IpAddr, Co
     })
 }
 
-fn at(hosts: &[IpAddr], port: Option<u16>) -> Vec<SocketAddr> {
+fn socket_addresses(hosts: &[IpAddr], port: Option<u16>) -> Vec<SocketAddr> {
     port.map_or_else(Vec::new, |port| hosts.iter().map(|ip| SocketAddr::new(*ip, port)).collect())
 }
 
 fn encrypted_dns(reader: &mut Reader<'_>, hosts: &[IpAddr]) -> EncryptedAddresses {
-    let mut at = |key: &str| at(hosts, port(reader, key, -1));
+    let mut at = |key: &str| socket_addresses(hosts, port(reader, key, -1));
     EncryptedAddresses { tls: at("ports.dns_tls"), https: at("ports.dns_https"), quic: at("ports.dns_quic") }
 }
 
 /// The IPv6 loopback address, which `localhost` resolves to first on many hosts.
-const OTHER_LOOPBACK: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+const IPV6_LOOPBACK: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
 fn addresses(reader: &mut Reader<'_>, key: &str, default: &str, fallbacks: &mut Fallbacks<'_>) -> Vec<Address> {
     let text = reader.document.text(key).unwrap_or(default);

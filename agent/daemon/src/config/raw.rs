@@ -19,7 +19,7 @@ pub(super) struct Document {
 
 /// The errors in one document.
 #[derive(Default)]
-struct Mistakes {
+struct DecodeErrors {
     /// Type errors.
     kinds: Vec<String>,
     /// Unknown keys.
@@ -34,7 +34,7 @@ impl Document {
     /// # Errors
     /// Lists all type errors or, if there are none, all unknown keys. The messages match Consul's.
     pub(super) fn decode(source: &str, value: Value) -> Result<Document, ConfigError> {
-        let mut mistakes = Mistakes::default();
+        let mut mistakes = DecodeErrors::default();
         let Value::Object(members) = value else {
             return Err(ConfigError::new(format!("failed to parse {source}: the document must be an object")));
         };
@@ -160,7 +160,7 @@ fn is_default(value: &Value, key: &Key) -> bool {
     }
 }
 
-impl Mistakes {
+impl DecodeErrors {
     fn into_result(self, source: &str) -> Result<(), ConfigError> {
         if !self.kinds.is_empty() {
             let mut kinds = self.kinds;
@@ -201,7 +201,7 @@ fn go_type(value: &Value) -> &'static str {
 }
 
 /// Returns the valid fields of the object at `path`, and records the others in `mistakes`.
-fn group(path: &str, members: Map<String, Value>, mistakes: &mut Mistakes) -> Map<String, Value> {
+fn group(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -> Map<String, Value> {
     let mut known = Map::new();
     for (name, value) in members {
         let name_known = name.to_ascii_lowercase();
@@ -222,7 +222,7 @@ fn group(path: &str, members: Map<String, Value>, mistakes: &mut Mistakes) -> Ma
 }
 
 /// Returns an object, unwrapping a single-item list. Returns `None` for null or on error.
-fn object(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Map<String, Value>> {
+fn object(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Map<String, Value>> {
     let kind = match only_item(value) {
         Value::Object(members) => return Some(members),
         Value::Null => return None,
@@ -246,18 +246,18 @@ fn object(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Map<Strin
 }
 
 /// Type-checks and normalizes a value. Returns `None` for null or on error.
-fn checked(path: &str, kind: Kind, value: Value, mistakes: &mut Mistakes) -> Option<Value> {
+fn checked(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     if value.is_null() {
         return None;
     }
     match kind {
         Kind::Text => scalar(path, "string", value, mistakes, |value| value.is_string().then(|| value.clone())),
         Kind::Bool => scalar(path, "bool", value, mistakes, |value| value.is_boolean().then(|| value.clone())),
-        Kind::Int => scalar(path, "int", value, mistakes, |value| whole(value).map(Value::from)),
+        Kind::Int => scalar(path, "int", value, mistakes, |value| truncate_to_int(value).map(Value::from)),
         Kind::Float => scalar(path, "float64", value, mistakes, |value| value.is_number().then(|| value.clone())),
         Kind::Size => scalar(path, "string", value, mistakes, |value| match value {
             Value::String(_) => Some(value.clone()),
-            number => whole(number).map(Value::from),
+            number => truncate_to_int(number).map(Value::from),
         }),
         Kind::List => list(path, value, mistakes),
         Kind::Map => map(path, value, mistakes),
@@ -277,7 +277,7 @@ fn scalar(
     path: &str,
     wanted: &str,
     value: Value,
-    mistakes: &mut Mistakes,
+    mistakes: &mut DecodeErrors,
     convert: impl Fn(&Value) -> Option<Value>,
 ) -> Option<Value> {
     let value = only_item(value);
@@ -289,14 +289,14 @@ fn scalar(
 }
 
 /// Truncates a number to an `i64`.
-fn whole(value: &Value) -> Option<i64> {
+fn truncate_to_int(value: &Value) -> Option<i64> {
     let number = value.as_number()?;
     // The cast saturates, which is harmless because no key has a useful value near the limits.
     #[allow(clippy::cast_possible_truncation)]
     number.as_i64().or_else(|| number.as_f64().map(|fraction| fraction as i64))
 }
 
-fn list(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Value> {
+fn list(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     let Value::Array(mut items) = value else {
         let kind = if value.is_object() { "map" } else { go_type(&value) };
         mistakes.kinds.push(format!("'{path}': source data must be an array or slice, got {kind}"));
@@ -311,7 +311,7 @@ fn list(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Value> {
     Some(Value::Array(items))
 }
 
-fn map(path: &str, value: Value, mistakes: &mut Mistakes) -> Option<Value> {
+fn map(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     let members = object(path, value, mistakes)?;
     for (name, value) in members.iter().filter(|(_, value)| !value.is_string()) {
         mistakes.wrong_kind(&format!("{path}[{name}]"), "string", value);

@@ -75,7 +75,7 @@ impl Reloadable {
         }
     }
 
-    fn put_into(self, config: &mut Config) {
+    fn apply_to_config(self, config: &mut Config) {
         let Reloadable {
             node_meta,
             log_level,
@@ -124,7 +124,7 @@ pub struct ReloadDiff {
 #[must_use]
 pub fn reloadable_diff(old: &Config, new: &Config) -> ReloadDiff {
     let mut config = old.clone();
-    Reloadable::of(new).put_into(&mut config);
+    Reloadable::of(new).apply_to_config(&mut config);
     // The other TLS settings are reloadable, but the HTTPS listener and the enrollment task are created at startup.
     config.https_tls.handshake_timeout = old.https_tls.handshake_timeout;
     config.agent_tls.asks_for_certificate = old.agent_tls.asks_for_certificate;

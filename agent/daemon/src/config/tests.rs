@@ -138,7 +138,7 @@ fn autopilot_settings_are_parsed_and_validated() {
 }
 
 /// Loads `text` from a file called `name`, saved as UTF-8 with a BOM, as UTF-16 and with CR line endings.
-fn saved(name: &str, text: &str) -> LoadedConfig {
+fn load_in_all_encodings(name: &str, text: &str) -> LoadedConfig {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join(name);
     let marked = format!("\u{feff}{text}");
@@ -157,7 +157,7 @@ fn files_with_a_bom_utf16_or_cr_line_endings_are_read() {
     let hcl = "# a comment\nnode_name = \"Küche\"\ndata_dir = \"/x\"\nbind_addr = \"127.0.0.1\"\n";
     let json = "{\"node_name\": \"Küche\",\n\"data_dir\": \"/x\", \"bind_addr\": \"127.0.0.1\"}\n";
     for (name, text) in [("a.hcl", hcl), ("a.json", json), ("A.HCL", hcl), ("A.Json", json)] {
-        assert_eq!(saved(name, text).config.identity.node_name, "Küche", "{name}");
+        assert_eq!(load_in_all_encodings(name, text).config.identity.node_name, "Küche", "{name}");
     }
 }
 

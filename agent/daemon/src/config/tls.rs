@@ -11,12 +11,12 @@ use super::build::Reader;
 use super::raw::Document;
 
 /// The settings of one kind of connection: `https` or `internal_rpc`.
-struct Written<'a> {
+struct RawTlsSettings<'a> {
     document: &'a Document,
     kind: &'static str,
 }
 
-impl Written<'_> {
+impl RawTlsSettings<'_> {
     fn text(&self, name: &str) -> String {
         let keys = [format!("tls.{}.{name}", self.kind), format!("tls.defaults.{name}"), name.to_owned()];
         let mut written = keys.iter().filter_map(|key| self.document.text(key).filter(|text| !text.is_empty()));
@@ -38,7 +38,7 @@ fn report(reader: &mut Reader<'_>, mistake: String) {
     }
 }
 
-fn protocols(reader: &mut Reader<'_>, written: &Written<'_>) -> Protocols {
+fn protocols(reader: &mut Reader<'_>, written: &RawTlsSettings<'_>) -> Protocols {
     let cipher_suites = Protocols::parse_cipher_suites(&written.text("tls_cipher_suites")).unwrap_or_else(|cause| {
         report(reader, format!("tls_cipher_suites: {cause}"));
         Vec::new()
@@ -74,7 +74,7 @@ fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) ->
 }
 
 /// Whether TLS 1.2 is refused.
-fn tls13_only(reader: &mut Reader<'_>, written: &Written<'_>) -> bool {
+fn tls13_only(reader: &mut Reader<'_>, written: &RawTlsSettings<'_>) -> bool {
     match written.text("tls_min_version").to_ascii_lowercase().as_str() {
         "tls13" | "tlsv1_3" => true,
         // Versions older than TLS 1.2 are never negotiated.
@@ -90,7 +90,7 @@ fn tls13_only(reader: &mut Reader<'_>, written: &Written<'_>) -> bool {
 /// Reads the TLS settings of the HTTPS port. Errors are collected in `reader`.
 pub(super) fn https(reader: &mut Reader<'_>) -> PortTlsSettings {
     let handshake_timeout = reader.duration("limits.https_handshake_timeout", 5_000_000_000);
-    let written = Written { document: reader.document, kind: "https" };
+    let written = RawTlsSettings { document: reader.document, kind: "https" };
     PortTlsSettings {
         cert_file: written.text("cert_file"),
         key_file: written.text("key_file"),
@@ -104,7 +104,7 @@ pub(super) fn https(reader: &mut Reader<'_>) -> PortTlsSettings {
 
 /// Reads the TLS settings for connections between agents. Errors are collected in `reader`.
 pub(super) fn agents(reader: &mut Reader<'_>, is_server: bool, datacenter: &str, domain: &str) -> AgentTlsSettings {
-    let written = Written { document: reader.document, kind: "internal_rpc" };
+    let written = RawTlsSettings { document: reader.document, kind: "internal_rpc" };
     let is_set = |key: &str| written.document.bool(key) == Some(true);
     let asks_for_certificate = is_set("auto_encrypt.tls");
     AgentTlsSettings {

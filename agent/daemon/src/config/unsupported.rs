@@ -4,7 +4,7 @@
 
 use agent_compat::duration;
 use agent_compat::go::error_list;
-use agent_http::message::decode::member_of;
+use agent_http::message::decode::field_of;
 use serde_json::Value;
 
 use super::raw::Document;
@@ -33,7 +33,7 @@ pub(super) fn check(document: &Document, config: &Config) -> Result<(), ConfigEr
     let is_on = |key: &str| document.bool(key) == Some(true);
     let block_sets = |key: &str, field: &str| {
         let is_set = |value: &Value| *value != false && value != "";
-        document.definitions(key).iter().any(|block| member_of(block, field).is_some_and(is_set))
+        document.definitions(key).iter().any(|block| field_of(block, field).is_some_and(is_set))
     };
     let is_server = config.server.enabled;
     let templates_use_token = config.access.enabled && !document.definitions("templates").is_empty();

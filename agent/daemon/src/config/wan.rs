@@ -24,7 +24,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     join.retain(|entry| provider_name(entry).is_none());
     let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
     let primary = reader.document.text("primary_datacenter").unwrap_or_default();
-    for line in join.iter().filter(|address| invitation::is_meant(address)) {
+    for line in join.iter().filter(|address| invitation::looks_like_invitation(address)) {
         let checked = Invitation::parse(line).and_then(|invitation| match invitation.is_site {
             true if reader.document.int("ports.serf_wan").is_some_and(|port| port <= 0) => {
                 Err("joining as a site requires the WAN port, but ports.serf_wan disables it: remove that setting \

@@ -106,7 +106,7 @@ impl Loop {
             other => other,
         };
         if let Ok(offer) = &found {
-            self.slot.note(|state| state.offered = Some(offer.version.digest));
+            self.slot.update_state(|state| state.offered = Some(offer.version.digest));
         }
         self.set_source_error(found.as_ref().err());
         let offer = found.ok()?;
@@ -116,7 +116,7 @@ impl Loop {
             // The same version may have a new signature, or variants for another engine.
             self.saved.active = Some(offer.version.clone());
             self.save(Some(&offer)).await;
-            self.slot.note(|state| state.source = offer.source());
+            self.slot.update_state(|state| state.source = offer.source());
         }
         self.offered = Some(offer);
         Some(Input::Wanted(digest))
@@ -125,7 +125,7 @@ impl Loop {
     fn set_source_error(&self, error: Option<&SourceError>) {
         let message = error.map(|error| error.message.clone());
         let is_new = self.slot.state().source_error != message;
-        self.slot.note(|state| state.source_error.clone_from(&message));
+        self.slot.update_state(|state| state.source_error.clone_from(&message));
         self.deps.changed.notify_one();
         if let Some(error) = message.filter(|_| is_new) {
             tracing::warn!(plugin = %self.slot.name, %error, "could not read a plugin");
@@ -185,7 +185,7 @@ impl Loop {
 
     async fn activate(&self, Loaded { version, source, code }: Loaded) {
         let is_swap = self.slot.serving().is_some_and(|active| active.digest() != version.digest());
-        self.slot.note(|state| {
+        self.slot.update_state(|state| {
             (state.source, state.code) = (source, code);
             state.swapped += u64::from(is_swap);
         });
@@ -197,7 +197,7 @@ impl Loop {
     }
 
     fn reject(&self, digest: Digest, reason: &str) {
-        self.slot.note(|state| state.refusals += 1);
+        self.slot.update_state(|state| state.refusals += 1);
         self.publish_status();
         let plugin = &self.slot.name;
         tracing::warn!(%plugin, %digest, %reason, "refused a new version of a plugin: any previous version stays active");
@@ -210,7 +210,7 @@ impl Loop {
     /// Gives the active config schemas to the validation of new checks.
     async fn publish_schemas(&self) {
         // Sending fails only while the agent shuts down.
-        let _ = self.deps.api.local.send(local::Input::Plugins(self.deps.plugins.known())).await;
+        let _ = self.deps.api.local.send(local::Input::Plugins(self.deps.plugins.config_schemas())).await;
     }
 
     /// Shows the rollout in `/v1/agent/plugins` and in the report to the leader.
@@ -224,7 +224,7 @@ impl Loop {
                 self.slot.name
             );
         }
-        self.slot.note(|state| (state.candidate, state.refused) = (candidate, refused));
+        self.slot.update_state(|state| (state.candidate, state.refused) = (candidate, refused));
         self.deps.changed.notify_one();
     }
 }

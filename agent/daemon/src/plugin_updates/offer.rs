@@ -8,7 +8,7 @@ use std::sync::Arc;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::saved::{Artifact, Provenance, Trust, Version};
 use agent_local::plugin::settings::Origin;
-use agent_local::plugin::trust::distrust_text;
+use agent_local::plugin::trust::signature_error_message;
 use agent_local::plugin::{LoadFailure, LoadedVersion, Slot, VersionFile};
 use agent_wasm::{COMPILED_BYTES_MAX, Host};
 use bytes::Bytes;
@@ -68,7 +68,7 @@ pub(super) struct Loaded {
 pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<Loaded, LoadFailure> {
     let (digest, artifact, file) = (offer.version.digest, &offer.version.artifacts[0], offer.files[0].clone());
     let trust = Trust { keys: deps.fetcher.trusted(), has_path: matches!(slot.settings.origin, Origin::File(_)) };
-    let may_be_native = artifact.authorize(&digest, trust).map_err(|error| distrust_text(&error))?;
+    let may_be_native = artifact.authorize(&digest, trust).map_err(|error| signature_error_message(&error))?;
     // An earlier version of the agent may have saved such a file.
     if let (Origin::File(path), Provenance::Path) = (&slot.settings.origin, &artifact.provenance) {
         Host::check_file_name(path, &file).map_err(|error| error.to_string())?;

@@ -14,7 +14,7 @@ use agent_core::plugin::saved::{Artifact, Provenance, Version};
 use agent_core::plugin::signature::SignatureError;
 use agent_core::state::tables::PluginVersion;
 use agent_endpoints::plugin::fetch::{FetchError, Fetcher, PublishedPlugin};
-use agent_local::plugin::trust::{distrust_text, key_text};
+use agent_local::plugin::trust::{key_text, signature_error_message};
 use agent_wasm::Host;
 
 use super::Deps;
@@ -179,7 +179,7 @@ fn explain(error: VariantError, component: &Digest, platform: &Platform) -> Stri
              trusted -key",
             key_text(&key)
         ),
-        VariantError::Untrusted(other) => distrust_text(&other),
+        VariantError::Untrusted(other) => signature_error_message(&other),
     }
 }
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::saved::SavedState;
 use agent_local::plugin::settings::Origin;
-use agent_runtime::durable_file::{named, replace_secret};
+use agent_runtime::durable_file::{replace_secret, with_file_name};
 use agent_runtime::mirrored;
 use bytes::Bytes;
 use tokio::sync::Mutex;
@@ -124,10 +124,10 @@ impl Directory {
     /// Reads a saved file and verifies its digest.
     pub(super) fn file(&self, name: &str, digest: &Digest) -> io::Result<Bytes> {
         let path = self.files_path(name).join(digest.hex());
-        let bytes = File::open(&path).and_then(read_bounded).map_err(|error| named(&path, &error))?;
+        let bytes = File::open(&path).and_then(read_bounded).map_err(|error| with_file_name(&path, &error))?;
         match Digest::of(&bytes) == *digest {
             true => Ok(bytes.into()),
-            false => Err(named(&path, &io::Error::other("the file is damaged"))),
+            false => Err(with_file_name(&path, &io::Error::other("the file is damaged"))),
         }
     }
 
@@ -136,7 +136,7 @@ impl Directory {
         for (artifact, file) in copies.iter().flat_map(|offer| offer.version.artifacts.iter().zip(&offer.files)) {
             if self.file(name, &artifact.digest).is_err() {
                 let path = self.files_path(name).join(artifact.digest.hex());
-                replace_secret(&path, file).map_err(|error| named(&path, &error))?;
+                replace_secret(&path, file).map_err(|error| with_file_name(&path, &error))?;
                 // The plugin's directory may be new.
                 File::open(self.0.join("active"))?.sync_all()?;
             }
@@ -145,7 +145,7 @@ impl Directory {
         if state.active.is_none() && state.rejection.is_none() {
             mirrored::remove(&path)?;
         } else if self.inspect(name).ok().flatten().as_ref() != Some(state) {
-            mirrored::write(&path, &state.encode()).map_err(|error| named(&path, &error))?;
+            mirrored::write(&path, &state.encode()).map_err(|error| with_file_name(&path, &error))?;
             File::open(&self.0)?.sync_all()?;
         }
         let artifacts = state.active.iter().flat_map(|version| &version.artifacts);
@@ -171,7 +171,7 @@ fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedS
     match content.and_then(|bytes| SavedState::decode(&bytes).map_err(io::Error::other)) {
         Ok(state) => Ok(Some(state)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(named(path, &error)),
+        Err(error) => Err(with_file_name(path, &error)),
     }
 }
 
@@ -179,7 +179,7 @@ fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedS
 fn unlisted(directory: &Path, names: &BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(|error| named(directory, &error))?,
+        entries => entries.map_err(|error| with_file_name(directory, &error))?,
     };
     let is_listed = |path: &PathBuf| path.file_prefix().is_some_and(|name| names.contains(&*name.to_string_lossy()));
     Ok(entries.flatten().map(|entry| entry.path()).filter(|path| !is_listed(path)).collect())

@@ -14,7 +14,7 @@ use agent_endpoints::plugin::fetch::PublishedPlugin;
 use agent_endpoints::plugin::files::Files;
 use agent_local::plugin::Run;
 use agent_local::plugin::settings::Origin;
-use agent_local::plugin::trust::distrust_text;
+use agent_local::plugin::trust::signature_error_message;
 
 use super::bundled;
 use super::offer::{NO_COMPILER, Offer};
@@ -105,7 +105,11 @@ impl Installation<'_> {
         let artifact = version.artifacts.iter().find(|artifact| artifact.suits(&self.platform));
         let artifact = artifact.ok_or_else(|| self.missing(&version.digest))?;
         let may_be_native = artifact.authorize(&version.digest, self.trust).map_err(|error| {
-            io::Error::other(format!("the saved version {} is not trusted: {}", version.digest, distrust_text(&error)))
+            io::Error::other(format!(
+                "the saved version {} is not trusted: {}",
+                version.digest,
+                signature_error_message(&error)
+            ))
         })?;
         let file = read(&artifact.digest)?;
         match artifact.provenance {

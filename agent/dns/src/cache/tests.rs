@@ -12,7 +12,7 @@ use super::*;
 
 /// A test catalog that answers UDP queries from the cache whenever possible.
 #[derive(Default)]
-struct Cached {
+struct CachedWorld {
     world: World,
     cache: Option<Cache>,
     config: Arc<DnsConfig>,
@@ -22,18 +22,18 @@ struct Cached {
     hits: usize,
 }
 
-impl Cached {
+impl CachedWorld {
     fn with(config: DnsConfig) -> Self {
-        Cached {
+        CachedWorld {
             world: World { config: config.clone(), ..World::default() },
             config: config.into(),
-            ..Cached::default()
+            ..CachedWorld::default()
         }
     }
 
     /// Registers `count` instances of `web`, each on its own node with metadata and a check.
     fn with_instances(count: usize) -> Self {
-        let mut cached = Cached::default();
+        let mut cached = CachedWorld::default();
         (0..count).for_each(|number| cached.instance(number, "passing"));
         cached
     }
@@ -63,14 +63,14 @@ impl Cached {
     }
 }
 
-impl cases::dns::World for Cached {
+impl cases::dns::DnsTarget for CachedWorld {
     fn register(&mut self, json: &str) {
         self.world.register(json);
     }
 
     fn ask(&mut self, packet: &[u8], tcp: bool) -> Vec<u8> {
         if tcp {
-            return cases::dns::World::ask(&mut self.world, packet, tcp);
+            return cases::dns::DnsTarget::ask(&mut self.world, packet, tcp);
         }
         self.reply(packet);
         self.reply(packet)
@@ -82,8 +82,8 @@ fn cached_answers_to_recorded_questions_match_consul() {
     let mut hits = 0;
     for file in cases::files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
-        let mut cached = Cached::with(cases::dns::config(&case).map(config).unwrap_or_default());
-        let answered = cases::dns::answered(&case, &mut cached);
+        let mut cached = CachedWorld::with(cases::dns::config(&case).map(config).unwrap_or_default());
+        let answered = cases::dns::with_actual_answers(&case, &mut cached);
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
         hits += cached.hits;
@@ -93,7 +93,7 @@ fn cached_answers_to_recorded_questions_match_consul() {
 
 #[test]
 fn an_instance_that_turns_critical_is_dropped_from_answers() {
-    let mut cached = Cached::with_instances(2);
+    let mut cached = CachedWorld::with_instances(2);
     assert_eq!(cached.ask("web.service.consul A").len(), 3);
     cached.instance(0, "critical");
     assert_eq!(cached.ask("web.service.consul A"), ["NOERROR aa", "answer web.service.consul. 0 A 10.1.0.1"]);
@@ -103,7 +103,7 @@ fn an_instance_that_turns_critical_is_dropped_from_answers() {
 
 #[test]
 fn a_policy_change_clears_the_cache() {
-    let mut cached = Cached::with_instances(1);
+    let mut cached = CachedWorld::with_instances(1);
     cached.ask("web.service.consul A");
     cached.world.config.service_ttl_s = [("*".to_owned(), 30)].into();
     cached.config = Arc::new(cached.world.config.clone());
@@ -112,7 +112,7 @@ fn a_policy_change_clears_the_cache() {
 
 #[test]
 fn the_soa_serial_of_an_empty_answer_tracks_the_time() {
-    let mut cached = Cached::with_instances(1);
+    let mut cached = CachedWorld::with_instances(1);
     let question = packet("web.service.consul AAAA");
     let replies = [7, 7, 8].map(|unix_s| {
         cached.unix_s = unix_s;
@@ -124,7 +124,7 @@ fn the_soa_serial_of_an_empty_answer_tracks_the_time() {
 
 #[test]
 fn a_cached_answer_echoes_the_request_id_and_letter_case() {
-    let mut cached = Cached::with_instances(1);
+    let mut cached = CachedWorld::with_instances(1);
     cached.reply(&packet("web.service.consul A"));
     let mut question = packet("wEB.service.consul A");
     question[..2].copy_from_slice(&[0xab, 0xcd]);
@@ -135,7 +135,7 @@ fn a_cached_answer_echoes_the_request_id_and_letter_case() {
 
 #[test]
 fn cached_and_uncached_answers_have_the_same_size_limits() {
-    let mut cached = Cached::with_instances(50);
+    let mut cached = CachedWorld::with_instances(50);
     cached.world.config.enable_truncate = true;
     cached.config = Arc::new(cached.world.config.clone());
     let shape = |reply: &[u8]| (reply[2..12].to_vec(), reply.len());
@@ -156,14 +156,14 @@ fn cached_and_uncached_answers_have_the_same_size_limits() {
 
 #[test]
 fn shuffling_eventually_returns_every_instance() {
-    let mut cached = Cached::with_instances(20);
+    let mut cached = CachedWorld::with_instances(20);
     let seen: BTreeSet<String> = (0..100).flat_map(|_| cached.ask("web.service.consul SRV")).collect();
     assert_eq!(seen.len(), 1 + 20 + 20, "the header, an answer and an address for each");
 }
 
 #[test]
 fn a_large_service_is_sampled_within_the_limits_of_each_client() {
-    let mut cached = Cached::with_instances(200);
+    let mut cached = CachedWorld::with_instances(200);
     cached.world.config.enable_truncate = true;
     cached.config = Arc::new(cached.world.config.clone());
     cached.instance(7, "critical");
@@ -189,7 +189,7 @@ fn a_large_service_is_sampled_within_the_limits_of_each_client() {
 
 #[test]
 fn a_cache_is_bounded() {
-    let mut cached = Cached::default();
+    let mut cached = CachedWorld::default();
     for number in 0..20 {
         let tags: Vec<String> = (0..500).map(|tag| format!("\"t{tag}\"")).collect();
         cached.world.register(&format!(

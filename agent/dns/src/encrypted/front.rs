@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use super::slots::ConnectionSlots;
-use crate::stream::IDLE;
+use crate::stream::STREAM_IDLE_TIMEOUT;
 use crate::tcp::ACCEPT_RETRY;
 
 /// The buffer size for each direction, in bytes. Most DNS messages fit.
@@ -23,9 +23,9 @@ pub(super) async fn relay(listener: TcpListener, behind: SocketAddr) {
     loop {
         tokio::select! {
             biased;
-            Some(client) = spoken.recv() => speaking.admit(carry(client, behind)),
+            Some(client) = spoken.recv() => speaking.admit(proxy_connection(client, behind)),
             accepted = listener.accept() => match accepted {
-                Ok((client, _)) => silent.admit(listen_to(client, speaks.clone())),
+                Ok((client, _)) => silent.admit(await_first_byte(client, speaks.clone())),
                 Err(_) => sleep(ACCEPT_RETRY).await,
             },
         }
@@ -33,15 +33,15 @@ pub(super) async fn relay(listener: TcpListener, behind: SocketAddr) {
 }
 
 /// Sends the connection to `speaks` as soon as the client sends data.
-async fn listen_to(client: TcpStream, speaks: mpsc::Sender<TcpStream>) {
+async fn await_first_byte(client: TcpStream, speaks: mpsc::Sender<TcpStream>) {
     // Zero bytes means that the client closed the connection.
-    if let Ok(Ok(1..)) = timeout(IDLE, client.peek(&mut [0])).await {
+    if let Ok(Ok(1..)) = timeout(STREAM_IDLE_TIMEOUT, client.peek(&mut [0])).await {
         // An error means that the server has stopped, which also ends this task.
         let _ = speaks.send(client).await;
     }
 }
 
-async fn carry(mut client: TcpStream, behind: SocketAddr) {
+async fn proxy_connection(mut client: TcpStream, behind: SocketAddr) {
     let Ok(mut server) = TcpStream::connect(behind).await else { return };
     for stream in [&client, &server] {
         // A failure only adds a little latency.

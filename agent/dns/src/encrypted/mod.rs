@@ -23,7 +23,7 @@ use hickory_server::Server;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use super::stream::{IDLE, StreamHandler};
+use super::stream::{STREAM_IDLE_TIMEOUT, StreamHandler};
 use handler::Handler;
 
 /// The URL path of DNS over HTTPS. RFC 8484 does not fix it, but clients assume this one.
@@ -80,23 +80,29 @@ pub(super) async fn start(
         .map(|address| ("tls", &b"dot"[..], address))
         .chain(addresses.https.iter().map(|address| ("https", &b"h2"[..], address)))
     {
-        let context = |error| named(protocol, *address, error);
+        let context = |error| listen_error(protocol, *address, error);
         let listener = TcpListener::bind(address).await.map_err(context)?;
         let behind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(context)?;
         bound.push((protocol, listener.local_addr().map_err(context)?));
         loops.spawn(front::relay(listener, behind.local_addr().map_err(context)?));
-        let tls = certificate.beside(alpn, protocols).map_err(io::Error::other)?;
+        let tls = certificate.config_sharing_certificate(alpn, protocols).map_err(io::Error::other)?;
         match protocol {
-            "tls" => server.register_tls_listener_with_tls_config(behind, IDLE, tls)?,
+            "tls" => server.register_tls_listener_with_tls_config(behind, STREAM_IDLE_TIMEOUT, tls)?,
             _ => {
-                server.register_https_listener_with_tls_config(behind, IDLE, tls, None, HTTPS_PATH.to_owned())?;
+                server.register_https_listener_with_tls_config(
+                    behind,
+                    STREAM_IDLE_TIMEOUT,
+                    tls,
+                    None,
+                    HTTPS_PATH.to_owned(),
+                )?;
             }
         }
     }
     for address in &addresses.quic {
-        let context = |error| named("quic", *address, error);
+        let context = |error| listen_error("quic", *address, error);
         let tls = certificate
-            .beside(b"doq", &Protocols { tls13_only: true, ..Protocols::default() })
+            .config_sharing_certificate(b"doq", &Protocols { tls13_only: true, ..Protocols::default() })
             .map_err(io::Error::other)?;
         let endpoint = quic::listen(*address, tls).map_err(context)?;
         bound.push(("quic", endpoint.local_addr().map_err(context)?));
@@ -112,6 +118,6 @@ pub(super) async fn start(
     Ok(bound)
 }
 
-fn named(protocol: &str, address: SocketAddr, error: io::Error) -> io::Error {
+fn listen_error(protocol: &str, address: SocketAddr, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("could not listen for DNS over {protocol} on {address}: {error}"))
 }

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::slots::{CONNECTIONS_MAX, ConnectionSlots};
-use crate::stream::{IDLE, StreamHandler, read, write};
+use crate::stream::{STREAM_IDLE_TIMEOUT, StreamHandler, read, write};
 
 /// The maximum number of concurrent questions per connection.
 const QUESTIONS_MAX: u32 = 16;
@@ -27,7 +27,7 @@ pub(super) fn listen(address: SocketAddr, tls: Arc<rustls::ServerConfig>) -> io:
     let crypto = QuicServerConfig::try_from(tls).map_err(io::Error::other)?;
     let mut transport = TransportConfig::default();
     transport
-        .max_idle_timeout(Some(IDLE.try_into().map_err(io::Error::other)?))
+        .max_idle_timeout(Some(STREAM_IDLE_TIMEOUT.try_into().map_err(io::Error::other)?))
         .max_concurrent_bidi_streams(VarInt::from_u32(QUESTIONS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(STREAM_BYTES_MAX))
@@ -52,12 +52,12 @@ pub(super) async fn serve(endpoint: Endpoint, answers: StreamHandler) {
         let answers = answers.clone();
         places.admit(async move {
             // On success or error, the client sees the connection close.
-            let _ = converse(incoming, &answers).await;
+            let _ = serve_quic_connection(incoming, &answers).await;
         });
     }
 }
 
-async fn converse(incoming: Incoming, answers: &StreamHandler) -> Result<(), quinn::ConnectionError> {
+async fn serve_quic_connection(incoming: Incoming, answers: &StreamHandler) -> Result<(), quinn::ConnectionError> {
     let connection = incoming.await?;
     let mut questions = JoinSet::new();
     loop {
@@ -73,9 +73,9 @@ async fn converse(incoming: Incoming, answers: &StreamHandler) -> Result<(), qui
 
 async fn answer(mut to: SendStream, mut from: RecvStream, answers: &StreamHandler) -> io::Result<()> {
     let (mut request, mut reply) = (Vec::new(), Vec::new());
-    timeout(IDLE, read(&mut from, &mut request)).await??;
+    timeout(STREAM_IDLE_TIMEOUT, read(&mut from, &mut request)).await??;
     if answers.answer(&request, &mut reply).await {
-        timeout(IDLE, write(&mut to, &reply)).await??;
+        timeout(STREAM_IDLE_TIMEOUT, write(&mut to, &reply)).await??;
         to.finish().map_err(io::Error::other)?;
     }
     Ok(())

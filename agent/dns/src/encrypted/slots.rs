@@ -18,14 +18,14 @@ pub(super) struct ConnectionSlots {
 
 impl ConnectionSlots {
     /// Whether the next connection must evict another.
-    fn are_taken(&mut self) -> bool {
+    fn is_at_capacity(&mut self) -> bool {
         while self.open.try_join_next().is_some() {}
         self.open.len() >= CONNECTIONS_MAX
     }
 
     /// Serves a connection, and closes the oldest if there are too many.
     pub(super) fn admit(&mut self, connection: impl Future<Output = ()> + Send + 'static) {
-        if self.are_taken() {
+        if self.is_at_capacity() {
             while let Some(oldest) = self.by_age.pop_front() {
                 if !oldest.is_finished() {
                     oldest.abort();

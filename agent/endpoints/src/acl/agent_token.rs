@@ -19,7 +19,7 @@ pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiErr
     // Registrations that ACLs blocked may now succeed.
     api.local.send(Input::ServersChanged).await?;
     if let Some(folder) = api.access.settings.tokens_directory() {
-        let kept = spawn_blocking(move || tokens.keep(&folder)).await;
+        let kept = spawn_blocking(move || tokens.save_to(&folder)).await;
         let kept = kept.map_err(|panic| panic.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));
         kept.map_err(|why| {
             ApiError::internal(format!(

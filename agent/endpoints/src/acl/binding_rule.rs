@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::acl::login::{TEMPLATED, fill, is_name};
+use agent_core::acl::login::{TEMPLATED_POLICY_BIND_TYPE, fill, is_valid_bind_name};
 use agent_core::acl::method::sample_identity;
 use agent_core::acl::record::Record;
 use agent_core::filter::{Filter, FilterError};
@@ -13,7 +13,7 @@ use agent_http::message::decode::text_of;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
-use super::templated_policy::fault;
+use super::templated_policy::validation_error;
 use super::{Kind, Missing, enabled, put, write as write_documents};
 use crate::ServerApi;
 
@@ -67,7 +67,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
             rule.set(member, text.into());
         }
     }
-    let variables = fields.string_map("BindVars").map_err(|error| RULE.mistake(error))?;
+    let variables = fields.string_map("BindVars").map_err(|error| RULE.decode_error(error))?;
     rule.set("BindVars", canonical_variables(variables));
     let invalid = |why: &str| Err(RULE.invalid(why));
     let method = rule.text("AuthMethod");
@@ -83,17 +83,21 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return Err(ApiError::internal(format!("invalid Binding Rule: Selector is invalid: {why}")));
     }
     let kind = rule.text("BindType");
-    if !matches!(kind, "service" | "role" | "policy" | "node" | TEMPLATED) {
+    if !matches!(kind, "service" | "role" | "policy" | "node" | TEMPLATED_POLICY_BIND_TYPE) {
         return invalid(&format!("unknown BindType {kind:?}"));
     }
     let (given, member) = match kind {
-        TEMPLATED => (rule.members.get("BindVars").map_or("", |variables| text_of(variables, "Name")), "BindVars"),
+        TEMPLATED_POLICY_BIND_TYPE => {
+            (rule.members.get("BindVars").map_or("", |variables| text_of(variables, "Name")), "BindVars")
+        }
         _ => (rule.text("BindName"), "BindName"),
     };
     let why = match fill(given, &identity) {
-        Ok(name) if kind == TEMPLATED => fault(rule.text("BindName"), &name).unwrap_or_default(),
+        Ok(name) if kind == TEMPLATED_POLICY_BIND_TYPE => {
+            validation_error(rule.text("BindName"), &name).unwrap_or_default()
+        }
         Ok(name) if name.is_empty() => "no BindName is set".to_owned(),
-        Ok(name) if !is_name(&name) => "invalid BindName".to_owned(),
+        Ok(name) if !is_valid_bind_name(&name) => "invalid BindName".to_owned(),
         Ok(_) => String::new(),
         Err(why) => format!("invalid {member}: {why}"),
     };

@@ -20,11 +20,16 @@ use crate::read::{Consistency, barrier};
 use crate::view::time;
 
 /// The description of the token that `acl bootstrap` creates.
-const BY_HAND: &str = "Bootstrap Token (Global Management)";
+const BOOTSTRAP_DESCRIPTION: &str = "Bootstrap Token (Global Management)";
 
 /// Creates the bootstrap token and returns its ID. If the index of the last bootstrap is not `reset`, returns that
 /// index as `Err` instead.
-async fn make(api: &ServerApi, secret: &str, about: &str, reset: Index) -> Result<Result<String, Index>, ApiError> {
+async fn create_bootstrap_token(
+    api: &ServerApi,
+    secret: &str,
+    about: &str,
+    reset: Index,
+) -> Result<Result<String, Index>, ApiError> {
     barrier(api, Consistency::Default).await?;
     let made = |api: &ServerApi| {
         let marker = api.store.read(|state| state.document(Collection::Setting, BOOTSTRAP_ID).value);
@@ -66,7 +71,8 @@ pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
     let state = api.store.snapshot();
     let marker = state.document(Collection::Setting, BOOTSTRAP_ID).value;
     let reset = marker.filter(|_| state.document_list(Collection::AclToken).value.is_empty());
-    if make(api, secret, "Master Token", reset.map_or(0, |marker| marker.modify_index)).await?.is_ok() {
+    if create_bootstrap_token(api, secret, "Master Token", reset.map_or(0, |marker| marker.modify_index)).await?.is_ok()
+    {
         tracing::info!("Created the ACL token configured in acl.tokens.initial_management");
     }
     Ok(())
@@ -79,7 +85,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         create_configured_token(api).await?;
     }
     let primary = &api.access.settings.primary;
-    if !primary.is_empty() && api.access.holds(&api.store) && !api.store.read(is_bootstrapped) {
+    if !primary.is_empty() && api.access.enforces_acls(&api.store) && !api.store.read(is_bootstrapped) {
         let why = format!(
             "Permission denied: a secondary datacenter cannot be bootstrapped; use a token from datacenter {primary}"
         );
@@ -104,10 +110,10 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     };
     barrier(api, Consistency::Default).await?;
     let (closed_at, has_marker) = api.store.read(|state| (bootstrap_closed_at(state), is_bootstrapped(state)));
-    let made = match closed_at.filter(|_| api.access.holds(&api.store)) {
+    let made = match closed_at.filter(|_| api.access.enforces_acls(&api.store)) {
         Some(index) if index != reset => Err(index),
-        Some(index) if has_marker => make(api, wanted, BY_HAND, index).await?,
-        _ => make(api, wanted, BY_HAND, 0).await?,
+        Some(index) if has_marker => create_bootstrap_token(api, wanted, BOOTSTRAP_DESCRIPTION, index).await?,
+        _ => create_bootstrap_token(api, wanted, BOOTSTRAP_DESCRIPTION, 0).await?,
     };
     match made {
         Ok(id) => {

@@ -1,15 +1,15 @@
 //! Fields that tokens and roles share: policy links, role links and identities.
 
 use agent_api::definition::Fields;
-use agent_core::acl::login::{is_name, templated};
+use agent_core::acl::login::{is_valid_bind_name, templated};
 use agent_core::acl::record::{Record, members};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::ApiError;
-use agent_http::message::decode::{member_of, text_of};
+use agent_http::message::decode::{field_of, text_of};
 use serde_json::{Map, Value, json};
 
-use super::templated_policy::fault;
+use super::templated_policy::validation_error;
 use super::{Kind, put};
 use crate::ServerApi;
 
@@ -26,9 +26,14 @@ pub(super) fn show(state: &State, record: &Record, view: &mut Map<String, Value>
 }
 
 /// Copies the links and identities from a request body into a record.
-pub(super) fn take(api: &ServerApi, kind: &Kind, record: &mut Record, fields: &Fields<'_>) -> Result<(), ApiError> {
-    let list = |member: &str| fields.list(member, "[]structs.ACLLink").map_err(|error| kind.mistake(error));
-    let holder = Holder {
+pub(super) fn copy_links(
+    api: &ServerApi,
+    kind: &Kind,
+    record: &mut Record,
+    fields: &Fields<'_>,
+) -> Result<(), ApiError> {
+    let list = |member: &str| fields.list(member, "[]structs.ACLLink").map_err(|error| kind.decode_error(error));
+    let holder = LinkOwner {
         is_role: record.collection == Collection::AclRole,
         is_local: record.members.get("Local") == Some(&Value::Bool(true)),
     };
@@ -36,19 +41,22 @@ pub(super) fn take(api: &ServerApi, kind: &Kind, record: &mut Record, fields: &F
         [("Policies", Collection::AclPolicy, "policy"), ("Roles", Collection::AclRole, "role")]
     {
         if members(kind.collection).contains(&member) {
-            record.set(member, each(list(member)?, |link| holder.id(api, link, collection, what))?.into());
+            record.set(member, convert_unique(list(member)?, |link| holder.id(api, link, collection, what))?.into());
         }
     }
-    let mut services = each(list("ServiceIdentities")?, |one| holder.service(one))?;
+    let mut services = convert_unique(list("ServiceIdentities")?, |one| holder.service(one))?;
     services.sort_by(|one, other| text_of(one, "ServiceName").cmp(text_of(other, "ServiceName")));
     record.set("ServiceIdentities", services.into());
-    record.set("NodeIdentities", each(list("NodeIdentities")?, |one| holder.node(one))?.into());
-    record.set("TemplatedPolicies", each(list("TemplatedPolicies")?, |one| holder.templated_policy(one))?.into());
+    record.set("NodeIdentities", convert_unique(list("NodeIdentities")?, |one| holder.node(one))?.into());
+    record.set(
+        "TemplatedPolicies",
+        convert_unique(list("TemplatedPolicies")?, |one| holder.templated_policy(one))?.into(),
+    );
     Ok(())
 }
 
 /// Converts each item with `keep`, and removes duplicates.
-fn each(given: &[Value], keep: impl Fn(&Value) -> Result<Value, String>) -> Result<Vec<Value>, ApiError> {
+fn convert_unique(given: &[Value], keep: impl Fn(&Value) -> Result<Value, String>) -> Result<Vec<Value>, ApiError> {
     let mut kept = Vec::new();
     for one in given {
         let one = keep(one).map_err(ApiError::internal)?;
@@ -60,14 +68,14 @@ fn each(given: &[Value], keep: impl Fn(&Value) -> Result<Value, String>) -> Resu
 }
 
 /// The token or role that holds the links.
-struct Holder {
+struct LinkOwner {
     is_role: bool,
     is_local: bool,
 }
 
 const ALLOWED: &str = "Only alphanumeric characters, '-' and '_' are allowed";
 
-impl Holder {
+impl LinkOwner {
     fn missing(&self, what: &str) -> String {
         format!("{what} field on this {}", if self.is_role { "role" } else { "token" })
     }
@@ -89,12 +97,12 @@ impl Holder {
     /// Copies the `Datacenters` of an identity or templated policy. A local token cannot have any.
     ///
     /// Without that list, the permissions apply in every datacenter, so a malformed one is rejected.
-    fn limited(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
+    fn with_datacenters(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
         let remedy = r#"use a list of names, such as "Datacenters": ["dc1"]"#;
-        if member_of(one, "Datacenter").is_some_and(|name| *name != "") {
+        if field_of(one, "Datacenter").is_some_and(|name| *name != "") {
             return Err(format!("{what} has the unknown field Datacenter: {remedy}"));
         }
-        if let Some(named) = member_of(one, "Datacenters").filter(|named| **named != json!([])) {
+        if let Some(named) = field_of(one, "Datacenters").filter(|named| **named != json!([])) {
             if !named.is_array() {
                 return Err(format!("{what} has an invalid Datacenters field: {remedy}"));
             }
@@ -109,15 +117,19 @@ impl Holder {
     fn service(&self, identity: &Value) -> Result<Value, String> {
         match text_of(identity, "ServiceName") {
             "" => Err(self.missing("Service identity is missing the service name")),
-            name if !is_name(name) => Err(format!("Service identity {name:?} has an invalid name. {ALLOWED}")),
-            name => self.limited(&format!("Service identity {name:?}"), identity, json!({"ServiceName": name})),
+            name if !is_valid_bind_name(name) => {
+                Err(format!("Service identity {name:?} has an invalid name. {ALLOWED}"))
+            }
+            name => {
+                self.with_datacenters(&format!("Service identity {name:?}"), identity, json!({"ServiceName": name}))
+            }
         }
     }
 
     fn node(&self, identity: &Value) -> Result<Value, String> {
         match (text_of(identity, "NodeName"), text_of(identity, "Datacenter")) {
             ("", _) => Err(self.missing("Node identity is missing the node name")),
-            (name, _) if !is_name(name) => Err(format!("Node identity has an invalid name. {ALLOWED}")),
+            (name, _) if !is_valid_bind_name(name) => Err(format!("Node identity has an invalid name. {ALLOWED}")),
             (_, "") => Err(self.missing("Node identity is missing the datacenter")),
             (name, datacenter) => Ok(json!({"NodeName": name, "Datacenter": datacenter})),
         }
@@ -125,13 +137,13 @@ impl Holder {
 
     fn templated_policy(&self, policy: &Value) -> Result<Value, String> {
         let template = text_of(policy, "TemplateName");
-        let name = member_of(policy, "TemplateVariables").map_or("", |variables| text_of(variables, "Name"));
+        let name = field_of(policy, "TemplateVariables").map_or("", |variables| text_of(variables, "Name"));
         if template.is_empty() {
             return Err(self.missing("templated policy is missing the template name"));
         }
-        match fault(template, name) {
+        match validation_error(template, name) {
             Some(why) => Err(why),
-            None => self.limited(&format!("templated policy {template:?}"), policy, templated(template, name)),
+            None => self.with_datacenters(&format!("templated policy {template:?}"), policy, templated(template, name)),
         }
     }
 }

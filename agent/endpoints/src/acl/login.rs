@@ -6,7 +6,7 @@ use agent_core::acl::login::grants;
 use agent_core::acl::record::Record;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
-use agent_http::message::decode::{first_value, member_of, text_of};
+use agent_http::message::decode::{field_of, first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
@@ -37,7 +37,7 @@ pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response
     }
     let mut token = Record::new(Collection::AclToken, &api.env.uuid(), &api.env.uuid());
     token.members = members;
-    let about = member_of(&body, "Meta").filter(|meta| meta.as_object().is_some_and(|meta| !meta.is_empty()));
+    let about = field_of(&body, "Meta").filter(|meta| meta.as_object().is_some_and(|meta| !meta.is_empty()));
     let about = about.map(|meta| format!(": {meta}")).unwrap_or_default();
     token.set("Description", format!("token created via login{about}").into());
     token.set("AuthMethod", name.into());

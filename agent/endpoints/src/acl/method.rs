@@ -67,7 +67,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     let name = text("Name")?;
     let known = api.store.read(|state| Record::by_id(state, Collection::AuthMethod, &name));
     let mut method = known.unwrap_or_else(|| Record::new(Collection::AuthMethod, &name, &name));
-    METHOD.take_name(api, &mut method, &fields)?;
+    METHOD.set_unique_name(api, &mut method, &fields)?;
     let kind = match text("Type")? {
         kind if kind.is_empty() => method.text("Type").to_owned(),
         kind => kind,
@@ -78,7 +78,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     if !TYPES.contains(&kind.as_str()) {
         return Err(METHOD.invalid(format!("Type should be one of: [{}]", TYPES.join(" "))));
     }
-    let ttl_ns = fields.duration("MaxTokenTTL").map_err(|error| METHOD.mistake(error))?;
+    let ttl_ns = fields.duration("MaxTokenTTL").map_err(|error| METHOD.decode_error(error))?;
     let limit = |than: &str, limit| {
         let (ttl, limit) = (duration::format(ttl_ns), duration::format(limit));
         Err(ApiError::internal(format!("MaxTokenTTL {ttl} cannot be {than} than {limit}")))
@@ -93,7 +93,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return Err(METHOD.invalid("TokenLocality should be one of 'local' or 'global'"));
     }
     let settings = fields.get("Config").cloned().unwrap_or_else(|| Map::new().into());
-    let Value::Object(settings) = settings else { return Err(METHOD.undecoded("Config should be an object")) };
+    let Value::Object(settings) = settings else { return Err(METHOD.decoding_failed("Config should be an object")) };
     let settings = canonical_settings(settings).map_err(|why| METHOD.invalid(why))?;
     validate(&kind, &settings).map_err(|why| METHOD.invalid(why))?;
     method.set("Type", kind.into());

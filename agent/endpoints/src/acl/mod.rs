@@ -20,7 +20,7 @@ mod templated_policy;
 mod tests;
 mod token;
 
-use agent_core::acl::login::is_name;
+use agent_core::acl::login::is_valid_bind_name;
 use agent_core::acl::record::{ANONYMOUS_ID, MANAGEMENT_ID, READ_ONLY_ID, Record, members};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::{Collection, DocumentOp, Index};
@@ -142,26 +142,26 @@ fn bad_request(why: impl std::fmt::Display) -> ApiError {
 }
 
 impl Kind {
-    fn undecoded(&self, reason: impl std::fmt::Display) -> ApiError {
+    fn decoding_failed(&self, reason: impl std::fmt::Display) -> ApiError {
         bad_request(format!("{} decoding failed: {reason}", self.title.replace(' ', "")))
     }
 
-    fn mistake(&self, error: DecodeError) -> ApiError {
-        self.undecoded(error)
+    fn decode_error(&self, error: DecodeError) -> ApiError {
+        self.decoding_failed(error)
     }
 
     /// Parses the request body.
     fn body(&self, request: &Request) -> Result<Value, ApiError> {
-        first_value(&request.body).map_err(|reason| self.undecoded(reason))
+        first_value(&request.body).map_err(|reason| self.decoding_failed(reason))
     }
 
     fn fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
         let known = [members(self.collection), self.besides].concat();
-        Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.mistake(error))
+        Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.decode_error(error))
     }
 
     fn text(&self, fields: &Fields<'_>, member: &str) -> Result<String, ApiError> {
-        fields.string(member).map_err(|error| self.mistake(error))
+        fields.string(member).map_err(|error| self.decode_error(error))
     }
 
     /// Rejects a malformed ID.
@@ -194,14 +194,14 @@ impl Kind {
     }
 
     /// Sets a record's name from the request body, unless another record has that name.
-    fn take_name(&self, api: &ServerApi, record: &mut Record, fields: &Fields<'_>) -> Result<(), ApiError> {
+    fn set_unique_name(&self, api: &ServerApi, record: &mut Record, fields: &Fields<'_>) -> Result<(), ApiError> {
         let name = self.text(fields, "Name")?;
         let invalid = |why: &str| Err(self.invalid(why));
         if name.is_empty() {
             return invalid("no Name is set");
         }
         // The name of a built-in policy may contain a slash.
-        if !(is_name(&name) || self.collection == Collection::AclPolicy && name == record.name) {
+        if !(is_valid_bind_name(&name) || self.collection == Collection::AclPolicy && name == record.name) {
             return invalid("invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
         }
         let taken = api.store.read(|state| Record::named(state, self.collection, &name));

@@ -54,9 +54,9 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     let body = POLICY.body(request)?;
     let fields = POLICY.fields(&body)?;
     let mut policy = POLICY.target(api, request, &fields)?;
-    POLICY.take_name(api, &mut policy, &fields)?;
+    POLICY.set_unique_name(api, &mut policy, &fields)?;
     let rules = POLICY.text(&fields, "Rules")?;
-    let datacenters = fields.strings("Datacenters").map_err(|error| POLICY.mistake(error))?;
+    let datacenters = fields.strings("Datacenters").map_err(|error| POLICY.decode_error(error))?;
     if let Some(name) = built_in_policy(&policy.id) {
         let refused = |what: &str| {
             Err(ApiError::internal(format!("Changing the {what} the builtin {name} policy is not permitted")))

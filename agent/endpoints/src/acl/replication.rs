@@ -1,11 +1,11 @@
 //! ACL replication: secondary datacenters replicate tokens, policies and roles from the primary.
 
 use agent_core::acl::record::Record;
-use agent_core::replication::records::{ACCESS, news, source};
+use agent_core::replication::records::{ACCESS, record_changes_since, source};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
-use agent_http::message::decode::{first_value, member_of};
+use agent_http::message::decode::{field_of, first_value};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ pub async fn changes_since(
     // The index that the caller presents may be that of its token, which is not an index of these collections.
     let ask = |state: &State| {
         let changed = collections.iter().map(|collection| state.documents_changed(*collection)).max().unwrap_or(0);
-        news(state, collections, if since == options.index_min { since.min(changed) } else { since })
+        record_changes_since(state, collections, if since == options.index_min { since.min(changed) } else { since })
     };
     let found = read(api, &options, topics, ask).await?;
     let encoded = postcard::to_allocvec(&found.value).map_err(|error| ApiError::internal(error.to_string()))?;
@@ -84,5 +84,5 @@ pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
 
 /// Whether the body of a token write sets `Local`.
 pub(super) fn wants_local_token(request: &Request) -> bool {
-    member_of(&first_value(&request.body).unwrap_or_default(), "Local") == Some(&Value::Bool(true))
+    field_of(&first_value(&request.body).unwrap_or_default(), "Local") == Some(&Value::Bool(true))
 }

@@ -51,9 +51,9 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     let body = ROLE.body(request)?;
     let fields = ROLE.fields(&body)?;
     let mut role = ROLE.target(api, request, &fields)?;
-    ROLE.take_name(api, &mut role, &fields)?;
+    ROLE.set_unique_name(api, &mut role, &fields)?;
     role.set("Description", ROLE.text(&fields, "Description")?.into());
-    links::take(api, &ROLE, &mut role, &fields)?;
+    links::copy_links(api, &ROLE, &mut role, &fields)?;
     write_documents(api, vec![role.put()]).await?;
     let view = api.store.read(|state| {
         let written = Record::by_id(state, Collection::AclRole, &role.id);

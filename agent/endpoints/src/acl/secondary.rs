@@ -49,7 +49,7 @@ impl PrimaryOverWan {
             api.wan.http(RemoteTarget::Datacenter(&api.access.settings.primary), &request, is_cached).await.ok()?;
         match response.status {
             StatusCode::OK => {
-                let body = response.body.whole_within(RULES_BYTES_MAX).await.ok()?;
+                let body = response.body.collect_limited(RULES_BYTES_MAX).await.ok()?;
                 // Rules of a later version must not count as an outage, which the down policy might allow.
                 Some(postcard::from_bytes(&body).map_or(Lookup::Unknown, |token| Lookup::Found(Arc::new(token))))
             }
@@ -70,7 +70,7 @@ pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) ->
     let (state, secret) = (api.store.snapshot(), request.authorizer.token());
     let is_local = Record::named(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token));
     // Any caller can create a token in a datacenter that was left open.
-    let is_valid = !is_local && api.access.holds(&api.store);
+    let is_valid = !is_local && api.access.enforces_acls(&api.store);
     let token = resolve(&state, secret, api.env.clock.wall_ms(), &place).filter(|_| is_valid).ok_or(UnknownToken)?;
     let body = postcard::to_allocvec(&token).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(Response::text(StatusCode::OK, body))
@@ -96,7 +96,7 @@ pub fn delegated_to<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<
     };
     // Tokens from a login are stored here in any case.
     let is_own = api.store.read(|state| is_bootstrapped(state) || state.document(collection, id).value.is_some());
-    if is_own || request.has("authmethod") || !api.access.holds(&api.store) {
+    if is_own || request.has("authmethod") || !api.access.enforces_acls(&api.store) {
         return Ok(None);
     }
     if collection == Collection::AclToken && wants_local_token(request) {

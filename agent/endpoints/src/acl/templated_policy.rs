@@ -1,6 +1,6 @@
 //! `/v1/acl/templated-policy`: lists the built-in templates and previews their rules.
 
-use agent_core::acl::login::is_name;
+use agent_core::acl::login::is_valid_bind_name;
 use agent_core::acl::templated::{TEMPLATES, Template};
 use agent_http::message::decode::{first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
@@ -23,11 +23,11 @@ fn view(template: &Template) -> Value {
 }
 
 /// Validates a template name and its `Name` variable. Returns the error message, if any.
-pub(super) fn fault(template: &str, name: &str) -> Option<String> {
+pub(super) fn validation_error(template: &str, name: &str) -> Option<String> {
     let Some(template) = Template::named(template) else {
         return Some(format!("no such ACL templated policy with Name {template:?}"));
     };
-    match template.needs_name() && !is_name(name) {
+    match template.needs_name() && !is_valid_bind_name(name) {
         false => None,
         true if name.is_empty() => Some(format!("templated policy {:?} needs the variable Name", template.name)),
         true => Some(format!(
@@ -38,7 +38,7 @@ pub(super) fn fault(template: &str, name: &str) -> Option<String> {
 }
 
 /// Returns the template named in the path.
-fn wanted(request: &Request) -> Result<&'static Template, ApiError> {
+fn requested_template(request: &Request) -> Result<&'static Template, ApiError> {
     let name = request.rest();
     Template::named(name).ok_or_else(|| bad_request(format!("Invalid templated policy Name: {name}")))
 }
@@ -51,16 +51,16 @@ pub(super) async fn list(api: &AgentApi, request: &Request) -> Result<Response, 
 
 pub(super) async fn show(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
-    Ok(Response::json(request, api.limits.pretty, &view(wanted(request)?)))
+    Ok(Response::json(request, api.limits.pretty, &view(requested_template(request)?)))
 }
 
 pub(super) async fn preview(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
-    let template = wanted(request)?;
+    let template = requested_template(request)?;
     let body = if request.body.is_empty() { Ok(json!({})) } else { first_value(&request.body) };
     let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;
     let name = text_of(&body, "Name");
-    if let Some(why) = fault(template.name, name) {
+    if let Some(why) = validation_error(template.name, name) {
         return Err(bad_request(why));
     }
     let policy = json!({

@@ -70,7 +70,7 @@ impl World {
     }
 
     /// Creates an agent with sample services, checks and keys.
-    async fn filled() -> World {
+    async fn with_sample_data() -> World {
         let world = World::new().await;
         let service = r#"{"Name": "web", "ID": "web1", "Port": 80, "Check": {"CheckID": "c1", "TTL": "1h"}}"#;
         let record = r#"{"Node": "n2", "Address": "10.0.0.2", "Service": {"Service": "db", "ID": "db1"},
@@ -98,7 +98,7 @@ fn has_only_empty_lists(body: &str) -> bool {
 
 #[tokio::test]
 async fn without_permissions_every_route_denies_or_returns_nothing() {
-    let world = World::filled().await;
+    let world = World::with_sample_data().await;
     let nothing = world.token("nothing", "").await;
     let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
     let index = server.store.snapshot().index;
@@ -128,7 +128,7 @@ async fn without_permissions_every_route_denies_or_returns_nothing() {
 
 #[tokio::test]
 async fn lists_are_filtered_by_acls_and_set_the_filtered_header() {
-    let world = World::filled().await;
+    let world = World::with_sample_data().await;
     let rules =
         "key \"a/b\" { policy = \"read\" }\nservice \"db\" { policy = \"read\" }\nnode \"n2\" { policy = \"read\" }";
     let some = world.token("some", rules).await;
@@ -157,7 +157,7 @@ async fn lists_are_filtered_by_acls_and_set_the_filtered_header() {
 
 #[tokio::test]
 async fn a_transaction_reports_denied_operations_and_filters_its_results() {
-    let world = World::filled().await;
+    let world = World::with_sample_data().await;
     let rules = "key_prefix \"a/\" { policy = \"write\" }\nkey \"a/b\" { policy = \"deny\" }";
     let some = world.token("some", rules).await;
     let operation =
@@ -173,7 +173,7 @@ async fn a_transaction_reports_denied_operations_and_filters_its_results() {
 
 #[tokio::test]
 async fn service_write_permits_catalog_changes_to_that_service_only() {
-    let world = World::filled().await;
+    let world = World::with_sample_data().await;
     let service = world.token("db", "service \"db\" { policy = \"write\" }").await;
     for (target, body, expected) in [
         // The node is unchanged, so no node permission is needed.
@@ -237,7 +237,7 @@ async fn acls_are_enforced_before_the_bootstrap_which_can_be_reset() {
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_is_authorized_again_before_it_returns() {
-    let world = World::filled().await;
+    let world = World::with_sample_data().await;
     let some = world.token("some", "key_prefix \"a/\" { policy = \"read\" }").await;
     let list = send(&world.api, &some, Method::GET, "/v1/kv/a/?recurse", "").await;
     let index = list.headers["x-consul-index"].to_str().expect("an index").to_owned();
@@ -302,7 +302,7 @@ fn every_route_is_covered_by_the_acl_test_matrix() {
 
 #[tokio::test]
 async fn templated_policies_grant_the_rules_in_their_preview() {
-    let world = World::filled().await;
+    let world = World::with_sample_data().await;
     let (status, shown) =
         world.ask(None, Method::POST, "/v1/acl/templated-policy/preview/builtin/service", r#"{"Name": "db"}"#).await;
     assert!(status == 200 && shown.contains(r#"service \"db-sidecar-proxy\""#), "{shown}");

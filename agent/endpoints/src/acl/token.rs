@@ -119,11 +119,12 @@ pub(super) async fn show_own(api: &ServerApi, request: &Request) -> Result<Respo
 fn decode(fields: &Fields<'_>) -> Result<TokenRequest, ApiError> {
     let ttl_ns = match fields.get("ExpirationTTL") {
         Some(Value::String(text)) if text.is_empty() => 0,
-        Some(Value::String(text)) => duration::parse(text).map_err(|error| TOKEN.undecoded(error))?,
-        Some(_) => fields.integer("ExpirationTTL").map_err(|error| TOKEN.undecoded(error))?,
+        Some(Value::String(text)) => duration::parse(text).map_err(|error| TOKEN.decoding_failed(error))?,
+        Some(_) => fields.integer("ExpirationTTL").map_err(|error| TOKEN.decoding_failed(error))?,
         None => 0,
     };
-    let invalid_time = || TOKEN.undecoded("ExpirationTime must be an RFC 3339 time such as \"2030-01-02T15:04:05Z\"");
+    let invalid_time =
+        || TOKEN.decoding_failed("ExpirationTime must be an RFC 3339 time such as \"2030-01-02T15:04:05Z\"");
     let expires_ms = match TOKEN.text(fields, "ExpirationTime")?.as_str() {
         "" => None,
         text => Some(try_parse_time(text).ok_or_else(invalid_time)?),
@@ -132,7 +133,7 @@ fn decode(fields: &Fields<'_>) -> Result<TokenRequest, ApiError> {
         accessor: TOKEN.text(fields, "AccessorID")?,
         secret: TOKEN.text(fields, "SecretID")?,
         description: TOKEN.text(fields, "Description")?,
-        local: fields.flag("Local").map_err(|error| TOKEN.undecoded(error))?.unwrap_or(false),
+        local: fields.flag("Local").map_err(|error| TOKEN.decoding_failed(error))?.unwrap_or(false),
         auth_method: TOKEN.text(fields, "AuthMethod")?,
         rules: TOKEN.text(fields, "Rules")?,
         ttl_ns,
@@ -165,7 +166,7 @@ pub(super) async fn create(api: &ServerApi, request: &Request) -> Result<Respons
     let fields = TOKEN.fields(&body)?;
     let (decoded, now_ms) = (decode(&fields)?, api.env.clock.wall_ms());
     let mut token = token::create(&api.store.snapshot(), &decoded, now_ms, || api.env.uuid()).map_err(rejected)?;
-    links::take(api, &TOKEN, &mut token, &fields)?;
+    links::copy_links(api, &TOKEN, &mut token, &fields)?;
     written(api, request, &token).await
 }
 
@@ -185,7 +186,7 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
     }
     TOKEN.check_id(id)?;
     let mut token = token::update(&api.store.snapshot(), id, &decoded, api.env.clock.wall_ms()).map_err(rejected)?;
-    links::take(api, &TOKEN, &mut token, &fields)?;
+    links::copy_links(api, &TOKEN, &mut token, &fields)?;
     written(api, request, &token).await
 }
 

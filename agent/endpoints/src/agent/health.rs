@@ -8,7 +8,7 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
 
-use super::verdict::{Verdict, deciding_checks};
+use super::verdict::{AggregatedStatus, deciding_checks};
 use crate::Api;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
@@ -28,9 +28,14 @@ struct Report<'a> {
 }
 
 /// The status includes the node's checks, which are listed only if the token may read the node.
-fn report<'a>(api: &'a Api, request: &Request, view: &'a LocalView, local: &'a LocalService) -> (Verdict, Report<'a>) {
+fn report<'a>(
+    api: &'a Api,
+    request: &Request,
+    view: &'a LocalView,
+    local: &'a LocalService,
+) -> (AggregatedStatus, Report<'a>) {
     let mut checks = deciding_checks(view, &local.service.id);
-    let verdict = Verdict::over(checks.iter().copied());
+    let verdict = AggregatedStatus::over(checks.iter().copied());
     checks.retain(|check| request.authorizer.allows(Access::Read, super::check::resource(api, check)));
     let report = Report {
         aggregated_status: verdict.as_str(),

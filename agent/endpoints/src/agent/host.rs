@@ -30,19 +30,19 @@ struct HostView {
 
 async fn host(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let env = api.env.clone();
-    let view = tokio::task::spawn_blocking(move || look(&env)).await;
+    let view = tokio::task::spawn_blocking(move || collect_host_view(&env)).await;
     let view = view.map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
 /// Collects host information from the kernel. A missing file leaves its fields empty.
-fn look(env: &Env) -> HostView {
+fn collect_host_view(env: &Env) -> HostView {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let now_ms = env.clock.wall_ms();
     HostView {
         memory: memory(&read("/proc/meminfo")),
         processors: processors(&read("/proc/cpuinfo")),
-        host: about(&read, now_ms),
+        host: os_info(&read, now_ms),
         disk: disk(Path::new("/")),
         collection_time: now_ms * 1_000_000,
         errors: None,
@@ -82,7 +82,7 @@ fn processors(text: &str) -> Vec<Value> {
     text.split("\n\n").filter(|block| block.contains("processor")).enumerate().map(processor).collect()
 }
 
-fn about(read: &impl Fn(&str) -> String, now_ms: u64) -> Value {
+fn os_info(read: &impl Fn(&str) -> String, now_ms: u64) -> Value {
     let release = read("/etc/os-release");
     let of = |name: &str| {
         let value = release.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
@@ -133,6 +133,6 @@ mod tests {
             (found.len(), &found[0]["modelName"], &found[0]["flags"]),
             (2, &json!("AMD EPYC"), &json!(["fpu", "de"]))
         );
-        assert!(look(&Env::real()).disk["total"].as_u64().is_some_and(|total| total > 0));
+        assert!(collect_host_view(&Env::real()).disk["total"].as_u64().is_some_and(|total| total > 0));
     }
 }

@@ -51,7 +51,7 @@ struct SelfView<'a> {
 
 async fn self_(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (identity, adjustable) = (&api.identity, api.adjustable.load_full());
-    let (me, place, pool) = api.gossip.look(|pool| (pool.me(), pool.coordinate().clone(), pool.stats())).await?;
+    let (me, place, pool) = api.gossip.inspect(|pool| (pool.me(), pool.coordinate().clone(), pool.stats())).await?;
     let view = SelfView {
         config: ConfigView {
             datacenter: &identity.datacenter,

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::check::resource;
 use crate::read::check_namespace;
-use crate::routes::{Route, elsewhere, route};
+use crate::routes::{Route, remote_datacenter, route};
 use crate::{AgentApi, Api, ServerApi};
 
 pub(crate) const ROUTES: &[Route] =
@@ -32,7 +32,7 @@ async fn of_agent(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if let Some(node) = request.parameter("node") {
         request.require(Access::Read, Resource::Node(node))?;
-        if node != api.identity.node_name || elsewhere(api, request).is_some() {
+        if node != api.identity.node_name || remote_datacenter(api, request).is_some() {
             return Err(ApiError::not_found(format!("this agent is not node {node:?} of the requested datacenter")));
         }
     }

@@ -32,7 +32,7 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
         let servers = servers.iter().filter(|(server, _)| may_read(&server.name));
         servers.map(|(server, status)| MemberView::of_wan_server(server, *status)).collect()
     } else {
-        let members = api.gossip.look(|pool| pool.members().collect::<Vec<_>>()).await?;
+        let members = api.gossip.inspect(|pool| pool.members().collect::<Vec<_>>()).await?;
         members.iter().filter(|member| may_read(&member.profile.name)).map(MemberView::new).collect()
     };
     views.retain(|view| filter.is_empty() || filter.matches(&JsonRow(&serde_json::json!(view))));
@@ -40,7 +40,7 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let is_invitation = agent_core::ca::invitation::is_meant(request.rest());
+    let is_invitation = agent_core::ca::invitation::looks_like_invitation(request.rest());
     if is_wan(request) {
         let Api::Server(server) = api else {
             return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use tokio::sync::mpsc;
 
-use super::service::maintenance_wish;
+use super::service::maintenance_parameters;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 use crate::{Api, autopilot, gauges};
@@ -28,7 +28,7 @@ pub(crate) const ROUTES: &[Route] = &[
 
 async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let (enable, reason) = maintenance_wish(request)?;
+    let (enable, reason) = maintenance_parameters(request)?;
     request.require(Access::Write, Resource::Node(&api.identity.node_name))?;
     api.local.send(Input::NodeMaintenance { enable, reason }).await?;
     Ok(Response::empty(StatusCode::OK))
@@ -59,7 +59,7 @@ async fn shortages(api: &Api, request: &Request) -> Result<Response, ApiError> {
 
 /// Returns the current value of every gauge.
 pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
-    let mut found = vec![gauges::plain("rpc.queries_blocking", api.metrics.queries_blocking() as f64)];
+    let mut found = vec![gauges::unlabeled_gauge("rpc.queries_blocking", api.metrics.queries_blocking() as f64)];
     match api {
         Api::Server(server) => {
             let (state, consensus) = (server.store.snapshot(), &server.consensus);
@@ -70,7 +70,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
             found.extend(gauges::of_fleet(&server.fleet, state.is_hub(), api.env.clock.wall_ms()));
             found.extend(crate::notify::gauges(&server.notifiers, &state));
         }
-        Api::Client(client) => found.push(gauges::plain("client.servers", client.servers.count() as f64)),
+        Api::Client(client) => found.push(gauges::unlabeled_gauge("client.servers", client.servers.count() as f64)),
     }
     found.extend(api.subscriptions.gauges());
     found.extend(api.proxies.gauges());
@@ -84,7 +84,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
         found.extend(gauges::of_plugins(plugins, |check| view.checks.contains_key(check)));
     }
     // If the gossip loop is not running, there are no pool gauges.
-    if let Ok((stats, counters)) = api.gossip.look(|pool| (pool.stats(), *pool.counters())).await {
+    if let Ok((stats, counters)) = api.gossip.inspect(|pool| (pool.stats(), *pool.counters())).await {
         found.extend(gauges::of_pool(&stats, &counters, api.gossip.refused_streams()));
     }
     // Without procfs there are no memory gauges.
@@ -99,7 +99,7 @@ async fn monitor(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let level =
         Level::parse(word).ok_or_else(|| ApiError::bad_request(format!("Bad request: Unknown log level: {word}")))?;
     let log = api.log.as_ref().ok_or_else(|| ApiError::internal("log streaming is not available on this agent"))?;
-    let lines = log.follow(level, request.has("logjson"));
+    let lines = log.subscribe_to_lines(level, request.has("logjson"));
     let (sender, chunks) = mpsc::channel(MONITOR_LINES);
     tokio::spawn(forward(lines, sender));
     let mut response = Response::stream(chunks);

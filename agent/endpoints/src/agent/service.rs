@@ -142,7 +142,7 @@ async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> 
 }
 
 /// Parses the `enable` and `reason` parameters of a maintenance request.
-pub(super) fn maintenance_wish(request: &Request) -> Result<(bool, String), ApiError> {
+pub(super) fn maintenance_parameters(request: &Request) -> Result<(bool, String), ApiError> {
     let enable = request.parameter("enable").ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
     let enable =
         parse_bool(enable).ok_or_else(|| ApiError::bad_request(format!("Invalid value for enable: {enable:?}")))?;
@@ -155,7 +155,7 @@ async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError>
     if id.is_empty() {
         return Err(ApiError::bad_request("Missing service ID"));
     }
-    let (enable, reason) = maintenance_wish(request)?;
+    let (enable, reason) = maintenance_parameters(request)?;
     match api.local.send(restricted(request, Input::ServiceMaintenance { id, enable, reason })?).await {
         Ok(()) => Ok(Response::empty(hyper::StatusCode::OK)),
         Err(LocalError::Refused(unknown @ Refusal::UnknownService(_))) => Err(ApiError::not_found(unknown.to_string())),

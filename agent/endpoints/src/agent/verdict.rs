@@ -7,7 +7,7 @@ use agent_core::state::tables::{Check, Status};
 
 /// The aggregated status of several checks, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum AggregatedStatus {
     /// All checks pass, or there are none.
     Passing,
     /// At least one check has the warning status.
@@ -18,40 +18,40 @@ pub enum Verdict {
     Maintenance,
 }
 
-impl Verdict {
+impl AggregatedStatus {
     /// Returns Consul's name for the status.
     pub fn as_str(self) -> &'static str {
         match self {
-            Verdict::Passing => "passing",
-            Verdict::Warning => "warning",
-            Verdict::Critical => "critical",
-            Verdict::Maintenance => "maintenance",
+            AggregatedStatus::Passing => "passing",
+            AggregatedStatus::Warning => "warning",
+            AggregatedStatus::Critical => "critical",
+            AggregatedStatus::Maintenance => "maintenance",
         }
     }
 
     /// Returns the corresponding HTTP status code.
     pub fn code(self) -> u16 {
         match self {
-            Verdict::Passing => 200,
-            Verdict::Warning => 429,
-            Verdict::Critical | Verdict::Maintenance => 503,
+            AggregatedStatus::Passing => 200,
+            AggregatedStatus::Warning => 429,
+            AggregatedStatus::Critical | AggregatedStatus::Maintenance => 503,
         }
     }
 
-    fn of(check: &Check) -> Verdict {
+    fn of(check: &Check) -> AggregatedStatus {
         if check.id == NODE_MAINTENANCE_ID || check.id.starts_with(SERVICE_MAINTENANCE_PREFIX) {
-            return Verdict::Maintenance;
+            return AggregatedStatus::Maintenance;
         }
         match check.status {
-            Status::Passing => Verdict::Passing,
-            Status::Warning => Verdict::Warning,
-            Status::Critical => Verdict::Critical,
+            Status::Passing => AggregatedStatus::Passing,
+            Status::Warning => AggregatedStatus::Warning,
+            Status::Critical => AggregatedStatus::Critical,
         }
     }
 
     /// Returns the worst status of `checks`.
-    pub fn over<'a>(checks: impl IntoIterator<Item = &'a Check>) -> Verdict {
-        checks.into_iter().map(Verdict::of).max().unwrap_or(Verdict::Passing)
+    pub fn over<'a>(checks: impl IntoIterator<Item = &'a Check>) -> AggregatedStatus {
+        checks.into_iter().map(AggregatedStatus::of).max().unwrap_or(AggregatedStatus::Passing)
     }
 }
 
@@ -72,14 +72,17 @@ mod tests {
     #[test]
     fn the_worst_check_determines_the_status() {
         let cases = [
-            (vec![], Verdict::Passing),
-            (vec![check("a", Status::Passing), check("b", Status::Warning)], Verdict::Warning),
-            (vec![check("a", Status::Critical), check("b", Status::Warning)], Verdict::Critical),
-            (vec![check("a", Status::Critical), check("_node_maintenance", Status::Critical)], Verdict::Maintenance),
-            (vec![check("_service_maintenance:web", Status::Critical)], Verdict::Maintenance),
+            (vec![], AggregatedStatus::Passing),
+            (vec![check("a", Status::Passing), check("b", Status::Warning)], AggregatedStatus::Warning),
+            (vec![check("a", Status::Critical), check("b", Status::Warning)], AggregatedStatus::Critical),
+            (
+                vec![check("a", Status::Critical), check("_node_maintenance", Status::Critical)],
+                AggregatedStatus::Maintenance,
+            ),
+            (vec![check("_service_maintenance:web", Status::Critical)], AggregatedStatus::Maintenance),
         ];
         for (checks, expected) in cases {
-            assert_eq!(Verdict::over(&checks), expected, "{checks:?}");
+            assert_eq!(AggregatedStatus::over(&checks), expected, "{checks:?}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! zero. Durations are strings or numbers of nanoseconds.
 
 use agent_compat::duration;
-use agent_compat::go::{Fault, json_field_error, json_type_error, strconv_error};
+use agent_compat::go::{StrconvError, json_field_error, json_type_error, strconv_error};
 use agent_core::state::tables::AutopilotConfig;
 use agent_http::message::decode::first_value;
 use serde_json::Value;
@@ -80,7 +80,7 @@ fn nanoseconds(value: &Value) -> Result<i64, String> {
         Value::String(text) => duration::parse(text).map_err(|error| error.to_string()),
         // Fractions of a nanosecond are truncated, and overflow saturates.
         Value::Number(number) => Ok(number.as_i64().unwrap_or_else(|| number.as_f64().unwrap_or_default() as i64)),
-        other => Err(strconv_error("ParseFloat", &other.to_string(), Fault::Syntax)),
+        other => Err(strconv_error("ParseFloat", &other.to_string(), StrconvError::Syntax)),
     }
 }
 

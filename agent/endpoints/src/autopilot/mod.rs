@@ -6,7 +6,7 @@ use agent_cluster::gossip::roster;
 use agent_compat::duration;
 use agent_compat::go::parse_uint;
 use agent_core::gossip::Member;
-use agent_core::leader::autopilot::{Report, ServerReport, of_cluster};
+use agent_core::leader::autopilot::{Report, ServerReport, managed_servers};
 use agent_core::state::tables::AutopilotConfig;
 use agent_core::state::{Command, Reply};
 use agent_core::{API_VERSION, Instant};
@@ -112,7 +112,7 @@ struct ServerView {
 /// contact with every server.
 async fn health(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
-    let view = look(api);
+    let view = health_view(api);
     let mut response = Response::json(request, api.limits.pretty, &view);
     if !view.healthy {
         response.status = StatusCode::TOO_MANY_REQUESTS;
@@ -123,7 +123,7 @@ async fn health(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 /// Returns server health in the format that newer clients use, keyed by server ID.
 async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
-    let HealthView { healthy, failure_tolerance, servers } = look(api);
+    let HealthView { healthy, failure_tolerance, servers } = health_view(api);
     let ids = |wanted: fn(&ServerView) -> bool| -> Vec<&str> {
         servers.iter().filter(|server| wanted(server)).map(|server| &*server.id).collect()
     };
@@ -163,12 +163,12 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 pub(super) fn report(api: &ServerApi) -> Report {
     let roster = api.gossip.roster();
     let candidates = roster::servers(&roster, &api.identity.datacenter);
-    let known = of_cluster(api.consensus.cluster(), api.levels.now(), &candidates);
+    let known = managed_servers(api.consensus.cluster(), api.levels.now(), &candidates);
     api.server_health.report(api.env.now(), &api.store.snapshot(), &api.consensus, &api.identity.node_id, &known)
 }
 
 /// Combines the health report with gossip and Raft details.
-fn look(api: &ServerApi) -> HealthView {
+fn health_view(api: &ServerApi) -> HealthView {
     let Report { healthy, failure_tolerance, servers } = report(api);
     let (roster, now, own_id) = (api.gossip.roster(), api.env.now(), &api.identity.node_id);
     let (followers, named) = (api.consensus.followers(), api.consensus.servers());
@@ -178,7 +178,8 @@ fn look(api: &ServerApi) -> HealthView {
         let follower = followers.iter().find(|follower| follower.server.id == *id);
         let name = named.iter().find(|server| server.id == *id).map(|server| server.node.clone());
         let since = stable_since(api, now, server.since);
-        ServerView::new(server, name.unwrap_or_default(), member, follower, own_id, since).at(&api.consensus.stats())
+        ServerView::new(server, name.unwrap_or_default(), member, follower, own_id, since)
+            .with_leader_log_position(&api.consensus.stats())
     };
     HealthView { healthy, failure_tolerance, servers: servers.into_iter().map(view).collect() }
 }
@@ -210,7 +211,7 @@ impl ServerView {
     }
 
     /// Fills in the leader's last term and index from its own Raft statistics, because it has no follower entry.
-    fn at(self, stats: &agent_raft::Stats) -> Self {
+    fn with_leader_log_position(self, stats: &agent_raft::Stats) -> Self {
         match self.leader {
             // A new leader first appends an entry, so its last log term is the current term.
             true => ServerView { last_term: stats.term, last_index: stats.last_log_index, ..self },

@@ -55,7 +55,7 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
     let (mut gossip_keys, mut https_chain) = (Vec::new(), None);
     match credential {
         Credential::Invitation => {
-            let keys = api.gossip.look(|machine| machine.keys().keys().map(encode_key).collect()).await;
+            let keys = api.gossip.inspect(|machine| machine.keys().keys().map(encode_key).collect()).await;
             gossip_keys = keys.map_err(|error| error.to_string())?;
         }
         Credential::Certificate => {}

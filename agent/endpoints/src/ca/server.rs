@@ -48,8 +48,9 @@ pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<AgentCa
     if api.store.is_behind()
         && api.store.read(State::authority).is_none()
         && let Some(file) = certificate_file(&api)
-        && let Some(stored) = file.recall().await
-        && let Err(error) = tls.hold(IssuedCertificate { holders: CaCoverage::InitialServers, ..stored }).await
+        && let Some(stored) = file.load_or_warn().await
+        && let Err(error) =
+            tls.install_issued(IssuedCertificate { holders: CaCoverage::InitialServers, ..stored }).await
     {
         tracing::error!(%error, "could not use this server's stored certificate");
     }
@@ -126,7 +127,7 @@ async fn certify(api: &ServerApi, tls: &AgentTls, authority: &AgentCa) -> Result
         authority.push_str(&former.certificate);
     }
     let mut issued = IssuedCertificate { chain, key: made.key, authority, holders: CaCoverage::InitialServers };
-    tls.hold(issued.clone()).await?;
+    tls.install_issued(issued.clone()).await?;
     if let Some(file) = certificate_file(api) {
         // The last certificate in the file is the one that is trusted.
         if !issued.chain.ends_with(current_ca) {

@@ -17,9 +17,9 @@ pub async fn prepare(api: Arc<ServerApi>, tls: Arc<AgentTls>) {
     }
     tokio::select! {
         biased;
-        () = api.wan.wanted() => {}
-        () = until_invited(&api) => api.wan.want(),
-        () = until_sibling_is_linked(&api) => api.wan.want(),
+        () = api.wan.until_open_requested() => {}
+        () = until_invited(&api) => api.wan.request_open(),
+        () = until_sibling_is_linked(&api) => api.wan.request_open(),
     }
     while !tls.has_files() && agent_ca(api.server()).await.is_err() {
         tokio::time::sleep(super::server::PAUSE).await;

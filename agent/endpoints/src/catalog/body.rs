@@ -294,7 +294,7 @@ impl RawCheck {
 ///
 /// # Errors
 /// The service is malformed. The messages match those of Go's decoder.
-pub(crate) fn transacted_service(value: &Value) -> Result<Service, DecodeError> {
+pub(crate) fn decode_txn_service(value: &Value) -> Result<Service, DecodeError> {
     let empty = Value::Object(serde_json::Map::new());
     let value = if value.is_null() { &empty } else { value };
     let raw = RawService::read(value)?;
@@ -308,7 +308,7 @@ pub(crate) fn transacted_service(value: &Value) -> Result<Service, DecodeError> 
 ///
 /// # Errors
 /// The check is malformed, with the messages of Go's decoder, or its status is unknown.
-pub(crate) fn transacted_check(value: &Value) -> Result<Check, DecodeError> {
+pub(crate) fn decode_txn_check(value: &Value) -> Result<Check, DecodeError> {
     let empty = Value::Object(serde_json::Map::new());
     let value = if value.is_null() { &empty } else { value };
     let RawCheck { check, status } = RawCheck::read(value)?;
@@ -427,7 +427,7 @@ mod tests {
     #[test]
     fn a_check_in_a_transaction_has_no_type() {
         for body in [json!({"Type": "http"}), json!({"Definition": {"HTTP": "http://x", "Interval": "5s"}})] {
-            assert_eq!(transacted_check(&body).expect("valid").kind, "", "{body}");
+            assert_eq!(decode_txn_check(&body).expect("valid").kind, "", "{body}");
         }
     }
 

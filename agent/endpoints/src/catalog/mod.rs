@@ -34,7 +34,7 @@ pub(super) const ROUTES: &[Route] = &[
 ///
 /// # Errors
 /// 400 if it is empty.
-pub(super) fn named<'a>(request: &'a Request, what: &str) -> Result<&'a str, ApiError> {
+pub(super) fn required_path_name<'a>(request: &'a Request, what: &str) -> Result<&'a str, ApiError> {
     match request.rest() {
         "" => Err(ApiError::bad_request(format!("Missing {what}"))),
         name => Ok(name),
@@ -104,13 +104,13 @@ async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = Subject::Instances(fold(named(request, "service name")?));
+    let subject = Subject::Instances(fold(required_path_name(request, "service name")?));
     Ok(mark_cached(request, list(api, request, &options, Family::Instances, subject).await?))
 }
 
 async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = Subject::MeshInstances(named(request, "service name")?.to_owned());
+    let subject = Subject::MeshInstances(required_path_name(request, "service name")?.to_owned());
     Ok(mark_cached(request, list(api, request, &options, Family::Instances, subject).await?))
 }
 
@@ -124,7 +124,7 @@ struct NodeWithServices<'a, S> {
 /// Returns a node with its instances by ID, or `null` for an unregistered node.
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = named(request, "node name")?;
+    let name = required_path_name(request, "node name")?;
     let listing = listing::parse(api, request, &options, Family::Services).await?;
     let topics = || vec![Topic::node_services(name)];
     let found = read(api, &options, topics, |state| listing.node_services(state, name)).await?;
@@ -141,7 +141,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 /// node.
 async fn node_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = named(request, "node name")?;
+    let name = required_path_name(request, "node name")?;
     let listing = listing::parse(api, request, &options, Family::Services).await?;
     let topics = || vec![Topic::node_services(name)];
     let found = read(api, &options, topics, |state| listing.node_services(state, name)).await?;

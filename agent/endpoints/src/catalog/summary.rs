@@ -14,7 +14,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response, json};
 use serde::Serialize;
 
-use super::{listing, named};
+use super::{listing, required_path_name};
 use crate::ServerApi;
 use crate::lists::{Batches, ListQuery};
 use crate::read::{ReadOptions, read, read_list};
@@ -46,7 +46,7 @@ async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let (name, listing) = (named(request, "node name")?, listing::by_node_meta(api, request, &options));
+    let (name, listing) = (required_path_name(request, "node name")?, listing::by_node_meta(api, request, &options));
     let query = |state: &State| {
         let QueryResult { index, value } = state.node(name);
         let node = value.filter(|node| listing.lists_node(node));

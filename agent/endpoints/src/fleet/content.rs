@@ -16,7 +16,7 @@ use agent_core::plugin::digest::Digest;
 use agent_core::plugin::release::{Release, store_name};
 use agent_core::plugin::signature::{self, PublicKey};
 use agent_local::plugin::settings::{self, Origin};
-use agent_local::plugin::trust::{distrust_text, parse_sig_file};
+use agent_local::plugin::trust::{parse_sig_file, signature_error_message};
 use agent_wasm::Host;
 use serde_json::{Map, Value};
 
@@ -190,7 +190,7 @@ pub fn check_plugin_file(
         Some(_) | None => {}
     }
     let signature = signature.map(|text| parse_sig_file(&String::from_utf8_lossy(text))).transpose()?;
-    signature::check(&Digest::of(content), signature.as_ref(), trusted).map_err(|error| distrust_text(&error))
+    signature::check(&Digest::of(content), signature.as_ref(), trusted).map_err(|error| signature_error_message(&error))
 }
 
 /// Validates the content of every item, and returns the errors. If `trusted` has keys, plugins must be signed by one.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use agent_core::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use agent_core::state::catalog::SERF_HEALTH;
-use agent_render::language::{Functions, Refusal};
+use agent_render::language::{FunctionError, Functions};
 use agent_render::{Delimiters, Dialect, Template, Value};
 
 /// The template functions that run commands, use Vault, or read or write the node's files, environment, output or
@@ -81,7 +81,7 @@ impl Functions for AllowedFunctions {
         !DENIED_FUNCTIONS.contains(&name) && Dialect::ConsulTemplate.knows(name)
     }
 
-    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError> {
         Dialect::ConsulTemplate.call(name, arguments)
     }
 

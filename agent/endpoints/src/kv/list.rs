@@ -5,12 +5,12 @@ use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::json;
 
-use super::{Names, encode};
+use super::{KeyLookupNames, encode};
 use crate::lists::{Batches, ListQuery};
 
 /// A list query of one request.
 pub(super) struct KeyList<'a> {
-    pub names: &'a Names<'a>,
+    pub names: &'a KeyLookupNames<'a>,
     /// The separator if only key names are listed.
     pub separator: Option<&'a str>,
     pub authorizer: &'a Authorizer,

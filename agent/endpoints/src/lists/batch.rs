@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::sync::{Arc, Weak};
 
-use agent_core::split_mix::mixed;
+use agent_core::split_mix::mix_bits;
 use agent_core::state::catalog::{HealthInstance, OnNode, ServiceTags};
 use agent_core::state::tables::{Check, KvEntry};
 
@@ -54,7 +54,7 @@ impl Listed for KvEntry {
 fn is_boundary((first, second): (&str, &str)) -> bool {
     let hash =
         |hash, text: &str| text.bytes().fold(hash, |hash: u64, byte| hash.wrapping_mul(257).wrapping_add(byte.into()));
-    mixed(hash(hash(1, first), second)).is_multiple_of(RECORDS_MEAN as u64)
+    mix_bits(hash(hash(1, first), second)).is_multiple_of(RECORDS_MEAN as u64)
 }
 
 /// The identity of a batch: the addresses of its records. Two batches with the same identity have the same records.

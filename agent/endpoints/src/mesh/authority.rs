@@ -8,9 +8,9 @@ use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::{first_value, member_of, text_of};
+use agent_http::message::decode::{field_of, first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
-use agent_tls::issue::mesh::marks;
+use agent_tls::issue::mesh::certificate_ids;
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 
@@ -31,7 +31,7 @@ const STATE: &str = "test_state";
 
 /// A root as Consul shows it.
 fn view(root: &Root, stored: &StoredCa) -> Value {
-    let marks = marks(&root.certificate).ok();
+    let marks = certificate_ids(&root.certificate).ok();
     let of = |part: fn(&agent_tls::issue::mesh::CertificateIds) -> &String| {
         marks.as_ref().map_or("", |marks| part(marks).as_str())
     };
@@ -101,7 +101,7 @@ async fn configure(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     if !matches!(provider, "" | "consul") {
         return Err(ApiError::internal(format!("could not initialize provider: unknown CA provider {provider:?}")));
     }
-    let config = match member_of(&body, "Config") {
+    let config = match field_of(&body, "Config") {
         None => Map::new(),
         Some(Value::Object(config)) => {
             let canonical = |name: &str| ca_config::canonical_name(name).unwrap_or(name).to_owned();

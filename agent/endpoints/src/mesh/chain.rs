@@ -5,7 +5,7 @@ use agent_core::mesh::chain::{Chain, ChainRequest};
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
-use agent_http::message::decode::{first_value, member_of, text_of};
+use agent_http::message::decode::{field_of, first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ pub(super) const ROUTES: &[Route] =
 
 /// A duration, which clients also write in nanoseconds.
 fn duration_of(body: &Value, name: &str) -> String {
-    match member_of(body, name) {
+    match field_of(body, name) {
         Some(Value::Number(number)) => duration::format(number.as_i64().unwrap_or(0)),
         _ => text_of(body, name).to_owned(),
     }
@@ -33,7 +33,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     }
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decoding failed: {why}"));
     let body = if request.body.is_empty() { Value::Null } else { first_value(&request.body).map_err(undecoded)? };
-    let gateway = member_of(&body, "OverrideMeshGateway").cloned().unwrap_or_default();
+    let gateway = field_of(&body, "OverrideMeshGateway").cloned().unwrap_or_default();
     let question = ChainRequest {
         service,
         datacenter: request.parameter("compile-dc").unwrap_or_default(),

@@ -9,7 +9,7 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
 use crate::ServerApi;
-use crate::catalog::{answer, listing, mark_cached, named};
+use crate::catalog::{answer, listing, mark_cached, required_path_name};
 use crate::read::{ReadOptions, read};
 use crate::routes::{Reach, Route, route};
 use crate::view::HealthView;
@@ -23,7 +23,7 @@ pub(super) const ROUTES: &[Route] = &[
 /// The services of the gateways with one name.
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = named(request, "gateway name")?;
+    let name = required_path_name(request, "gateway name")?;
     if !request.authorizer.allows(Access::Read, Resource::Service(name)) {
         return Err(ApiError::denied());
     }
@@ -68,7 +68,7 @@ fn view(gateway: &str, kind: &str, link: &Link) -> Value {
 /// The instances of the ingress gateways of a service.
 async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let service = named(request, "service name")?;
+    let service = required_path_name(request, "service name")?;
     let listing = listing::parse(api, request, &options, Family::Health).await?;
     let topics = || api.store.read(|state| state.ingress_changes(service).0);
     let query = |state: &State| QueryResult {

@@ -75,7 +75,7 @@ impl RpcIssuer<'_> {
     async fn send(&self, method: Method, target: &str, token: &str, body: String) -> Result<Response, ApiError> {
         let request = request(method, target, token, body.into())?;
         let response = match self.api {
-            Api::Client(client) => client.by_server(&request).await?,
+            Api::Client(client) => client.forward_to_server(&request).await?,
             Api::Server(server) => {
                 let no_leader = || ApiError::internal(ReadError::NoLeader.to_string());
                 server.forward_to_leader(&request).await.ok_or_else(no_leader)??

@@ -9,7 +9,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{first_value, text_of};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
-use agent_tls::issue::mesh::marks;
+use agent_tls::issue::mesh::certificate_ids;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::HeaderValue;
@@ -37,7 +37,7 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (after, wait) = parse_wait(api, request)?;
     let leaf = issuer::leaf(api, &api.leaves, request.authorizer.token(), service, after, wait).await?;
     let signed = &leaf.signed;
-    let marks = marks(&signed.chain).map_err(ApiError::internal)?;
+    let marks = certificate_ids(&signed.chain).map_err(ApiError::internal)?;
     let view = json!({
         "SerialNumber": marks.serial, "CertPEM": signed.chain, "PrivateKeyPEM": leaf.key, "Service": service,
         "ServiceURI": signed.uri, "ValidAfter": time(signed.from_ms), "ValidBefore": time(signed.until_ms),

@@ -11,9 +11,9 @@ use agent_core::state::{QueryResult, State};
 use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::{first_value, member_of, text_of};
+use agent_http::message::decode::{field_of, first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
-use agent_runtime::dial::joined;
+use agent_runtime::dial::join_host_port;
 use hyper::{HeaderMap, Method, StatusCode};
 use serde_json::{Value, json};
 
@@ -60,7 +60,7 @@ fn about_peer(request: &Request) -> Result<(Value, String), ApiError> {
 
 /// The `Meta` field, if present.
 fn meta(body: &Value) -> Result<Option<BTreeMap<String, String>>, ApiError> {
-    let meta = member_of(body, "Meta").map(|meta| serde_json::from_value(meta.clone()));
+    let meta = field_of(body, "Meta").map(|meta| serde_json::from_value(meta.clone()));
     meta.transpose().map_err(|_| refused("Meta must be an object with string values"))
 }
 
@@ -76,7 +76,7 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     if api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
     }
-    let external = member_of(&body, "ServerExternalAddresses").map(|list| serde_json::from_value(list.clone()));
+    let external = field_of(&body, "ServerExternalAddresses").map(|list| serde_json::from_value(list.clone()));
     let external: Vec<String> = external
         .transpose()
         .map_err(|_| refused("ServerExternalAddresses must be a list of strings"))?
@@ -85,9 +85,9 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     let authority = server_ca(api).await?;
     create_mesh_ca(api).await;
     let (peer_id, secret) = peering::create_secret(api.server(), &name, meta).await?;
-    api.wan.want();
+    api.wan.request_open();
     let servers = wan_endpoints(api);
-    let own = servers.iter().map(|server| joined(&server.address.to_string(), server.gossip_port)).collect();
+    let own = servers.iter().map(|server| join_host_port(&server.address.to_string(), server.gossip_port)).collect();
     let token = Token {
         authorities: vec![certificate_text(&authority)],
         server_addresses: if external.is_empty() { own } else { external },

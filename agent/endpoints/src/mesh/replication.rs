@@ -38,7 +38,7 @@ async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 /// Returns the primary datacenter if a write must be forwarded there. Locally created entries stay local.
 pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.replication.entries_from().filter(|_| !request.is_remote_origin)?;
-    let changed = about(api, request);
+    let changed = affected_entry(api, request);
     // Private keys are not replicated.
     if changed.as_ref().is_some_and(|(kind, _)| *kind == INLINE_CERTIFICATE) {
         return None;
@@ -60,7 +60,7 @@ fn creates_in_primary(api: &ServerApi, token: &str) -> bool {
 }
 
 /// Returns the kind and name of the entry that a request would change.
-fn about(api: &ServerApi, request: &Request) -> Option<(&'static str, String)> {
+fn affected_entry(api: &ServerApi, request: &Request) -> Option<(&'static str, String)> {
     let body = || first_value(&request.body).unwrap_or_default();
     let Some(intention) = request.path.strip_prefix("/v1/connect/intentions") else {
         return match request.rest().split_once('/') {
@@ -70,13 +70,13 @@ fn about(api: &ServerApi, request: &Request) -> Option<(&'static str, String)> {
     };
     let destination = match intention.trim_start_matches('/') {
         "exact" => Namespaced::parse(request.parameter("destination")?).ok()?,
-        "" => in_body(&body()),
+        "" => destination_in_body(&body()),
         id => api.store.read(|state| Intention::by_id(state, id))?.destination,
     };
     Some((intention::KIND, destination.entry()))
 }
 
 /// Returns the destination of a new intention.
-fn in_body(body: &Value) -> Namespaced {
+fn destination_in_body(body: &Value) -> Namespaced {
     Namespaced::new(text_of(body, "DestinationNS"), text_of(body, "DestinationName"))
 }

@@ -12,7 +12,7 @@ use agent_core::plugin::digest::Digest;
 use agent_core::plugin::signature::{self, PublicKey, SignatureError};
 use agent_core::state::plugin::{CHUNK_BYTES, FILE_BYTES_MAX};
 use agent_core::state::tables::PluginVersion;
-use agent_local::plugin::trust::distrust_text;
+use agent_local::plugin::trust::signature_error_message;
 use agent_runtime::env::Env;
 use bytes::Bytes;
 
@@ -38,7 +38,7 @@ pub enum FetchError {
     #[error("the servers have no plugin file {0}: run `lictor plugin push` again")]
     Missing(Digest),
     /// The file has no trusted signature.
-    #[error("{reason}; refusing to run version {0}", reason = distrust_text(.1))]
+    #[error("{reason}; refusing to run version {0}", reason = signature_error_message(.1))]
     Distrusted(Digest, SignatureError),
 }
 
@@ -128,7 +128,7 @@ impl Fetcher {
         let Some(files) = &self.files else { return };
         let result = match published {
             Some(published) => files.store_record(name, published.body.clone()).await,
-            None => files.forget_record(name).await,
+            None => files.remove_record(name).await,
         };
         if let Err(error) = result {
             tracing::warn!(plugin = name, %error, "could not update a plugin's cached version information");
@@ -179,7 +179,7 @@ impl Fetcher {
             return Err(unavailable(&format!("the downloaded plugin file has digest {found} instead of {digest}")));
         }
         if let Some(files) = &self.files
-            && let Err(error) = files.keep(digest, bytes.clone(), self.env.clock.wall_ms()).await
+            && let Err(error) = files.store_file(digest, bytes.clone(), self.env.clock.wall_ms()).await
         {
             tracing::warn!(%digest, %error, "could not cache a plugin file: the agent will download it again");
         }

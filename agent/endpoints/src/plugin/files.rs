@@ -13,12 +13,12 @@ use std::time::{Duration, SystemTime};
 use agent_core::plugin::digest::Digest;
 use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_core::state::tables::UnixMs;
-use agent_runtime::durable_file::named;
+use agent_runtime::durable_file::with_file_name;
 use agent_runtime::mirrored;
 use bytes::Bytes;
 
 /// The maximum number of cached files.
-const COPIES_MAX: usize = 32;
+const CACHED_FILES_MAX: usize = 32;
 
 /// The cache directory. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ impl Files {
     ///
     /// # Errors
     /// An I/O error, with the file name.
-    pub async fn keep(&self, digest: Digest, bytes: Bytes, now_ms: UnixMs) -> io::Result<()> {
+    pub async fn store_file(&self, digest: Digest, bytes: Bytes, now_ms: UnixMs) -> io::Result<()> {
         let path = self.path(&digest);
         blocking(move || {
             write(&path, &bytes)?;
@@ -89,7 +89,7 @@ impl Files {
         let path = self.record_path(name);
         let known = move || match mirrored::read(&path) {
             Ok(known) if known == bytes => Ok(()),
-            Ok(_) | Err(_) => mirrored::write(&path, &bytes).map_err(|error| named(&path, &error)),
+            Ok(_) | Err(_) => mirrored::write(&path, &bytes).map_err(|error| with_file_name(&path, &error)),
         };
         blocking(known).await
     }
@@ -98,7 +98,7 @@ impl Files {
     ///
     /// # Errors
     /// An I/O error.
-    pub async fn forget_record(&self, name: &str) -> io::Result<()> {
+    pub async fn remove_record(&self, name: &str) -> io::Result<()> {
         let path = self.record_path(name);
         blocking(move || mirrored::remove(&path)).await
     }
@@ -151,7 +151,7 @@ fn prune(folder: &Path, newest: &Path) -> io::Result<()> {
         copies.push((entry.path() == newest, entry.metadata()?.modified()?, entry.path()));
     }
     copies.sort();
-    let surplus = copies.len().saturating_sub(COPIES_MAX);
+    let surplus = copies.len().saturating_sub(CACHED_FILES_MAX);
     for (_, _, path) in &copies[..surplus] {
         fs::remove_file(path)?;
     }
@@ -169,7 +169,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let files = Files::new(folder.path());
         let digest = Digest::of(b"plugin");
-        files.keep(digest, Bytes::from_static(b"plugin"), 1_000).await.unwrap();
+        files.store_file(digest, Bytes::from_static(b"plugin"), 1_000).await.unwrap();
         assert_eq!(files.file(digest, 2_000).await.as_deref(), Some(&b"plugin"[..]));
         let path = files.path(&digest);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -185,15 +185,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let files = Files::new(folder.path());
         let bytes = |number: usize| Bytes::from(number.to_string());
-        for number in 0..COPIES_MAX + 2 {
-            files.keep(Digest::of(&bytes(number)), bytes(number), 1_000 * number as u64).await.unwrap();
+        for number in 0..CACHED_FILES_MAX + 2 {
+            files.store_file(Digest::of(&bytes(number)), bytes(number), 1_000 * number as u64).await.unwrap();
         }
         let mut there = Vec::new();
-        for number in 0..COPIES_MAX + 2 {
+        for number in 0..CACHED_FILES_MAX + 2 {
             there.push(files.file(Digest::of(&bytes(number)), 9_000_000).await.is_some());
         }
         assert_eq!(there.iter().position(|there| *there), Some(2));
-        assert_eq!(there.iter().filter(|there| **there).count(), COPIES_MAX);
+        assert_eq!(there.iter().filter(|there| **there).count(), CACHED_FILES_MAX);
     }
 
     #[tokio::test]
@@ -201,11 +201,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let files = Files::new(folder.path());
         let bytes = |number: usize| Bytes::from(number.to_string());
-        for number in 0..=COPIES_MAX {
-            let now_ms = if number == COPIES_MAX { 1_000 } else { 1_790_000_000_000 };
-            files.keep(Digest::of(&bytes(number)), bytes(number), now_ms).await.unwrap();
+        for number in 0..=CACHED_FILES_MAX {
+            let now_ms = if number == CACHED_FILES_MAX { 1_000 } else { 1_790_000_000_000 };
+            files.store_file(Digest::of(&bytes(number)), bytes(number), now_ms).await.unwrap();
         }
-        assert!(files.file(Digest::of(&bytes(COPIES_MAX)), 2_000).await.is_some());
+        assert!(files.file(Digest::of(&bytes(CACHED_FILES_MAX)), 2_000).await.is_some());
     }
 
     #[tokio::test]
@@ -215,7 +215,7 @@ mod tests {
         files.store_record("p", Bytes::from_static(b"{}")).await.unwrap();
         assert_eq!(files.record("p").await.as_deref(), Some(&b"{}"[..]));
         for _ in 0..2 {
-            files.forget_record("p").await.unwrap();
+            files.remove_record("p").await.unwrap();
         }
         assert_eq!(files.record("p").await, None);
     }

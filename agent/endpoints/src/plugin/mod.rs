@@ -20,7 +20,7 @@ use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::first_value;
 use agent_http::message::{ApiError, Request, Response};
-use agent_local::plugin::trust::distrust_text;
+use agent_local::plugin::trust::signature_error_message;
 use bytes::Bytes;
 use hyper::StatusCode;
 
@@ -77,7 +77,7 @@ async fn publish(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     let version = publication.record().map_err(bad)?;
     let trusted = &api.limits.plugin_trust;
     signature::check(&version.digest, version.signature.as_ref(), trusted)
-        .map_err(|distrust| ApiError::new(StatusCode::FORBIDDEN, distrust_text(&distrust)))?;
+        .map_err(|distrust| ApiError::new(StatusCode::FORBIDDEN, signature_error_message(&distrust)))?;
     let cas = uint(request, "cas")?;
     let reply = write(api, Command::PluginSet { name: name.to_owned(), version: Box::new(version), cas }).await?;
     Ok(Response::json(request, api.limits.pretty, &(reply != Reply::Bool(false))))
@@ -114,15 +114,15 @@ async fn chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     request.require(Access::Read, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
     if request.has("have") {
         barrier(api, Consistency::Default).await?;
-        let view = api.store.read(|state| have(state, &digest));
+        let view = api.store.read(|state| upload_progress(state, &digest));
         return Ok(Response::json(request, api.limits.pretty, &view));
     }
     let offset = uint(request, "offset")?.unwrap_or(0);
     // Content is immutable, so a read barrier is needed only if the chunk is missing locally.
-    let mut found = api.store.read(|state| piece(state, &digest, offset));
+    let mut found = api.store.read(|state| chunk_at_offset(state, &digest, offset));
     if found.is_none() {
         barrier(api, Consistency::Default).await?;
-        found = api.store.read(|state| piece(state, &digest, offset));
+        found = api.store.read(|state| chunk_at_offset(state, &digest, offset));
     }
     let (size, bytes) =
         found.ok_or_else(|| ApiError::not_found(format!("plugin file {digest} has no chunk at offset {offset}")))?;
@@ -141,14 +141,14 @@ fn part(request: &Request, chunk: &Bytes) -> Result<Bytes, ApiError> {
     Ok(chunk.slice(start as usize..end as usize))
 }
 
-fn have(state: &State, digest: &Digest) -> UploadProgressView {
+fn upload_progress(state: &State, digest: &Digest) -> UploadProgressView {
     let file = state.plugin_files.get(digest);
     let (have, complete) = file.map_or((0, false), |file| (file.have(), file.is_complete()));
     UploadProgressView { digest: digest.to_string(), have, complete }
 }
 
 /// Returns the size of a complete file and its chunk at `offset`, without copying.
-fn piece(state: &State, digest: &Digest, offset: u64) -> Option<(u64, Bytes)> {
+fn chunk_at_offset(state: &State, digest: &Digest, offset: u64) -> Option<(u64, Bytes)> {
     let file = state.plugin_files.get(digest).filter(|file| file.is_complete())?;
     let place = usize::try_from(offset / CHUNK_BYTES).ok().filter(|_| offset.is_multiple_of(CHUNK_BYTES))?;
     let chunk = file.chunks.get(place)?;

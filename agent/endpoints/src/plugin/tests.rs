@@ -23,13 +23,13 @@ async fn send(api: &Api, what: &str, body: impl Into<Bytes>) -> Response {
 }
 
 /// Sends a request, and returns the status and body.
-async fn said(api: &Api, what: &str, body: impl Into<Bytes>) -> (u16, String) {
+async fn status_and_body(api: &Api, what: &str, body: impl Into<Bytes>) -> (u16, String) {
     let response = send(api, what, body).await;
     (response.status.as_u16(), String::from_utf8_lossy(response.whole()).into_owned())
 }
 
 async fn json_of(api: &Api, path: &str) -> Value {
-    let (status, body) = said(api, &format!("GET {path}"), "").await;
+    let (status, body) = status_and_body(api, &format!("GET {path}"), "").await;
     assert_eq!(status, 200, "{body}");
     serde_json::from_str(&body).unwrap()
 }
@@ -39,7 +39,7 @@ async fn upload(api: &Api, bytes: &[u8]) -> Digest {
     for (at, piece) in bytes.chunks(CHUNK_BYTES as usize).enumerate() {
         let offset = at as u64 * CHUNK_BYTES;
         let put = format!("PUT /v1/plugin/chunk/{digest}?offset={offset}&size={}", bytes.len());
-        assert_eq!(said(api, &put, piece.to_vec()).await, (200, "true".to_owned()));
+        assert_eq!(status_and_body(api, &put, piece.to_vec()).await, (200, "true".to_owned()));
     }
     digest
 }
@@ -47,7 +47,7 @@ async fn upload(api: &Api, bytes: &[u8]) -> Digest {
 async fn push(api: &Api, name: &str, bytes: &[u8]) -> Digest {
     let digest = upload(api, bytes).await;
     let body = json!({"Digest": digest.to_string(), "Version": "1.0.0", "Summary": "Asks"}).to_string();
-    assert_eq!(said(api, &format!("PUT /v1/plugin/name/{name}"), body).await, (200, "true".to_owned()));
+    assert_eq!(status_and_body(api, &format!("PUT /v1/plugin/name/{name}"), body).await, (200, "true".to_owned()));
     digest
 }
 
@@ -76,14 +76,14 @@ async fn a_plugin_is_pushed_shown_rolled_back_and_removed() {
     assert_eq!(json_of(&api, "/v1/plugins").await, json!([shown]));
 
     let key = format!("{one}\n");
-    assert_eq!(said(&api, "PUT /v1/kv/lictor/plugins/redis", key).await, (200, "true".to_owned()));
+    assert_eq!(status_and_body(&api, "PUT /v1/kv/lictor/plugins/redis", key).await, (200, "true".to_owned()));
     assert_eq!(json_of(&api, "/v1/plugin/name/redis").await["Digest"], one.to_string());
     let tail = send(&api, &format!("GET /v1/plugin/chunk/{one}?offset={CHUNK_BYTES}"), "").await;
     assert_eq!((tail.whole(), tail.headers[SIZE_HEADER].to_str().unwrap()), (&[7, 7, 7][..], "262147"));
 
-    assert_eq!(said(&api, "DELETE /v1/plugin/name/redis", "").await, (200, "true".to_owned()));
-    assert_eq!(said(&api, "GET /v1/plugin/name/redis", "").await.0, 404);
-    assert_eq!(said(&api, &format!("GET /v1/plugin/chunk/{one}"), "").await.0, 404);
+    assert_eq!(status_and_body(&api, "DELETE /v1/plugin/name/redis", "").await, (200, "true".to_owned()));
+    assert_eq!(status_and_body(&api, "GET /v1/plugin/name/redis", "").await.0, 404);
+    assert_eq!(status_and_body(&api, &format!("GET /v1/plugin/chunk/{one}"), "").await.0, 404);
     assert_eq!(json_of(&api, "/v1/plugins").await, json!([]));
 }
 
@@ -123,7 +123,7 @@ async fn invalid_requests_are_rejected_with_the_reason() {
         ),
     ];
     for (what, body, status, reason) in cases {
-        let (got, text) = said(&api, &what, body.to_vec()).await;
+        let (got, text) = status_and_body(&api, &what, body.to_vec()).await;
         assert!(got == status && text.starts_with(reason), "{what}: {got} {text}");
     }
     let have = json_of(&api, &format!("/v1/plugin/chunk/{digest}?have")).await;
@@ -147,7 +147,7 @@ async fn publishing_requires_a_trusted_signature() {
         (Some(ours.sign(&Digest::of(b"other"))), 403, "the plugin's signature does not match its content"),
         (Some(ours.sign(&digest)), 200, "true"),
     ] {
-        let (got, text) = said(&api, "PUT /v1/plugin/name/redis", body(signature)).await;
+        let (got, text) = status_and_body(&api, "PUT /v1/plugin/name/redis", body(signature)).await;
         assert!(got == status && text.starts_with(reason), "{got} {text}");
     }
     assert_eq!(json_of(&api, "/v1/plugin/name/redis").await["Key"], key_text(&ours.public()));

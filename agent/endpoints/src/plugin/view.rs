@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::report::{NodeState, PluginStatus};
 use agent_core::plugin::signature::Signature;
-use agent_core::state::plugin::{PluginFound, VersionSelector};
+use agent_core::state::plugin::{ResolvedPlugin, VersionSelector};
 use agent_core::state::tables::PluginVersion;
 use agent_local::plugin::trust::{key_text, parse_signature, signature_text};
 use serde::{Deserialize, Serialize};
@@ -109,7 +109,7 @@ pub struct Publication {
 
 impl PluginView {
     /// Creates the view of a plugin.
-    pub fn new(found: &PluginFound) -> Self {
+    pub fn new(found: &ResolvedPlugin) -> Self {
         let plugin = &found.plugin;
         let wanted = match &found.wanted {
             VersionSelector::Version(_) => found.version().map(VersionView::new).unwrap_or_default(),

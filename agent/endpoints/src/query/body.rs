@@ -28,7 +28,7 @@ const QUERY: Part = Part(
 const TEMPLATE: Part =
     Part("structs.QueryTemplateOptions", "QueryTemplateOptions.Template", &["Type", "Regexp", "RemoveEmptyTags"]);
 
-const WANTED: Part = Part(
+const SERVICE_QUERY: Part = Part(
     "structs.ServiceQuery",
     "ServiceQuery.Service",
     &[
@@ -89,13 +89,13 @@ pub(super) fn decode(body: &Value) -> Result<Query, DecodeError> {
             regexp: template.string("Regexp")?,
             remove_empty_tags: template.flag("RemoveEmptyTags")?.unwrap_or(false),
         },
-        service: wanted(&WANTED.of(&fields, "Service")?)?,
+        service: decode_service_query(&SERVICE_QUERY.of(&fields, "Service")?)?,
         dns: Dns { ttl: DNS.of(&fields, "DNS")?.string("TTL")? },
         ..Query::default()
     })
 }
 
-fn wanted(fields: &Fields<'_>) -> Result<ServiceQuery, DecodeError> {
+fn decode_service_query(fields: &Fields<'_>) -> Result<ServiceQuery, DecodeError> {
     let failover = FAILOVER.of(fields, "Failover")?;
     let map = |name: &str| fields.get(name).map(|_| fields.string_map(name)).transpose();
     Ok(ServiceQuery {

@@ -2,7 +2,7 @@
 
 mod body;
 
-use agent_compat::go::{Fault, strconv_error, uuid_error};
+use agent_compat::go::{StrconvError, strconv_error, uuid_error};
 use agent_core::query::{Dns, HIDDEN, Query};
 use agent_core::split_mix::shuffle;
 use agent_core::state::tables::{Collection, DocumentOp};
@@ -29,13 +29,13 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/query/" => show),
     route!(PUT "/v1/query/" => update),
     route!(DELETE "/v1/query/" => delete),
-    route!(POST "/v1/internal/query" => for_another),
+    route!(POST "/v1/internal/query" => execute_for_remote),
 ];
 
 /// The result of executing a query. The fields are in Consul's order.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Found<'a> {
+struct ExecuteResultView<'a> {
     service: &'a str,
     nodes: Vec<Value>,
     #[serde(rename = "DNS")]
@@ -60,7 +60,7 @@ fn allows(request: &Request, access: Access, query: &Query) -> bool {
 }
 
 /// Returns the query with its token redacted, unless the request has `acl = "write"`.
-fn shown(request: &Request, query: &Query) -> Query {
+fn redacted_query(request: &Request, query: &Query) -> Query {
     let hides = !query.token.is_empty() && !request.authorizer.allows(Access::Write, Resource::Acl);
     Query { token: if hides { HIDDEN.to_owned() } else { query.token.clone() }, ..query.clone() }
 }
@@ -77,7 +77,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         true => request.authorizer.allows(Access::Write, Resource::Acl),
         false => allows(request, Access::Read, query),
     };
-    let seen: Vec<Query> = found.value.iter().filter(is_seen).map(|query| shown(request, query)).collect();
+    let seen: Vec<Query> = found.value.iter().filter(is_seen).map(|query| redacted_query(request, query)).collect();
     Ok(found.json(api, request, &seen))
 }
 
@@ -86,10 +86,10 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         return execute(api, request, asked).await;
     }
     if let Some(asked) = request.rest().strip_suffix("/explain") {
-        let query = asked_for(api, asked)?;
+        let query = find_query(api, asked)?;
         request.require(Access::Read, Resource::Query(&query.name))?;
         let view = json!({
-            "Query": shown(request, &query),
+            "Query": redacted_query(request, &query),
             "Index": 0, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
         });
         return Ok(Response::json(request, api.limits.pretty, &view));
@@ -107,7 +107,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     if !allows(request, Access::Read, query) {
         return Err(ApiError::denied());
     }
-    Ok(found.json(api, request, &[shown(request, query)]))
+    Ok(found.json(api, request, &[redacted_query(request, query)]))
 }
 
 fn check_id(id: &str) -> Result<(), String> {
@@ -118,7 +118,7 @@ fn check_id(id: &str) -> Result<(), String> {
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let query = written(request)?;
+    let query = query_from_body(request)?;
     if !query.id.is_empty() {
         return Err(ApiError::internal("ID must be empty when creating a new prepared query"));
     }
@@ -129,30 +129,30 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 }
 
 async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let before = known(api, request)?;
-    let query = Query { id: before.id, ..written(request)? };
+    let before = writable_query(api, request)?;
+    let query = Query { id: before.id, ..query_from_body(request)? };
     write(api, request, &query, before.modify_index).await?;
     Ok(Response::empty(StatusCode::OK))
 }
 
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let Query { id, .. } = known(api, request)?;
+    let Query { id, .. } = writable_query(api, request)?;
     api.write(Command::Documents(vec![DocumentOp::Delete { collection: Collection::Query, id, cas: None }])).await?;
     Ok(Response::empty(StatusCode::OK))
 }
 
 /// Decodes the query in the request body.
-fn written(request: &Request) -> Result<Query, ApiError> {
+fn query_from_body(request: &Request) -> Result<Query, ApiError> {
     Ok(body::decode(&request_body(&request.body)?)?)
 }
 
 /// Looks up a query by ID or name.
-fn asked_for(api: &ServerApi, asked: &str) -> Result<Query, ApiError> {
+fn find_query(api: &ServerApi, asked: &str) -> Result<Query, ApiError> {
     api.store.read(|state| Query::find(state, asked)).map_err(ApiError::internal)?.ok_or_else(not_found)
 }
 
 /// Returns the query named in the path, after checking write permission.
-fn known(api: &ServerApi, request: &Request) -> Result<Query, ApiError> {
+fn writable_query(api: &ServerApi, request: &Request) -> Result<Query, ApiError> {
     let id = request.rest();
     check_id(id).map_err(|why| ApiError::internal(format!("Prepared Query lookup failed: {why}")))?;
     let query = api.store.read(|state| Query::by_id(state, id));
@@ -199,19 +199,19 @@ fn limit(request: &Request) -> Result<usize, ApiError> {
     let Some(text) = request.parameter("limit").filter(|text| !text.is_empty()) else { return Ok(0) };
     let limit: i64 = text
         .parse()
-        .map_err(|_| ApiError::internal(format!("Bad limit: {}", strconv_error("Atoi", text, Fault::Syntax))))?;
+        .map_err(|_| ApiError::internal(format!("Bad limit: {}", strconv_error("Atoi", text, StrconvError::Syntax))))?;
     Ok(usize::try_from(limit).unwrap_or(0))
 }
 
 /// Executes a query locally, and then in its failover datacenters until one has results.
 async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Response, ApiError> {
-    let mut query = asked_for(api, asked)?;
+    let mut query = find_query(api, asked)?;
     if let Some(near) = request.parameter("near").filter(|near| !near.is_empty()) {
         near.clone_into(&mut query.service.near);
     }
     query.service.connect |= request.is_enabled("connect");
     let limit = limit(request)?;
-    let found = here(api, request, &query).await?;
+    let found = execute_locally(api, request, &query).await?;
     let mut found: Vec<Value> =
         serde_json::from_slice(&found).map_err(|error| ApiError::internal(error.to_string()))?;
     let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
@@ -226,7 +226,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
     if limit > 0 {
         found.truncate(limit);
     }
-    let view = Found {
+    let view = ExecuteResultView {
         service: &query.service.service,
         nodes: found,
         dns: &query.dns,
@@ -241,7 +241,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
 }
 
 /// Executes a query in this datacenter, and returns the instances as JSON.
-async fn here(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u8>, ApiError> {
+async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u8>, ApiError> {
     let mut instances = api.store.read(|state| query.instances(state));
     // The query's own token must not widen what a site connection allows.
     let own = match query.token.is_empty() || agent_cluster::acl::is_delegated(request.authorizer.token()) {
@@ -265,7 +265,7 @@ async fn here(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u
 }
 
 /// Executes a query on behalf of another datacenter.
-async fn for_another(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let query = written(request)?;
-    Ok(Response::encoded_json(here(api, request, &query).await?))
+async fn execute_for_remote(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let query = query_from_body(request)?;
+    Ok(Response::encoded_json(execute_locally(api, request, &query).await?))
 }

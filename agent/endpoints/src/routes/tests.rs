@@ -11,7 +11,7 @@ use crate::tests::synced_api;
 
 #[test]
 fn the_busiest_prefixes_shadow_no_other_pattern() {
-    for busy in BUSIEST {
+    for busy in BUSIEST_PREFIXES {
         let below: Vec<_> = names().iter().filter(|name| name.starts_with(busy)).collect();
         assert_eq!(below, [&busy], "a pattern that begins with another one");
     }

@@ -22,10 +22,10 @@ const BYTES_MAX: usize = 256 << 20;
 const TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The idle timeout, after which the connection is closed anyway.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The size of each read, in bytes.
-const PIECE_BYTES: usize = 16 << 10;
+const DISCARD_CHUNK_BYTES: usize = 16 << 10;
 
 /// Closes a connection without losing the last response written to it.
 pub async fn close(mut stream: Box<dyn Stream>) {
@@ -34,7 +34,7 @@ pub async fn close(mut stream: Box<dyn Stream>) {
     // An error means that the client has already disconnected.
     let _ = timeout_at(end, stream.shutdown()).await;
     while left > 0 {
-        let patience = end.min(Instant::now() + SILENCE_MAX);
+        let patience = end.min(Instant::now() + LINGER_IDLE_TIMEOUT);
         match timeout_at(patience, poll_fn(|context| poll_discard(&mut stream, context))).await {
             Ok(Ok(count)) if count > 0 => left = left.saturating_sub(count),
             Ok(_) | Err(_) => return,
@@ -44,7 +44,7 @@ pub async fn close(mut stream: Box<dyn Stream>) {
 
 /// Reads and discards one chunk. The buffer is on the stack, so it takes no memory between polls.
 fn poll_discard(stream: &mut Box<dyn Stream>, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-    let mut room = [MaybeUninit::uninit(); PIECE_BYTES];
+    let mut room = [MaybeUninit::uninit(); DISCARD_CHUNK_BYTES];
     let mut piece = ReadBuf::uninit(&mut room);
     ready!(Pin::new(stream).poll_read(context, &mut piece))?;
     Poll::Ready(Ok(piece.filled().len()))
@@ -58,7 +58,7 @@ mod tests {
 
     /// Starts a lingering close. Returns the client's end, and a future for the time that the close took.
     fn closing() -> (DuplexStream, impl Future<Output = Duration>) {
-        let (client, server) = duplex(PIECE_BYTES);
+        let (client, server) = duplex(DISCARD_CHUNK_BYTES);
         let closed = tokio::spawn(async {
             let started = Instant::now();
             close(Box::new(server)).await;
@@ -71,7 +71,7 @@ mod tests {
     async fn lingering_lasts_until_the_client_closes() {
         let (mut client, closed) = closing();
         for _ in 0..10 {
-            client.write_all(&[0; 3 * PIECE_BYTES]).await.unwrap();
+            client.write_all(&[0; 3 * DISCARD_CHUNK_BYTES]).await.unwrap();
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0, "the agent's side is closed at once");
@@ -82,7 +82,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_idle_client_times_out() {
         let (client, closed) = closing();
-        assert_eq!(closed.await, SILENCE_MAX);
+        assert_eq!(closed.await, LINGER_IDLE_TIMEOUT);
         drop(client);
     }
 
@@ -96,10 +96,10 @@ mod tests {
 
         let (mut client, closed) = closing();
         let mut sent = 0;
-        while client.write_all(&[0; PIECE_BYTES]).await.is_ok() {
-            sent += PIECE_BYTES;
+        while client.write_all(&[0; DISCARD_CHUNK_BYTES]).await.is_ok() {
+            sent += DISCARD_CHUNK_BYTES;
         }
         assert_eq!(closed.await, Duration::ZERO);
-        assert!((BYTES_MAX..=BYTES_MAX + 2 * PIECE_BYTES).contains(&sent), "{sent}");
+        assert!((BYTES_MAX..=BYTES_MAX + 2 * DISCARD_CHUNK_BYTES).contains(&sent), "{sent}");
     }
 }

@@ -40,7 +40,7 @@ use super::{Api, respond, stream};
 const DRAIN: Duration = Duration::from_millis(500);
 
 /// The maximum number of rejected connections that linger at once so that their clients can read the error.
-const TURNED_AWAY_MAX: usize = 256;
+const LINGERING_REJECTIONS_MAX: usize = 256;
 
 /// Consul's message for a client address with too many connections.
 const TOO_MANY: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
@@ -49,12 +49,12 @@ const TOO_MANY: &str = "Your IP is issuing too many concurrent connections, plea
 pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future<Output = ()>) {
     let peers = Peers::default();
     let compressor = Arc::new(Compressor::new());
-    let turned_away = Arc::new(Semaphore::new(TURNED_AWAY_MAX));
+    let turned_away = Arc::new(Semaphore::new(LINGERING_REJECTIONS_MAX));
     let admit = |open: &mut JoinSet<()>, stream, peer| {
         let max = api.adjustable.load().connections_per_client_max;
         match peers.admit(peer, max) {
             Some(place) => drop(open.spawn(connection(stream, peer, Arc::clone(&api), Arc::clone(&compressor), place))),
-            None => drop(open.spawn(turn_away(stream, Arc::clone(&turned_away).try_acquire_owned().ok()))),
+            None => drop(open.spawn(reject_connection(stream, Arc::clone(&turned_away).try_acquire_owned().ok()))),
         }
     };
     accept::connections(listener, "a connection", admit, stop, DRAIN).await;
@@ -65,7 +65,7 @@ async fn connection(
     peer: Option<SocketAddr>,
     api: Arc<Api>,
     compressor: Arc<Compressor>,
-    place: Option<Place>,
+    place: Option<ConnectionSlot>,
 ) {
     let service = |message: hyper::Request<Incoming>| -> ResponseFuture<'_> {
         let api = &api;
@@ -73,7 +73,7 @@ async fn connection(
         let coding = Coding::of(&head, peer);
         let request = origin::check(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
-            request.follows = stream::wanted(&request, &head.headers).map(Box::new);
+            request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
             on_behalf::limit(&mut request, &head.headers)?;
             Ok(request)
@@ -90,7 +90,7 @@ async fn connection(
 }
 
 /// Rejects a connection with 429. The close lingers only if `room` holds a permit.
-async fn turn_away(mut stream: Box<dyn Stream>, room: Option<OwnedSemaphorePermit>) {
+async fn reject_connection(mut stream: Box<dyn Stream>, room: Option<OwnedSemaphorePermit>) {
     let head = format!(
         "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
         TOO_MANY.len()
@@ -113,7 +113,7 @@ async fn answer(
         Ok(mut request) => match api.shedding.admit(&request) {
             Ok(()) => match read_body(api, &mut request, body).await {
                 Ok(_room) => match request.follows.take() {
-                    Some(last) => Box::pin(stream::follow(Arc::clone(api), &request, &last)).await,
+                    Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), &request, &last)).await,
                     None => respond_within_memory(api, &mut request).await,
                 },
                 Err(error) => error.last_response(),
@@ -208,7 +208,7 @@ struct Peers {
 }
 
 /// A connection's slot in its client's limit; released on drop.
-struct Place {
+struct ConnectionSlot {
     peers: Peers,
     address: IpAddr,
 }
@@ -216,7 +216,7 @@ struct Place {
 impl Peers {
     /// Reserves a slot, or returns `None` if the address already has `max` connections. Unix sockets need no slot.
     #[expect(clippy::option_option, reason = "outer: admitted, inner: counted")]
-    fn admit(&self, peer: Option<SocketAddr>, max: usize) -> Option<Option<Place>> {
+    fn admit(&self, peer: Option<SocketAddr>, max: usize) -> Option<Option<ConnectionSlot>> {
         let Some(peer) = peer else { return Some(None) };
         let mut open = self.open.lock();
         let count = open.entry(peer.ip()).or_default();
@@ -224,11 +224,11 @@ impl Peers {
             return None;
         }
         *count += 1;
-        Some(Some(Place { peers: self.clone(), address: peer.ip() }))
+        Some(Some(ConnectionSlot { peers: self.clone(), address: peer.ip() }))
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut open = self.peers.open.lock();
         if let Some(count) = open.get_mut(&self.address) {

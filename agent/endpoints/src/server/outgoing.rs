@@ -288,6 +288,6 @@ mod tests {
         let response = prepared(&Compressor::new(), Response::encoded_json(body.clone()), Coding::Fixed).await;
         assert!(matches!(response.body, Content::Stream(_)));
         assert_eq!(response.headers[CONTENT_LENGTH], body.len().to_string());
-        assert!(response.body.whole_within(usize::MAX).await.unwrap() == body);
+        assert!(response.body.collect_limited(usize::MAX).await.unwrap() == body);
     }
 }

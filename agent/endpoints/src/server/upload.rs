@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::sync::SemaphorePermit;
 
 use crate::identify::identify_here;
-use crate::routes::{BodyLimit, Route, check, elsewhere};
+use crate::routes::{BodyLimit, Route, check, remote_datacenter};
 use crate::{Api, respond_to_agent};
 
 /// A body up to this size costs no more than the buffers of its connection, in bytes.
@@ -31,7 +31,7 @@ pub(super) async fn admit<'a>(
     let is_verified = match route {
         Some(route) if route.body == BodyLimit::Snapshot => may_restore(api, request).await.map(|()| true)?,
         _ if !api.access.settings.enabled => true,
-        Some(route) if elsewhere(api, request).is_none() => may_write(api, request, route).await?,
+        Some(route) if remote_datacenter(api, request).is_none() => may_write(api, request, route).await?,
         Some(_) | None => false,
     };
     if is_verified { Ok(None) } else { api.shedding.reserve_unverified(bytes).await.map(Some) }
@@ -58,7 +58,7 @@ async fn may_restore(api: &Api, request: &Request) -> Result<(), ApiError> {
     let probe = Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..probe };
     let response = match api {
         Api::Server(server) => respond_to_agent(server.clone(), probe).await,
-        Api::Client(client) => client.by_server(&probe).await?,
+        Api::Client(client) => client.forward_to_server(&probe).await?,
     };
     let is_allowed = || serde_json::from_slice::<Value>(response.whole()).is_ok_and(|list| list[0]["Allow"] == true);
     match response.status {

@@ -11,7 +11,7 @@ use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::{CatalogHead, Head, Lane};
 use agent_cluster::wan::handles_statuses;
 use agent_core::backoff::{Backoff, jittered};
-use agent_core::ca::identity::{Principal, RpcOperation, may};
+use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::fleet::report::{NodeMessage, NodeStatus, Problem, ProblemKind};
 use agent_core::gossip::{Member, Status};
 use agent_core::shortage::{CHECK_PREFIX, Shortage};
@@ -160,7 +160,13 @@ async fn send(api: &Api, message: &NodeMessage) -> Result<(), StatusError> {
             let head = Head::CatalogAs(&token, CatalogHead::Status { node: node.clone(), is_forwarded: false });
             let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
             let servers = &client.servers;
-            decode(servers.ask(retry_policy, |to| servers.pool.ask(to, Lane::Requests, &head, payload.clone())).await)
+            decode(
+                servers
+                    .call_with_retries(retry_policy, |to| {
+                        servers.pool.call_unary(to, Lane::Requests, &head, payload.clone())
+                    })
+                    .await,
+            )
         }
     }
 }
@@ -177,7 +183,7 @@ pub(crate) async fn receive(
     payload: Bytes,
 ) -> Result<(), StatusError> {
     let is_verified = match who {
-        Some(who) if !may(who, RpcOperation::Records { node }, &api.identity.datacenter) => {
+        Some(who) if !is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter) => {
             return Err(StatusError::Denied);
         }
         // A server has authorized the request that it forwards.
@@ -211,6 +217,6 @@ async fn hold(api: &ServerApi, node: &str, token: &str, payload: Bytes, is_forwa
     tokio::select! {
         biased;
         _ = api.consensus.leadership_changed(&leadership) => Ok(()),
-        response = api.servers.ask(leader.address, Lane::Requests, &head, payload) => decode(response),
+        response = api.servers.call_unary(leader.address, Lane::Requests, &head, payload) => decode(response),
     }
 }

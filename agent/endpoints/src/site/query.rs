@@ -41,7 +41,7 @@ async fn blocking<T: PartialEq>(
     if options.index > 0 {
         barrier(api, options.consistency).await?;
         let (index, first) = evaluate();
-        let _waiting = api.metrics.waiting();
+        let _waiting = api.metrics.track_blocking_query();
         while index == options.index && Instant::now() < deadline {
             let earliest = Instant::now() + BATCH_DELAY;
             tokio::select! {

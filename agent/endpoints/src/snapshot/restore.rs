@@ -117,7 +117,7 @@ fn derived(request: &Request, method: Method, target: &str, body: Vec<u8>) -> Re
 async fn send(api: &Api, request: Request) -> Result<Response, ApiError> {
     match api {
         Api::Server(server) => Ok(respond_to_agent(Arc::clone(server), request).await),
-        Api::Client(client) => client.by_server(&request).await,
+        Api::Client(client) => client.forward_to_server(&request).await,
     }
 }
 

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::blocking;
 use super::file::{BATCH_BYTES, SEND_BYTES, Spool};
 use crate::read::{ReadOptions, read};
-use crate::routes::elsewhere;
+use crate::routes::remote_datacenter;
 use crate::{AgentApi, ServerApi};
 
 /// How long either end of a stream waits for the other.
@@ -55,7 +55,7 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
 
 /// Verifies an archive that another agent streams, before any of it reaches the caller.
 pub async fn verify_relayed(api: &AgentApi, request: &Request, mut response: Response) -> Result<Response, ApiError> {
-    let is_relayed = !api.identity.server || elsewhere(api, request).is_some();
+    let is_relayed = !api.identity.server || remote_datacenter(api, request).is_some();
     if !is_relayed || request.method != Method::GET || response.status != StatusCode::OK {
         return Ok(response);
     }

@@ -78,7 +78,7 @@ impl Drop for NextEvent {
 mod tests {
     use super::*;
 
-    fn told(place: u64) -> StreamEvent {
+    fn event_at(place: u64) -> StreamEvent {
         StreamEvent { place, event: Bytes::new(), goes_on: true }
     }
 
@@ -96,7 +96,7 @@ mod tests {
                 std::future::pending().await
             })
         });
-        tell.send(told(2)).expect("it is awaited");
+        tell.send(event_at(2)).expect("it is awaited");
         assert_eq!((first.await.expect("told").place, second.await.expect("told").place), (2, 2));
         drop(other);
         is_gone.await.expect_err("nobody waits any more");

@@ -33,9 +33,9 @@ use hyper::{Method, StatusCode};
 use tokio::time::Instant;
 
 use crate::ListCache;
-use crate::gauges::plain;
+use crate::gauges::unlabeled_gauge;
 use crate::read::{Consistency, ReadOptions, check_namespace};
-use crate::routes::{elsewhere, named_peer};
+use crate::routes::{named_peer, remote_datacenter};
 pub(crate) use publish::ROUTES;
 pub(crate) use via::Via;
 
@@ -104,13 +104,13 @@ impl Subscriptions {
         let stats = self.views.stats();
         let count = |(state, count): (&str, usize)| Gauge {
             labels: vec![("state".into(), state.to_owned())],
-            ..plain("view.count", count as f64)
+            ..unlabeled_gauge("view.count", count as f64)
         };
         let counts = [("live", stats.live), ("disconnected", stats.disconnected), ("idle", stats.idle)].map(count);
         let totals = [
-            plain("view.bytes", stats.bytes as f64),
-            plain("view.received_bytes", stats.received_bytes as f64),
-            plain("view.published_services", self.publications.subjects() as f64),
+            unlabeled_gauge("view.bytes", stats.bytes as f64),
+            unlabeled_gauge("view.received_bytes", stats.received_bytes as f64),
+            unlabeled_gauge("view.published_services", self.publications.subjects() as f64),
         ];
         counts.into_iter().chain(totals).collect()
     }
@@ -183,7 +183,7 @@ fn is_refreshed(request: &Request) -> bool {
 fn source_of(via: Via<'_>, request: &Request, options: &ReadOptions) -> Option<Source> {
     let is_client = matches!(via, Via::Servers(_));
     // A client agent leaves remote data to its server, so that each change crosses the WAN once for all its clients.
-    let is_relayed = named_peer(request).is_some() || is_client && elsewhere(via.api(), request).is_some();
+    let is_relayed = named_peer(request).is_some() || is_client && remote_datacenter(via.api(), request).is_some();
     // The order depends on coordinates, and on the agent that received the request.
     let is_sorted = request.has("near");
     let subject = |route: &str, connect| Subject::new(request.path.strip_prefix(route)?, connect);

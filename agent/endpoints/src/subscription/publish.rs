@@ -119,7 +119,7 @@ fn latest(api: &ServerApi, subject: &Subject) -> Arc<Version> {
 
 /// Waits until the subject changes, the wait time is over, or this server has lost its leader.
 async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptions) {
-    let (deadline, _waiting) = (Instant::now() + options.wait, api.metrics.waiting());
+    let (deadline, _waiting) = (Instant::now() + options.wait, api.metrics.track_blocking_query());
     let position = || {
         let version = latest(api, subject);
         (version.index.max(options.index_min), version.topics.clone())

@@ -76,7 +76,7 @@ impl Sender<'_> {
         }
         let result = match result {
             Ok(Response { status, headers, body }) => {
-                let body = body.whole_within(BODY_BYTES_MAX).await.map_err(ApiError::internal);
+                let body = body.collect_limited(BODY_BYTES_MAX).await.map_err(ApiError::internal);
                 body.map(|body| Response { status, headers, body: Content::Whole(body) })
             }
             Err(error) => Err(error),

@@ -53,8 +53,8 @@ impl SimpleCache {
 
     fn record(&self, key: &str, response: &Response) {
         match CachedResponse::of_whole(response).filter(|_| response.status == StatusCode::OK) {
-            Some(cached) => self.entries().keep(self.env.now(), key.as_bytes(), cached.clone(), cached.bytes()),
-            None => self.entries().forget(key.as_bytes()),
+            Some(cached) => self.entries().insert(self.env.now(), key.as_bytes(), cached.clone(), cached.bytes()),
+            None => self.entries().evict(key.as_bytes()),
         }
     }
 }
@@ -65,12 +65,12 @@ pub(super) fn applies_to(request: &Request) -> bool {
 }
 
 pub(super) async fn read(api: &ClientApi, request: &Request) -> Result<Response, ApiError> {
-    let Some(key) = key_of(api, request).await else { return api.by_server(request).await };
+    let Some(key) = key_of(api, request).await else { return api.forward_to_server(request).await };
     let (cache, control) = (&api.subscriptions.simple, request.cache_control.as_deref().copied().unwrap_or_default());
     if let Some(response) = cache.get(&key, |age| control.is_fresh(age)) {
         return Ok(response);
     }
-    let result = api.by_server(request).await;
+    let result = api.forward_to_server(request).await;
     match &result {
         Ok(response) if !response.status.is_server_error() => {
             // With `?stale`, the response may itself come from a cache.

@@ -44,7 +44,7 @@ impl<'a> Via<'a> {
 
     pub(super) async fn forward(self, request: &Request) -> Result<Response, ApiError> {
         match self {
-            Via::Servers(client) => client.by_server(request).await,
+            Via::Servers(client) => client.forward_to_server(request).await,
             Via::Datacenter(server, datacenter) => server.forward_to_datacenter(datacenter, request).await,
         }
     }

@@ -12,7 +12,7 @@ use agent_core::state::tables::Node;
 use agent_core::state::txn::validate_ops;
 use serde_json::Value;
 
-use crate::catalog::body::{transacted_check, transacted_service};
+use crate::catalog::body::{decode_txn_check, decode_txn_service};
 
 /// A decoded transaction.
 #[derive(Debug, Default)]
@@ -71,13 +71,13 @@ fn decode_op(item: &Value) -> Result<Option<Decoded>, DecodeError> {
     }
     if let Some(value) = fields.get("Service") {
         let op = Fields::open(value, &["Verb", "Node", "Service"], Source::Http, "api.ServiceTxnOp")?;
-        let mut service = transacted_service(op.get("Service").unwrap_or(&Value::Null))?;
+        let mut service = decode_txn_service(op.get("Service").unwrap_or(&Value::Null))?;
         service.node = op.string("Node")?;
         return Ok(Some(catalog_op(&op, "Service", |verb| TxnOp::Service { verb, service })?));
     }
     if let Some(value) = fields.get("Check") {
         let op = Fields::open(value, &["Verb", "Check"], Source::Http, "api.CheckTxnOp")?;
-        let check = transacted_check(op.get("Check").unwrap_or(&Value::Null))?;
+        let check = decode_txn_check(op.get("Check").unwrap_or(&Value::Null))?;
         return Ok(Some(catalog_op(&op, "Check", |verb| TxnOp::Check { verb, check })?));
     }
     fields.get("Session").map(decode_session).transpose()

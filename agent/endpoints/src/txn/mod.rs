@@ -50,9 +50,9 @@ async fn txn(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
         outcome(api.write(Command::Txn(ops)).await?.reply)?
     } else {
         barrier(api, consistency).await?;
-        look(api, ops)?
+        run_read_only(api, ops)?
     };
-    let outcome = seen(request, outcome);
+    let outcome = filter_results(request, outcome);
     Ok(answer(api, request, &outcome, !writes))
 }
 
@@ -102,7 +102,7 @@ async fn denied(api: &ServerApi, request: &Request, ops: &[TxnOp], writes: bool)
 }
 
 /// Removes the results that the token may not read.
-fn seen(request: &Request, mut outcome: Outcome) -> Outcome {
+fn filter_results(request: &Request, mut outcome: Outcome) -> Outcome {
     let sees = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
     outcome.results.retain(|result| match result {
         TxnResult::Kv(entry) => sees(Resource::Key(&entry.key)),
@@ -115,7 +115,7 @@ fn seen(request: &Request, mut outcome: Outcome) -> Outcome {
 }
 
 /// Runs a read-only transaction on a snapshot.
-fn look(api: &ServerApi, ops: Vec<TxnOp>) -> Result<Outcome, ApiError> {
+fn run_read_only(api: &ServerApi, ops: Vec<TxnOp>) -> Result<Outcome, ApiError> {
     let mut state = (*api.store.snapshot()).clone();
     let index = state.index;
     let proposal = Proposal { id: 0, now_ms: api.env.clock.wall_ms(), command: Command::Txn(ops) };

@@ -18,7 +18,7 @@ type File = (&'static str, &'static [u8]);
 include!(concat!(env!("OUT_DIR"), "/ui.rs"));
 
 /// The content security policy: pages may only load the agent's own files and call the agent.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// The meta tag that holds the relative path from the page to the agent's root.
@@ -27,18 +27,18 @@ const ROOT: &str = r#"name="agent" content="..""#;
 /// Serves a web UI request. Returns `None` if the request is not for the UI.
 pub async fn answer(api: &AgentApi, request: &Request) -> Option<Response> {
     let ui = api.limits.ui.as_ref().filter(|_| matches!(request.method, Method::GET | Method::HEAD))?;
-    found(ui, &request.path, &api.identity.datacenter).await
+    serve_ui_path(ui, &request.path, &api.identity.datacenter).await
 }
 
 /// Returns the response for a path under the UI's path.
-async fn found(ui: &Ui, path: &str, datacenter: &str) -> Option<Response> {
+async fn serve_ui_path(ui: &Ui, path: &str, datacenter: &str) -> Option<Response> {
     if let Some(above) = ui.path.strip_suffix('/').filter(|whole| *whole == path && !whole.is_empty()) {
         let last = above.rsplit('/').next().unwrap_or_default();
         return Some(moved(&format!("{last}/")));
     }
     let name = path.strip_prefix(&ui.path).filter(|name| !name.starts_with("v1/"))?;
     Some(match &ui.folder {
-        Some(folder) => from_folder(ui, folder, name).await,
+        Some(folder) => from_directory(ui, folder, name).await,
         None => from_binary(ui, name, datacenter),
     })
 }
@@ -55,7 +55,7 @@ fn from_binary(ui: &Ui, name: &str, datacenter: &str) -> Response {
         return page(ui, INDEX.to_owned());
     }
     let Some(name) = name.strip_prefix(MARK).and_then(|rest| rest.strip_prefix('/')) else {
-        return moved(&links::found(name, datacenter));
+        return moved(&links::redirect_target(name, datacenter));
     };
     let Some((name, bytes)) = FILES.iter().find(|(known, _)| *known == name) else {
         return Response::empty(StatusCode::NOT_FOUND);
@@ -67,7 +67,7 @@ fn from_binary(ui: &Ui, name: &str, datacenter: &str) -> Response {
 }
 
 /// Serves a file from a directory. As in Consul's UI, an unknown path gets the index page, which handles the routing.
-async fn from_folder(ui: &Ui, folder: &Path, name: &str) -> Response {
+async fn from_directory(ui: &Ui, folder: &Path, name: &str) -> Response {
     let is_below = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
     let name = if name.is_empty() || !is_below { "index.html" } else { name };
     let read = match tokio::fs::read(folder.join(name)).await {
@@ -111,7 +111,7 @@ fn file(name: &str, bytes: impl Into<bytes::Bytes>) -> Response {
     for (header, value) in [
         ("content-type", kind),
         ("cache-control", "no-cache"),
-        ("content-security-policy", POLICY),
+        ("content-security-policy", CONTENT_SECURITY_POLICY),
         ("referrer-policy", "no-referrer"),
         ("x-content-type-options", "nosniff"),
     ] {
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     async fn get(ui: &Ui, path: &str) -> (u16, String, String) {
-        let response = found(ui, path, "dc1").await.expect("it is about the UI");
+        let response = serve_ui_path(ui, path, "dc1").await.expect("it is about the UI");
         let location = response.headers.get("location").map_or("", |value| value.to_str().expect("text"));
         (response.status.as_u16(), location.to_owned(), String::from_utf8_lossy(response.whole()).into_owned())
     }
@@ -145,14 +145,14 @@ mod tests {
             if !above.is_empty() {
                 assert_eq!(get(&ui, path.trim_end_matches('/')).await.1, above);
             }
-            assert!(found(&ui, "/v1/nothing", "dc1").await.is_none());
+            assert!(serve_ui_path(&ui, "/v1/nothing", "dc1").await.is_none());
         }
     }
 
     #[tokio::test]
     async fn assets_are_immutable_and_served_under_a_content_hash() {
         let ui = Ui { path: "/ui/".to_owned(), folder: None };
-        let response = found(&ui, &format!("/ui/{MARK}/main.js"), "dc1").await.expect("it is there");
+        let response = serve_ui_path(&ui, &format!("/ui/{MARK}/main.js"), "dc1").await.expect("it is there");
         let header = |name: &str| response.headers[name].to_str().expect("text").to_owned();
         assert_eq!(header("content-type"), "text/javascript; charset=utf-8");
         assert!(header("cache-control").contains("immutable") && header("content-encoding") == "gzip");

@@ -3,7 +3,7 @@
 use agent_compat::go::escape_path;
 
 /// Returns the relative redirect target for a Consul UI path. `own` is this agent's datacenter.
-pub(super) fn found(path: &str, own: &str) -> String {
+pub(super) fn redirect_target(path: &str, own: &str) -> String {
     let up = "../".repeat(path.matches('/').count());
     let (datacenter, place) = path.split_once('/').unwrap_or((path, ""));
     let (kind, name) = place.split_once('/').unwrap_or((place, ""));
@@ -47,7 +47,7 @@ mod tests {
             ("dc1/acls/tokens", "../../#/access"),
             ("dc1/intentions", "../#/services"),
         ] {
-            assert_eq!(found(path, "dc1"), expected, "{path}");
+            assert_eq!(redirect_target(path, "dc1"), expected, "{path}");
         }
     }
 }

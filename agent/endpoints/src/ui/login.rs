@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::decode::{member_of, request_body, text_of};
+use agent_http::message::decode::{field_of, request_body, text_of};
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use hyper::header::HeaderMap;
@@ -17,15 +17,15 @@ use crate::{Api, respond};
 const WRONG_TOKEN_PAUSE: Duration = Duration::from_secs(1);
 
 /// Returns the caller's sign-in status. A caller without any permissions gets only a prompt to sign in.
-pub(super) async fn who(api: &Api, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn sign_in_status(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let authorizer = &request.authorizer;
     if authorizer.token() == ENDED {
         // The session has ended: clear the cookie, and respond as to a request without a token.
-        let mut response = asked_by(api, request, "/v1/internal/ui/login", "").await?;
+        let mut response = get_with_token(api, request, "/v1/internal/ui/login", "").await?;
         response.set_header("set-cookie", &api.sessions.end(""));
         return Ok(response);
     }
-    let sees_nothing = || authorizer.resolved().is_some_and(|resolved| resolved.rights.are_none());
+    let sees_nothing = || authorizer.resolved().is_some_and(|resolved| resolved.rights.denies_everything());
     if authorizer.is_unknown() || request.session.is_none() && sees_nothing() {
         return Err(ApiError::new(StatusCode::UNAUTHORIZED, "sign in first"));
     }
@@ -34,7 +34,7 @@ pub(super) async fn who(api: &Api, request: &Request) -> Result<Response, ApiErr
 }
 
 /// Sends an internal GET request to this agent with `token`.
-async fn asked_by(api: &Api, request: &Request, path: &'static str, token: &str) -> Result<Response, ApiError> {
+async fn get_with_token(api: &Api, request: &Request, path: &'static str, token: &str) -> Result<Response, ApiError> {
     let uri = Uri::from_static(path);
     let asked = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.peer)?;
     let mut asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };
@@ -49,7 +49,7 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
         return Err(ApiError::bad_request("Token is missing: provide the secret ID of an ACL token"));
     }
     if api.access.recovery(token).is_none() {
-        let answer = asked_by(api, request, "/v1/acl/token/self", token).await?;
+        let answer = get_with_token(api, request, "/v1/acl/token/self", token).await?;
         if answer.status == StatusCode::FORBIDDEN {
             tokio::time::sleep(WRONG_TOKEN_PAUSE).await;
         }
@@ -57,7 +57,7 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
             return Ok(answer);
         }
     }
-    let is_encrypted = member_of(&body, "Encrypted").is_some_and(|value| *value == true);
+    let is_encrypted = field_of(&body, "Encrypted").is_some_and(|value| *value == true);
     let page_key = api.env.uuid();
     let mut response = Response::json(request, false, &json!({"PageKey": page_key}));
     response.set_header("set-cookie", &api.sessions.begin(token, &page_key, is_encrypted));

@@ -21,7 +21,7 @@ use agent_http::message::{ApiError, Request, Response, json};
 use serde_json::{Value, json};
 
 use super::ServerApi;
-use super::catalog::named;
+use super::catalog::required_path_name;
 use super::read::{ReadOptions, read_index};
 use super::routes::{Route, route};
 
@@ -40,7 +40,7 @@ pub struct Ui {
 const INLINE_RECORDS_MAX: usize = 500;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/internal/ui/login" => login::who).open(),
+    route!(here GET "/v1/internal/ui/login" => login::sign_in_status).open(),
     route!(here POST "/v1/internal/ui/login" => login::sign_in).open(),
     route!(here DELETE "/v1/internal/ui/login" => login::sign_out).open(),
     route!(GET "/v1/internal/ui/overview" => overview),
@@ -52,7 +52,7 @@ pub(super) const ROUTES: &[Route] = &[
 async fn overview(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let pretty = request.has("pretty");
-    let encode = move |state: &State, history: &History, sees: Sees<'_>| {
+    let encode = move |state: &State, history: &History, sees: ReadPredicate<'_>| {
         json::encode(&Overview::of(state, history, sees), pretty)
     };
     summary(api, request, &options, TOPICS.to_vec(), index, encode).await
@@ -61,9 +61,9 @@ async fn overview(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 /// Returns one service with the details of its checks.
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = named(request, "service name")?;
+    let name = required_path_name(request, "service name")?;
     let (name, folded, pretty) = (name.to_owned(), fold(name), request.has("pretty"));
-    let encode = move |state: &State, history: &History, sees: Sees<'_>| {
+    let encode = move |state: &State, history: &History, sees: ReadPredicate<'_>| {
         json::encode(&ServiceDetail::of(state, history, &name, sees), pretty)
     };
     let topics = vec![Topic::Service(folded.clone())];
@@ -71,7 +71,7 @@ async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 }
 
 /// Whether the request may read a resource.
-type Sees<'a> = &'a dyn Fn(Resource<'_>) -> bool;
+type ReadPredicate<'a> = &'a dyn Fn(Resource<'_>) -> bool;
 
 /// Answers a blocking query with a summary of the catalog, which is computed once for all requests.
 async fn summary(
@@ -80,7 +80,7 @@ async fn summary(
     options: &ReadOptions,
     topics: Vec<Topic>,
     index: impl Fn(&State) -> Index + Send + Sync + 'static,
-    encode: impl FnOnce(&State, &History, Sees<'_>) -> Vec<u8> + Send + 'static,
+    encode: impl FnOnce(&State, &History, ReadPredicate<'_>) -> Vec<u8> + Send + 'static,
 ) -> Result<Response, ApiError> {
     let found = read_index(api, options, || topics, &index).await?;
     let is_large = api.store.read(|state| state.services.len() + state.checks.len() > INLINE_RECORDS_MAX);
@@ -96,7 +96,7 @@ async fn summary(
 
 /// Returns the rules of the token with the given accessor ID.
 async fn rights(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let accessor = named(request, "accessor")?;
+    let accessor = required_path_name(request, "accessor")?;
     let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, accessor));
     let token = token.ok_or(UnknownToken)?;
     let rights = api.access.resolve(&api.store, &token.name).await?;

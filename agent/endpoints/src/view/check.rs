@@ -14,7 +14,7 @@ pub type CheckView<'a> = GenericCheckView<'a, &'a [String], DefinitionView<'a>>;
 
 /// A check in the format of `/v1/agent/health/service`: an empty type, `null` for no tags, and an empty definition with
 /// all fields present.
-pub type AgentCheckView<'a> = GenericCheckView<'a, Option<&'a [String]>, SpelledOutDefinition>;
+pub type AgentCheckView<'a> = GenericCheckView<'a, Option<&'a [String]>, EmptyDefinitionView>;
 
 /// A check in a transaction result, with `null` for no tags.
 pub type TxnCheckView<'a> = GenericCheckView<'a, Option<&'a [String]>, DefinitionView<'a>>;
@@ -77,7 +77,7 @@ impl<'a> TxnCheckView<'a> {
 impl<'a> AgentCheckView<'a> {
     /// Creates the view of a local check.
     pub fn new(check: &'a Check) -> Self {
-        let printed = GenericCheckView::of(check, some_tags(&check.service_tags), SpelledOutDefinition::EMPTY);
+        let printed = GenericCheckView::of(check, some_tags(&check.service_tags), EmptyDefinitionView::EMPTY);
         GenericCheckView { r#type: "", create_index: 0, modify_index: 0, ..printed }
     }
 }
@@ -164,7 +164,7 @@ impl<'a> DefinitionView<'a> {
 /// An empty check definition with all fields present.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct SpelledOutDefinition {
+pub struct EmptyDefinitionView {
     interval: &'static str,
     timeout: &'static str,
     deregister_critical_service_after: &'static str,
@@ -179,8 +179,8 @@ pub struct SpelledOutDefinition {
     tcp: &'static str,
 }
 
-impl SpelledOutDefinition {
-    const EMPTY: SpelledOutDefinition = SpelledOutDefinition {
+impl EmptyDefinitionView {
+    const EMPTY: EmptyDefinitionView = EmptyDefinitionView {
         interval: "0s",
         timeout: "0s",
         deregister_critical_service_after: "0s",

@@ -41,7 +41,7 @@ pub fn first_value(body: &[u8]) -> Result<Value, String> {
 }
 
 /// Returns a field of an object, matched case-insensitively as in Go.
-pub fn member_of<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+pub fn field_of<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     let exact = object.get(name).filter(|value| !value.is_null());
     let folded =
         || object.as_object()?.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value);
@@ -50,7 +50,7 @@ pub fn member_of<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
 
 /// Returns a string field; empty if it is missing.
 pub fn text_of<'a>(object: &'a Value, name: &str) -> &'a str {
-    member_of(object, name).and_then(Value::as_str).unwrap_or_default()
+    field_of(object, name).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Decodes a body as text. Also returns the reason if invalid characters were replaced.

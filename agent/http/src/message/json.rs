@@ -16,8 +16,11 @@ use serde_json::ser::{CompactFormatter, Formatter, PrettyFormatter, Serializer};
 pub fn encode<T: Serialize + ?Sized>(value: &T, pretty: bool) -> Vec<u8> {
     let mut out = Vec::with_capacity(512);
     let result = match pretty {
-        true => value.serialize(&mut Serializer::with_formatter(&mut out, Go(PrettyFormatter::with_indent(b"    ")))),
-        false => value.serialize(&mut Serializer::with_formatter(&mut out, Go(CompactFormatter))),
+        true => value.serialize(&mut Serializer::with_formatter(
+            &mut out,
+            GoEscapingFormatter(PrettyFormatter::with_indent(b"    ")),
+        )),
+        false => value.serialize(&mut Serializer::with_formatter(&mut out, GoEscapingFormatter(CompactFormatter))),
     };
     result.expect("responses have only string keys, and writing to a Vec cannot fail");
     if pretty {
@@ -65,9 +68,9 @@ fn is_plain(text: &[u8]) -> bool {
 }
 
 /// Wraps a formatter to add Go's escapes.
-struct Go<F>(F);
+struct GoEscapingFormatter<F>(F);
 
-impl<F: Formatter> Formatter for Go<F> {
+impl<F: Formatter> Formatter for GoEscapingFormatter<F> {
     fn write_string_fragment<W: ?Sized + io::Write>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {
         let mut rest = fragment;
         if is_plain(fragment.as_bytes()) {

@@ -10,16 +10,16 @@ use hyper::{Method, StatusCode};
 use super::{Request, Response};
 
 /// The KV path prefix. The rest of such a path is not normalized.
-const KEYS: &str = "/v1/kv/";
+const KV_PATH_PREFIX: &str = "/v1/kv/";
 
 /// Returns the path without `.`, `..` and empty segments, or `None` if it is already clean. The key after `/v1/kv/` is
 /// left unchanged.
 pub fn cleaned(path: &str) -> Option<String> {
-    if path.starts_with(KEYS) {
+    if path.starts_with(KV_PATH_PREFIX) {
         return None;
     }
     let is_clean = path.strip_prefix('/').is_some_and(is_clean);
-    (!is_clean).then(|| clean(path, KEYS))
+    (!is_clean).then(|| clean(path, KV_PATH_PREFIX))
 }
 
 /// Returns the key that Consul redirects to for a key with `.`, `..` or empty segments. Returns `None` if the key is
@@ -28,7 +28,7 @@ pub fn cleaned_key(key: &str) -> Option<String> {
     if is_clean(key) {
         return None;
     }
-    clean(&format!("{KEYS}{key}"), "").strip_prefix(KEYS).map(str::to_owned)
+    clean(&format!("{KV_PATH_PREFIX}{key}"), "").strip_prefix(KV_PATH_PREFIX).map(str::to_owned)
 }
 
 /// Whether no segment needs cleaning. The last one may be empty.

@@ -35,7 +35,7 @@ fn is_secret_parameter(name: &str) -> bool {
 
 /// The part of a path that is a credential. Mistyped paths are logged too, so repeated slashes do not matter.
 fn path_secret(path: &str) -> Option<&str> {
-    if let Some((_, invitation)) = path.split_once(':').filter(|_| invitation::is_meant(path)) {
+    if let Some((_, invitation)) = path.split_once(':').filter(|_| invitation::looks_like_invitation(path)) {
         return Some(invitation.trim());
     }
     let mut segments =

@@ -9,7 +9,7 @@ use super::{Request, json};
 pub use crate::{Chunks, Content};
 
 /// The initial capacity of the header map, which fits most responses.
-const HEADERS_OF_A_READ: usize = 8;
+const INITIAL_HEADER_CAPACITY: usize = 8;
 
 /// The header names of read responses.
 pub mod names {
@@ -69,7 +69,7 @@ impl Response {
 
     /// Creates a response from already encoded JSON.
     pub fn encoded_json(body: impl Into<Bytes>) -> Self {
-        let mut headers = HeaderMap::with_capacity(HEADERS_OF_A_READ);
+        let mut headers = HeaderMap::with_capacity(INITIAL_HEADER_CAPACITY);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         Response { status: StatusCode::OK, headers, body: Content::Whole(body.into()) }
     }

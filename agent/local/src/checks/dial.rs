@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use agent_runtime::dial::{closed_port, is_local};
+use agent_runtime::dial::{closed_port_message, is_local};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -37,7 +37,7 @@ pub(super) async fn dial_unless_closed(
 ) -> Result<TcpStream, String> {
     let addresses = resolve("tcp", host_port, deadline).await?;
     if let Some(closed) = addresses.iter().find(|to| closed_ports.contains(&to.port()) && is_local(to.ip())) {
-        return Err(format!("dial tcp {closed}: {}", closed_port(closed.port())));
+        return Err(format!("dial tcp {closed}: {}", closed_port_message(closed.port())));
     }
     let mut first_error = None;
     for (place, address) in addresses.iter().enumerate() {

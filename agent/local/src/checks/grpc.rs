@@ -15,7 +15,7 @@ use super::h2ping::{OpenError, open};
 use super::{critical, passing};
 
 /// The maximum response size that is buffered, in bytes.
-const ANSWER_BYTES_MAX: usize = 4096;
+const RESPONSE_BYTES_MAX: usize = 4096;
 
 /// The `status` of a healthy service in a `HealthCheckResponse`.
 const SERVING: u64 = 1;
@@ -43,7 +43,7 @@ async fn call(
     let session = open(address, tls, deadline).await.map_err(|error| unavailable(&error))?;
     let closed = |_| "code = Unavailable desc = connection closed".to_owned();
     let mut requests = session.requests.clone().ready().await.map_err(closed)?;
-    let request = compose(address, tls.is_some())?;
+    let request = build_health_request(address, tls.is_some())?;
     let (response, mut body) = requests.send_request(request, false).map_err(closed)?;
     body.send_data(encode(service), true).map_err(closed)?;
     let response = response.await.map_err(closed)?;
@@ -57,7 +57,7 @@ async fn call(
         let chunk = chunk.map_err(closed)?;
         // Release flow control capacity even for bytes that are discarded.
         let _ = stream.flow_control().release_capacity(chunk.len());
-        let room = ANSWER_BYTES_MAX - answer.len();
+        let room = RESPONSE_BYTES_MAX - answer.len();
         answer.put_slice(&chunk[..chunk.len().min(room)]);
     }
     let trailers = stream.trailers().await.map_err(closed)?;
@@ -74,7 +74,7 @@ fn unavailable(error: &OpenError) -> String {
     format!("code = Unavailable desc = connection error: desc = {why:?}")
 }
 
-fn compose(address: &str, is_tls: bool) -> Result<Request<()>, String> {
+fn build_health_request(address: &str, is_tls: bool) -> Result<Request<()>, String> {
     let uri = Uri::builder()
         .scheme(if is_tls { "https" } else { "http" })
         .authority(address)

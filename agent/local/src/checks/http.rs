@@ -65,7 +65,7 @@ pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Du
         Ok(url) => url,
         Err(error) => return critical(format!("parse {:?}: {error}", request.url)),
     };
-    match follow(request, method, url, tls, deadline).await {
+    match send_following_redirects(request, method, url, tls, deadline).await {
         Err((url, error)) => critical(format!("{} {url:?}: {error}", go_verb(method))),
         Ok((head, body)) => {
             let result = match head.code {
@@ -87,7 +87,7 @@ fn go_verb(method: &str) -> String {
 }
 
 /// Sends the request and follows redirects. An error includes the URL that failed.
-async fn follow(
+async fn send_following_redirects(
     request: &Request<'_>,
     method: &str,
     url: Url,
@@ -98,7 +98,7 @@ async fn follow(
     let mut hop = Hop { method, url, body: request.body, referer: None, at_home: true, api: request.permit.api };
     let mut at = request.url.to_owned();
     for _ in 0..REDIRECTS_MAX {
-        let asked = timeout_at(deadline, ask(request, &hop, tls, deadline)).await;
+        let asked = timeout_at(deadline, send_hop(request, &hop, tls, deadline)).await;
         let (head, mut stream) =
             asked.unwrap_or_else(|_| Err(TIMED_OUT.to_owned())).map_err(|error| (at.clone(), error))?;
         let location = head.location.clone().filter(|_| request.follow_redirects && is_redirect(head.code));
@@ -118,7 +118,7 @@ async fn follow(
     Err((at, format!("stopped after {REDIRECTS_MAX} redirects")))
 }
 
-async fn ask(
+async fn send_hop(
     request: &Request<'_>,
     hop: &Hop<'_>,
     tls: &TlsConnector,
@@ -133,7 +133,7 @@ async fn ask(
     if host.is_empty() {
         return Err("http: no Host in request URL".to_owned());
     }
-    let message = compose(request, hop)?;
+    let message = serialize_request(request, hop)?;
     let address = format!("{host}:{}", hop.url.port().unwrap_or(default_port));
     let stream = dial_unless_closed(&address, &request.permit.closed_ports, deadline).await?;
     let stream: Box<dyn Stream> = match hop.url.scheme.as_str() {
@@ -152,7 +152,7 @@ async fn ask(
 }
 
 /// Serializes the request.
-fn compose(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
+fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
     if !is_token(hop.method) {
         return Err(format!("net/http: invalid method {:?}", hop.method));
     }

@@ -34,7 +34,7 @@ pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: 
     let Some(program) = args.first() else { return critical("exec: no command".to_owned()) };
     let (mut child, mut output) = match spawn(args).inspect_err(agent_runtime::exhaustion::report_spawn) {
         Ok(started) => started,
-        Err(error) => return critical(explain(program, &error)),
+        Err(error) => return critical(exec_error_message(program, &error)),
     };
     let group = ProcessGroup::led_by(&child);
     let deadline = tokio::time::Instant::now() + timeout;
@@ -51,18 +51,18 @@ pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: 
     match ended {
         Ok(Ok(exit)) => {
             group.detach();
-            let mut output = printed(&tail, output_bytes_max);
+            let mut output = captured_output(&tail, output_bytes_max);
             if output.is_empty() && exit.signal() == Some(Signal::KILL.as_raw()) {
                 KILLED.clone_into(&mut output);
             }
             Outcome { status: status_of(exit.code()), output }
         }
-        Ok(Err(error)) => critical(explain(program, &error)),
+        Ok(Err(error)) => critical(exec_error_message(program, &error)),
         Err(_) => {
             drop(group);
             // Output written before the kill is still in the pipe.
             let _ = tokio::time::timeout(KILLED_GRACE, run(&mut child, &mut output, &mut tail)).await;
-            critical(text::timed_out(timeout, &printed(&tail, output_bytes_max)))
+            critical(text::timed_out(timeout, &captured_output(&tail, output_bytes_max)))
         }
     }
 }
@@ -105,11 +105,11 @@ pub(super) fn status_of(code: Option<i32>) -> Status {
     }
 }
 
-fn printed(tail: &Tail, output_bytes_max: usize) -> String {
+fn captured_output(tail: &Tail, output_bytes_max: usize) -> String {
     text::captured(&tail.text(), output_bytes_max, tail.total())
 }
 
-fn explain(program: &str, error: &io::Error) -> String {
+fn exec_error_message(program: &str, error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::NotFound && !program.contains('/') {
         format!("exec: {program:?}: executable file not found in $PATH")
     } else {

@@ -211,13 +211,13 @@ async fn http_errors_match_go() {
 }
 
 /// Starts a check with a one-hour timeout.
-fn start_for_an_hour(kind: CheckKind) -> JoinHandle<Outcome> {
+fn start_with_long_timeout(kind: CheckKind) -> JoinHandle<Outcome> {
     let spec = CheckSpec { timeout_ms: 3_600_000, ..CheckSpec::new("c", kind) };
     tokio::spawn(async move { SystemProber::default().probe(&spec).await })
 }
 
 /// Advances the clock by one hour.
-async fn an_hour_passes() {
+async fn advance_one_hour() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(3600)).await;
     tokio::time::resume();
@@ -227,10 +227,10 @@ async fn an_hour_passes() {
 async fn http_times_out_without_a_response() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
-    let running = start_for_an_hour(http(url.clone()));
+    let running = start_with_long_timeout(http(url.clone()));
     let (mut stream, _) = listener.accept().await.unwrap();
     read_request(&mut stream).await;
-    an_hour_passes().await;
+    advance_one_hour().await;
     let expected = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
     assert_eq!(running.await.unwrap(), critical(format!("Get {url:?}: {expected}")));
 }
@@ -379,11 +379,11 @@ async fn a_timed_out_script_is_killed_with_its_children() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pid");
     let program = format!("echo begin; sleep 1000 & echo $! > {0}.tmp; mv {0}.tmp {0}; wait", file.display());
-    let running = start_for_an_hour(script(&program));
+    let running = start_with_long_timeout(script(&program));
     while !file.exists() {
         tokio::task::yield_now().await;
     }
-    an_hour_passes().await;
+    advance_one_hour().await;
     assert_eq!(running.await.unwrap(), critical("Timed out (1h0m0s) running check\n\nbegin\n".into()));
     wait_until_gone(&file).await;
 }

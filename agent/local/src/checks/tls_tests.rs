@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use super::{Prober, SystemProber};
 
 /// Options that skip certificate verification.
-fn blind() -> TlsOptions {
+fn skip_verify_options() -> TlsOptions {
     TlsOptions { server_name: String::new(), skip_verify: true }
 }
 
@@ -85,7 +85,7 @@ impl Drop for OpensslServer {
 }
 
 /// Generates `server.key` and an X.509 version 1 `server.pem` in a new directory.
-fn version_1() -> (tempfile::TempDir, PathBuf) {
+fn generate_v1_certificate() -> (tempfile::TempDir, PathBuf) {
     let folder = tempfile::tempdir().unwrap();
     openssl(folder.path(), "req -new -newkey rsa:2048 -nodes -keyout server.key -subj /CN=127.0.0.1 -out server.csr");
     openssl(folder.path(), "x509 -req -in server.csr -signkey server.key -days 30 -out server.pem");
@@ -103,7 +103,7 @@ fn self_signed(key: &str) -> tempfile::TempDir {
 
 #[tokio::test]
 async fn any_certificate_passes_with_skip_verify() {
-    let (old, _) = version_1();
+    let (old, _) = generate_v1_certificate();
     let (small, large) = (self_signed("rsa:1024"), self_signed("ec -pkeyopt ec_paramgen_curve:secp521r1"));
     // Without this, OpenSSL rejects small keys.
     let any = ["-cipher", "DEFAULT@SECLEVEL=0"];
@@ -111,7 +111,7 @@ async fn any_certificate_passes_with_skip_verify() {
         [(&old, "-tls1_3"), (&old, "-tls1_2"), (&small, "-tls1_3"), (&small, "-tls1_2"), (&large, "-tls1_3")]
     {
         let server = OpensslServer::start(folder.path(), &[&any[..], &[version]].concat());
-        for kind in [https(server.address, blind()), tcp(server.address, blind())] {
+        for kind in [https(server.address, skip_verify_options()), tcp(server.address, skip_verify_options())] {
             let outcome = run(kind, &[]).await;
             assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
         }
@@ -120,9 +120,9 @@ async fn any_certificate_passes_with_skip_verify() {
 
 /// Presents a certificate without validating it, because rustls would reject version 1.
 #[derive(Debug)]
-struct Shown(Arc<CertifiedKey>);
+struct FixedCertResolver(Arc<CertifiedKey>);
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for FixedCertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }
@@ -135,7 +135,7 @@ async fn serve(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(Shown(Arc::new(CertifiedKey::new(vec![certificate], key)))));
+        .with_cert_resolver(Arc::new(FixedCertResolver(Arc::new(CertifiedKey::new(vec![certificate], key)))));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -170,17 +170,17 @@ async fn answer(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStrea
 
 #[tokio::test]
 async fn all_check_types_accept_a_v1_certificate_with_skip_verify() {
-    let (folder, certificate) = version_1();
+    let (folder, certificate) = generate_v1_certificate();
     let key = PrivateKeyDer::from_pem_file(folder.path().join("server.key")).unwrap();
     let address = serve(CertificateDer::from_pem_file(certificate).unwrap(), key).await;
     for kind in [https, tcp, grpc, h2ping] {
-        let outcome = run(kind(address, blind()), &[]).await;
+        let outcome = run(kind(address, skip_verify_options()), &[]).await;
         assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
     }
 }
 
 /// Generates a self-signed certificate for 127.0.0.1 that is marked as a CA, as `openssl req -x509` does.
-fn authority_of_itself(last_year: i32) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
+fn self_signed_ca_certificate(last_year: i32) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
     let key = KeyPair::generate().unwrap();
     let mut wanted = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -191,7 +191,7 @@ fn authority_of_itself(last_year: i32) -> (CertificateDer<'static>, PrivateKeyDe
 
 #[tokio::test]
 async fn a_trusted_self_signed_certificate_passes() {
-    let (certificate, key) = authority_of_itself(9999);
+    let (certificate, key) = self_signed_ca_certificate(9999);
     let address = serve(certificate.clone(), key).await;
     for kind in [https, tcp, grpc, h2ping] {
         let outcome = run(kind(address, TlsOptions::default()), std::slice::from_ref(&certificate)).await;
@@ -203,7 +203,7 @@ async fn a_trusted_self_signed_certificate_passes() {
 async fn a_trusted_self_signed_certificate_needs_a_valid_name_and_dates() {
     let refusal =
         async |last_year, server_name: &str, trusted: fn(&CertificateDer<'static>) -> Vec<CertificateDer<'static>>| {
-            let (certificate, key) = authority_of_itself(last_year);
+            let (certificate, key) = self_signed_ca_certificate(last_year);
             let address = serve(certificate.clone(), key).await;
             let options = TlsOptions { server_name: server_name.to_owned(), skip_verify: false };
             let outcome = run(tcp(address, options), &trusted(&certificate)).await;
@@ -211,7 +211,7 @@ async fn a_trusted_self_signed_certificate_needs_a_valid_name_and_dates() {
             outcome.output
         };
     let itself = |certificate: &CertificateDer<'static>| vec![certificate.clone()];
-    let another = |_: &CertificateDer<'static>| vec![authority_of_itself(9999).0];
+    let another = |_: &CertificateDer<'static>| vec![self_signed_ca_certificate(9999).0];
     assert_eq!(refusal(2020, "", itself).await, "x509: certificate has expired or is not yet valid");
     assert_eq!(refusal(9999, "b.test", itself).await, "x509: certificate is not valid for b.test");
     let stranger = refusal(9999, "", another).await;
@@ -220,7 +220,7 @@ async fn a_trusted_self_signed_certificate_needs_a_valid_name_and_dates() {
 
 #[tokio::test]
 async fn errors_explain_why_a_certificate_cannot_be_verified() {
-    let (old, certificate) = version_1();
+    let (old, certificate) = generate_v1_certificate();
     let small = self_signed("rsa:1024");
     for (folder, certificate, expected) in [
         (
@@ -253,7 +253,7 @@ async fn errors_explain_unsupported_tls_versions_and_cipher_suites() {
         (["-tls1_2", "-cipher", "AES128-GCM-SHA256"], suites),
     ] {
         let server = OpensslServer::start(folder.path(), &flags);
-        assert_eq!(run(tcp(server.address, blind()), &[]).await, super::critical(expected.to_owned()));
+        assert_eq!(run(tcp(server.address, skip_verify_options()), &[]).await, super::critical(expected.to_owned()));
     }
 }
 
@@ -274,7 +274,7 @@ async fn the_error_names_the_obsolete_tls_version_of_the_server() {
             let _ = stream.read_to_end(&mut Vec::new()).await;
         });
         let expected = format!("tls: the server offers only {name}, which lictor does not support");
-        assert_eq!(run(tcp(address, blind()), &[]).await, super::critical(expected));
+        assert_eq!(run(tcp(address, skip_verify_options()), &[]).await, super::critical(expected));
         server.await.unwrap();
     }
 }

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<DiscoverDeclarations, String> {
-        let plugins = crate::plugin::settings::declared(&[json!({"p": {}})]).unwrap();
+        let plugins = crate::plugin::settings::parse_declarations(&[json!({"p": {}})]).unwrap();
         match &hcl::parse(text).unwrap()["discover"] {
             Value::Array(blocks) => declared(blocks, &plugins),
             block => declared(std::slice::from_ref(block), &plugins),

@@ -7,11 +7,11 @@ use agent_core::state::tables::Status;
 use serde_json::{Map, Value};
 
 /// A file parser. Returns `None` if the file is not Consul's, and otherwise the record or an error.
-pub(super) type Read = fn(&[u8]) -> Option<Result<Record, String>>;
+pub(super) type ConsulFileParser = fn(&[u8]) -> Option<Result<Record, String>>;
 
 /// Parses a service file.
 pub(super) fn service(file: &[u8]) -> Option<Result<Record, String>> {
-    let (mut written, token) = parts(file, "Service")?;
+    let (mut written, token) = record_and_token(file, "Service")?;
     rename(&mut written, "Service", "Name");
     // Consul writes empty `Proxy` and `Connect` fields even if the service is not a proxy.
     let is_proxy = written.get("Kind").is_some();
@@ -26,7 +26,7 @@ pub(super) fn service(file: &[u8]) -> Option<Result<Record, String>> {
 
 /// Parses a check file.
 pub(super) fn check(file: &[u8]) -> Option<Result<Record, String>> {
-    let (known, token) = parts(file, "Check")?;
+    let (known, token) = record_and_token(file, "Check")?;
     let Value::Object(mut written) = serde_json::from_slice::<Value>(file).ok()?["ChkType"].take() else {
         return fixed_check(&known, &token).map(Ok);
     };
@@ -63,7 +63,7 @@ pub(super) fn state(file: &[u8]) -> Option<Result<Record, String>> {
 }
 
 /// Extracts the record and its token from a file. Returns `None` for lictor's own files, which have a version.
-fn parts(file: &[u8], record: &str) -> Option<(Map<String, Value>, Value)> {
+fn record_and_token(file: &[u8], record: &str) -> Option<(Map<String, Value>, Value)> {
     let Value::Object(mut members) = serde_json::from_slice(file).ok()? else { return None };
     let is_ours = members.contains_key("version");
     let Some(Value::Object(found)) = members.remove(record).filter(|_| !is_ours) else { return None };

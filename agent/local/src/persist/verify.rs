@@ -11,7 +11,7 @@ use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_raft::disk::verify::Finding;
 use agent_runtime::mirrored::{self, COPY_EXTENSIONS, Condition};
 
-use super::{Identified, RecordStore, StoredTtl, files, read_record};
+use super::{KeyedRecord, RecordStore, StoredTtl, files, read_record};
 
 /// The mirrored files at the top of the data directory.
 const MIRRORED_FILES: [&str; 2] = ["node-id", "acl-tokens.json"];
@@ -79,7 +79,7 @@ fn verify_mirrored(path: &Path) -> Finding {
     }
 }
 
-fn verify_record<T: Identified>(path: &Path) -> Finding {
+fn verify_record<T: KeyedRecord>(path: &Path) -> Finding {
     if has_extension(path, &["corrupt"]) {
         return warning("the agent previously detected damage in this file and no longer uses it");
     }

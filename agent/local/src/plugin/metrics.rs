@@ -21,18 +21,18 @@ type Series = (String, Vec<(String, String)>);
 
 /// The reported metrics, by check.
 #[derive(Default)]
-pub(super) struct Measurements(Mutex<Kept>);
+pub(super) struct Measurements(Mutex<MetricStore>);
 
 #[derive(Default)]
-struct Kept {
-    checks: BTreeMap<String, OfCheck>,
+struct MetricStore {
+    checks: BTreeMap<String, CheckMetrics>,
     /// The number of runs that reported metrics.
     runs: u64,
 }
 
 /// The metrics of one check.
 #[derive(Default)]
-struct OfCheck {
+struct CheckMetrics {
     /// The sequence number of the check's latest run.
     run: u64,
     series: BTreeMap<Series, (MetricKind, f64)>,
@@ -46,12 +46,12 @@ const CHECKS_MAX: usize = 1024;
 
 impl Measurements {
     /// Records the values of one run. A gauge that the run did not report is removed, because its value is outdated.
-    pub(super) fn take(&self, plugin: &str, check: &str, metrics: Vec<Metric>) {
+    pub(super) fn record_run(&self, plugin: &str, check: &str, metrics: Vec<Metric>) {
         let mut kept = self.0.lock();
         if metrics.is_empty() && !kept.checks.contains_key(check) {
             return;
         }
-        let series = kept.of(check);
+        let series = kept.series_mut(check);
         series.retain(|_, (kind, _)| *kind == MetricKind::Counter);
         for Metric { name, kind, value, labels } in metrics {
             let mut all = vec![("plugin".to_owned(), plugin.to_owned()), ("check".to_owned(), check.to_owned())];
@@ -70,7 +70,7 @@ impl Measurements {
     }
 
     /// Returns the series of the checks for which `current` is true, and drops the others.
-    pub(super) fn shown(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
+    pub(super) fn current_series(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
         let mut kept = self.0.lock();
         kept.checks.retain(|check, _| current(check));
         let series = kept.checks.values().flat_map(|check| &check.series);
@@ -84,9 +84,9 @@ impl Measurements {
     }
 }
 
-impl Kept {
+impl MetricStore {
     /// Returns the series of a check that just ran. If the store is full, evicts the least recently run check.
-    fn of(&mut self, check: &str) -> &mut BTreeMap<Series, (MetricKind, f64)> {
+    fn series_mut(&mut self, check: &str) -> &mut BTreeMap<Series, (MetricKind, f64)> {
         if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(check) {
             let oldest = self.checks.iter().min_by_key(|(_, kept)| kept.run).map(|(check, _)| check.clone());
             oldest.and_then(|check| self.checks.remove(&check));
@@ -111,9 +111,9 @@ mod tests {
         let kept = Measurements::default();
         for value in [2.0, 5.0] {
             let metrics = vec![metric("depth", MetricKind::Gauge, value), metric("seen", MetricKind::Counter, value)];
-            kept.take("redis", "cache", metrics);
+            kept.record_run("redis", "cache", metrics);
         }
-        let shown = kept.shown(|_| true);
+        let shown = kept.current_series(|_| true);
         let values: Vec<_> = shown.iter().map(|series| (series.name.as_str(), series.value)).collect();
         assert_eq!(values, [("plugin.check.depth", 5.0), ("plugin.check.seen", 7.0)]);
         let labels = [("plugin", "redis"), ("check", "cache"), ("unit", "a")];
@@ -124,9 +124,9 @@ mod tests {
     fn a_gauge_disappears_when_a_run_does_not_report_it() {
         let kept = Measurements::default();
         let metrics = vec![metric("rtt", MetricKind::Gauge, 2.0), metric("sent", MetricKind::Counter, 3.0)];
-        kept.take("ping", "router", metrics);
-        kept.take("ping", "router", Vec::new());
-        let names: Vec<_> = kept.shown(|_| true).into_iter().map(|series| series.name).collect();
+        kept.record_run("ping", "router", metrics);
+        kept.record_run("ping", "router", Vec::new());
+        let names: Vec<_> = kept.current_series(|_| true).into_iter().map(|series| series.name).collect();
         assert_eq!(names, ["plugin.check.sent"]);
     }
 
@@ -134,10 +134,10 @@ mod tests {
     fn the_number_of_checks_with_metrics_is_bounded() {
         let kept = Measurements::default();
         for number in 0..CHECKS_MAX + 5 {
-            kept.take("redis", "stays", vec![metric("depth", MetricKind::Gauge, 1.0)]);
-            kept.take("redis", &format!("job-{number}"), vec![metric("depth", MetricKind::Gauge, 2.0)]);
+            kept.record_run("redis", "stays", vec![metric("depth", MetricKind::Gauge, 1.0)]);
+            kept.record_run("redis", &format!("job-{number}"), vec![metric("depth", MetricKind::Gauge, 2.0)]);
         }
-        let shown = kept.shown(|_| true);
+        let shown = kept.current_series(|_| true);
         assert_eq!(shown.len(), CHECKS_MAX);
         assert!(shown.iter().any(|series| series.value == 1.0), "what still runs is kept");
     }
@@ -145,8 +145,8 @@ mod tests {
     #[test]
     fn metrics_of_a_removed_check_are_dropped() {
         let kept = Measurements::default();
-        kept.take("redis", "cache", vec![metric("depth", MetricKind::Gauge, 1.0)]);
-        assert_eq!(kept.shown(|check| check != "cache"), []);
-        assert_eq!(kept.shown(|_| true), []);
+        kept.record_run("redis", "cache", vec![metric("depth", MetricKind::Gauge, 1.0)]);
+        assert_eq!(kept.current_series(|check| check != "cache"), []);
+        assert_eq!(kept.current_series(|_| true), []);
     }
 }

@@ -165,7 +165,7 @@ impl Plugins {
     }
 
     /// The declared plugins and their config schemas, for validating registrations.
-    pub fn known(&self) -> local::Plugins {
+    pub fn config_schemas(&self) -> local::Plugins {
         let slots = self.slots.load();
         slots.iter().map(|(name, slot)| (name.clone(), slot.schema())).collect()
     }
@@ -182,7 +182,7 @@ impl Plugins {
         };
         let (result, metrics) = serving.run(&slot, run).await;
         self.histories.record(run, &metrics);
-        self.measured.take(run.plugin, run.check, metrics);
+        self.measured.record_run(run.plugin, run.check, metrics);
         match result {
             Ok(outcome) => outcome,
             Err(reason) => critical(reason),
@@ -206,8 +206,8 @@ impl Plugins {
     }
 
     /// Returns the latest metrics of the checks for which `current` is true, and drops those of other checks.
-    pub fn measured(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
-        self.measured.shown(current)
+    pub fn check_metrics(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
+        self.measured.current_series(current)
     }
 
     /// The memory currently used by runs, in bytes.

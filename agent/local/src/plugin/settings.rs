@@ -94,7 +94,7 @@ pub type PluginDeclarations = BTreeMap<String, PluginSettings>;
 ///
 /// # Errors
 /// A block is invalid. The message names the plugin and the key.
-pub fn declared(written: &[Value]) -> Result<PluginDeclarations, String> {
+pub fn parse_declarations(written: &[Value]) -> Result<PluginDeclarations, String> {
     let mut declared = PluginDeclarations::new();
     for (name, block) in written.iter().filter_map(Value::as_object).flatten() {
         let explain = |reason: &str| format!("plugin {name:?}: {reason}");
@@ -121,8 +121,8 @@ pub fn declared(written: &[Value]) -> Result<PluginDeclarations, String> {
 /// The block is invalid. The message names the key.
 pub fn settings(block: &Value) -> Result<PluginSettings, String> {
     let fields = open(block, &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"], "")?;
-    let text = |key| fields.string(key).map_err(in_words);
-    let is_bundled = fields.flag("bundled").map_err(in_words)? == Some(true);
+    let text = |key| fields.string(key).map_err(decode_error_message);
+    let is_bundled = fields.flag("bundled").map_err(decode_error_message)? == Some(true);
     let origin = match (text("path")?, text("digest")?) {
         (path, digest) if path.is_empty() && digest.is_empty() && is_bundled => Origin::Bundled,
         _ if is_bundled => return Err("bundled = true cannot be combined with path or digest".to_owned()),
@@ -136,7 +136,7 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
     };
     let trials = match fields.get("trials") {
         None => TRIALS,
-        Some(_) => fields.count("trials").map_err(in_words)?,
+        Some(_) => fields.count("trials").map_err(decode_error_message)?,
     };
     if trials > TRIALS_MAX {
         return Err(format!("trials is {trials}; at most {TRIALS_MAX} are allowed"));
@@ -144,7 +144,7 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
     let none = Value::Null;
     let grants = grants(fields.get("allow").unwrap_or(&none))?;
     let limits = limits(fields.get("limits").unwrap_or(&none))?;
-    let users = |_| Users::of_plugin(fields.strings("usable_by").map_err(in_words)?);
+    let users = |_| Users::of_plugin(fields.strings("usable_by").map_err(decode_error_message)?);
     let usable_by = fields.get("usable_by").map(users).transpose()?;
     Ok(PluginSettings { origin, grants, limits, trials, usable_by })
 }
@@ -155,8 +155,8 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
 /// A key or a grant is invalid.
 pub fn grants(block: &Value) -> Result<Grants, String> {
     let fields = open(block, GRANT_KEYS, "allow.")?;
-    let flag = |key| fields.flag(key).map(Option::unwrap_or_default).map_err(in_words);
-    let list = |key| fields.strings(key).map_err(in_words);
+    let flag = |key| fields.flag(key).map(Option::unwrap_or_default).map_err(decode_error_message);
+    let list = |key| fields.strings(key).map_err(decode_error_message);
     fn each<T, E: ToString>(texts: Vec<String>, parse: fn(&str) -> Result<T, E>) -> Result<Vec<T>, String> {
         texts.iter().map(|text| parse(text).map_err(|error| error.to_string())).collect()
     }
@@ -186,9 +186,10 @@ fn limits(block: &Value) -> Result<Limits, String> {
         Some(value) if lacks_unit(value) => {
             Err(format!("limits.{key}: {value} has no unit: write \"{value}ms\" or \"{value}s\""))
         }
-        Some(_) => {
-            fields.duration(key).map_err(in_words).map(|ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0)))
-        }
+        Some(_) => fields
+            .duration(key)
+            .map_err(decode_error_message)
+            .map(|ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0))),
     };
     let limits = Limits {
         memory_bytes: size("memory", default.memory_bytes)?,
@@ -198,7 +199,7 @@ fn limits(block: &Value) -> Result<Limits, String> {
         files_bytes: size("files", default.files_bytes)?,
         sockets: match fields.get("sockets") {
             None => default.sockets,
-            Some(_) => fields.count("sockets").map_err(in_words)?,
+            Some(_) => fields.count("sockets").map_err(decode_error_message)?,
         },
     };
     limits.check()?;
@@ -218,7 +219,7 @@ fn open<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>
     })
 }
 
-fn in_words(error: DecodeError) -> String {
+fn decode_error_message(error: DecodeError) -> String {
     error.to_string()
 }
 
@@ -255,8 +256,8 @@ mod tests {
     fn read(text: &str) -> Result<PluginDeclarations, String> {
         let written = hcl::parse(text).unwrap();
         match &written["plugin"] {
-            Value::Array(blocks) => declared(blocks),
-            one => declared(std::slice::from_ref(one)),
+            Value::Array(blocks) => parse_declarations(blocks),
+            one => parse_declarations(std::slice::from_ref(one)),
         }
     }
 

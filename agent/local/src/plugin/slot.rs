@@ -27,7 +27,7 @@ use crate::checks::secrets;
 
 /// The number of config validation results cached per version. An agent with more distinct configs validates them
 /// again.
-const VERDICTS_MAX: usize = 256;
+const VALIDATION_CACHE_MAX: usize = 256;
 
 /// The rollout status of a plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Slot {
     }
 
     /// Updates the reported state.
-    pub fn note(&self, change: impl FnOnce(&mut State)) {
+    pub fn update_state(&self, change: impl FnOnce(&mut State)) {
         self.state.send_modify(change);
         self.changes.send_replace(());
     }
@@ -311,7 +311,7 @@ impl LoadedVersion {
             Ok(value) => self.schema.check(&value).map_err(|mistakes| format!("config: {}", mistakes.join("; "))),
             Err(error) => Err(format!("the plugin's config is not JSON: {error}")),
         };
-        if verdicts.len() >= VERDICTS_MAX {
+        if verdicts.len() >= VALIDATION_CACHE_MAX {
             verdicts.clear();
         }
         verdicts.insert(config.to_owned(), verdict.clone());

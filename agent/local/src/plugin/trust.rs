@@ -60,7 +60,7 @@ pub fn parse_sig_file(text: &str) -> Result<Signature, String> {
 }
 
 /// Explains to an operator why a file is not trusted.
-pub fn distrust_text(distrust: &SignatureError) -> String {
+pub fn signature_error_message(distrust: &SignatureError) -> String {
     match distrust {
         SignatureError::Unsigned => {
             "the plugin is not signed, and plugin_trust is set: sign it with `lictor plugin sign`, or push it with -key"

@@ -52,7 +52,7 @@ pub struct RaftCatalog {
 }
 
 impl RaftCatalog {
-    fn substitute(&self) -> Option<RemoteCatalog<'_>> {
+    fn leader_catalog(&self) -> Option<RemoteCatalog<'_>> {
         Some(RemoteCatalog { pool: &self.pool, address: self.consensus.substitute()?.address })
     }
 
@@ -61,7 +61,7 @@ impl RaftCatalog {
     /// # Errors
     /// [`WriteError`].
     pub async fn write_as(&self, command: Command, token: &str, own_node: Option<&str>) -> Result<Reply, WriteError> {
-        if let Some(why) = self.refusal(&command, token, own_node).await? {
+        if let Some(why) = self.denial_reason(&command, token, own_node).await? {
             return Ok(Reply::Refused(Refusal::Other(why)));
         }
         self.propose(command).await
@@ -72,7 +72,7 @@ impl RaftCatalog {
     }
 
     /// Returns the reason for denial if the token is not authorized for the command.
-    async fn refusal(
+    async fn denial_reason(
         &self,
         command: &Command,
         token: &str,
@@ -139,10 +139,10 @@ impl RaftCatalog {
 impl Catalog for RaftCatalog {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(async move {
-            if let Some(leader) = self.substitute() {
+            if let Some(leader) = self.leader_catalog() {
                 return Box::pin(leader.write(&command, token)).await;
             }
-            match self.refusal(&command, token, Some(&self.node)).await {
+            match self.denial_reason(&command, token, Some(&self.node)).await {
                 Ok(Some(denial)) => SyncResult::Blocked(denial),
                 Ok(None) => sync_result(self.propose(command).await),
                 Err(error) => sync_result(Err(error)),
@@ -158,7 +158,7 @@ impl Catalog for RaftCatalog {
         Box::pin(async move {
             self.metrics.count(Counter::Rpc);
             let leadership = self.consensus.leadership();
-            if let Some(leader) = self.substitute() {
+            if let Some(leader) = self.leader_catalog() {
                 let token = self.access.token(TokenUse::Agent);
                 return tokio::select! {
                     biased;

@@ -12,15 +12,15 @@ use agent_core::state::tables::NodeName;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-/// The maximum backoff after a failed catalog read. The backoff starts at [`PAUSE`] and doubles, because restarted
+/// The maximum backoff after a failed catalog read. The backoff starts at [`READ_INTERVAL_MIN`] and doubles, because restarted
 /// servers elect a leader within seconds.
 const RETRY_MAX: Duration = Duration::from_secs(15);
 
 /// The minimum interval between reads of one node, which bounds the cost of a node that changes constantly.
-const PAUSE: Duration = Duration::from_secs(1);
+const READ_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The extra interval per service and check, because each response contains all of them.
-const PAUSE_PER_RECORD: Duration = Duration::from_millis(1);
+const READ_INTERVAL_PER_RECORD: Duration = Duration::from_millis(1);
 
 /// One task per mirrored node. Dropping this aborts the tasks.
 pub(super) struct Mirrors {
@@ -48,7 +48,7 @@ impl Mirrors {
         for node in nodes {
             if !self.handles.contains_key(&node) {
                 let mirrored = |node, remote| Input::AliasNode { node, remote };
-                let following = follow(self.catalog.clone(), node.clone(), self.reports.clone(), mirrored);
+                let following = watch_node_records(self.catalog.clone(), node.clone(), self.reports.clone(), mirrored);
                 self.handles.insert(node, self.tasks.spawn(following));
             }
         }
@@ -56,13 +56,13 @@ impl Mirrors {
 }
 
 /// Reports the catalog records of `node` as an [`Input`], initially and on every change.
-pub(super) async fn follow(
+pub(super) async fn watch_node_records(
     catalog: Arc<dyn Catalog>,
     node: NodeName,
     reports: mpsc::Sender<Input>,
     input: fn(NodeName, Box<Remote>) -> Input,
 ) {
-    let (mut past, mut servers, mut backoff) = (0, 0, Backoff::new(PAUSE, RETRY_MAX));
+    let (mut past, mut servers, mut backoff) = (0, 0, Backoff::new(READ_INTERVAL_MIN, RETRY_MAX));
     loop {
         let read = tokio::select! {
             biased;
@@ -81,7 +81,7 @@ pub(super) async fn follow(
                 if reports.send(input(node.clone(), Box::new(remote))).await.is_err() {
                     return;
                 }
-                PAUSE + PAUSE_PER_RECORD * u32::try_from(records).unwrap_or(u32::MAX)
+                READ_INTERVAL_MIN + READ_INTERVAL_PER_RECORD * u32::try_from(records).unwrap_or(u32::MAX)
             }
             Err(_) => {
                 past = 0;

@@ -19,7 +19,7 @@ use crate::checks::Prober;
 const PROBES_MAX: usize = 64;
 
 /// The delay before retrying a probe that may have failed for lack of descriptors or threads.
-const SHORTAGE_PAUSE: Duration = Duration::from_secs(2);
+const EXHAUSTION_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The running probes of one agent. Dropping this aborts them.
 pub(super) struct Runs {
@@ -48,7 +48,7 @@ impl Runs {
         let handle = self.tasks.spawn(async move {
             let _permit = permits.acquire_owned().await;
             tracing::trace!(check = %spec.id, "running a check");
-            let outcome = conclusive(&*prober, &spec).await;
+            let outcome = probe_until_conclusive(&*prober, &spec).await;
             tracing::trace!(check = %spec.id, status = outcome.status.as_str(), "check finished");
             // The event loop may have stopped.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
@@ -64,18 +64,18 @@ impl Runs {
 }
 
 /// Retries a probe until its result reflects the target rather than resource exhaustion in the agent.
-async fn conclusive(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
+async fn probe_until_conclusive(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     loop {
         let is_failure = |outcome: &Outcome| outcome.status != Status::Passing;
-        if let Some(outcome) = exhaustion::observe(contained(prober, spec), is_failure).await {
+        if let Some(outcome) = exhaustion::observe(probe_catching_panics(prober, spec), is_failure).await {
             return outcome;
         }
-        tokio::time::sleep(SHORTAGE_PAUSE).await;
+        tokio::time::sleep(EXHAUSTION_RETRY_DELAY).await;
     }
 }
 
 /// Runs a probe and converts a panic into a critical result, so that the check keeps being scheduled.
-async fn contained(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
+async fn probe_catching_panics(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     let mut probe = prober.probe(spec);
     std::future::poll_fn(|context| {
         let polled = catch_unwind(AssertUnwindSafe(|| probe.as_mut().poll(context)));

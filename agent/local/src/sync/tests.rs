@@ -22,7 +22,7 @@ struct MemoryCatalog {
 
 impl MemoryCatalog {
     /// Replaces the servers with new ones that have an empty catalog.
-    fn forget(&self) {
+    fn replace_servers(&self) {
         self.state.send_replace(State::default());
         self.replaced.send_modify(|count| *count += 1);
     }
@@ -66,11 +66,11 @@ impl Catalog for MemoryCatalog {
 
 /// Panics on its first run and passes on every later one.
 #[derive(Default)]
-struct ClumsyProber {
+struct PanicOnceProber {
     runs: AtomicU32,
 }
 
-impl Prober for ClumsyProber {
+impl Prober for PanicOnceProber {
     fn probe<'a>(&'a self, _spec: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
             assert!(self.runs.fetch_add(1, Ordering::Relaxed) > 0, "clumsy");
@@ -81,7 +81,7 @@ impl Prober for ClumsyProber {
 
 fn deps(catalog: &Arc<MemoryCatalog>, persist: Option<RecordStore>, config: Definitions) -> Deps {
     let node = Node { id: "id-1".into(), name: "n1".into(), address: "10.0.0.1".into(), ..Node::default() };
-    let (catalog, prober) = (catalog.clone(), Arc::new(ClumsyProber::default()));
+    let (catalog, prober) = (catalog.clone(), Arc::new(PanicOnceProber::default()));
     Deps { env: Env::real(), catalog, prober, persist, settings: Settings::new(node, 1), config }
 }
 
@@ -125,7 +125,7 @@ async fn lost_catalog_records_are_restored_within_seconds() {
     assert_eq!(handle.send(web()).await, Ok(()));
     wait_for(&handle, (Status::Passing, "fine")).await;
     let node = || Command::Deregister { node: "n1".into(), service_id: None, check_id: None };
-    let losses: [&dyn Fn(); 2] = [&|| drop(catalog.write(node(), "")), &|| catalog.forget()];
+    let losses: [&dyn Fn(); 2] = [&|| drop(catalog.write(node(), "")), &|| catalog.replace_servers()];
     for lose in losses {
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         assert_eq!(catalog.status("c"), Some(Status::Passing));

@@ -69,7 +69,7 @@ impl StateWriter {
             PersistedState::default()
         });
         let (jobs, incoming) = mpsc::channel(JOBS_MAX);
-        let worker = tokio::spawn(work(persist, env, incoming, shortage));
+        let worker = tokio::spawn(run_writer(persist, env, incoming, shortage));
         (StateWriter { worker: Some((jobs, worker)) }, persisted)
     }
 
@@ -112,7 +112,7 @@ impl Job {
     }
 }
 
-async fn work(
+async fn run_writer(
     persist: RecordStore,
     env: Env,
     mut incoming: mpsc::Receiver<Job>,
@@ -160,12 +160,12 @@ fn apply(persist: &RecordStore, change: &Change, now_ms: u64) -> Result<(), Stri
         Change::Store(record @ Record::Ttl { id, .. }) => persist.store(record, now_ms).or_else(|error| {
             debug!(check = %id, %error, "could not save the result of a TTL check");
             // An older result must not return after a restart.
-            let _ = persist.forget_ttl(id);
+            let _ = persist.remove_ttl_record(id);
             Ok(())
         }),
         Change::Store(record) => persist.store(record, now_ms),
-        Change::ForgetService(id) => persist.forget_service(id),
-        Change::ForgetCheck(id) => persist.forget_check(id),
+        Change::ForgetService(id) => persist.remove_service_record(id),
+        Change::ForgetCheck(id) => persist.remove_check_record(id),
     };
     applied.map_err(|error| error.to_string())
 }

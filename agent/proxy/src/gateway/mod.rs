@@ -24,7 +24,7 @@ use agent_core::mesh::gateway::{self, Snapshot};
 use agent_core::mesh::routing::InboundSettings;
 use agent_core::pressure::Level;
 use agent_core::state::tables::Service;
-use agent_runtime::dial::joined;
+use agent_runtime::dial::join_host_port;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -95,7 +95,7 @@ impl GatewaySpec {
     }
 
     fn listen_address(&self, port: u16) -> String {
-        joined(&self.address.to_string(), port)
+        join_host_port(&self.address.to_string(), port)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_core::mesh::routing::{AttemptHistory, Candidate, Draw, InstanceKey, Resolution, UpstreamSettings};
-use agent_runtime::dial::joined;
+use agent_runtime::dial::join_host_port;
 
 use super::destinations::{Group, Instance, Routing};
 use super::dial::MeshDialer;
@@ -125,7 +125,7 @@ impl<'a> Attempts<'a> {
         let all = attempt.group.loaded();
         if check.may_eject(all.iter().filter(|one| one.health.lock().is_ejected(now)).count(), all.len()) {
             let duration = instance.health.lock().eject(check, now);
-            let address = joined(&instance.endpoint.host, instance.endpoint.port);
+            let address = join_host_port(&instance.endpoint.host, instance.endpoint.port);
             tracing::warn!(
                 upstream = attempt.service(),
                 address,

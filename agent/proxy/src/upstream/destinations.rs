@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use agent_api::BlockingQuery;
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::routing::{InstanceHealth, RouteTable, stable_hash};
-use agent_runtime::dial::joined;
+use agent_runtime::dial::join_host_port;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -101,7 +101,7 @@ fn update(tx: &watch::Sender<Option<Instances>>, mut endpoints: Vec<Endpoint>) {
     let instance = |endpoint: Endpoint| match before.binary_search_by(|known| known.endpoint.cmp(&endpoint)) {
         Ok(index) => Arc::clone(&before[index]),
         Err(_) => Arc::new(Instance {
-            id: stable_hash(&joined(&endpoint.host, endpoint.port)),
+            id: stable_hash(&join_host_port(&endpoint.host, endpoint.port)),
             endpoint,
             active: AtomicUsize::new(0),
             health: Mutex::default(),

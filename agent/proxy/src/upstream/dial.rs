@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
-use agent_runtime::dial::{connect, joined};
+use agent_runtime::dial::{connect, join_host_port};
 use agent_runtime::env::{BoxFuture, Stream};
 use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
 use tokio::sync::watch;
@@ -27,7 +27,7 @@ pub(super) struct MeshDialer<'a> {
 impl Connect for MeshDialer<'_> {
     fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
         Box::pin(async move {
-            let address = joined(&self.endpoint.host, self.endpoint.port);
+            let address = join_host_port(&self.endpoint.host, self.endpoint.port);
             self.open(&address, timeout)
                 .await
                 .map_err(|error| format!("{address} for {}: {error}", self.destination.service))

@@ -19,7 +19,7 @@ struct InMemory;
 struct InRedb;
 
 async fn store_on(disk: Arc<dyn Disk>) -> (LogStore, Machine) {
-    let meter = Arc::new(Meter::default());
+    let meter = Arc::new(CompactionMeter::default());
     let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await.unwrap();
     let machine = Machine::new(Arc::new(Store::new(State::default())), snapshots);
     (LogStore::load(disk, meter).await.unwrap(), machine)

@@ -20,7 +20,7 @@ use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, seal};
 
 /// The test network: the reachable servers, injected faults, and message counts by kind.
 #[derive(Default)]
-struct Wires {
+struct TestNetwork {
     servers: Mutex<BTreeMap<String, Weak<Inner>>>,
     cut: Mutex<BTreeSet<String>>,
     frozen: Mutex<BTreeSet<String>>,
@@ -33,12 +33,12 @@ struct Wires {
     sent: Mutex<BTreeMap<Rpc, u64>>,
 }
 
-struct Wire {
+struct TestTransport {
     from: String,
-    wires: Arc<Wires>,
+    wires: Arc<TestNetwork>,
 }
 
-impl Transport for Wire {
+impl Transport for TestTransport {
     fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move {
             *self.wires.sent.lock().unwrap().entry(rpc).or_default() += 1;
@@ -69,12 +69,12 @@ fn server(id: &str) -> Server {
     Server { id: id.into(), node: id.into(), address: format!("10.0.0.{last}:8300").parse().unwrap(), voter: true }
 }
 
-fn elsewhere(id: &str) -> Server {
+fn moved_server(id: &str) -> Server {
     let last = id.bytes().last().unwrap();
     Server { address: format!("10.0.1.{last}:8300").parse().unwrap(), ..server(id) }
 }
 
-impl Wires {
+impl TestNetwork {
     fn address_of(&self, id: &str) -> Option<SocketAddr> {
         self.moved.lock().unwrap().get(id).copied()
     }
@@ -87,7 +87,7 @@ impl Wires {
             timing: Timing::default(),
             hold_time: Duration::from_secs(7),
             disk: Arc::new(MemoryDisk::new()),
-            transport: Arc::new(Wire { from: id.into(), wires: self.clone() }),
+            transport: Arc::new(TestTransport { from: id.into(), wires: self.clone() }),
             store: store.clone(),
             stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
         };
@@ -97,7 +97,7 @@ impl Wires {
     }
 
     /// Starts a three-server cluster. The leader is returned first.
-    async fn three(self: &Arc<Self>) -> Vec<(Consensus, Arc<Store>)> {
+    async fn start_three_servers(self: &Arc<Self>) -> Vec<(Consensus, Arc<Store>)> {
         let mut started = Vec::new();
         for id in ["a", "b", "c"] {
             started.push(self.start(id, false).await);
@@ -128,8 +128,8 @@ fn id_of(consensus: &Consensus) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn three_servers_form_a_cluster_and_a_follower_forwards_writes() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
 
     let applied = servers[1].0.write(put("k", 1)).await.unwrap();
 
@@ -143,8 +143,8 @@ async fn three_servers_form_a_cluster_and_a_follower_forwards_writes() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_reads_on_a_follower_share_a_round_trip() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     let before = wires.sent(Rpc::ReadIndex);
 
     let reads: Vec<_> = (0..1000)
@@ -163,8 +163,8 @@ async fn concurrent_reads_on_a_follower_share_a_round_trip() {
 
 #[tokio::test(start_paused = true)]
 async fn a_partitioned_leader_is_replaced_and_rejoins_as_a_follower() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     let dead = id_of(&servers[0].0);
     wires.cut.lock().unwrap().insert(dead);
 
@@ -179,9 +179,9 @@ async fn a_partitioned_leader_is_replaced_and_rejoins_as_a_follower() {
 
 #[tokio::test(start_paused = true)]
 async fn moved_servers_elect_a_leader_once_they_learn_the_new_addresses() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
-    wires.moved.lock().unwrap().extend(["a", "b", "c"].map(|id| (id.to_owned(), elsewhere(id).address)));
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
+    wires.moved.lock().unwrap().extend(["a", "b", "c"].map(|id| (id.to_owned(), moved_server(id).address)));
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert!(servers.iter().all(|(server, _)| !server.has_leader()));
 
@@ -190,16 +190,16 @@ async fn moved_servers_elect_a_leader_once_they_learn_the_new_addresses() {
     for (server, _) in &servers {
         server.write(put("k", 1)).await.unwrap();
         let others: Vec<_> = server.servers().into_iter().filter(|other| other.id != id_of(server)).collect();
-        assert!(others.len() == 2 && others.iter().all(|other| *other == elsewhere(&other.id)), "{others:?}");
+        assert!(others.len() == 2 && others.iter().all(|other| *other == moved_server(&other.id)), "{others:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_moved_is_reached_at_once_and_recorded_later() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     let [leader, moved, other] = [0, 1, 2].map(|place| &servers[place].0);
-    let (id, to) = (id_of(moved), elsewhere(&id_of(moved)));
+    let (id, to) = (id_of(moved), moved_server(&id_of(moved)));
     wires.moved.lock().unwrap().insert(id.clone(), to.address);
     wires.is_told.store(true, Ordering::Relaxed);
     moved.write(put("k", 1)).await.unwrap();
@@ -214,8 +214,8 @@ async fn a_follower_that_moved_is_reached_at_once_and_recorded_later() {
 
 #[tokio::test(start_paused = true)]
 async fn two_servers_that_swap_addresses_remain_voters() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     let ids = [1, 2].map(|place| id_of(&servers[place].0));
     let swapped =
         [(&ids[0], &ids[1]), (&ids[1], &ids[0])].map(|(id, of)| Server { address: server(of).address, ..server(id) });
@@ -234,8 +234,8 @@ async fn two_servers_that_swap_addresses_remain_voters() {
 /// This happens when the node ID is set in the configuration.
 #[tokio::test(start_paused = true)]
 async fn a_wiped_server_with_its_old_id_does_not_help_elect_a_stale_leader() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     let ids = [0, 1, 2].map(|place| id_of(&servers[place].0));
     let [lagging, leader, unlucky] = [0, 1, 2].map(|place| &servers[place].0);
     lagging.change(&Change::Transfer(Some(ids[1].clone()))).await.unwrap();
@@ -258,8 +258,8 @@ async fn a_wiped_server_with_its_old_id_does_not_help_elect_a_stale_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn a_write_does_not_wait_for_a_frozen_leader() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     wires.frozen.lock().unwrap().insert(id_of(&servers[0].0));
     let began = tokio::time::Instant::now();
 
@@ -272,8 +272,8 @@ async fn a_write_does_not_wait_for_a_frozen_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_quorum_writes_fail_after_the_hold_time() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     wires.cut.lock().unwrap().extend([id_of(&servers[1].0), id_of(&servers[2].0)]);
     let began = tokio::time::Instant::now();
 
@@ -288,8 +288,8 @@ async fn without_a_quorum_writes_fail_after_the_hold_time() {
 
 #[tokio::test(start_paused = true)]
 async fn a_forwarded_write_times_out_if_no_new_leader_can_be_elected() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     wires.frozen.lock().unwrap().extend([id_of(&servers[0].0), id_of(&servers[2].0)]);
     let began = tokio::time::Instant::now();
 
@@ -301,7 +301,7 @@ async fn a_forwarded_write_times_out_if_no_new_leader_can_be_elected() {
 
 #[tokio::test(start_paused = true)]
 async fn a_single_voter_stays_leader_without_contact_to_non_voters() {
-    let wires = Arc::<Wires>::default();
+    let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     let (b, _) = wires.start("b", false).await;
     a.change(&Change::Add(server("b"))).await.unwrap();
@@ -317,8 +317,8 @@ async fn a_single_voter_stays_leader_without_contact_to_non_voters() {
 
 #[tokio::test(start_paused = true)]
 async fn a_heartbeat_from_a_deposed_leader_does_not_count_as_contact() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     let (from, to) = (raft_id(&id_of(&servers[0].0)), raft_id(&id_of(&servers[1].0)));
     let vote = |server: &Consensus| server.inner.raft.server_metrics().borrow_watched().vote;
     let deposed = vote(&servers[1].0);
@@ -340,8 +340,8 @@ async fn a_heartbeat_from_a_deposed_leader_does_not_count_as_contact() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_write_does_not_time_out_while_the_leader_has_a_quorum() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     wires.loses_entries.store(true, Ordering::Relaxed);
     let heals = async {
         tokio::time::sleep(Duration::from_secs(12)).await;
@@ -356,8 +356,8 @@ async fn a_slow_write_does_not_time_out_while_the_leader_has_a_quorum() {
 
 #[tokio::test(start_paused = true)]
 async fn isolated_leaders_and_followers_report_no_leader() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     let [leader, follower, _] = [0, 1, 2].map(|place| &servers[place].0);
     let leads = leader.leadership().leader;
     assert_eq!((leader.known_leader(), follower.known_leader()), (leads.clone(), leads.clone()));
@@ -381,7 +381,7 @@ async fn isolated_leaders_and_followers_report_no_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn a_single_server_can_add_a_voter_and_then_remove_itself() {
-    let wires = Arc::<Wires>::default();
+    let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     a.write(put("k", 1)).await.unwrap();
     assert!(a.inner.alone.load(Ordering::Acquire));
@@ -403,8 +403,8 @@ async fn a_single_server_can_add_a_voter_and_then_remove_itself() {
 
 #[tokio::test(start_paused = true)]
 async fn membership_changes_are_forwarded_and_idempotent() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     let (follower, other) = (&servers[1].0, id_of(&servers[2].0));
     let _learner = wires.start("d", false).await;
 
@@ -426,8 +426,8 @@ async fn membership_changes_are_forwarded_and_idempotent() {
 
 #[tokio::test(start_paused = true)]
 async fn leadership_is_transferred_on_request() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     let to = id_of(&servers[2].0);
 
     servers[1].0.change(&Change::Transfer(Some(to.clone()))).await.unwrap();
@@ -441,7 +441,7 @@ async fn leadership_is_transferred_on_request() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_server_receives_a_snapshot_in_chunks() {
-    let wires = Arc::<Wires>::default();
+    let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     for number in 0..30 {
         a.write(put(&format!("k{number}"), 100 << 10)).await.unwrap();
@@ -461,7 +461,7 @@ async fn a_new_server_receives_a_snapshot_in_chunks() {
 
 #[tokio::test(start_paused = true)]
 async fn misaddressed_and_malformed_messages_are_rejected() {
-    let wires = Arc::<Wires>::default();
+    let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     let to = raft_id("a");
     let ours = Envelope { cluster: a.cluster().unwrap(), from: 1, to };
@@ -491,8 +491,8 @@ async fn misaddressed_and_malformed_messages_are_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_read_after_a_write_waits_only_for_network_latency() {
-    let wires = Arc::<Wires>::default();
-    let servers = wires.three().await;
+    let wires = Arc::<TestNetwork>::default();
+    let servers = wires.start_three_servers().await;
     servers[0].0.write(put("k", 1)).await.unwrap();
     let began = Instant::now();
 
@@ -504,7 +504,7 @@ async fn a_follower_read_after_a_write_waits_only_for_network_latency() {
 
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_snapshot_transfer_resumes_until_it_expires() {
-    let wires = Arc::<Wires>::default();
+    let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     let envelope = Envelope { cluster: a.cluster().unwrap(), from: 9, to: raft_id("a") };
     let chunk = |offset: u64, size: usize| crate::wire::Chunk {

@@ -125,7 +125,7 @@ async fn recovering_twice_or_after_a_snapshot_loses_nothing() {
 async fn a_crash_before_the_log_is_purged_is_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let disk = one_of_three(dir.path()).await;
-    Survivor::examine(disk.clone(), "a").await.unwrap().stand_alone(NEW).await.unwrap();
+    Survivor::examine(disk.clone(), "a").await.unwrap().write_single_member_snapshot(NEW).await.unwrap();
     disk.close().await;
 
     let (consensus, store) = start(FileDisk::open(dir.path()).await.unwrap()).await;

@@ -11,7 +11,7 @@ use crate::types::{StoredMembership, log_id};
 
 /// A disk that pauses snapshot reads and snapshot completions until the test releases them.
 #[derive(Default)]
-struct Gated {
+struct GatedDisk {
     disk: MemoryDisk,
     reads: Gate,
     ends: Gate,
@@ -35,7 +35,7 @@ impl Gate {
         self.may_pass.acquire().await.unwrap().forget();
     }
 
-    async fn someone_came(&self) {
+    async fn wait_for_arrival(&self) {
         self.came.acquire().await.unwrap().forget();
     }
 
@@ -44,7 +44,7 @@ impl Gate {
     }
 }
 
-impl Disk for Gated {
+impl Disk for GatedDisk {
     fn load(&self) -> BoxFuture<'_, io::Result<DiskState>> {
         self.disk.load()
     }
@@ -99,21 +99,21 @@ fn state(writes: u64) -> SnapshotData {
 
 #[tokio::test]
 async fn a_snapshot_read_during_replacement_is_consistent() {
-    let disk = Arc::new(Gated::default());
+    let disk = Arc::new(GatedDisk::default());
     let store = SnapshotStore::load(disk.clone(), Arc::default()).await.unwrap();
     let (old, new) = (state(3), state(9));
     disk.ends.open();
-    store.keep(&meta(3), &old).await.unwrap();
-    disk.ends.someone_came().await;
+    store.store_snapshot_data(&meta(3), &old).await.unwrap();
+    disk.ends.wait_for_arrival().await;
 
     // The read proceeds only after the newer snapshot is on the disk, but before the store knows of it.
     let reader = tokio::spawn({
         let store = store.clone();
         async move { store.current().await.unwrap().unwrap() }
     });
-    disk.reads.someone_came().await;
-    let writer = tokio::spawn(async move { store.keep(&meta(9), &new).await.unwrap() });
-    disk.ends.someone_came().await;
+    disk.reads.wait_for_arrival().await;
+    let writer = tokio::spawn(async move { store.store_snapshot_data(&meta(9), &new).await.unwrap() });
+    disk.ends.wait_for_arrival().await;
     disk.reads.open();
     let found = reader.await.unwrap();
     disk.ends.open();

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::language::{Refusal, Text, Value};
+use crate::language::{FunctionError, Text, Value};
 
 /// The arguments of a call. A function reads only those that its table entry declares.
 pub struct Arguments<'a>(pub &'a [Value]);
@@ -22,7 +22,7 @@ impl<'a> Arguments<'a> {
     ///
     /// # Errors
     /// The argument has another type. The same applies to the methods below.
-    pub fn bytes(&self, place: usize) -> Result<&'a Text, Refusal> {
+    pub fn bytes(&self, place: usize) -> Result<&'a Text, FunctionError> {
         match self.value(place) {
             Value::Text(text) => Ok(text),
             other => Err(wrong_type("string", other)),
@@ -30,17 +30,17 @@ impl<'a> Arguments<'a> {
     }
 
     /// A string argument.
-    pub fn text(&self, place: usize) -> Result<Cow<'a, str>, Refusal> {
+    pub fn text(&self, place: usize) -> Result<Cow<'a, str>, FunctionError> {
         self.bytes(place).map(Text::chars)
     }
 
     /// The arguments from `place` onward, as strings.
-    pub fn strings_from(&self, place: usize) -> Result<Vec<String>, Refusal> {
+    pub fn strings_from(&self, place: usize) -> Result<Vec<String>, FunctionError> {
         (place..self.count()).map(|place| Ok(self.text(place)?.into_owned())).collect()
     }
 
     /// An integer argument.
-    pub fn integer(&self, place: usize) -> Result<i64, Refusal> {
+    pub fn integer(&self, place: usize) -> Result<i64, FunctionError> {
         match self.value(place) {
             Value::Int(number) => Ok(*number),
             Value::Uint(number) => Ok(i64::try_from(*number).unwrap_or(i64::MAX)),
@@ -49,7 +49,7 @@ impl<'a> Arguments<'a> {
     }
 
     /// A list argument. Nil is an empty list.
-    pub fn list(&self, place: usize) -> Result<&'a [Value], Refusal> {
+    pub fn list(&self, place: usize) -> Result<&'a [Value], FunctionError> {
         match self.value(place) {
             Value::List(items) => Ok(items),
             Value::Absent | Value::Nil => Ok(&[]),
@@ -59,8 +59,8 @@ impl<'a> Arguments<'a> {
 }
 
 /// Go's error for an argument of the wrong type.
-pub fn wrong_type(expected: &str, value: &Value) -> Refusal {
-    Refusal::Call(match value {
+pub fn wrong_type(expected: &str, value: &Value) -> FunctionError {
+    FunctionError::Call(match value {
         Value::Absent | Value::Nil => format!("invalid value; expected {expected}"),
         value => format!("wrong type for value; expected {expected}; got {}", value.type_name()),
     })

@@ -10,7 +10,7 @@ use super::sprig::list::steps;
 use super::text::{joined, replaced};
 use super::{ANY, Function, Scope, function, variadic};
 use crate::answer::field_text;
-use crate::language::{Key, Refusal, Shape, Text, Value, record_matches};
+use crate::language::{FunctionError, Key, Shape, Text, Value, record_matches};
 use crate::notation::json::value_of;
 
 /// The keys that a template may read, with their values. Each key starts with a slash.
@@ -88,8 +88,8 @@ pub const FUNCTIONS: &[Function] = &[
         });
         Ok(Value::list(found))
     }),
-    function("ls", 1, |scope, given| Ok(Value::texts(below(scope, &given.text(0)?, false)))),
-    function("lsdir", 1, |scope, given| Ok(Value::texts(below(scope, &given.text(0)?, true)))),
+    function("ls", 1, |scope, given| Ok(Value::texts(child_names(scope, &given.text(0)?, false)))),
+    function("lsdir", 1, |scope, given| Ok(Value::texts(child_names(scope, &given.text(0)?, true)))),
     variadic("map", 0, ANY, |_, given| {
         if !given.count().is_multiple_of(2) {
             return Err("invalid map call".into());
@@ -107,7 +107,7 @@ pub const FUNCTIONS: &[Function] = &[
         let text = given.text(0)?;
         match parse_bool(&text) {
             Some(on) => Ok(Value::Bool(on)),
-            None => Err(go::strconv_error("ParseBool", &text, go::Fault::Syntax).into()),
+            None => Err(go::strconv_error("ParseBool", &text, go::StrconvError::Syntax).into()),
         }
     }),
     function("replace", 4, |_, given| {
@@ -146,10 +146,10 @@ pub const FUNCTIONS: &[Function] = &[
         let text = given.text(0)?;
         Ok(Value::from(text.strip_suffix(&*given.text(1)?).unwrap_or(&text)))
     }),
-    variadic("cget", 0, ANY, |_, _| encrypted()),
-    variadic("cgets", 0, ANY, |_, _| encrypted()),
-    variadic("cgetv", 0, ANY, |_, _| encrypted()),
-    variadic("cgetvs", 0, ANY, |_, _| encrypted()),
+    variadic("cget", 0, ANY, |_, _| encryption_unsupported()),
+    variadic("cgets", 0, ANY, |_, _| encryption_unsupported()),
+    variadic("cgetv", 0, ANY, |_, _| encryption_unsupported()),
+    variadic("cgetvs", 0, ANY, |_, _| encryption_unsupported()),
 ];
 
 /// Functions that newer versions of confd adopted from Sprig.
@@ -188,7 +188,7 @@ pub const FROM_SPRIG: &[&str] = &[
 pub const AS_IN_CONSUL_TEMPLATE: &[&str] = &["base64Encode", "toLower", "toUpper"];
 
 /// Parses JSON that must have a given type. `go_type` is that type's name in errors.
-fn json_of(text: &str, go_type: &str, is_of_type: fn(&serde_json::Value) -> bool) -> Result<Value, Refusal> {
+fn json_of(text: &str, go_type: &str, is_of_type: fn(&serde_json::Value) -> bool) -> Result<Value, FunctionError> {
     let json: serde_json::Value = serde_json::from_str(text).map_err(|error| go::json_error(text, &error))?;
     match is_of_type(&json) {
         true => Ok(value_of(&json)),
@@ -197,7 +197,7 @@ fn json_of(text: &str, go_type: &str, is_of_type: fn(&serde_json::Value) -> bool
 }
 
 /// Returns a network interface's first address of the given type.
-fn address_of_interface(scope: &Scope<'_>, name: &str, address_type: &str) -> Result<Value, Refusal> {
+fn address_of_interface(scope: &Scope<'_>, name: &str, address_type: &str) -> Result<Value, FunctionError> {
     let pattern = go::quote(&format!("^{}$", regex::escape(name)));
     let expression = format!(
         "GetAllInterfaces | include \"name\" {pattern} | include \"type\" \"{address_type}\" | limit 1 | attr \"address\""
@@ -208,7 +208,7 @@ fn address_of_interface(scope: &Scope<'_>, name: &str, address_type: &str) -> Re
     }
 }
 
-fn encrypted() -> Result<Value, Refusal> {
+fn encryption_unsupported() -> Result<Value, FunctionError> {
     Err("values encrypted with OpenPGP are not supported".into())
 }
 
@@ -216,11 +216,11 @@ fn pair(key: &str, value: &Text) -> Value {
     Value::record(&PAIR, vec![Value::from(key), Value::Text(value.clone())])
 }
 
-fn calculate(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, Refusal> {
+fn calculate(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {
     Ok(Value::Int(with(given.integer(0)?, given.integer(1)?)))
 }
 
-fn divide(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, Refusal> {
+fn divide(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {
     match given.integer(1)? {
         0 => Err("runtime error: integer divide by zero".into()),
         _ => calculate(given, with),
@@ -229,7 +229,7 @@ fn divide(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, Ref
 
 /// Returns the names directly under a directory. `only_folders` omits those without children. As in confd, the root has
 /// no subdirectories.
-fn below(scope: &Scope<'_>, folder: &str, only_folders: bool) -> BTreeSet<String> {
+fn child_names(scope: &Scope<'_>, folder: &str, only_folders: bool) -> BTreeSet<String> {
     let folder = clean_path(folder);
     let start = if folder == "/" { folder.clone() } else { format!("{folder}/") };
     let mut found = BTreeSet::new();

@@ -7,7 +7,7 @@ use agent_compat::go::quote;
 use super::arguments::wrong_type;
 use super::{Dialect, Scope};
 use crate::language::memory::Charge;
-use crate::language::{Delimiters, Functions, Key, MissingKey, Refusal, Shape, Template, TemplateError, Value};
+use crate::language::{Delimiters, FunctionError, Functions, Key, MissingKey, Shape, Template, TemplateError, Value};
 
 /// The function that collects the elements. It is available only in the `for_each` expression.
 const ELEMENTS: &str = "for_each";
@@ -44,7 +44,7 @@ impl ForEach {
         missing_key: MissingKey,
         scope: &mut Scope<'_>,
     ) -> Result<Vec<(String, Vec<u8>)>, TemplateError> {
-        let mut taken = Taken { scope, elements: Vec::new() };
+        let mut taken = ElementCollector { scope, elements: Vec::new() };
         self.elements.run(&Value::Absent, missing_key, &mut taken)?;
         let elements = taken.elements;
         let wrong = |reason: String| Err(TemplateError(format!("template: destination: {reason}")));
@@ -80,23 +80,23 @@ impl Functions for WithElements {
         name == ELEMENTS || Dialect::ConsulTemplate.knows(name)
     }
 
-    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError> {
         Dialect::ConsulTemplate.call(name, arguments)
     }
 }
 
 /// The function set that collects the elements while the expression runs.
-struct Taken<'s, 'a> {
+struct ElementCollector<'s, 'a> {
     scope: &'s mut Scope<'a>,
     elements: Vec<Value>,
 }
 
-impl Functions for Taken<'_, '_> {
+impl Functions for ElementCollector<'_, '_> {
     fn knows(&self, name: &str) -> bool {
         WithElements.knows(name)
     }
 
-    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError> {
         match arguments {
             [given] if name == ELEMENTS => {
                 self.elements = elements(given)?;
@@ -110,7 +110,7 @@ impl Functions for Taken<'_, '_> {
 static ELEMENT: Shape = Shape { name: "element", fields: &["Key", "Value"] };
 
 /// Returns a list's items, or a map's entries as key-value records.
-fn elements(given: &Value) -> Result<Vec<Value>, Refusal> {
+fn elements(given: &Value) -> Result<Vec<Value>, FunctionError> {
     let of_map = |(key, value): (&Key, &Value)| Value::record(&ELEMENT, vec![key.value(), value.clone()]);
     match given {
         Value::Absent | Value::Nil => Ok(Vec::new()),
@@ -124,14 +124,14 @@ fn elements(given: &Value) -> Result<Vec<Value>, Refusal> {
 mod tests {
     use super::*;
     use crate::functions::{DependencyValues, Options, render};
-    use crate::tests::Machine;
+    use crate::tests::FakeHost;
 
     /// Renders the files of a template, or returns the error.
     fn files(expression: &str, destination: &str, text: &str) -> Result<Vec<(String, String)>, String> {
         let for_each = ForEach::parse(expression, destination).map_err(|error| error.to_string())?;
         let template = Template::parse("t", text, &Delimiters::default(), &Dialect::ConsulTemplate)
             .map_err(|error| error.to_string())?;
-        let rendering = render(&template, Some(&for_each), &DependencyValues::new(), &Machine, &Options::default());
+        let rendering = render(&template, Some(&for_each), &DependencyValues::new(), &FakeHost, &Options::default());
         let files = rendering.map_err(|(error, _)| error.to_string())?.each.expect("it has for_each");
         Ok(files.into_iter().map(|(path, text)| (path, String::from_utf8_lossy(&text).into_owned())).collect())
     }

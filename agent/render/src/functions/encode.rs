@@ -1,13 +1,13 @@
 //! Encoding, decoding and hash functions.
 
-use agent_compat::go::{self, Fault, parse_bool, strconv_error};
+use agent_compat::go::{self, StrconvError, parse_bool, strconv_error};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use md5::{Digest, Md5};
 use ring::{digest, hmac};
 
 use super::{Function, function};
-use crate::language::{Refusal, Value};
+use crate::language::{FunctionError, Value};
 use crate::notation::{json, toml, yaml};
 
 pub const FUNCTIONS: &[Function] = &[
@@ -34,22 +34,22 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("md5sum", 1, |_, given| Ok(hexadecimal(&Md5::digest(given.bytes(0)?.bytes())))),
     function("parseBool", 1, |_, given| {
-        parsed(&given.text(0)?, Value::Bool(false), "parseBool", |text| {
-            parse_bool(text).map(Value::Bool).ok_or_else(|| strconv_error("ParseBool", text, Fault::Syntax))
+        parse_or_default(&given.text(0)?, Value::Bool(false), "parseBool", |text| {
+            parse_bool(text).map(Value::Bool).ok_or_else(|| strconv_error("ParseBool", text, StrconvError::Syntax))
         })
     }),
     function("parseFloat", 1, |_, given| {
-        parsed(&given.text(0)?, Value::Float(0.0), "parseFloat", |text| {
-            text.parse().map(Value::Float).map_err(|_| strconv_error("ParseFloat", text, Fault::Syntax))
+        parse_or_default(&given.text(0)?, Value::Float(0.0), "parseFloat", |text| {
+            text.parse().map(Value::Float).map_err(|_| strconv_error("ParseFloat", text, StrconvError::Syntax))
         })
     }),
-    function("parseInt", 1, |_, given| parsed(&given.text(0)?, Value::Int(0), "parseInt", integer)),
+    function("parseInt", 1, |_, given| parse_or_default(&given.text(0)?, Value::Int(0), "parseInt", integer)),
     function("parseJSON", 1, |_, given| match &*given.text(0)? {
         "" => Ok(Value::map(std::collections::BTreeMap::new())),
         text => Ok(json::read(text)?),
     }),
     function("parseUint", 1, |_, given| {
-        parsed(&given.text(0)?, Value::Uint(0), "parseUint", |text| go::parse_uint(text).map(Value::Uint))
+        parse_or_default(&given.text(0)?, Value::Uint(0), "parseUint", |text| go::parse_uint(text).map(Value::Uint))
     }),
     function("parseYAML", 1, |_, given| match &*given.text(0)? {
         "" => Ok(Value::map(std::collections::BTreeMap::new())),
@@ -58,15 +58,17 @@ pub const FUNCTIONS: &[Function] = &[
     function("sha256Hex", 1, |_, given| {
         Ok(hexadecimal(digest::digest(&digest::SHA256, given.bytes(0)?.bytes()).as_ref()))
     }),
-    function("toJSON", 1, |_, given| written(json::write(given.value(0), json::Style::COMPACT), "toJSON")),
-    function("toJSONPretty", 1, |_, given| written(json::write(given.value(0), json::Style::PRETTY), "toJSONPretty")),
-    function("toTOML", 1, |_, given| written(toml::write(given.value(0)), "toTOML")),
+    function("toJSON", 1, |_, given| encoded_value(json::write(given.value(0), json::Style::COMPACT), "toJSON")),
+    function("toJSONPretty", 1, |_, given| {
+        encoded_value(json::write(given.value(0), json::Style::PRETTY), "toJSONPretty")
+    }),
+    function("toTOML", 1, |_, given| encoded_value(toml::write(given.value(0)), "toTOML")),
     function("toUnescapedJSON", 1, |_, given| {
-        written(json::write(given.value(0), json::Style::default()), "toUnescapedJSON")
+        encoded_value(json::write(given.value(0), json::Style::default()), "toUnescapedJSON")
     }),
     function("toUnescapedJSONPretty", 1, |_, given| {
         let style = json::Style { escapes_html: false, ..json::Style::PRETTY };
-        written(json::write(given.value(0), style), "toUnescapedJSONPretty")
+        encoded_value(json::write(given.value(0), style), "toUnescapedJSONPretty")
     }),
     function("toYAML", 1, |_, given| Ok(Value::from(yaml::write(given.value(0)).trim()))),
 ];
@@ -77,12 +79,12 @@ pub fn hexadecimal(bytes: &[u8]) -> Value {
 }
 
 /// Parses `text` with `read`. An empty string, as seen before data has arrived, yields `empty`.
-fn parsed(
+fn parse_or_default(
     text: &str,
     empty: Value,
     name: &str,
     read: impl Fn(&str) -> Result<Value, String>,
-) -> Result<Value, Refusal> {
+) -> Result<Value, FunctionError> {
     if text.is_empty() {
         return Ok(empty);
     }
@@ -94,6 +96,6 @@ pub fn integer(text: &str) -> Result<Value, String> {
     go::atoi(text).map(Value::Int).map_err(|reason| reason.replacen("Atoi", "ParseInt", 1))
 }
 
-fn written(text: Result<String, String>, name: &str) -> Result<Value, Refusal> {
+fn encoded_value(text: Result<String, String>, name: &str) -> Result<Value, FunctionError> {
     text.map(Value::from).map_err(|reason| format!("{name}: {reason}").into())
 }

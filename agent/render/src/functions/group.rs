@@ -8,7 +8,7 @@ use super::arguments::{Arguments, wrong_type};
 use super::text::split;
 use super::{Function, function};
 use crate::answer::{field_text, worst_status};
-use crate::language::{Key, Map, Record, Refusal, Value, shown};
+use crate::language::{FunctionError, Key, Map, Record, Value, format_value};
 
 pub const FUNCTIONS: &[Function] = &[
     // A method on an instance's list of checks.
@@ -70,7 +70,7 @@ pub const FUNCTIONS: &[Function] = &[
 ///
 /// # Errors
 /// The argument is not a map.
-pub fn map<'a>(given: &Arguments<'a>, place: usize) -> Result<&'a Map, Refusal> {
+pub fn map<'a>(given: &Arguments<'a>, place: usize) -> Result<&'a Map, FunctionError> {
     match given.value(place) {
         Value::Map(map) => Ok(map),
         other => Err(wrong_type("map[string]interface {}", other)),
@@ -82,7 +82,7 @@ fn text_key(value: &Value) -> Option<Key> {
 }
 
 /// Groups structs by `keys`. A struct may belong to several groups.
-fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value, Refusal> {
+fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value, FunctionError> {
     let mut groups: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
     for item in items {
         let Value::Record(record) = item else { return Err(wrong_type("a list of services", item)) };
@@ -94,7 +94,7 @@ fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value,
 }
 
 /// Groups pairs by the first segment of their keys, and indexes each group by the rest.
-fn by_key(pairs: &[Value]) -> Result<Value, Refusal> {
+fn by_key(pairs: &[Value]) -> Result<Value, FunctionError> {
     let mut groups: BTreeMap<Key, BTreeMap<Key, Value>> = BTreeMap::new();
     for pair in pairs {
         let Value::Record(record) = pair else { return Err(wrong_type("[]*dependency.KeyPair", pair)) };
@@ -110,7 +110,7 @@ fn by_key(pairs: &[Value]) -> Result<Value, Refusal> {
 }
 
 /// Groups instances by the values of the named metadata keys, joined with underscores.
-fn by_meta(names: &str, instances: &[Value]) -> Result<Value, Refusal> {
+fn by_meta(names: &str, instances: &[Value]) -> Result<Value, FunctionError> {
     let mut groups: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
     for instance in instances {
         let meta = match instance {
@@ -124,7 +124,7 @@ fn by_meta(names: &str, instances: &[Value]) -> Result<Value, Refusal> {
         let mut parts = Vec::new();
         for written in names.split(',') {
             let (name, is_number) = written.strip_suffix("|int").map_or((written, false), |name| (name, true));
-            let value = of(name).map(shown);
+            let value = of(name).map(format_value);
             let part = match (value, is_number) {
                 (value, true) => {
                     let value = value.unwrap_or_else(|| "0".to_owned());
@@ -159,7 +159,7 @@ fn is_in(whole: &Value, part: &Value) -> bool {
 }
 
 /// Counts the items of the first list that are in the second, and passes that count and the total to `decide`.
-fn count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, Refusal> {
+fn count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
     let wanted = given.list(0)?;
     let found = wanted.iter().filter(|item| is_in(given.value(1), item)).count();
     Ok(Value::Bool(decide(found, wanted.len())))
@@ -181,7 +181,7 @@ pub fn merged(into: &Value, from: &Map, overrides: bool) -> Value {
 }
 
 /// The maximum number of path segments in a key, so that KV writers cannot create arbitrarily deep values.
-const PARTS_MAX: usize = 100;
+const KEY_SEGMENTS_MAX: usize = 100;
 
 /// Values nested by the path segments of their keys.
 #[derive(Default)]
@@ -193,9 +193,12 @@ enum Branch {
 }
 
 impl Tree {
-    fn add(&mut self, key: &str, value: Value, function: &str) -> Result<(), Refusal> {
-        if key.matches('/').count() >= PARTS_MAX {
-            return Err(format!("{function}: a key has more than {PARTS_MAX} path segments, which is the limit").into());
+    fn add(&mut self, key: &str, value: Value, function: &str) -> Result<(), FunctionError> {
+        if key.matches('/').count() >= KEY_SEGMENTS_MAX {
+            return Err(format!(
+                "{function}: a key has more than {KEY_SEGMENTS_MAX} path segments, which is the limit"
+            )
+            .into());
         }
         let mut tree = self;
         let (mut rest, mut before) = (key, key);
@@ -203,7 +206,7 @@ impl Tree {
             match tree.0.entry(top.to_owned()).or_insert_with(|| Branch::Tree(Tree::default())) {
                 Branch::Tree(inner) => tree = inner,
                 Branch::Value(taken) => {
-                    let (path, top, taken) = (go::quote(before), go::quote(top), go::quote(&shown(taken)));
+                    let (path, top, taken) = (go::quote(before), go::quote(top), go::quote(&format_value(taken)));
                     return Err(format!("{function}: not a map: {path}: {top} already has value {taken}").into());
                 }
             }

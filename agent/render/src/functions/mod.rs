@@ -23,7 +23,7 @@ use std::sync::Arc;
 use agent_compat::go;
 
 use super::dependency::Dependency;
-use super::language::{Functions, MissingKey, Refusal, Template, TemplateError, Value, memory};
+use super::language::{FunctionError, Functions, MissingKey, Template, TemplateError, Value, memory};
 use arguments::Arguments;
 pub use confd::Keys;
 pub use each::ForEach;
@@ -226,11 +226,11 @@ pub fn render(
 /// The template failed, for example on a missing key.
 pub fn render_keys(template: &Template, keys: &Keys, host: &dyn Host) -> Result<Vec<u8>, TemplateError> {
     let options = Options::default();
-    let mut scope = Scope::new(Dialect::Confd, &NO_FACTS, keys, host, &options);
+    let mut scope = Scope::new(Dialect::Confd, &NO_DEPENDENCY_VALUES, keys, host, &options);
     memory::limited(host.memory_bytes_max(), || template.run(&Value::Absent, MissingKey::Absent, &mut scope))
 }
 
-static NO_FACTS: DependencyValues = DependencyValues::new();
+static NO_DEPENDENCY_VALUES: DependencyValues = DependencyValues::new();
 static NO_KEYS: Keys = Keys::new();
 
 /// The inputs and state of the functions during one render.
@@ -299,7 +299,7 @@ impl Functions for Dialect {
         self.find(name).is_some()
     }
 
-    fn call(&mut self, name: &str, _: &[Value]) -> Result<Value, Refusal> {
+    fn call(&mut self, name: &str, _: &[Value]) -> Result<Value, FunctionError> {
         Err(format!("{name} can only be called while a template is rendered").into())
     }
 
@@ -316,9 +316,9 @@ impl Functions for Scope<'_> {
         self.dialect.knows(name)
     }
 
-    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal> {
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError> {
         let Some(function) = self.dialect.find(name) else {
-            return Err(Refusal::Call(format!("function {} not defined", go::quote(name))));
+            return Err(FunctionError::Call(format!("function {} not defined", go::quote(name))));
         };
         if self.options.denied.iter().any(|pattern| go::matches(pattern, name)) {
             return Err("function is disabled".into());
@@ -330,7 +330,7 @@ impl Functions for Scope<'_> {
                 _ if got < function.least => format!("at least {}", function.least),
                 most => format!("at most {most}"),
             };
-            return Err(Refusal::Call(format!("wrong number of args for {name}: want {want} got {got}")));
+            return Err(FunctionError::Call(format!("wrong number of args for {name}: want {want} got {got}")));
         }
         (function.run)(self, &Arguments(arguments))
     }
@@ -367,14 +367,14 @@ struct Function {
     least: usize,
     /// The maximum number of arguments.
     most: usize,
-    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, Refusal>,
+    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, FunctionError>,
 }
 
 /// Defines a function with a fixed number of arguments.
 const fn function(
     name: &'static str,
     arguments: usize,
-    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, Refusal>,
+    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, FunctionError>,
 ) -> Function {
     Function { name, least: arguments, most: arguments, run }
 }
@@ -384,7 +384,7 @@ const fn variadic(
     name: &'static str,
     least: usize,
     most: usize,
-    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, Refusal>,
+    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, FunctionError>,
 ) -> Function {
     Function { name, least, most, run }
 }
@@ -412,7 +412,7 @@ mod tests {
     use crate::notation::{json, toml, yaml};
 
     /// Edge case values: nil, extreme numbers, multibyte characters, and strings with special syntax.
-    fn odd_values() -> Vec<Value> {
+    fn edge_case_values() -> Vec<Value> {
         let map = Value::map([(Key::from("é"), Value::from("b"))].into());
         let texts = ["", "éé/b", "2006 года .000", "%070000d", "[\\", "a,b", "$1", "{a: [b]}"].map(Value::from);
         let numbers = [i64::MIN, -1, 0, 3, i64::MAX].map(Value::Int);
@@ -424,7 +424,7 @@ mod tests {
     /// A panic would crash the agent.
     #[test]
     fn no_function_panics() {
-        let (values, facts, options) = (odd_values(), DependencyValues::new(), Options::default());
+        let (values, facts, options) = (edge_case_values(), DependencyValues::new(), Options::default());
         let families = FAMILIES.iter().chain(sprig::FAMILIES).copied().chain([confd::FUNCTIONS]);
         for function in families.flatten() {
             for count in function.least..=function.most.min(function.least.max(3)) {

@@ -3,7 +3,7 @@
 use agent_compat::go;
 
 use super::{Function, function, variadic};
-use crate::language::{Refusal, Value, shown};
+use crate::language::{FunctionError, Value, format_value};
 
 /// The first operand is the last argument, to suit pipelines: `5 | subtract 2` is 3.
 pub const FUNCTIONS: &[Function] = &[
@@ -13,14 +13,14 @@ pub const FUNCTIONS: &[Function] = &[
         1 => Ok(Value::Numbers(0, bound(given.value(0))?)),
         _ => Ok(Value::Numbers(bound(given.value(0))?, bound(given.value(1))?)),
     }),
-    function("maximum", 2, |_, given| chosen("maximum", given.value(1), given.value(0))),
-    function("minimum", 2, |_, given| chosen("minimum", given.value(1), given.value(0))),
+    function("maximum", 2, |_, given| min_or_max("maximum", given.value(1), given.value(0))),
+    function("minimum", 2, |_, given| min_or_max("minimum", given.value(1), given.value(0))),
     function("modulo", 2, |_, given| calculate("modulo", given.value(1), given.value(0))),
     function("multiply", 2, |_, given| calculate("multiply", given.value(1), given.value(0))),
     function("subtract", 2, |_, given| calculate("subtract", given.value(1), given.value(0))),
 ];
 
-fn bound(value: &Value) -> Result<i64, Refusal> {
+fn bound(value: &Value) -> Result<i64, FunctionError> {
     match value {
         Value::Int(number) => Ok(*number),
         Value::Uint(number) => Ok(i64::try_from(*number).unwrap_or(i64::MAX)),
@@ -40,12 +40,12 @@ fn as_float(value: &Value) -> Option<f64> {
     }
 }
 
-fn unknown(name: &str, value: &Value) -> Refusal {
-    format!("{name}: unknown type for {} ({})", go::quote(&shown(value)), value.type_name()).into()
+fn unknown(name: &str, value: &Value) -> FunctionError {
+    format!("{name}: unknown type for {} ({})", go::quote(&format_value(value)), value.type_name()).into()
 }
 
 /// Integer operands give an integer result, which wraps on overflow as in Go.
-fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, Refusal> {
+fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, FunctionError> {
     let (Some(one_float), Some(other_float)) = (as_float(one), as_float(other)) else {
         return Err(unknown(name, if as_float(one).is_none() { one } else { other }));
     };
@@ -78,7 +78,7 @@ fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, Refusal> {
     Ok(if are_unsigned { Value::Uint(result as u64) } else { Value::Int(result) })
 }
 
-fn chosen(name: &str, one: &Value, other: &Value) -> Result<Value, Refusal> {
+fn min_or_max(name: &str, one: &Value, other: &Value) -> Result<Value, FunctionError> {
     let (Some(first), Some(second)) = (as_float(one), as_float(other)) else {
         return Err(unknown(name, if as_float(one).is_none() { one } else { other }));
     };

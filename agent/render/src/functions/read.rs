@@ -6,7 +6,7 @@ use super::arguments::Arguments;
 use super::{ANY, Function, Scope, function, variadic};
 use crate::answer::field_text;
 use crate::dependency::Dependency;
-use crate::language::{Refusal, Value};
+use crate::language::{FunctionError, Value};
 
 pub const FUNCTIONS: &[Function] = &[
     variadic("caLeaf", 0, 1, |scope, given| match given.count() {
@@ -66,22 +66,22 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("tree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, false)),
     // Functions of other products or editions return a specific error instead of being undefined.
-    variadic("exportedServices", 0, ANY, |_, _| enterprise()),
-    variadic("importedServices", 0, ANY, |_, _| enterprise()),
-    variadic("partitions", 0, ANY, |_, _| enterprise()),
-    variadic("nomadService", 0, ANY, |_, _| nomad()),
-    variadic("nomadServices", 0, ANY, |_, _| nomad()),
-    variadic("nomadVar", 0, ANY, |_, _| nomad()),
-    variadic("nomadVarExists", 0, ANY, |_, _| nomad()),
-    variadic("nomadVarList", 0, ANY, |_, _| nomad()),
-    variadic("nomadVarListSafe", 0, ANY, |_, _| nomad()),
+    variadic("exportedServices", 0, ANY, |_, _| enterprise_unsupported()),
+    variadic("importedServices", 0, ANY, |_, _| enterprise_unsupported()),
+    variadic("partitions", 0, ANY, |_, _| enterprise_unsupported()),
+    variadic("nomadService", 0, ANY, |_, _| nomad_unsupported()),
+    variadic("nomadServices", 0, ANY, |_, _| nomad_unsupported()),
+    variadic("nomadVar", 0, ANY, |_, _| nomad_unsupported()),
+    variadic("nomadVarExists", 0, ANY, |_, _| nomad_unsupported()),
+    variadic("nomadVarList", 0, ANY, |_, _| nomad_unsupported()),
+    variadic("nomadVarListSafe", 0, ANY, |_, _| nomad_unsupported()),
 ];
 
-fn enterprise() -> Result<Value, Refusal> {
+fn enterprise_unsupported() -> Result<Value, FunctionError> {
     Err("admin partitions are a Consul Enterprise feature that lictor does not support".into())
 }
 
-fn nomad() -> Result<Value, Refusal> {
+fn nomad_unsupported() -> Result<Value, FunctionError> {
     Err("Nomad is not supported: render this template with consul-template".into())
 }
 
@@ -96,7 +96,7 @@ impl Scope<'_> {
         known
     }
 
-    fn read_list(&mut self, dependency: Dependency) -> Result<Value, Refusal> {
+    fn read_list(&mut self, dependency: Dependency) -> Result<Value, FunctionError> {
         Ok(self.read(dependency).unwrap_or_else(|| Value::list([])))
     }
 
@@ -107,7 +107,7 @@ impl Scope<'_> {
     }
 }
 
-fn instances(scope: &mut Scope<'_>, given: &Arguments<'_>, is_mesh: bool) -> Result<Value, Refusal> {
+fn instances(scope: &mut Scope<'_>, given: &Arguments<'_>, is_mesh: bool) -> Result<Value, FunctionError> {
     let written = given.strings_from(0)?.join("|");
     if written.is_empty() {
         return Ok(Value::list([]));
@@ -126,7 +126,12 @@ fn is_key(key: &str) -> bool {
 }
 
 /// Returns the pairs under a prefix. With `must_be_some`, the render waits until there is at least one.
-fn pairs(scope: &mut Scope<'_>, prefix: &str, wanted: fn(&str) -> bool, must_be_some: bool) -> Result<Value, Refusal> {
+fn pairs(
+    scope: &mut Scope<'_>,
+    prefix: &str,
+    wanted: fn(&str) -> bool,
+    must_be_some: bool,
+) -> Result<Value, FunctionError> {
     if prefix.is_empty() {
         return Ok(Value::list([]));
     }

@@ -8,7 +8,7 @@ use agent_compat::go::quote;
 
 use super::arguments::Arguments;
 use super::{ANY, Function, Scope, variadic};
-use crate::language::{Refusal, Value, printf, shown};
+use crate::language::{FunctionError, Value, format_value, printf};
 
 pub const FUNCTIONS: &[Function] = &[
     variadic("spew_sdump", 0, ANY, |_, given| Ok(Value::from(dumped(given)))),
@@ -75,7 +75,7 @@ fn dump(value: &Value, depth: usize, out: &mut String) {
         }
         plain => {
             out.push_str(&open);
-            out.push_str(&shown(plain));
+            out.push_str(&format_value(plain));
         }
     }
 }
@@ -106,7 +106,7 @@ fn block<I>(
 }
 
 /// `printf`, but `%#v` prints types too.
-fn formatted(given: &Arguments<'_>) -> Result<Vec<u8>, Refusal> {
+fn formatted(given: &Arguments<'_>) -> Result<Vec<u8>, FunctionError> {
     let format = given.text(0)?;
     let (mut plain, mut values, mut rest, mut next) = (String::new(), given.0[1..].to_vec(), &*format, 0);
     while let Some((before, after)) = rest.split_once('%') {
@@ -118,7 +118,7 @@ fn formatted(given: &Arguments<'_>) -> Result<Vec<u8>, Refusal> {
         let mut length = flags;
         if is_typed && let Some(value) = values.get_mut(next) {
             let mut text = String::new();
-            typed(value, &mut text);
+            write_with_types(value, &mut text);
             *value = Value::from(text);
             plain.push('s');
             length += 1;
@@ -136,7 +136,7 @@ fn formatted(given: &Arguments<'_>) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Writes a value on one line, with the types of all nested values.
-fn typed(value: &Value, out: &mut String) {
+fn write_with_types(value: &Value, out: &mut String) {
     let _ = write!(out, "({})", value.type_name());
     let separated = |place: usize, out: &mut String| {
         if place > 0 {
@@ -148,7 +148,7 @@ fn typed(value: &Value, out: &mut String) {
             out.push('[');
             for (place, item) in items.iter().enumerate() {
                 separated(place, out);
-                typed(item, out);
+                write_with_types(item, out);
             }
             out.push(']');
         }
@@ -157,7 +157,7 @@ fn typed(value: &Value, out: &mut String) {
             for (place, (key, item)) in map.entries.iter().enumerate() {
                 separated(place, out);
                 let _ = write!(out, "{}:", key.name());
-                typed(item, out);
+                write_with_types(item, out);
             }
             out.push(']');
         }
@@ -166,10 +166,10 @@ fn typed(value: &Value, out: &mut String) {
             for (place, (name, item)) in record.shape.fields.iter().zip(&record.values).enumerate() {
                 separated(place, out);
                 let _ = write!(out, "{name}:");
-                typed(item, out);
+                write_with_types(item, out);
             }
             out.push('}');
         }
-        plain => out.push_str(&shown(plain)),
+        plain => out.push_str(&format_value(plain)),
     }
 }

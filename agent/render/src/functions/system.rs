@@ -1,6 +1,6 @@
 //! Functions that use the host's environment, clock, commands and addresses.
 
-use agent_compat::go::{Fault, format_time, strconv_error};
+use agent_compat::go::{StrconvError, format_time, strconv_error};
 
 use super::{ANY, FileToWrite, Function, function, variadic};
 use crate::language::Value;
@@ -51,7 +51,8 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     variadic("writeToFile", 5, 6, |scope, given| {
         let mode = given.text(3)?;
-        let mode = u32::from_str_radix(&mode, 8).map_err(|_| strconv_error("ParseUint", &mode, Fault::Syntax))?;
+        let mode =
+            u32::from_str_radix(&mode, 8).map_err(|_| strconv_error("ParseUint", &mode, StrconvError::Syntax))?;
         let last = given.count() - 1;
         let flags = if last == 5 { given.text(4)?.into_owned() } else { String::new() };
         let mut text = given.bytes(last)?.bytes().to_vec();

@@ -6,7 +6,7 @@ use regex::{Captures, Regex};
 use super::pattern::translate;
 use super::{Function, function};
 use crate::language::memory::{self, text_bytes_max};
-use crate::language::{Refusal, Value};
+use crate::language::{FunctionError, Value};
 
 /// The memory charged for each part of a split string.
 pub const PART_BYTES: usize = 64;
@@ -24,7 +24,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(text.split_inclusive('\n').flat_map(indented).collect::<String>()))
     }),
     function("join", 2, |_, given| Ok(Value::from(joined(given.list(1)?, given.bytes(0)?.bytes())?))),
-    function("regexMatch", 2, |_, given| Ok(Value::Bool(expression(&given.text(0)?)?.is_match(&given.text(1)?)))),
+    function("regexMatch", 2, |_, given| Ok(Value::Bool(compile_regex(&given.text(0)?)?.is_match(&given.text(1)?)))),
     function("regexReplaceAll", 3, |_, given| {
         Ok(Value::from(replaced_by_pattern(&given.text(0)?, &given.text(2)?, &given.text(1)?)?))
     }),
@@ -54,7 +54,7 @@ pub const FUNCTIONS: &[Function] = &[
 ];
 
 /// Rejects a result that would exceed the string size limit, before it is allocated.
-fn within_limit(length: usize) -> Result<(), Refusal> {
+fn within_limit(length: usize) -> Result<(), FunctionError> {
     match length > text_bytes_max() {
         true => Err(format!("the result has more than {} bytes, which is the limit", text_bytes_max()).into()),
         false => Ok(()),
@@ -65,7 +65,7 @@ fn within_limit(length: usize) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// An item is not a string, or the result is too long. The length limit also applies to the functions below.
-pub fn joined(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, Refusal> {
+pub fn joined(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, FunctionError> {
     let mut out = Vec::new();
     for (place, item) in items.iter().enumerate() {
         if place > 0 {
@@ -81,15 +81,15 @@ pub fn joined(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Replaces the first `count` occurrences of `from` with `to`.
-pub fn replaced(text: &str, from: &str, to: &str, count: usize) -> Result<String, Refusal> {
+pub fn replaced(text: &str, from: &str, to: &str, count: usize) -> Result<String, FunctionError> {
     let found = text.matches(from).count().min(count);
     within_limit(text.len().saturating_add(found.saturating_mul(to.len())))?;
     Ok(text.replacen(from, to, count))
 }
 
 /// Replaces all matches of a regular expression. `$1` in `to` expands to the first capture group.
-pub fn replaced_by_pattern(pattern: &str, text: &str, to: &str) -> Result<String, Refusal> {
-    let (pattern, mut length) = (expression(pattern)?, text.len());
+pub fn replaced_by_pattern(pattern: &str, text: &str, to: &str) -> Result<String, FunctionError> {
+    let (pattern, mut length) = (compile_regex(pattern)?, text.len());
     let (mut refused, references) = (Ok(()), to.matches('$').count());
     let new = pattern.replace_all(text, |found: &Captures<'_>| {
         let mut new = String::new();
@@ -117,7 +117,7 @@ pub fn split(text: &str, separator: &str) -> Vec<String> {
 ///
 /// # Errors
 /// The expression is invalid. The message matches Go's and quotes the expression.
-pub fn expression(written: &str) -> Result<Regex, Refusal> {
+pub fn compile_regex(written: &str) -> Result<Regex, FunctionError> {
     go::regex(&translate(written)).map_err(|reason| format!("error parsing regexp: {reason}: `{written}`").into())
 }
 

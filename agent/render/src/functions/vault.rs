@@ -7,7 +7,7 @@ use agent_compat::go;
 use super::arguments::Arguments;
 use super::{ANY, Function, Scope, variadic};
 use crate::dependency::Dependency;
-use crate::language::{Refusal, Value};
+use crate::language::{FunctionError, Value};
 use crate::vault::{Operation, VaultQuery};
 
 pub const FUNCTIONS: &[Function] = &[
@@ -22,7 +22,7 @@ pub const FUNCTIONS: &[Function] = &[
     variadic("secrets", 1, 1, |scope, given| Ok(read(scope, given, Operation::List)?.unwrap_or(Value::list([])))),
 ];
 
-fn read(scope: &mut Scope<'_>, given: &Arguments<'_>, operation: Operation) -> Result<Option<Value>, Refusal> {
+fn read(scope: &mut Scope<'_>, given: &Arguments<'_>, operation: Operation) -> Result<Option<Value>, FunctionError> {
     if !scope.options.has_vault {
         return Err("Vault is not configured: add a vault block with an address".into());
     }

@@ -9,10 +9,10 @@ use agent_compat::go;
 use super::compare::{equal, order};
 use super::print::print_all;
 use super::value::{Key, Value};
-use super::{Refusal, printf};
+use super::{FunctionError, printf};
 
 /// The signature of a built-in function.
-type Function = fn(&[Value]) -> Result<Value, Refusal>;
+type Function = fn(&[Value]) -> Result<Value, FunctionError>;
 
 /// The functions, sorted by name, each with its minimum number of arguments and whether it accepts more.
 const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
@@ -31,7 +31,7 @@ const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
     ("print", 0, true, |values| Ok(Value::from(print_all(values)))),
     ("printf", 1, true, |values| match &values[0] {
         Value::Text(format) => Ok(Value::from(printf(format.bytes(), &values[1..]))),
-        other => Err(Refusal::Call(format!("wrong type for value; expected string; got {}", other.type_name()))),
+        other => Err(FunctionError::Call(format!("wrong type for value; expected string; got {}", other.type_name()))),
     }),
     ("println", 0, true, println),
     ("slice", 1, true, slice),
@@ -50,20 +50,22 @@ fn find(name: &str) -> Option<&'static (&'static str, usize, bool, Function)> {
 /// Calls a built-in function.
 ///
 /// # Errors
-/// As [`Refusal`].
-pub fn call(name: &str, values: &[Value]) -> Result<Value, Refusal> {
+/// As [`FunctionError`].
+pub fn call(name: &str, values: &[Value]) -> Result<Value, FunctionError> {
     let Some((_, least, takes_more, function)) = find(name) else {
-        return Err(Refusal::Call(format!("function {} not defined", go::quote(name))));
+        return Err(FunctionError::Call(format!("function {} not defined", go::quote(name))));
     };
     let got = values.len();
     if got < *least || !takes_more && got > *least {
         let least_word = if *takes_more { "at least " } else { "" };
-        return Err(Refusal::Call(format!("wrong number of args for {name}: want {least_word}{least} got {got}")));
+        return Err(FunctionError::Call(format!(
+            "wrong number of args for {name}: want {least_word}{least} got {got}"
+        )));
     }
     function(values)
 }
 
-fn eq(values: &[Value]) -> Result<Value, Refusal> {
+fn eq(values: &[Value]) -> Result<Value, FunctionError> {
     let (first, others) = (&values[0], &values[1..]);
     if others.is_empty() {
         return Err("missing argument for comparison".into());
@@ -76,11 +78,11 @@ fn eq(values: &[Value]) -> Result<Value, Refusal> {
     Ok(Value::Bool(false))
 }
 
-fn compared(values: &[Value], holds: fn(Ordering) -> bool) -> Result<Value, Refusal> {
+fn compared(values: &[Value], holds: fn(Ordering) -> bool) -> Result<Value, FunctionError> {
     Ok(Value::Bool(order(&values[0], &values[1]).map(holds)?))
 }
 
-fn len(values: &[Value]) -> Result<Value, Refusal> {
+fn len(values: &[Value]) -> Result<Value, FunctionError> {
     let length = match &values[0] {
         Value::Text(text) => text.bytes().len(),
         Value::List(items) => items.len(),
@@ -91,11 +93,11 @@ fn len(values: &[Value]) -> Result<Value, Refusal> {
     Ok(Value::Int(i64::try_from(length).unwrap_or(i64::MAX)))
 }
 
-fn index(values: &[Value]) -> Result<Value, Refusal> {
+fn index(values: &[Value]) -> Result<Value, FunctionError> {
     values[1..].iter().try_fold(values[0].clone(), |value, index| match &value {
         Value::Absent | Value::Nil => Err("index of untyped nil".into()),
-        Value::List(items) => Ok(items[place(index, items.len())?].clone()),
-        Value::Text(text) => Ok(Value::Int(i64::from(text.bytes()[place(index, text.bytes().len())?]))),
+        Value::List(items) => Ok(items[checked_index(index, items.len())?].clone()),
+        Value::Text(text) => Ok(Value::Int(i64::from(text.bytes()[checked_index(index, text.bytes().len())?]))),
         Value::Map(map) => {
             let key = match index {
                 Value::Text(text) => Key::Text(text.clone()),
@@ -109,7 +111,7 @@ fn index(values: &[Value]) -> Result<Value, Refusal> {
 }
 
 /// Converts an index and checks it against `length`.
-fn place(index: &Value, length: usize) -> Result<usize, Refusal> {
+fn checked_index(index: &Value, length: usize) -> Result<usize, FunctionError> {
     let place = bound(index)?;
     match place < length {
         true => Ok(place),
@@ -117,7 +119,7 @@ fn place(index: &Value, length: usize) -> Result<usize, Refusal> {
     }
 }
 
-fn bound(index: &Value) -> Result<usize, Refusal> {
+fn bound(index: &Value) -> Result<usize, FunctionError> {
     match index {
         Value::Int(number) => usize::try_from(*number).map_err(|_| format!("index out of range: {number}").into()),
         Value::Uint(number) => usize::try_from(*number).map_err(|_| format!("index out of range: {number}").into()),
@@ -126,7 +128,7 @@ fn bound(index: &Value) -> Result<usize, Refusal> {
     }
 }
 
-fn slice(values: &[Value]) -> Result<Value, Refusal> {
+fn slice(values: &[Value]) -> Result<Value, FunctionError> {
     let length = match &values[0] {
         Value::Text(text) => text.bytes().len(),
         Value::List(items) => items.len(),
@@ -155,9 +157,9 @@ fn slice(values: &[Value]) -> Result<Value, Refusal> {
     })
 }
 
-fn println(values: &[Value]) -> Result<Value, Refusal> {
+fn println(values: &[Value]) -> Result<Value, FunctionError> {
     let mut out = Vec::new();
-    super::print::separated(values.iter(), &mut out, super::print::print_within);
+    super::print::separated(values.iter(), &mut out, super::print::print_nested);
     out.push(b'\n');
     Ok(Value::from(out))
 }

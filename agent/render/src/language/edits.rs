@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::value::{DEPTH_MAX, Value, too_deep};
+use super::value::{DEPTH_MAX, Value, too_deep_message};
 
 /// The most values that one lookup visits. Maps that refer to each other can expand exponentially.
 const VISITS_MAX: usize = 1_000_000;
@@ -44,7 +44,7 @@ impl Edits {
     fn visit(&self, value: &Value, depth: usize, visits: &mut usize) -> Result<Value, String> {
         *visits += 1;
         if depth > DEPTH_MAX {
-            return Err(too_deep());
+            return Err(too_deep_message());
         }
         if *visits > VISITS_MAX {
             return Err(format!("the modified map has more than {VISITS_MAX} values, which is the limit"));

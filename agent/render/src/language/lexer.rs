@@ -55,7 +55,7 @@ pub struct SpannedToken {
 
 /// Tokenizes an action from `start`. Returns the tokens, the offset after the closing delimiter, and whether to trim
 /// the following whitespace. An error is returned as the last token, because an earlier token may be wrong too.
-pub fn words(source: &str, start: usize, closing: &str) -> (Vec<SpannedToken>, usize, bool) {
+pub fn tokenize_action(source: &str, start: usize, closing: &str) -> (Vec<SpannedToken>, usize, bool) {
     let mut lexer = Lexer { source, at: start };
     let mut found = Vec::new();
     let mut depth = 0_usize;

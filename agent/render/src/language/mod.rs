@@ -17,7 +17,7 @@ mod run;
 mod tree;
 mod value;
 
-pub use print::{print, print_all, shown};
+pub use print::{format_value, print, print_all};
 pub use printf::printf;
 pub use value::{Key, Map, Record, Shape, Text, Value, record_matches};
 
@@ -57,22 +57,22 @@ pub struct TemplateError(pub(crate) String);
 
 /// The error of a function call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum FunctionError {
     /// The call is invalid: the arguments have the wrong number or type.
     Call(String),
     /// The function ran and failed.
     Failed(String),
 }
 
-impl From<String> for Refusal {
-    fn from(reason: String) -> Refusal {
-        Refusal::Failed(reason)
+impl From<String> for FunctionError {
+    fn from(reason: String) -> FunctionError {
+        FunctionError::Failed(reason)
     }
 }
 
-impl From<&str> for Refusal {
-    fn from(reason: &str) -> Refusal {
-        Refusal::Failed(reason.to_owned())
+impl From<&str> for FunctionError {
+    fn from(reason: &str) -> FunctionError {
+        FunctionError::Failed(reason.to_owned())
     }
 }
 
@@ -85,8 +85,8 @@ pub trait Functions {
     /// `[].Method` and `time.Method`, and take the receiver as an argument.
     ///
     /// # Errors
-    /// As [`Refusal`].
-    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, Refusal>;
+    /// As [`FunctionError`].
+    fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError>;
 
     /// The name of the function that runs a template from the same source and returns its output; empty for none.
     fn execute_template(&self) -> &'static str {

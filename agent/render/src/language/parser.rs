@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use agent_compat::go;
 
-use super::lexer::{SpannedToken, Token, is_space, words};
+use super::lexer::{SpannedToken, Token, is_space, tokenize_action};
 use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
 use super::{Delimiters, TemplateError};
 
@@ -40,7 +40,7 @@ pub fn parse(
         depth: 0,
         defined: Templates::new(),
     };
-    let read = parser.pieces(false).and_then(|(nodes, _)| parser.add(name, nodes, 0));
+    let read = parser.parse_nodes(false).and_then(|(nodes, _)| parser.add(name, nodes, 0));
     read.map_err(|(place, message)| {
         let line = 1 + source[..place.min(source.len())].matches('\n').count();
         TemplateError(format!("template: {name}:{line}: {message}"))
@@ -49,11 +49,11 @@ pub fn parse(
 }
 
 /// A source offset and an error message.
-type Mistake = (usize, String);
+type SyntaxError = (usize, String);
 
 /// The terminator of a node list.
 #[derive(Debug, PartialEq)]
-enum Close {
+enum Terminator {
     Source,
     End,
     Else,
@@ -80,7 +80,7 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     /// Parses nodes up to the enclosing block's `end` or `else`, or to the end of the source.
-    fn pieces(&mut self, is_inner: bool) -> Result<(Vec<Node>, Close), Mistake> {
+    fn parse_nodes(&mut self, is_inner: bool) -> Result<(Vec<Node>, Terminator), SyntaxError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err((self.at, format!("actions are nested more than {DEPTH_MAX} levels deep")));
@@ -91,12 +91,12 @@ impl Parser<'_> {
                 if is_inner {
                     return Err((self.at, "unexpected EOF".to_owned()));
                 }
-                break Close::Source;
+                break Terminator::Source;
             }
-            let place = self.place();
+            let place = self.next_token_offset();
             let end = match self.keyword().as_deref() {
-                Some("end") => Close::End,
-                Some("else") => Close::Else,
+                Some("end") => Terminator::End,
+                Some("else") => Terminator::Else,
                 _ => {
                     pieces.extend(self.action()?);
                     continue;
@@ -104,7 +104,7 @@ impl Parser<'_> {
             };
             self.next += 1;
             if !is_inner {
-                let word = if end == Close::End { "end" } else { "else" };
+                let word = if end == Terminator::End { "end" } else { "else" };
                 return Err((place, format!("unexpected {{{{{word}}}}}")));
             }
             break end;
@@ -114,7 +114,7 @@ impl Parser<'_> {
     }
 
     /// Consumes the text before the next action and tokenizes that action. Returns whether there is one.
-    fn text(&mut self, pieces: &mut Vec<Node>) -> Result<bool, Mistake> {
+    fn text(&mut self, pieces: &mut Vec<Node>) -> Result<bool, SyntaxError> {
         loop {
             let mut start = self.at;
             if self.trims {
@@ -142,13 +142,13 @@ impl Parser<'_> {
                 self.skip_comment(self.source.len() - comment.len())?;
                 continue;
             }
-            let (words, end, trims) = words(self.source, inner, &self.delimiters.right);
+            let (words, end, trims) = tokenize_action(self.source, inner, &self.delimiters.right);
             (self.words, self.next, self.at, self.trims) = (words, 0, end, trims);
             return Ok(true);
         }
     }
 
-    fn skip_comment(&mut self, start: usize) -> Result<(), Mistake> {
+    fn skip_comment(&mut self, start: usize) -> Result<(), SyntaxError> {
         let rest = &self.source[start..];
         let length = rest[2..].find("*/").ok_or((start, "unclosed comment".to_owned()))? + 4;
         let behind = &rest[length..];
@@ -172,11 +172,11 @@ impl Parser<'_> {
         }
     }
 
-    fn action(&mut self) -> Result<Option<Node>, Mistake> {
-        let place = self.place();
+    fn action(&mut self) -> Result<Option<Node>, SyntaxError> {
+        let place = self.next_token_offset();
         let Some(keyword) = self.keyword() else {
             let pipeline = self.pipeline("command")?;
-            self.no_more("command")?;
+            self.expect_end_of_action("command")?;
             return Ok(Some(Node::Action(pipeline)));
         };
         self.next += 1;
@@ -185,7 +185,7 @@ impl Parser<'_> {
             "with" => self.branch("with").map(Node::With).map(Some),
             "range" => self.branch("range").map(Node::Range).map(Some),
             "break" | "continue" => {
-                self.no_more(&format!("{{{{{keyword}}}}}"))?;
+                self.expect_end_of_action(&format!("{{{{{keyword}}}}}"))?;
                 if self.loops == 0 {
                     return Err((place, format!("{{{{{keyword}}}}} outside {{{{range}}}}")));
                 }
@@ -198,53 +198,53 @@ impl Parser<'_> {
         }
     }
 
-    fn call(&mut self, place: usize) -> Result<Node, Mistake> {
+    fn call(&mut self, place: usize) -> Result<Node, SyntaxError> {
         let name = self.quoted_name("template clause")?;
         let data = match self.words.get(self.next) {
             None => None,
             Some(_) => Some(self.pipeline("template clause")?),
         };
-        self.no_more("template clause")?;
-        Ok(Node::Call { name, data, at: Span::new(place, self.end_of_words()) })
+        self.expect_end_of_action("template clause")?;
+        Ok(Node::Call { name, data, at: Span::new(place, self.end_of_tokens()) })
     }
 
-    fn define(&mut self) -> Result<(), Mistake> {
-        let place = self.place();
+    fn define(&mut self) -> Result<(), SyntaxError> {
+        let place = self.next_token_offset();
         if self.depth > 1 {
             return Err((place, "unexpected <define> in command".to_owned()));
         }
         let name = self.quoted_name("define clause")?;
-        self.no_more("define clause")?;
-        let nodes = self.apart(place, "define clause")?;
+        self.expect_end_of_action("define clause")?;
+        let nodes = self.parse_definition_body(place, "define clause")?;
         self.add(&name, nodes, place)
     }
 
-    fn block(&mut self, place: usize) -> Result<Node, Mistake> {
+    fn block(&mut self, place: usize) -> Result<Node, SyntaxError> {
         let name = self.quoted_name("block clause")?;
         let data = self.pipeline("block clause")?;
-        self.no_more("block clause")?;
-        let at = Span::new(place, self.end_of_words());
-        let nodes = self.apart(place, "block clause")?;
+        self.expect_end_of_action("block clause")?;
+        let at = Span::new(place, self.end_of_tokens());
+        let nodes = self.parse_definition_body(place, "block clause")?;
         self.add(&name, nodes, place)?;
         Ok(Node::Call { name, data: Some(data), at })
     }
 
     /// Parses the body of a nested template definition, which cannot see the enclosing variables.
-    fn apart(&mut self, place: usize, context: &str) -> Result<Vec<Node>, Mistake> {
+    fn parse_definition_body(&mut self, place: usize, context: &str) -> Result<Vec<Node>, SyntaxError> {
         let variables = std::mem::replace(&mut self.variables, vec![String::new()]);
         let loops = std::mem::take(&mut self.loops);
-        let (nodes, end) = self.pieces(true)?;
-        self.no_more("end clause")?;
+        let (nodes, end) = self.parse_nodes(true)?;
+        self.expect_end_of_action("end clause")?;
         (self.variables, self.loops) = (variables, loops);
         match end {
-            Close::End => Ok(nodes),
-            Close::Else | Close::Source => Err((place, format!("unexpected {{{{else}}}} in {context}"))),
+            Terminator::End => Ok(nodes),
+            Terminator::Else | Terminator::Source => Err((place, format!("unexpected {{{{else}}}} in {context}"))),
         }
     }
 
     /// Defines a template. A whitespace-only definition does not replace an existing one. Two nonempty definitions are
     /// an error.
-    fn add(&mut self, name: &str, nodes: Vec<Node>, place: usize) -> Result<(), Mistake> {
+    fn add(&mut self, name: &str, nodes: Vec<Node>, place: usize) -> Result<(), SyntaxError> {
         let is_empty = |nodes: &[Node]| {
             nodes.iter().all(|node| matches!(node, Node::Text(at) if self.source[at.start..at.end].trim().is_empty()))
         };
@@ -258,7 +258,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn quoted_name(&mut self, context: &str) -> Result<String, Mistake> {
+    fn quoted_name(&mut self, context: &str) -> Result<String, SyntaxError> {
         match self.words.get(self.next).map(|word| word.token.clone()) {
             Some(Token::Text(name)) => {
                 self.next += 1;
@@ -269,18 +269,18 @@ impl Parser<'_> {
     }
 
     /// Parses the part common to `if`, `with` and `range`.
-    fn branch(&mut self, keyword: &str) -> Result<Branch, Mistake> {
+    fn branch(&mut self, keyword: &str) -> Result<Branch, SyntaxError> {
         let known = self.variables.len();
         let test = self.pipeline(keyword)?;
-        self.no_more(keyword)?;
+        self.expect_end_of_action(keyword)?;
         let is_loop = keyword == "range";
         self.loops += usize::from(is_loop);
-        let (then, end) = self.pieces(true)?;
+        let (then, end) = self.parse_nodes(true)?;
         self.loops -= usize::from(is_loop);
         let otherwise = match end {
-            Close::Else => self.otherwise(keyword)?,
-            Close::End | Close::Source => {
-                self.no_more("end clause")?;
+            Terminator::Else => self.parse_else(keyword)?,
+            Terminator::End | Terminator::Source => {
+                self.expect_end_of_action("end clause")?;
                 Vec::new()
             }
         };
@@ -289,7 +289,7 @@ impl Parser<'_> {
     }
 
     /// Parses an `else` branch, which may be another `if` or `with` that shares the same `end`.
-    fn otherwise(&mut self, keyword: &str) -> Result<Vec<Node>, Mistake> {
+    fn parse_else(&mut self, keyword: &str) -> Result<Vec<Node>, SyntaxError> {
         match (keyword, self.keyword().as_deref()) {
             ("if", Some("if")) => {
                 self.next += 1;
@@ -300,19 +300,19 @@ impl Parser<'_> {
                 self.nested(|parser| parser.branch("with").map(Node::With))
             }
             _ => {
-                self.no_more("else clause")?;
+                self.expect_end_of_action("else clause")?;
                 let place = self.at;
-                let (nodes, end) = self.pieces(true)?;
-                if end == Close::Else {
+                let (nodes, end) = self.parse_nodes(true)?;
+                if end == Terminator::Else {
                     return Err((place, "expected end; found {{else}}".to_owned()));
                 }
-                self.no_more("end clause")?;
+                self.expect_end_of_action("end clause")?;
                 Ok(nodes)
             }
         }
     }
 
-    fn nested(&mut self, read: impl FnOnce(&mut Self) -> Result<Node, Mistake>) -> Result<Vec<Node>, Mistake> {
+    fn nested(&mut self, read: impl FnOnce(&mut Self) -> Result<Node, SyntaxError>) -> Result<Vec<Node>, SyntaxError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err((self.at, format!("actions are nested more than {DEPTH_MAX} levels deep")));
@@ -323,9 +323,9 @@ impl Parser<'_> {
     }
 
     /// Parses commands up to the end of the action or a closing parenthesis.
-    fn pipeline(&mut self, context: &str) -> Result<Pipeline, Mistake> {
-        let start = self.place();
-        let (variables, assigns) = self.declared(context)?;
+    fn pipeline(&mut self, context: &str) -> Result<Pipeline, SyntaxError> {
+        let start = self.next_token_offset();
+        let (variables, assigns) = self.parse_declarations(context)?;
         let mut commands: Vec<Command> = Vec::new();
         while let Some(word) = self.words.get(self.next).filter(|word| word.token != Token::Close) {
             let place = word.at.start;
@@ -346,11 +346,11 @@ impl Parser<'_> {
             return Err((start, format!("missing value for {context}")));
         }
         self.variables.extend(variables.iter().filter(|_| !assigns).cloned());
-        Ok(Pipeline { variables, assigns, commands, at: Span::new(start, self.end_of_last()) })
+        Ok(Pipeline { variables, assigns, commands, at: Span::new(start, self.end_of_previous_token()) })
     }
 
     /// Parses the variables before `:=` or `=`. A loop may have two.
-    fn declared(&mut self, context: &str) -> Result<(Vec<String>, bool), Mistake> {
+    fn parse_declarations(&mut self, context: &str) -> Result<(Vec<String>, bool), SyntaxError> {
         let mut ahead = self.next;
         let mut names = Vec::new();
         while let Some(Token::Variable(name)) = self.words.get(ahead).map(|word| &word.token) {
@@ -363,7 +363,7 @@ impl Parser<'_> {
                 Some(sign @ (Token::Declare | Token::Assign)) => {
                     let assigns = *sign == Token::Assign;
                     if assigns {
-                        names.iter().try_for_each(|name| self.known(name))?;
+                        names.iter().try_for_each(|name| self.require_declared(name))?;
                     }
                     self.next = ahead + 2;
                     return Ok((names, assigns));
@@ -374,14 +374,16 @@ impl Parser<'_> {
         Ok((Vec::new(), false))
     }
 
-    fn known(&self, variable: &str) -> Result<(), Mistake> {
+    fn require_declared(&self, variable: &str) -> Result<(), SyntaxError> {
         match self.variables.iter().any(|known| known == variable) {
             true => Ok(()),
-            false => Err((self.place(), format!("undefined variable {}", go::quote(&format!("${variable}"))))),
+            false => {
+                Err((self.next_token_offset(), format!("undefined variable {}", go::quote(&format!("${variable}")))))
+            }
         }
     }
 
-    fn command(&mut self) -> Result<Command, Mistake> {
+    fn command(&mut self) -> Result<Command, SyntaxError> {
         let mut operands: Vec<Operand> = Vec::new();
         while let Some(word) = self.words.get(self.next) {
             if matches!(word.token, Token::Pipe | Token::Close) {
@@ -396,9 +398,9 @@ impl Parser<'_> {
     }
 
     /// Parses a term and the field accesses directly after it.
-    fn operand(&mut self) -> Result<Operand, Mistake> {
+    fn operand(&mut self) -> Result<Operand, SyntaxError> {
         let term = self.term()?;
-        let behind = self.place();
+        let behind = self.next_token_offset();
         let mut fields = Vec::new();
         while let Some(SpannedToken { token: Token::Field(name), is_apart: false, .. }) = self.words.get(self.next) {
             fields.push(name.clone());
@@ -407,7 +409,7 @@ impl Parser<'_> {
         if fields.is_empty() {
             return Ok(term);
         }
-        let mut at = Span::new(term.at.start, self.end_of_last());
+        let mut at = Span::new(term.at.start, self.end_of_previous_token());
         let kind = match term.kind {
             Kind::Field(mut names) => {
                 names.append(&mut fields);
@@ -429,7 +431,7 @@ impl Parser<'_> {
         Ok(Operand { kind, at })
     }
 
-    fn term(&mut self) -> Result<Operand, Mistake> {
+    fn term(&mut self) -> Result<Operand, SyntaxError> {
         let Some(word) = self.words.get(self.next).cloned() else { return Err(self.unexpected("operand")) };
         let kind = match word.token {
             Token::Name(name) => match name.as_str() {
@@ -441,7 +443,7 @@ impl Parser<'_> {
             },
             Token::Field(name) => Kind::Field(vec![name]),
             Token::Variable(name) => {
-                self.known(&name)?;
+                self.require_declared(&name)?;
                 Kind::Variable(name, Vec::new())
             }
             Token::Text(text) => Kind::Text(text),
@@ -473,11 +475,11 @@ impl Parser<'_> {
     }
 
     /// Fails if the action has remaining tokens.
-    fn no_more(&self, context: &str) -> Result<(), Mistake> {
+    fn expect_end_of_action(&self, context: &str) -> Result<(), SyntaxError> {
         if self.next < self.words.len() { Err(self.unexpected(context)) } else { Ok(()) }
     }
 
-    fn unexpected(&self, context: &str) -> Mistake {
+    fn unexpected(&self, context: &str) -> SyntaxError {
         let word = match self.words.get(self.next) {
             None => go::quote(&self.delimiters.right),
             Some(SpannedToken { token: Token::Error(reason), at, .. }) => return (at.start, reason.clone()),
@@ -489,20 +491,20 @@ impl Parser<'_> {
                 short => go::quote(short),
             },
         };
-        (self.place(), format!("unexpected {word} in {context}"))
+        (self.next_token_offset(), format!("unexpected {word} in {context}"))
     }
 
     /// The offset of the next token, or of the end of the action.
-    fn place(&self) -> usize {
-        self.words.get(self.next).map_or_else(|| self.end_of_words(), |word| word.at.start)
+    fn next_token_offset(&self) -> usize {
+        self.words.get(self.next).map_or_else(|| self.end_of_tokens(), |word| word.at.start)
     }
 
-    fn end_of_words(&self) -> usize {
+    fn end_of_tokens(&self) -> usize {
         self.words.last().map_or(self.at, |word| word.at.end)
     }
 
     /// The end offset of the previous token.
-    fn end_of_last(&self) -> usize {
+    fn end_of_previous_token(&self) -> usize {
         self.next.checked_sub(1).and_then(|last| self.words.get(last)).map_or(self.at, |word| word.at.end)
     }
 }

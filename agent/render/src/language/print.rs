@@ -8,7 +8,7 @@ use super::value::{Key, Value};
 pub fn print(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Absent | Value::Nil => out.extend_from_slice(b"<no value>"),
-        value => print_within(value, out),
+        value => print_nested(value, out),
     }
 }
 
@@ -21,21 +21,21 @@ pub fn print_all(values: &[Value]) -> Vec<u8> {
         if place > 0 && !is_text(value) && !is_text(&values[place - 1]) {
             out.push(b' ');
         }
-        print_within(value, &mut out);
+        print_nested(value, &mut out);
     }
     out
 }
 
 /// Formats a value as a string.
 #[must_use]
-pub fn shown(value: &Value) -> String {
+pub fn format_value(value: &Value) -> String {
     let mut out = Vec::new();
-    print_within(value, &mut out);
+    print_nested(value, &mut out);
     String::from_utf8_lossy(&out).into_owned()
 }
 
 /// Prints a value that is nested in another.
-pub fn print_within(value: &Value, out: &mut Vec<u8>) {
+pub fn print_nested(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Absent | Value::Nil => out.extend_from_slice(b"<nil>"),
         Value::Bool(on) => out.extend_from_slice(on.to_string().as_bytes()),
@@ -45,7 +45,7 @@ pub fn print_within(value: &Value, out: &mut Vec<u8>) {
         Value::Text(text) => out.extend_from_slice(text.bytes()),
         Value::List(items) => {
             out.push(b'[');
-            separated(items.iter(), out, print_within);
+            separated(items.iter(), out, print_nested);
             out.push(b']');
         }
         Value::Map(map) => {
@@ -53,16 +53,16 @@ pub fn print_within(value: &Value, out: &mut Vec<u8>) {
             separated(map.entries.iter(), out, |(key, item), out| {
                 print_key(key, out);
                 out.push(b':');
-                print_within(item, out);
+                print_nested(item, out);
             });
             out.push(b']');
         }
         // A type with a `String` method in Go prints that method's result.
-        Value::Record(record) if let Some(text) = record.get("String") => print_within(text, out),
+        Value::Record(record) if let Some(text) = record.get("String") => print_nested(text, out),
         Value::Record(record) => {
             // Most structs are pointers, which Go prints with `&`.
             out.extend_from_slice(if record.shape.name.starts_with('*') { b"&{" } else { b"{" });
-            separated(record.values.iter(), out, print_within);
+            separated(record.values.iter(), out, print_nested);
             out.push(b'}');
         }
         Value::Time(at) => out.extend_from_slice(format_time(*at, "2006-01-02 15:04:05.999 -0700 MST").as_bytes()),

@@ -3,7 +3,7 @@
 use agent_compat::go::{self, Notation, format_float};
 
 use super::memory::text_bytes_max;
-use super::print::{print_key, print_within, separated};
+use super::print::{print_key, print_nested, separated};
 use super::value::Value;
 
 /// The maximum width and precision, as in Go.
@@ -61,14 +61,14 @@ impl Printer<'_> {
             }
             rest = after;
         }
-        rest = self.chosen(rest);
+        rest = self.parse_argument_index(rest);
         (layout.width, rest) = self.size(rest);
         if let Some(after) = rest.strip_prefix(b".") {
-            let after = self.chosen(after);
+            let after = self.parse_argument_index(after);
             (layout.precision, rest) = self.size(after);
             layout.precision = Some(layout.precision.unwrap_or(0));
         }
-        rest = self.chosen(rest);
+        rest = self.parse_argument_index(rest);
         let letters = String::from_utf8_lossy(&rest[..rest.len().min(4)]).into_owned();
         let Some(verb) = letters.chars().next() else {
             self.out.extend_from_slice(b"%!(NOVERB)");
@@ -87,7 +87,7 @@ impl Printer<'_> {
     }
 
     /// Parses an optional `[n]`, which selects the next argument.
-    fn chosen<'t>(&mut self, text: &'t [u8]) -> &'t [u8] {
+    fn parse_argument_index<'t>(&mut self, text: &'t [u8]) -> &'t [u8] {
         let Some(inner) = text.strip_prefix(b"[") else { return text };
         let Some(end) = inner.iter().position(|byte| *byte == b']') else { return text };
         if let Some(place) = number(&inner[..end]).and_then(|place| place.checked_sub(1)) {
@@ -116,7 +116,7 @@ impl Printer<'_> {
             if place > 0 {
                 self.out.extend_from_slice(b", ");
             }
-            typed(value, &mut self.out);
+            print_with_type(value, &mut self.out);
         }
         self.out.push(b')');
     }
@@ -127,12 +127,12 @@ fn number(digits: &[u8]) -> Option<usize> {
 }
 
 /// Prints a value with its type, for error output.
-fn typed(value: &Value, out: &mut Vec<u8>) {
+fn print_with_type(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Absent | Value::Nil => out.extend_from_slice(b"<nil>"),
         value => {
             out.extend_from_slice(format!("{}=", value.type_name()).as_bytes());
-            print_within(value, out);
+            print_nested(value, out);
         }
     }
 }
@@ -175,7 +175,7 @@ fn print_verb(value: &Value, verb: char, layout: Layout, out: &mut Vec<u8>) {
         }
         other => {
             let mut written = Vec::new();
-            print_within(other, &mut written);
+            print_nested(other, &mut written);
             (verb == 'v').then_some(written)
         }
     };
@@ -186,7 +186,7 @@ fn print_verb(value: &Value, verb: char, layout: Layout, out: &mut Vec<u8>) {
         }
         None => {
             out.extend_from_slice(format!("%!{verb}(").as_bytes());
-            typed(value, out);
+            print_with_type(value, out);
             out.push(b')');
         }
     }
@@ -208,7 +208,7 @@ fn integer(number: i128, verb: char, layout: &Layout) -> Option<Vec<u8>> {
         _ => return None,
     };
     let prefix = if layout.sharp || verb == 'O' { prefix } else { "" };
-    let digits = zeros_before(&digits, layout.precision.unwrap_or(0));
+    let digits = zero_pad(&digits, layout.precision.unwrap_or(0));
     Some(signed(number < 0, &format!("{prefix}{digits}"), layout))
 }
 
@@ -235,11 +235,11 @@ fn signed(negative: bool, digits: &str, layout: &Layout) -> Vec<u8> {
         (false, false, false) => "",
     };
     let width = if layout.zero { layout.width.unwrap_or(0).saturating_sub(sign.len()) } else { 0 };
-    format!("{sign}{}", zeros_before(digits, width)).into_bytes()
+    format!("{sign}{}", zero_pad(digits, width)).into_bytes()
 }
 
 /// Pads digits with zeros to `width`. The standard library's formatting is limited to a width of 65,535.
-fn zeros_before(digits: &str, width: usize) -> String {
+fn zero_pad(digits: &str, width: usize) -> String {
     format!("{}{digits}", "0".repeat(width.saturating_sub(digits.len())))
 }
 

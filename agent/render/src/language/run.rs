@@ -6,8 +6,8 @@ use super::edits::Edits;
 use super::memory::{self, Charge, text_bytes_max};
 use super::redact::redact;
 use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
-use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, too_deep};
-use super::{Functions, MissingKey, Refusal, Template, TemplateError, builtin, print};
+use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, too_deep_message};
+use super::{FunctionError, Functions, MissingKey, Template, TemplateError, builtin, print};
 
 /// The maximum nesting depth of template calls and actions.
 const DEPTH_MAX: usize = 250;
@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 250;
 const STEPS_MAX: u64 = 50_000_000;
 
 /// The maximum number of source characters quoted in an error.
-const SHOWN_MAX: usize = 200;
+const QUOTED_CHARS_MAX: usize = 200;
 
 pub fn run(
     template: &Template,
@@ -69,7 +69,7 @@ impl<'t> Run<'t, '_> {
         let line = 1 + before.matches('\n').count();
         let column = before.len() - before.rfind('\n').map_or(0, |place| place + 1);
         let written = &source[at.start..at.end];
-        let shown = match written.char_indices().nth(SHOWN_MAX) {
+        let shown = match written.char_indices().nth(QUOTED_CHARS_MAX) {
             Some((end, _)) => format!("{}...", &written[..end]),
             None => written.to_owned(),
         };
@@ -234,7 +234,7 @@ impl<'t> Run<'t, '_> {
             }
             Value::Absent | Value::Nil => {}
             other => {
-                return self.fail(at, format!("range can't iterate over {}", print::shown(other)));
+                return self.fail(at, format!("range can't iterate over {}", print::format_value(other)));
             }
         }
         let flow = if any { Flow::On } else { self.nodes(&branch.otherwise, dot, at)? };
@@ -453,7 +453,7 @@ impl<'t> Run<'t, '_> {
         if let (Ok(arguments), false) = (&current, matches!(full_name, "len" | "index")) {
             self.check_printed_size(at, arguments)?;
         }
-        let given = current.map_err(Refusal::Failed).and_then(|arguments| match builtin::knows(full_name) {
+        let given = current.map_err(FunctionError::Failed).and_then(|arguments| match builtin::knows(full_name) {
             true => builtin::call(full_name, &arguments),
             false => self.functions.call(full_name, &arguments),
         });
@@ -463,13 +463,15 @@ impl<'t> Run<'t, '_> {
             Ok(Value::Text(text)) if text.bytes().len() > max => {
                 self.fail(at, format!("error calling {name}: the result has more than {max} bytes, which is the limit"))
             }
-            Ok(value) if value.depth() > NESTED_MAX => self.fail(at, format!("error calling {name}: {}", too_deep())),
+            Ok(value) if value.depth() > NESTED_MAX => {
+                self.fail(at, format!("error calling {name}: {}", too_deep_message()))
+            }
             Ok(value) => Ok(match arguments.first() {
                 Some(original) if self.functions.modifies_map(full_name) => self.edits.record(original, value),
                 _ => value,
             }),
-            Err(Refusal::Call(reason)) => self.fail(name_at, reason),
-            Err(Refusal::Failed(reason)) => self.fail(at, format!("error calling {name}: {reason}")),
+            Err(FunctionError::Call(reason)) => self.fail(name_at, reason),
+            Err(FunctionError::Failed(reason)) => self.fail(at, format!("error calling {name}: {reason}")),
         }
     }
 }

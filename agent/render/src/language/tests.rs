@@ -10,14 +10,14 @@ use crate::tests::cases;
 const CASES: &str = include_str!("../../../../tests/cases/template/language.txt");
 
 /// The functions that the cases were recorded with.
-struct Few;
+struct TestFunctions;
 
-impl Functions for Few {
+impl Functions for TestFunctions {
     fn knows(&self, name: &str) -> bool {
         ["list", "texts", "dict", "twice", "fails"].contains(&name)
     }
 
-    fn call(&mut self, name: &str, values: &[Value]) -> Result<Value, Refusal> {
+    fn call(&mut self, name: &str, values: &[Value]) -> Result<Value, FunctionError> {
         match (name, values) {
             ("list" | "texts", values) => Ok(Value::list(values.iter().cloned())),
             ("dict", values) => {
@@ -29,7 +29,7 @@ impl Functions for Few {
             }
             ("twice", [Value::Text(text)]) => Ok(Value::from(text.bytes().repeat(2))),
             ("twice", values) => {
-                Err(Refusal::Call(format!("wrong number of args for twice: want 1 got {}", values.len())))
+                Err(FunctionError::Call(format!("wrong number of args for twice: want 1 got {}", values.len())))
             }
             _ => Err("no luck".into()),
         }
@@ -37,8 +37,10 @@ impl Functions for Few {
 }
 
 fn run(source: &str) -> Result<String, String> {
-    let template = Template::parse("t", source, &Delimiters::default(), &Few).map_err(|error| error.to_string())?;
-    let printed = template.run(&Value::Absent, MissingKey::Zero, &mut Few).map_err(|error| error.to_string())?;
+    let template =
+        Template::parse("t", source, &Delimiters::default(), &TestFunctions).map_err(|error| error.to_string())?;
+    let printed =
+        template.run(&Value::Absent, MissingKey::Zero, &mut TestFunctions).map_err(|error| error.to_string())?;
     Ok(String::from_utf8_lossy(&printed).into_owned())
 }
 

@@ -192,7 +192,7 @@ impl Map {
     pub fn insert(&mut self, key: Key, value: Value) -> Result<(), String> {
         let depth = self.depth.max(1 + value.depth());
         if depth > DEPTH_MAX {
-            return Err(too_deep());
+            return Err(too_deep_message());
         }
         self.depth = depth;
         let key_bytes = key.value().printed_bytes();
@@ -209,7 +209,7 @@ impl Map {
 }
 
 /// The error message for values that are nested too deeply.
-pub fn too_deep() -> String {
+pub fn too_deep_message() -> String {
     format!("the value is nested more than {DEPTH_MAX} levels deep")
 }
 
@@ -248,11 +248,11 @@ impl PartialEq for Record {
     }
 }
 
-fn depth_around<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
+fn container_depth<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
     1 + values.into_iter().map(Value::depth).max().unwrap_or(0)
 }
 
-fn printed_bytes_around<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
+fn container_printed_bytes<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
     values.into_iter().map(Value::printed_bytes).fold(SCALAR_BYTES, usize::saturating_add)
 }
 
@@ -293,7 +293,7 @@ impl Value {
     pub fn list(items: impl IntoIterator<Item = Value>) -> Value {
         let mut charge = Charge::new(size_of::<List>());
         let items: Vec<Value> = items.into_iter().take_while(|_| charge.add(size_of::<Value>())).collect();
-        let (depth, printed_bytes) = (depth_around(&items), printed_bytes_around(&items));
+        let (depth, printed_bytes) = (container_depth(&items), container_printed_bytes(&items));
         Value::List(Arc::new(List { items, depth, printed_bytes, _charge: charge }))
     }
 
@@ -312,9 +312,9 @@ impl Value {
     /// A map whose missing keys yield `absent`.
     #[must_use]
     pub fn map_of(entries: BTreeMap<Key, Value>, absent: Value) -> Value {
-        let depth = depth_around(entries.values());
+        let depth = container_depth(entries.values());
         let key_bytes = entries.keys().map(|key| key.value().printed_bytes());
-        let printed_bytes = key_bytes.fold(printed_bytes_around(entries.values()), usize::saturating_add);
+        let printed_bytes = key_bytes.fold(container_printed_bytes(entries.values()), usize::saturating_add);
         let charge = Charge::new(size_of::<Map>() + entries.len().next_multiple_of(8) * ENTRY_BYTES);
         Value::Map(Arc::new(Map { entries, absent, depth, printed_bytes, charge, identity: Identity::new() }))
     }
@@ -323,8 +323,8 @@ impl Value {
     #[must_use]
     pub fn record(shape: &'static Shape, values: Vec<Value>) -> Value {
         debug_assert_eq!(shape.fields.len(), values.len(), "{}", shape.name);
-        let depth = depth_around(&values);
-        let (printed_bytes, _charge) = (printed_bytes_around(&values), Charge::new(size_of_val(&*values)));
+        let depth = container_depth(&values);
+        let (printed_bytes, _charge) = (container_printed_bytes(&values), Charge::new(size_of_val(&*values)));
         Value::Record(Arc::new(Record { shape, values, depth, printed_bytes, _charge }))
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use agent_compat::go::{Notation, format_float, format_time, int_literal, uint_literal};
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
-use crate::language::{Key, Value, shown};
+use crate::language::{Key, Value, format_value};
 
 /// Lines are folded at the first space after this column.
 const WIDTH: usize = 80;
@@ -44,7 +44,7 @@ fn members(value: &Value) -> Option<Vec<(String, Value)>> {
             };
             let mut entries: Vec<(&Key, &Value)> = map.entries.iter().collect();
             entries.sort_by(|(one, _), (other, _)| match (one, other) {
-                (Key::Text(one), Key::Text(other)) => natural(&one.chars(), &other.chars()),
+                (Key::Text(one), Key::Text(other)) => natural_cmp(&one.chars(), &other.chars()),
                 (one, other) => one.cmp(other),
             });
             Some(entries.into_iter().map(|(key, item)| (name(key), item.clone())).collect())
@@ -58,7 +58,7 @@ fn members(value: &Value) -> Option<Vec<(String, Value)>> {
 }
 
 /// Compares strings in natural order: embedded numbers by value, and letters after all other characters.
-fn natural(one: &str, other: &str) -> Ordering {
+fn natural_cmp(one: &str, other: &str) -> Ordering {
     let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
     let Some(place) = one.iter().zip(&other).position(|(one, other)| one != other) else {
         return one.len().cmp(&other.len());
@@ -203,7 +203,7 @@ fn style(text: &str, is_key: bool) -> Style {
         return if is_key || text.ends_with(' ') { Style::Double } else { Style::Literal };
     }
     // Double-quote a string that would otherwise be parsed as another type.
-    if !matches!(resolved(text), Value::Text(_)) || is_base_sixty(text) || is_date(text) {
+    if !matches!(resolve_plain_scalar(text), Value::Text(_)) || is_base_sixty(text) || is_date(text) {
         return Style::Double;
     }
     match is_plain {
@@ -244,20 +244,20 @@ fn quoted_key(key: &str) -> String {
     match style(key, true) {
         Style::Plain => out.push_str(key),
         Style::Single => out.push_str(&format!("'{}'", key.replace('\'', "''"))),
-        Style::Double | Style::Literal => double(key, 0, 0, false, &mut out),
+        Style::Double | Style::Literal => write_double_quoted(key, 0, 0, false, &mut out),
     }
     out
 }
 
 fn write_text(text: &str, indent: usize, column: usize, out: &mut String) {
     match style(text, false) {
-        Style::Plain => folded(text, indent, column, out),
+        Style::Plain => write_folded(text, indent, column, out),
         Style::Single => {
             out.push('\'');
-            folded(&text.replace('\'', "''"), indent, column + 1, out);
+            write_folded(&text.replace('\'', "''"), indent, column + 1, out);
             out.push('\'');
         }
-        Style::Double => double(text, indent, column, true, out),
+        Style::Double => write_double_quoted(text, indent, column, true, out),
         Style::Literal => {
             out.push('|');
             if text.starts_with([' ', '\n']) {
@@ -282,7 +282,7 @@ fn write_text(text: &str, indent: usize, column: usize, out: &mut String) {
 }
 
 /// Folds a line at a single space after the maximum width.
-fn folded(text: &str, indent: usize, mut column: usize, out: &mut String) {
+fn write_folded(text: &str, indent: usize, mut column: usize, out: &mut String) {
     let letters: Vec<char> = text.chars().collect();
     for (place, letter) in letters.iter().enumerate() {
         let is_lone = |place: usize| letters.get(place).is_some_and(|letter| *letter != ' ');
@@ -298,7 +298,7 @@ fn folded(text: &str, indent: usize, mut column: usize, out: &mut String) {
     }
 }
 
-fn double(text: &str, indent: usize, column: usize, may_break: bool, out: &mut String) {
+fn write_double_quoted(text: &str, indent: usize, column: usize, may_break: bool, out: &mut String) {
     out.push('"');
     let mut column = column + 1;
     let letters: Vec<char> = text.chars().collect();
@@ -356,7 +356,7 @@ pub fn read(text: &str) -> Result<Value, String> {
 }
 
 /// A list or map that is being parsed.
-enum Open {
+enum OpenCollection {
     List(Vec<Value>),
     /// The entries so far, the key awaiting its value, and the values merged with `<<`.
     Map(BTreeMap<Key, Value>, Option<Key>, Vec<Value>),
@@ -364,7 +364,7 @@ enum Open {
 
 #[derive(Default)]
 struct Builder {
-    open: Vec<(Open, usize)>,
+    open: Vec<(OpenCollection, usize)>,
     anchors: BTreeMap<usize, (Value, usize)>,
     values: usize,
     document: Option<Value>,
@@ -375,20 +375,20 @@ impl Builder {
         match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let is_text = style != ScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
-                let value = if is_text { Value::from(text.as_bytes()) } else { resolved(&text) };
+                let value = if is_text { Value::from(text.as_bytes()) } else { resolve_plain_scalar(&text) };
                 self.add(value, anchor, 1)
             }
             Event::Alias(anchor) => {
                 let (value, size) = self.anchors.get(&anchor).cloned().ok_or("unknown anchor")?;
                 self.add(value, 0, size)
             }
-            Event::SequenceStart(anchor, _) => self.open(Open::List(Vec::new()), anchor),
-            Event::MappingStart(anchor, _) => self.open(Open::Map(BTreeMap::new(), None, Vec::new()), anchor),
+            Event::SequenceStart(anchor, _) => self.open(OpenCollection::List(Vec::new()), anchor),
+            Event::MappingStart(anchor, _) => self.open(OpenCollection::Map(BTreeMap::new(), None, Vec::new()), anchor),
             Event::SequenceEnd | Event::MappingEnd => {
                 let Some((open, anchor)) = self.open.pop() else { return Ok(()) };
                 let value = match open {
-                    Open::List(items) => Value::list(items),
-                    Open::Map(mut entries, _, merged) => {
+                    OpenCollection::List(items) => Value::list(items),
+                    OpenCollection::Map(mut entries, _, merged) => {
                         for (key, item) in merged.iter().flat_map(merged_entries) {
                             entries.entry(key).or_insert(item);
                         }
@@ -403,7 +403,7 @@ impl Builder {
         }
     }
 
-    fn open(&mut self, open: Open, anchor: usize) -> Result<(), String> {
+    fn open(&mut self, open: OpenCollection, anchor: usize) -> Result<(), String> {
         if self.open.len() >= DEPTH_MAX {
             return Err(format!("the document is nested more than {DEPTH_MAX} levels deep"));
         }
@@ -421,8 +421,8 @@ impl Builder {
         }
         match self.open.last_mut() {
             None => self.document = Some(value),
-            Some((Open::List(items), _)) => items.push(value),
-            Some((Open::Map(entries, waiting, merged), _)) => match waiting.take() {
+            Some((OpenCollection::List(items), _)) => items.push(value),
+            Some((OpenCollection::Map(entries, waiting, merged), _)) => match waiting.take() {
                 None => *waiting = Some(key(&value)),
                 Some(key) if key == Key::from("<<") => merged.push(value),
                 Some(key) => _ = entries.insert(key, value),
@@ -454,12 +454,12 @@ fn key(value: &Value) -> Key {
     match value {
         Value::Int(number) => Key::Int(*number),
         Value::Text(text) => Key::Text(text.clone()),
-        other => Key::from(shown(other)),
+        other => Key::from(format_value(other)),
     }
 }
 
 /// Resolves an unquoted scalar to a typed value.
-fn resolved(text: &str) -> Value {
+fn resolve_plain_scalar(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Nil,
         "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => return Value::Bool(true),

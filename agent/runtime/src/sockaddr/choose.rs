@@ -9,14 +9,14 @@ use regex::Regex;
 use super::{Interface, number};
 
 /// A predicate on an address.
-pub(super) type Test = Box<dyn Fn(&Interface) -> bool>;
+pub(super) type AddressPredicate = Box<dyn Fn(&Interface) -> bool>;
 
-fn test(test: impl Fn(&Interface) -> bool + 'static) -> Test {
+fn test(test: impl Fn(&Interface) -> bool + 'static) -> AddressPredicate {
     Box::new(test)
 }
 
 /// Returns a selector's predicates. Alternatives that go-sockaddr evaluates in sequence get one predicate each.
-pub(super) fn criteria(key: &str, wanted: &str) -> Result<Vec<Test>, String> {
+pub(super) fn selector_predicates(key: &str, wanted: &str) -> Result<Vec<AddressPredicate>, String> {
     match key.to_ascii_lowercase().as_str() {
         "name" => regex(wanted).map(|name| vec![test(move |found| name.is_match(&found.name))]),
         "address" => regex(wanted).map(|address| vec![test(move |found| address.is_match(&found.with_prefix()))]),
@@ -29,7 +29,7 @@ pub(super) fn criteria(key: &str, wanted: &str) -> Result<Vec<Test>, String> {
     }
 }
 
-fn is_type(wanted: &str) -> Result<Test, String> {
+fn is_type(wanted: &str) -> Result<AddressPredicate, String> {
     let (mut ipv4, mut ipv6) = (false, false);
     for kind in wanted.to_ascii_lowercase().split('|') {
         match kind {
@@ -51,7 +51,7 @@ pub(super) const MULTICAST: u32 = 0x1000;
 
 /// Matches an interface that has all the flags, or an address of any of the kinds. Some names mean both a flag and a
 /// kind.
-fn has_flags(wanted: &str) -> Result<Test, String> {
+fn has_flags(wanted: &str) -> Result<AddressPredicate, String> {
     let mut bits = 0;
     let mut kinds: Vec<fn(&Interface) -> bool> = Vec::new();
     for name in wanted.to_ascii_lowercase().split('|') {
@@ -99,12 +99,12 @@ pub(super) fn is_special(found: &Interface) -> bool {
     is_in(found, SPECIAL_PURPOSE)
 }
 
-fn is_in_network(written: &str) -> Result<Test, String> {
+fn is_in_network(written: &str) -> Result<AddressPredicate, String> {
     let range = Cidr::parse(written).ok_or_else(|| format!("{written:?} is not a network in CIDR notation"))?;
     Ok(test(move |found| lies_in(found, range)))
 }
 
-fn is_of_rfc(number: &str) -> Result<Test, String> {
+fn is_of_rfc(number: &str) -> Result<AddressPredicate, String> {
     let known = RFCS.iter().find(|(rfc, _)| *rfc == number);
     let (_, networks) = known.ok_or_else(|| format!("filtering addresses by RFC {number} is not supported"))?;
     Ok(test(move |found| is_in(found, networks)))

@@ -14,21 +14,21 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::exposition::{Gauge, Labels};
-use super::metrics::{Metrics, RECEIVED_MAX};
+use super::metrics::{COLLECTOR_QUEUE_MAX, Metrics};
 use super::names::Naming;
 use crate::env::BoxFuture;
 
 /// How long values are batched before they are sent.
-const GATHER: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// How often gauges are sent.
-const GAUGES: Duration = Duration::from_secs(10);
+const GAUGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The timeout for resolving a collector's address and sending to it.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long sending must succeed before an outage is over. The first datagram to a closed port always succeeds.
-const RECOVERY: Duration = Duration::from_secs(60);
+const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
 
 /// The maximum datagram size that avoids IP fragmentation, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 1400;
@@ -68,16 +68,16 @@ pub async fn send(
     collectors: Vec<Collector>,
     look: impl Fn() -> BoxFuture<'static, Vec<Gauge>>,
 ) {
-    let mut links: Vec<Link> = collectors.into_iter().map(Link::new).collect();
+    let mut links: Vec<CollectorConnection> = collectors.into_iter().map(CollectorConnection::new).collect();
     let mut received = metrics.receive();
-    let mut gauges_due = interval(GAUGES);
+    let mut gauges_due = interval(GAUGE_INTERVAL);
     gauges_due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let measures = tokio::select! {
             first = received.recv() => {
                 let Some(first) = first else { return };
-                sleep(GATHER).await;
-                metrics.measures(iter::once(first).chain(iter::from_fn(|| received.try_recv().ok())).take(RECEIVED_MAX))
+                sleep(BATCH_DELAY).await;
+                metrics.measures(iter::once(first).chain(iter::from_fn(|| received.try_recv().ok())).take(COLLECTOR_QUEUE_MAX))
             }
             _ = gauges_due.tick() => {
                 let gauge = |Gauge { name, labels, value }| Measure { name: name.into_owned(), labels, value, unit: "g" };
@@ -92,7 +92,7 @@ pub async fn send(
 }
 
 /// The connection to a collector.
-struct Link {
+struct CollectorConnection {
     collector: Collector,
     socket: Option<Socket>,
     /// The last failure of the current outage, which is logged only once.
@@ -104,9 +104,9 @@ enum Socket {
     Connection(TcpStream),
 }
 
-impl Link {
+impl CollectorConnection {
     fn new(collector: Collector) -> Self {
-        Link { collector, socket: None, failed_at: None }
+        CollectorConnection { collector, socket: None, failed_at: None }
     }
 
     async fn send(&mut self, measures: &[Measure], naming: &Naming) {
@@ -115,7 +115,7 @@ impl Link {
         let address = &self.collector.address;
         match sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(()) => {
-                if self.failed_at.take_if(|failed_at| failed_at.elapsed() >= RECOVERY).is_some() {
+                if self.failed_at.take_if(|failed_at| failed_at.elapsed() >= RECOVERY_PERIOD).is_some() {
                     tracing::info!(address, "resumed sending metrics");
                 }
             }
@@ -222,7 +222,7 @@ mod tests {
         let closed = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let address = closed.local_addr().expect("it is bound");
         closed.connect(address).await.expect("it connects");
-        let mut link = Link::new(Collector { kind: Kind::Statsd, address: address.to_string() });
+        let mut link = CollectorConnection::new(Collector { kind: Kind::Statsd, address: address.to_string() });
         let measures = [Measure { name: "raft.apply".to_owned(), labels: Labels::new(), value: 1.0, unit: "c" }];
         while link.failed_at.is_none() {
             link.send(&measures, &Naming::default()).await;

@@ -30,7 +30,7 @@ use crate::env::Clock;
 const QUEUE_LINES: usize = 4096;
 
 /// The queue capacity per monitor subscriber, as in Consul. New lines are dropped when it is full.
-const FOLLOWER_LINES: usize = 512;
+const SUBSCRIBER_LINES: usize = 512;
 
 /// A log level, ordered from least to most verbose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,7 +81,7 @@ impl Level {
         }
     }
 
-    fn word(self) -> &'static str {
+    fn lowercase_name(self) -> &'static str {
         match self {
             Level::Error => "error",
             Level::Warn => "warn",
@@ -143,10 +143,10 @@ struct Shared {
     json: bool,
     writer: mpsc::SyncSender<Line>,
     dropped: AtomicU64,
-    followers: Mutex<Vec<Follower>>,
+    followers: Mutex<Vec<LogSubscriber>>,
 }
 
-struct Follower {
+struct LogSubscriber {
     level: Level,
     json: bool,
     lines: tokio::sync::mpsc::Sender<String>,
@@ -188,10 +188,10 @@ impl LogStream {
             dropped: AtomicU64::new(0),
             followers: Mutex::new(Vec::new()),
         });
-        if let Some(record) = shared.left_out(options.level, STATIC_MAX_LEVEL) {
+        if let Some(record) = shared.compiled_out_warning(options.level, STATIC_MAX_LEVEL) {
             shared.write(Line::Text(record.level, record.line(options.json, "    ")));
         }
-        if let Some(text) = outputs.complaint() {
+        if let Some(text) = outputs.startup_warning() {
             let record = shared.warning(text);
             shared.write(Line::Text(record.level, record.line(options.json, "    ")));
         }
@@ -203,19 +203,19 @@ impl LogStream {
     /// Changes the log level.
     pub fn set_level(&self, level: Level) {
         self.shared.level.store(level as u8, Ordering::Relaxed);
-        self.shared.weigh(&mut self.shared.followers());
+        self.shared.update_max_level(&mut self.shared.subscribers());
     }
 
     /// Subscribes to lines at `level` and above. Dropping the receiver unsubscribes.
-    pub fn follow(&self, level: Level, json: bool) -> tokio::sync::mpsc::Receiver<String> {
-        let (lines, receiver) = tokio::sync::mpsc::channel(FOLLOWER_LINES);
-        if let Some(record) = self.shared.left_out(level, STATIC_MAX_LEVEL) {
+    pub fn subscribe_to_lines(&self, level: Level, json: bool) -> tokio::sync::mpsc::Receiver<String> {
+        let (lines, receiver) = tokio::sync::mpsc::channel(SUBSCRIBER_LINES);
+        if let Some(record) = self.shared.compiled_out_warning(level, STATIC_MAX_LEVEL) {
             // A new channel has spare capacity.
             lines.try_send(record.line(json, "")).ok();
         }
-        let mut followers = self.shared.followers();
-        followers.push(Follower { level, json, lines });
-        self.shared.weigh(&mut followers);
+        let mut followers = self.shared.subscribers();
+        followers.push(LogSubscriber { level, json, lines });
+        self.shared.update_max_level(&mut followers);
         drop(followers);
         receiver
     }
@@ -237,24 +237,24 @@ impl LogStream {
 
 impl Shared {
     fn wants(&self, level: Level, target: &str) -> bool {
-        level as u8 <= self.most.load(Ordering::Relaxed) && is_ours(level, target)
+        level as u8 <= self.most.load(Ordering::Relaxed) && is_logged_target(level, target)
     }
 
-    fn followers(&self) -> MutexGuard<'_, Vec<Follower>> {
+    fn subscribers(&self) -> MutexGuard<'_, Vec<LogSubscriber>> {
         self.followers.lock()
     }
 
     /// Removes closed subscribers and recomputes the most verbose level needed.
-    fn weigh(&self, followers: &mut Vec<Follower>) {
+    fn update_max_level(&self, followers: &mut Vec<LogSubscriber>) {
         followers.retain(|follower| !follower.lines.is_closed());
         let wanted = followers.iter().map(|follower| follower.level as u8).max().unwrap_or(0);
         self.most.store(wanted.max(self.level.load(Ordering::Relaxed)), Ordering::Relaxed);
     }
 
     /// Returns a warning if the requested level is compiled out of this build (feature `terse`).
-    fn left_out(&self, wanted: Level, most: LevelFilter) -> Option<Record> {
+    fn compiled_out_warning(&self, wanted: Level, most: LevelFilter) -> Option<Record> {
         let most = Level::of(most.into_level()?);
-        let (wanted, most) = (wanted.word(), (wanted > most).then(|| most.word())?);
+        let (wanted, most) = (wanted.lowercase_name(), (wanted > most).then(|| most.lowercase_name())?);
         let message = format!(
             "log_level is {wanted}, but this lictor binary logs nothing more detailed than {most}: use the \
              full build for more detailed logs"
@@ -269,15 +269,15 @@ impl Shared {
     }
 
     /// Sends the line to the subscribers whose level includes it.
-    fn pass_on(&self, record: &Record) {
-        let mut followers = self.followers();
+    fn send_to_subscribers(&self, record: &Record) {
+        let mut followers = self.subscribers();
         let mut gone = false;
         for follower in followers.iter().filter(|follower| record.level <= follower.level) {
             // A slow subscriber misses lines.
             gone |= matches!(follower.lines.try_send(record.line(follower.json, "")), Err(TrySendError::Closed(_)));
         }
         if gone {
-            self.weigh(&mut followers);
+            self.update_max_level(&mut followers);
         }
     }
 
@@ -298,7 +298,7 @@ impl Shared {
 
 /// Filters out the developer logs of other crates. Only their warnings and errors are shown, and only errors for
 /// openraft, which warns about every ordinary election.
-fn is_ours(level: Level, target: &str) -> bool {
+fn is_logged_target(level: Level, target: &str) -> bool {
     // These warn about the behavior of peers, such as an unreachable member or a client that disconnects.
     let is_talkative = ["openraft", "hickory"].iter().any(|library| target.starts_with(library));
     let least = if is_talkative { Level::Error } else { Level::Warn };
@@ -312,7 +312,7 @@ struct LogLayer {
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
         let is_shown = metadata.is_event() || metadata.target().starts_with("agent");
-        match is_shown && is_ours(Level::of(*metadata.level()), metadata.target()) {
+        match is_shown && is_logged_target(Level::of(*metadata.level()), metadata.target()) {
             true => Interest::sometimes(),
             false => Interest::never(),
         }
@@ -352,7 +352,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
         if level as u8 <= self.shared.level.load(Ordering::Relaxed) {
             self.shared.write(Line::Text(level, record.line(self.shared.json, "    ")));
         }
-        self.shared.pass_on(&record);
+        self.shared.send_to_subscribers(&record);
     }
 }
 
@@ -450,7 +450,7 @@ impl Record {
 
     fn json(&self) -> String {
         let mut object = Map::new();
-        object.insert("@level".to_owned(), self.level.word().into());
+        object.insert("@level".to_owned(), self.level.lowercase_name().into());
         object.insert("@message".to_owned(), self.fields.message.as_str().into());
         object.insert("@module".to_owned(), self.module.as_str().into());
         object.insert("@timestamp".to_owned(), timestamp(self.at_ms).into());

@@ -12,10 +12,10 @@ use crate::durable_file::is_disk_shortage;
 use crate::env::Clock;
 
 /// The number of digits in a file name's timestamp, which is in nanoseconds since the Unix epoch.
-const MOMENT_DIGITS: usize = 19;
+const TIMESTAMP_DIGITS: usize = 19;
 
 /// The maximum number of files that can be created for one clock reading.
-const FILES_PER_MOMENT_MAX: usize = 1000;
+const FILES_PER_TIMESTAMP_MAX: usize = 1000;
 
 /// A log file that rotates when it reaches a size or age limit.
 pub(super) struct LogFile {
@@ -49,11 +49,12 @@ impl LogFile {
         let extension = format!(".{}", extension.map_or("log".into(), |extension| extension.to_string_lossy()));
         let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
         let opened_ms = clock.wall_ms();
-        let (path, file) = match fs::create_dir_all(folder).and_then(|()| begin(folder, &stem, &extension, opened_ms)) {
-            Ok((path, file)) => (path, Some(file)),
-            Err(error) if is_disk_shortage(&error) => (path.to_owned(), None),
-            Err(error) => return Err(error),
-        };
+        let (path, file) =
+            match fs::create_dir_all(folder).and_then(|()| create_log_file(folder, &stem, &extension, opened_ms)) {
+                Ok((path, file)) => (path, Some(file)),
+                Err(error) if is_disk_shortage(&error) => (path.to_owned(), None),
+                Err(error) => return Err(error),
+            };
         let folder = folder.to_owned();
         Ok(LogFile { folder, stem, extension, path, file, size_bytes: 0, opened_ms, options: options.clone() })
     }
@@ -83,7 +84,7 @@ impl LogFile {
         if self.file.is_none() {
             fs::create_dir_all(&self.folder)?;
         }
-        let (path, file) = begin(&self.folder, &self.stem, &self.extension, now_ms)?;
+        let (path, file) = create_log_file(&self.folder, &self.stem, &self.extension, now_ms)?;
         (self.path, self.file) = (path, Some(file));
         self.size_bytes = 0;
         self.opened_ms = now_ms;
@@ -99,24 +100,25 @@ impl LogFile {
         };
         let names = fs::read_dir(&self.folder)?.filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.to_owned()));
         let current = self.path.file_name().and_then(|name| name.to_str());
-        let mut old: Vec<String> = names.filter(|name| self.is_ours(name) && Some(name.as_str()) != current).collect();
+        let mut old: Vec<String> =
+            names.filter(|name| self.matches_name_pattern(name) && Some(name.as_str()) != current).collect();
         old.sort();
         let surplus = old.len().saturating_sub(keep);
         old.iter().take(surplus).try_for_each(|name| fs::remove_file(self.folder.join(name)))
     }
 
     /// Returns whether `name` matches this log's file name pattern.
-    fn is_ours(&self, name: &str) -> bool {
+    fn matches_name_pattern(&self, name: &str) -> bool {
         let rest = name.strip_prefix(self.stem.as_str()).and_then(|rest| rest.strip_prefix('-'));
         let moment = rest.and_then(|rest| rest.strip_suffix(self.extension.as_str()));
-        moment.is_some_and(|text| text.len() == MOMENT_DIGITS && text.bytes().all(|byte| byte.is_ascii_digit()))
+        moment.is_some_and(|text| text.len() == TIMESTAMP_DIGITS && text.bytes().all(|byte| byte.is_ascii_digit()))
     }
 }
 
 /// Creates a file named after `now_ms`, or after the next unused timestamp.
-fn begin(folder: &Path, stem: &str, extension: &str, now_ms: u64) -> io::Result<(PathBuf, fs::File)> {
-    for moment in (now_ms.saturating_mul(1_000_000)..).take(FILES_PER_MOMENT_MAX) {
-        let path = folder.join(format!("{stem}-{moment:0MOMENT_DIGITS$}{extension}"));
+fn create_log_file(folder: &Path, stem: &str, extension: &str, now_ms: u64) -> io::Result<(PathBuf, fs::File)> {
+    for moment in (now_ms.saturating_mul(1_000_000)..).take(FILES_PER_TIMESTAMP_MAX) {
+        let path = folder.join(format!("{stem}-{moment:0TIMESTAMP_DIGITS$}{extension}"));
         match fs::OpenOptions::new().create_new(true).append(true).open(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             opened => return Ok((path, opened?)),

@@ -24,10 +24,10 @@ const INTERVAL_MS: u64 = 10_000;
 const METHODS: [&str; 8] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS", "PATCH", "OTHER"];
 
 /// The capacity of the queue to the collectors. Excess values are dropped.
-pub(super) const RECEIVED_MAX: usize = 1 << 14;
+pub(super) const COLLECTOR_QUEUE_MAX: usize = 1 << 14;
 
 /// A series index and a value.
-type Received = (usize, f64);
+type SeriesValue = (usize, f64);
 
 /// The metrics of one agent. Shared by reference.
 pub struct Metrics {
@@ -42,7 +42,7 @@ pub struct Metrics {
     /// The number of blocking queries in flight.
     blocking: AtomicU64,
     /// The channel that forwards every value to the collectors, if there are any.
-    receiver: OnceLock<mpsc::Sender<Received>>,
+    receiver: OnceLock<mpsc::Sender<SeriesValue>>,
 }
 
 /// Counts a blocking query as in flight until dropped.
@@ -80,7 +80,7 @@ impl Metrics {
         let interval = self.clock.wall_ms() / INTERVAL_MS;
         for counter in [Counter::Rpc, Counter::Query] {
             self.series(counter as usize, false).add(interval, 1.0);
-            self.pass_on(counter as usize, 1.0);
+            self.forward_to_collectors(counter as usize, 1.0);
         }
     }
 
@@ -98,7 +98,7 @@ impl Metrics {
     }
 
     /// Counts a blocking query until the returned guard is dropped.
-    pub fn waiting(&self) -> BlockingQueryGuard<'_> {
+    pub fn track_blocking_query(&self) -> BlockingQueryGuard<'_> {
         self.blocking.fetch_add(1, Ordering::Relaxed);
         BlockingQueryGuard(&self.blocking)
     }
@@ -113,7 +113,7 @@ impl Metrics {
         let now = self.clock.wall_ms() / INTERVAL_MS;
         let interval = if now <= self.first { now } else { now - 1 };
         let shown = |range: std::ops::Range<usize>| {
-            let values = self.shown(range);
+            let values = self.reported_series(range);
             values.filter_map(|(shown, series)| Some((shown, series.during(interval)?))).collect()
         };
         exposition::interval(
@@ -144,10 +144,10 @@ impl Metrics {
 
     fn add(&self, place: usize, timed: bool, value: f64) {
         self.series(place, timed).add(self.clock.wall_ms() / INTERVAL_MS, value);
-        self.pass_on(place, value);
+        self.forward_to_collectors(place, value);
     }
 
-    fn pass_on(&self, place: usize, value: f64) {
+    fn forward_to_collectors(&self, place: usize, value: f64) {
         if let Some(receiver) = self.receiver.get() {
             // Never block on collectors.
             let _ = receiver.try_send((place, value));
@@ -155,15 +155,15 @@ impl Metrics {
     }
 
     /// Subscribes to all future values, for collectors. Call this only once.
-    pub(super) fn receive(&self) -> mpsc::Receiver<Received> {
-        let (receiver, received) = mpsc::channel(RECEIVED_MAX);
+    pub(super) fn receive(&self) -> mpsc::Receiver<SeriesValue> {
+        let (receiver, received) = mpsc::channel(COLLECTOR_QUEUE_MAX);
         // A second subscriber receives nothing.
         let _ = self.receiver.set(receiver);
         received
     }
 
     /// Converts values to named measurements, summing each counter.
-    pub(super) fn measures(&self, received: impl Iterator<Item = Received>) -> Vec<Measure> {
+    pub(super) fn measures(&self, received: impl Iterator<Item = SeriesValue>) -> Vec<Measure> {
         let mut sums = [0.0; COUNTERS.len()];
         let mut measures = Vec::new();
         let measure = |place, value, unit| {
@@ -199,7 +199,7 @@ impl Metrics {
     }
 
     /// Returns the used series in this slot range that pass the filters, with their full names.
-    fn shown(&self, range: std::ops::Range<usize>) -> impl Iterator<Item = (SeriesName, &Series)> {
+    fn reported_series(&self, range: std::ops::Range<usize>) -> impl Iterator<Item = (SeriesName, &Series)> {
         let naming = self.naming.load_full();
         range.filter_map(move |place| {
             let series = self.places[place].get()?;
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn a_blocking_query_is_counted_until_its_guard_drops() {
         let (_, metrics) = metrics_at(1_000_000);
-        let waiting = metrics.waiting();
+        let waiting = metrics.track_blocking_query();
         assert_eq!(metrics.queries_blocking(), 1);
         drop(waiting);
         assert_eq!(metrics.queries_blocking(), 0);

@@ -143,15 +143,15 @@ impl Default for Naming {
 impl Naming {
     /// Returns the full name of a counter or timer, or `None` if it is filtered out.
     pub(super) fn value(&self, name: &str) -> Option<String> {
-        self.shown([&self.prefix, name])
+        self.filtered_name([&self.prefix, name])
     }
 
     /// Returns the full name of a gauge, or `None` if it is filtered out.
     pub(super) fn gauge(&self, name: &str) -> Option<String> {
-        self.shown([&self.prefix, &self.host, name])
+        self.filtered_name([&self.prefix, &self.host, name])
     }
 
-    fn shown<const N: usize>(&self, parts: [&str; N]) -> Option<String> {
+    fn filtered_name<const N: usize>(&self, parts: [&str; N]) -> Option<String> {
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         let name = parts.join(".");
         let longest =

@@ -27,8 +27,8 @@ impl Outputs {
     }
 
     /// Returns a warning for the operator if syslog is unreachable.
-    pub(super) fn complaint(&self) -> Option<String> {
-        self.syslog.as_ref().and_then(Syslog::complaint)
+    pub(super) fn startup_warning(&self) -> Option<String> {
+        self.syslog.as_ref().and_then(Syslog::connection_warning)
     }
 
     /// Writes a line to each output.
@@ -64,7 +64,7 @@ impl CommandLog {
     /// An output cannot be opened.
     pub fn open(options: &LogOptions) -> io::Result<CommandLog> {
         let outputs = Outputs::open(options, &SystemClock)?;
-        let complaint = outputs.complaint();
+        let complaint = outputs.startup_warning();
         let log = CommandLog { level: options.level, outputs: Mutex::new(outputs) };
         if let Some(text) = complaint {
             log.write(Level::Warn, "log", &text);
@@ -78,15 +78,15 @@ impl CommandLog {
             return;
         }
         let text = line(SystemClock.wall_ms(), level, module, message, Vec::new());
-        show(&text);
+        write_stderr(&text);
         let mut outputs = self.outputs.lock();
         if let Err(reason) = outputs.write(level, &text, &SystemClock) {
-            show(&format!("{reason}\n"));
+            write_stderr(&format!("{reason}\n"));
         }
     }
 }
 
 /// Prints to standard error. Unlike `eprint!`, this does not panic if standard error is closed.
-fn show(text: &str) {
+fn write_stderr(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 
 /// The number of shards per series. Threads share shards if there are more threads.
-const PARTS: usize = 4;
+const SERIES_SHARDS: usize = 4;
 
 /// The number of recent values that each shard keeps for quantiles.
 const RECENT_MAX: usize = 64;
@@ -80,13 +80,13 @@ impl Total {
 }
 
 /// A thread-safe series. Each call locks a shard for only a few instructions.
-pub struct Series([Part; PARTS]);
+pub struct Series([SeriesShard; SERIES_SHARDS]);
 
 /// A shard, aligned to avoid false sharing.
 #[repr(align(128))]
-struct Part(Mutex<Values>);
+struct SeriesShard(Mutex<Values>);
 
-impl Part {
+impl SeriesShard {
     fn lock(&self) -> MutexGuard<'_, Values> {
         self.0.lock()
     }
@@ -103,10 +103,10 @@ struct Values {
 }
 
 /// Returns the index of the current thread's shard.
-fn own_part() -> usize {
+fn thread_shard_index() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
-        static OWN: usize = NEXT.fetch_add(1, Ordering::Relaxed) % PARTS;
+        static OWN: usize = NEXT.fetch_add(1, Ordering::Relaxed) % SERIES_SHARDS;
     }
     OWN.with(|own| *own)
 }
@@ -114,12 +114,12 @@ fn own_part() -> usize {
 impl Series {
     /// Creates an empty series. A `timed` series keeps its recent values for quantiles.
     pub fn new(timed: bool) -> Self {
-        Series(std::array::from_fn(|_| Part(Mutex::new(Values::new(timed)))))
+        Series(std::array::from_fn(|_| SeriesShard(Mutex::new(Values::new(timed)))))
     }
 
     /// Records `value` in `interval`.
     pub fn add(&self, interval: u64, value: f64) {
-        let mut values = self.0[own_part()].lock();
+        let mut values = self.0[thread_shard_index()].lock();
         if values.running.0 != interval {
             values.finished = values.running;
             values.running = (interval, Aggregate::default());
@@ -127,7 +127,7 @@ impl Series {
         values.running.1.add(value);
         values.total.add(value);
         if values.keeps_recent {
-            values.remember(value as f32);
+            values.record_recent(value as f32);
         }
     }
 
@@ -171,7 +171,7 @@ impl Values {
         Values { total: none.1, running: none, finished: none, recent: Vec::new(), oldest: 0, keeps_recent }
     }
 
-    fn remember(&mut self, value: f32) {
+    fn record_recent(&mut self, value: f32) {
         if self.recent.len() < RECENT_MAX {
             return self.recent.push(value);
         }
@@ -201,7 +201,7 @@ mod tests {
         let series = Series::new(true);
         series.add(6, 9.0);
         std::thread::scope(|scope| {
-            for value in 1..=PARTS * 2 {
+            for value in 1..=SERIES_SHARDS * 2 {
                 let series = &series;
                 scope.spawn(move || series.add(7, value as f64));
             }

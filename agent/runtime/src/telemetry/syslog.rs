@@ -11,7 +11,7 @@ use super::Level;
 const SOCKET: &str = "/dev/log";
 
 /// The write timeout. A line that the daemon does not accept in time is dropped from syslog.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SYSLOG_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The facility names, indexed by facility code.
 const FACILITIES: [&str; 24] = [
@@ -58,12 +58,12 @@ impl Syslog {
 
     fn at(path: &Path, options: &SyslogOptions) -> io::Result<Syslog> {
         let socket = UnixDatagram::unbound()?;
-        socket.set_write_timeout(Some(PATIENCE))?;
+        socket.set_write_timeout(Some(SYSLOG_WRITE_TIMEOUT))?;
         Ok(Syslog { socket, path: path.to_owned(), options: options.clone() })
     }
 
     /// Returns a warning that lines are being dropped, if the daemon is unreachable.
-    pub(super) fn complaint(&self) -> Option<String> {
+    pub(super) fn connection_warning(&self) -> Option<String> {
         let error = UnixDatagram::unbound().and_then(|socket| socket.connect(&self.path)).err()?;
         Some(format!(
             "could not connect to syslog at {}, discarding lines until it is available: {error}",
@@ -96,9 +96,9 @@ mod tests {
         let path = folder.path().join("log");
         let options = SyslogOptions::new("local3", "lictor").expect("it is a facility");
         let syslog = Syslog::at(&path, &options).expect("a socket");
-        assert!(syslog.complaint().is_some_and(|text| text.contains("could not connect to syslog")));
+        assert!(syslog.connection_warning().is_some_and(|text| text.contains("could not connect to syslog")));
         let daemon = UnixDatagram::bind(&path).expect("a socket");
-        assert_eq!(syslog.complaint(), None);
+        assert_eq!(syslog.connection_warning(), None);
         let heard = |daemon: &UnixDatagram| {
             let mut heard = [0; 100];
             let count = daemon.recv(&mut heard).expect("a line");

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use agent_compat::go::{io_error, join_path, matches};
 use agent_compat::text;
-use agent_render::language::{Text, shown};
+use agent_render::language::{Text, format_value};
 use agent_render::notation::yaml;
 use agent_render::{Keys, Value};
 
@@ -68,7 +68,7 @@ fn flatten(value: &Value, path: &str, found: &mut Keys) {
             }
         }
         Value::Nil | Value::Absent => {}
-        plain => _ = found.insert(path.to_owned(), Text::from(shown(plain))),
+        plain => _ = found.insert(path.to_owned(), Text::from(format_value(plain))),
     }
 }
 

@@ -22,9 +22,9 @@ use super::settings::{Backend, Settings};
 use crate::consul::Retry;
 use crate::files::{Target, stage};
 use crate::host::SystemHost;
-use crate::program::{filled, run_line};
+use crate::program::{expand_command, run_line};
 use crate::runner::Report;
-use crate::watcher::{DataSource, QueryOptions, Update, follow, request};
+use crate::watcher::{DataSource, QueryOptions, Update, request, watch_dependency};
 
 /// The wait time of blocking queries.
 const WAIT: Duration = Duration::from_secs(60);
@@ -59,7 +59,7 @@ pub async fn run(confd: &Confd) -> bool {
             (confd.report)(Level::Warn, &format!("Found no templates in {}", settings.folder.join("conf.d").display()));
         }
         if settings.watches && !settings.one_time {
-            confd.follow_all(&resources).await;
+            confd.watch_resources(&resources).await;
             return true;
         }
         let went_well = confd.process_all(&resources).await && wrong.is_empty();
@@ -71,13 +71,13 @@ pub async fn run(confd: &Confd) -> bool {
 }
 
 /// The latest KV results, by dependency.
-type Known = BTreeMap<Arc<Dependency>, Value>;
+type DependencyValues = BTreeMap<Arc<Dependency>, Value>;
 
 impl Confd {
     /// Renders each resource now, and again when its keys change.
-    async fn follow_all(&self, resources: &[Resource]) {
+    async fn watch_resources(&self, resources: &[Resource]) {
         match &self.settings.backend {
-            Backend::Consul => self.follow_store(resources).await,
+            Backend::Consul => self.watch_kv_store(resources).await,
             // The environment of a process does not change.
             Backend::Env => {
                 self.process_all(resources).await;
@@ -95,19 +95,19 @@ impl Confd {
         }
     }
 
-    async fn follow_store(&self, resources: &[Resource]) {
+    async fn watch_kv_store(&self, resources: &[Resource]) {
         let (tx, mut updates) = mpsc::channel(1_024);
         let mut tasks = tokio::task::JoinSet::new();
         let mut all: Vec<Arc<Dependency>> =
-            resources.iter().flat_map(|resource| asked(&resource.full_keys())).collect();
+            resources.iter().flat_map(|resource| prefix_dependencies(&resource.full_keys())).collect();
         all.sort();
         all.dedup();
         let retry = Retry { attempts: 0, ..Retry::default() };
         let options = QueryOptions::new(WAIT, Duration::ZERO, retry);
         for dependency in all {
-            tasks.spawn(follow(self.data.clone(), dependency, Arc::clone(&options), tx.clone()));
+            tasks.spawn(watch_dependency(self.data.clone(), dependency, Arc::clone(&options), tx.clone()));
         }
-        let mut known = Known::new();
+        let mut known = DependencyValues::new();
         while let Some(first) = updates.recv().await {
             let mut changed = Vec::new();
             let mut next = Some(first);
@@ -125,7 +125,7 @@ impl Confd {
                 next = updates.try_recv().ok();
             }
             for resource in resources {
-                let needed = asked(&resource.full_keys());
+                let needed = prefix_dependencies(&resource.full_keys());
                 let is_ready = needed.iter().all(|dependency| known.contains_key(dependency));
                 if is_ready && needed.iter().any(|dependency| changed.contains(dependency)) {
                     self.process(resource, Some(&known)).await;
@@ -144,7 +144,7 @@ impl Confd {
     }
 
     /// Renders a resource and logs any error. Returns whether it succeeded.
-    async fn process(&self, resource: &Resource, known: Option<&Known>) -> bool {
+    async fn process(&self, resource: &Resource, known: Option<&DependencyValues>) -> bool {
         match self.render(resource, known).await {
             Ok(()) => true,
             Err(reason) => {
@@ -154,11 +154,11 @@ impl Confd {
         }
     }
 
-    async fn render(&self, resource: &Resource, known: Option<&Known>) -> Result<(), String> {
+    async fn render(&self, resource: &Resource, known: Option<&DependencyValues>) -> Result<(), String> {
         let keys = self.keys(resource, known).await?;
         let (host, given) = (self.host.clone(), resource.clone());
         let staged = tokio::task::spawn_blocking(move || {
-            let text = printed(&given, &keys, &host)?;
+            let text = render_resource_template(&given, &keys, &host)?;
             let target = Target {
                 path: given.dest,
                 mode: given.mode,
@@ -181,7 +181,7 @@ impl Confd {
         (self.report)(Level::Info, &format!("Target config {dest} out of sync"));
         let runs = !self.settings.sync_only;
         if let Some(check) = resource.check.as_ref().filter(|_| runs) {
-            let command = filled(check, &staged.staged_path().to_string_lossy(), &dest.to_string())?;
+            let command = expand_command(check, &staged.staged_path().to_string_lossy(), &dest.to_string())?;
             let checked = run_line(&command, resource.check_timeout, &Vec::new()).await;
             checked.map_err(|reason| format!("Config check failed: {dest}: {reason}"))?;
         }
@@ -195,7 +195,7 @@ impl Confd {
         placed.await.map_err(|error| error.to_string())??;
         (self.report)(Level::Info, &format!("Target config {dest} has been updated"));
         if let Some(reload) = resource.reload.as_ref().filter(|_| runs) {
-            let command = filled(reload, &dest.to_string(), &dest.to_string())?;
+            let command = expand_command(reload, &dest.to_string(), &dest.to_string())?;
             let reloaded = run_line(&command, resource.reload_timeout, &Vec::new()).await;
             reloaded.map_err(|reason| format!("reload_cmd {} failed for {dest}: {reason}", quote(reload)))?;
         }
@@ -203,7 +203,7 @@ impl Confd {
     }
 
     /// Returns the keys of a resource, with its prefix stripped.
-    async fn keys(&self, resource: &Resource, known: Option<&Known>) -> Result<Keys, String> {
+    async fn keys(&self, resource: &Resource, known: Option<&DependencyValues>) -> Result<Keys, String> {
         let wanted = resource.full_keys();
         let found = match &self.settings.backend {
             Backend::Env => from_environment(&wanted),
@@ -214,7 +214,7 @@ impl Confd {
             }
             Backend::Consul => {
                 let mut keys = Keys::new();
-                for dependency in asked(&wanted) {
+                for dependency in prefix_dependencies(&wanted) {
                     let value = match known.and_then(|known| known.get(&dependency)) {
                         Some(value) => value.clone(),
                         None => self.fetch(&dependency).await?,
@@ -239,7 +239,7 @@ impl Confd {
 
 /// Watches a file or directory for changes. Returns `None` if the watch can't be set up.
 fn watch(path: &Path) -> Option<FileWatch> {
-    if path.is_dir() { FileWatch::below(path).ok() } else { FileWatch::new(path).ok() }
+    if path.is_dir() { FileWatch::for_directory(path).ok() } else { FileWatch::new(path).ok() }
 }
 
 async fn any_changed(watches: &[FileWatch]) {
@@ -252,7 +252,7 @@ async fn any_changed(watches: &[FileWatch]) {
 }
 
 /// Returns a KV prefix query for each key.
-fn asked(keys: &[String]) -> Vec<Arc<Dependency>> {
+fn prefix_dependencies(keys: &[String]) -> Vec<Arc<Dependency>> {
     let prefix = |key: &String| key.trim_start_matches('/').to_owned();
     let dependency = |key: &String| Dependency::Keys { prefix: prefix(key), datacenter: String::new() };
     keys.iter().map(dependency).map(Arc::new).collect()
@@ -271,7 +271,7 @@ fn pairs(value: &Value) -> Vec<(String, Text)> {
 }
 
 /// Renders a resource's template with its keys.
-fn printed(resource: &Resource, keys: &Keys, host: &SystemHost) -> Result<Vec<u8>, String> {
+fn render_resource_template(resource: &Resource, keys: &Keys, host: &SystemHost) -> Result<Vec<u8>, String> {
     let src = resource.src.display();
     let bytes = fs::read(&resource.src).map_err(|error| format!("Missing template: {src}: {}", io_error(&error)))?;
     let text = text::decode(&bytes).map_err(|error| format!("{src}: {error}"))?;

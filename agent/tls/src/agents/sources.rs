@@ -9,9 +9,9 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, Error, ServerConfig};
 
-use super::{AgentTlsSettings, CaCoverage, Demand, IssuedCertificate};
+use super::{AgentTlsSettings, CaCoverage, ClientAuthRequirement, IssuedCertificate};
 use crate::clock::TlsClock;
-use crate::files::{certificates, unusable};
+use crate::files::{certificates, describe_key_error};
 use crate::sites::verify_with_ca;
 use crate::trusted_client::TrustedClient;
 use crate::trusted_server::TrustedServer;
@@ -53,7 +53,7 @@ pub(super) struct ActiveTls {
     pub anonymous: Option<Arc<ClientConfig>>,
     /// `None` without `enable_agent_tls_for_checks`.
     pub checks: Option<Arc<TlsConnector>>,
-    pub demand: Demand,
+    pub demand: ClientAuthRequirement,
     pub expiry: Expiry,
     pub defect: Option<Defect>,
     /// A digest of the loaded certificates, for detecting changes.
@@ -94,13 +94,13 @@ impl Sources {
     /// Reads the files that the settings name, and builds the configurations.
     pub fn build(self) -> Result<ActiveTls, String> {
         let settings = &self.settings;
-        let (own, roots) = (self.own()?, self.roots()?);
+        let (own, roots) = (self.own_certificate()?, self.roots()?);
         // Such a server starts, but rejects every agent until it has a certificate.
         let awaits_ca = settings.is_server && !settings.has_files();
         if settings.verify_incoming && (roots.is_none() || own.is_none()) && !awaits_ca {
             return Err("verify_incoming needs ca_file (or ca_path), cert_file and key_file".to_owned());
         }
-        let unusable = |error: Error| unusable(&error, &settings.cert_file, &settings.key_file);
+        let unusable = |error: Error| describe_key_error(&error, &settings.cert_file, &settings.key_file);
         let client = |own, roots| self.outgoing(own, roots).map_err(unusable);
         let holders = self.issued.as_ref().map(|issued| issued.holders);
         let is_required =
@@ -121,9 +121,9 @@ impl Sources {
             outgoing,
             anonymous,
             demand: match (settings.verify_incoming, self.verifies_names()) {
-                (false, _) => Demand::Nothing,
-                (true, false) => Demand::Certificate,
-                (true, true) => Demand::Role,
+                (false, _) => ClientAuthRequirement::Nothing,
+                (true, false) => ClientAuthRequirement::Certificate,
+                (true, true) => ClientAuthRequirement::Role,
             },
             expiry: Expiry {
                 certificate_ms: own.as_ref().and_then(OwnCertificate::until_ms),
@@ -144,7 +144,7 @@ impl Sources {
         self.settings.verify_server_name || self.settings.ca_file.is_empty() && self.settings.ca_path.is_empty()
     }
 
-    fn own(&self) -> Result<Option<OwnCertificate>, String> {
+    fn own_certificate(&self) -> Result<Option<OwnCertificate>, String> {
         let AgentTlsSettings { cert_file, key_file, .. } = &self.settings;
         match (cert_file.is_empty(), key_file.is_empty()) {
             (true, true) => {

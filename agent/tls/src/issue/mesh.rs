@@ -5,7 +5,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{CertificateWithKey, Names, NewKey, SigningCa, Validity, key_pair, params, words};
+use super::{CertificateWithKey, Names, NewKey, SigningCa, Validity, key_pair, params, rcgen_error_message};
 use crate::certificate::Certificate;
 use crate::issue::der::{self, Tag};
 
@@ -33,11 +33,11 @@ pub fn root(
 ) -> Result<CertificateWithKey, String> {
     let key = match key {
         Some(pem) => read_key(pem)?,
-        None => KeyPair::generate().map_err(words)?,
+        None => KeyPair::generate().map_err(rcgen_error_message)?,
     };
-    let mut wanted = vouching(params(name, validity)?, trust_domain)?;
+    let mut wanted = with_mesh_ca_params(params(name, validity)?, trust_domain)?;
     wanted.serial_number = Some(SerialNumber::from(serial));
-    let certificate = wanted.self_signed(&key).map_err(words)?;
+    let certificate = wanted.self_signed(&key).map_err(rcgen_error_message)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
@@ -54,7 +54,7 @@ pub fn cross_sign_root(
 ) -> Result<String, String> {
     let next_certificate = certificate(&next.certificate)?;
     let known = Certificate::read(&next_certificate).ok_or("could not parse the new root certificate")?;
-    let mut wanted = vouching(params("", validity)?, trust_domain)?;
+    let mut wanted = with_mesh_ca_params(params("", validity)?, trust_domain)?;
     if let Some(id) = known.key_id {
         wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(id);
     }
@@ -74,7 +74,7 @@ pub fn check_root(root: &CertificateWithKey, validity: Validity) -> Result<(), S
     signer.issue(&Names { common_name: name.clone(), dns_names: vec![name], ..Names::default() }, validity).map(drop)
 }
 
-fn vouching(mut wanted: CertificateParams, trust_domain: &str) -> Result<CertificateParams, String> {
+fn with_mesh_ca_params(mut wanted: CertificateParams, trust_domain: &str) -> Result<CertificateParams, String> {
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let uri = format!("spiffe://{trust_domain}");
@@ -100,7 +100,7 @@ fn hex(bytes: &[u8]) -> String {
 ///
 /// # Errors
 /// The string contains no certificate.
-pub fn marks(pem: &str) -> Result<CertificateIds, String> {
+pub fn certificate_ids(pem: &str) -> Result<CertificateIds, String> {
     let certificate = certificate(pem)?;
     let serial = || {
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).ok()?;
@@ -174,8 +174,8 @@ mod tests {
             names_of_signer(&vouched, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap()),
             Ok(names.uris)
         );
-        assert_eq!(marks(&vouched).unwrap().key_id, marks(&new.certificate).unwrap().key_id);
-        assert_eq!(marks(&new.certificate).unwrap().serial, "02");
+        assert_eq!(certificate_ids(&vouched).unwrap().key_id, certificate_ids(&new.certificate).unwrap().key_id);
+        assert_eq!(certificate_ids(&new.certificate).unwrap().serial, "02");
     }
 
     #[test]

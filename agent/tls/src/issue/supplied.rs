@@ -6,7 +6,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, alg_id};
 
 use super::der::{self, Tag};
-use super::{Names, NewKey, Validity, leaf_params, words};
+use super::{Names, NewKey, Validity, leaf_params, rcgen_error_message};
 use crate::files::UNSUPPORTED_KEY;
 use crate::keys::key_pair;
 
@@ -45,5 +45,5 @@ pub fn self_signed(key: &NewKey, names: &Names, validity: Validity, is_ca: bool)
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         wanted.key_usages.push(KeyUsagePurpose::KeyCertSign);
     }
-    Ok(wanted.self_signed(&key.0).map_err(words)?.pem())
+    Ok(wanted.self_signed(&key.0).map_err(rcgen_error_message)?.pem())
 }

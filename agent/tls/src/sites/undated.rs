@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::extensions::ParsedExtension;
 
-use super::names_by;
+use super::verified_leaf_names;
 use crate::certificate::Certificate;
 use crate::{TrustedRoots, version1};
 
@@ -29,13 +29,13 @@ pub fn verify_ignoring_dates(
     let at = |ms| UnixTime::since_unix_epoch(Duration::from_millis(ms));
     let mut roots = TrustedRoots::none();
     roots.add(ca).map_err(|error| error.to_string())?;
-    let names = names_by(&roots, chain, at(validity.start)).or_else(|error| {
+    let names = verified_leaf_names(&roots, chain, at(validity.start)).or_else(|error| {
         // webpki needs one time at which the whole path is valid. If there is one, the latest start is such a time.
         let starts = chain.iter().filter_map(|der| Some(Certificate::read(der)?.from_ms));
         let starts: BTreeSet<_> = starts.filter(|start| validity.contains(start)).collect();
         // A leaf from 1970 shares no time with a later cross-signature, but webpki ignores the dates of roots.
         trust_cross_signed(&mut roots, intermediates);
-        starts.into_iter().find_map(|start| names_by(&roots, chain, at(start)).ok()).ok_or(error)
+        starts.into_iter().find_map(|start| verified_leaf_names(&roots, chain, at(start)).ok()).ok_or(error)
     })?;
     Ok((names, validity))
 }
@@ -67,7 +67,7 @@ mod tests {
     use rustls::pki_types::pem::PemObject;
 
     use super::*;
-    use crate::issue::{Names, SigningCa, Validity, authority};
+    use crate::issue::{Names, SigningCa, Validity, create_ca};
 
     const NAME: &str = "server.shop.consul";
 
@@ -82,7 +82,7 @@ mod tests {
     }
 
     fn ca(name: &str, domains: &[String]) -> (CertificateDer<'static>, SigningCa) {
-        let ca = authority(name, domains, years(0)).unwrap();
+        let ca = create_ca(name, domains, years(0)).unwrap();
         (der(&ca.certificate), SigningCa::read(ca.certificate.as_bytes(), ca.key.as_bytes()).unwrap())
     }
 

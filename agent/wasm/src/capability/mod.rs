@@ -18,7 +18,7 @@ use std::time::Duration;
 use wasmtime::component::{HasSelf, Linker, Resource};
 
 use crate::bindings::{self, device::Failure};
-use crate::lines::clean;
+use crate::lines::sanitize_line;
 use crate::sockets::{ADDRESSES_MAX, NAMES_MAX};
 use crate::state::RunState;
 
@@ -47,7 +47,7 @@ pub(crate) fn link(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
 impl RunState {
     /// Records a denial for the operator, in case the plugin hides the error. `clause` continues "the plugin".
     fn deny(&self, clause: String) -> Failure {
-        let clause = clean(&clause);
+        let clause = sanitize_line(&clause);
         let failure = Failure::Denied(format!("the plugin {clause}"));
         self.denials.add(|| clause);
         failure

@@ -99,7 +99,7 @@ impl NetworkGrant {
             return Err(wrong("an IPv6 address must be enclosed in brackets"));
         }
         let hosts = Hosts::parse(hosts).map_err(|why| wrong(&why))?;
-        Ok(NetworkGrant { hosts, ports: ports_of(ports).map_err(|why| wrong(&why))? })
+        Ok(NetworkGrant { hosts, ports: parse_port_range(ports).map_err(|why| wrong(&why))? })
     }
 
     /// Whether this grants the address and port without a DNS lookup. An IPv4-mapped IPv6 address counts as IPv4.
@@ -149,7 +149,7 @@ fn digits(text: &str) -> Option<u32> {
     if plain { text.parse().ok() } else { None }
 }
 
-fn ports_of(text: &str) -> Result<(u16, u16), String> {
+fn parse_port_range(text: &str) -> Result<(u16, u16), String> {
     let port = |text: &str| {
         digits(text)
             .and_then(|p| u16::try_from(p).ok())

@@ -1,10 +1,10 @@
 //! Tests the sandbox limits on CPU, memory, stack, output, files and environment variables.
 
-use crate::fixture::{Fixture, says};
+use crate::fixture::{Fixture, assert_report_contains};
 use agent_wasm::{DirectoryGrant, FailureKind, Grants, Limits, LogLevel, Status};
 use std::time::Duration;
 
-fn nothing() -> Grants {
+fn no_grants() -> Grants {
     Grants::default()
 }
 
@@ -12,26 +12,26 @@ fn nothing() -> Grants {
 async fn an_infinite_loop_hits_the_cpu_limit_without_blocking_other_tasks() {
     let fixture = Fixture::new();
     let plugin = fixture.load("hostile").await;
-    let (grants, limits) = (nothing(), Limits::default());
+    let (grants, limits) = (no_grants(), Limits::default());
     let spinning = plugin.check(&grants, &limits, "spins", r#"{"do": "spin"}"#);
     // The runtime has one thread, so the timer can fire only if the loop is interrupted.
     let beside = tokio::time::sleep(Duration::from_millis(1));
     let ((), ran) = tokio::join!(beside, spinning);
-    says(&ran, &["used its 100 ms of CPU time", "raise limits.cpu"]);
+    assert_report_contains(&ran, &["used its 100 ms of CPU time", "raise limits.cpu"]);
     assert!(
         ran.usage.cpu >= Duration::from_millis(100) && ran.usage.cpu < Duration::from_millis(200),
         "{:?}",
         ran.usage
     );
-    fixture.unharmed().await;
+    fixture.assert_host_unharmed().await;
 }
 
 #[tokio::test]
 async fn sleeping_hits_the_wall_time_limit_and_uses_no_cpu_time() {
     let fixture = Fixture::new();
     let limits = Limits { wall: Duration::from_millis(200), ..Limits::default() };
-    let ran = fixture.attack("sleep", "", &nothing(), &limits).await;
-    says(&ran, &["did not finish within 200 ms", "raise limits.wall"]);
+    let ran = fixture.attack("sleep", "", &no_grants(), &limits).await;
+    assert_report_contains(&ran, &["did not finish within 200 ms", "raise limits.wall"]);
     assert!(ran.usage.cpu < Duration::from_millis(100));
 }
 
@@ -39,25 +39,27 @@ async fn sleeping_hits_the_wall_time_limit_and_uses_no_cpu_time() {
 async fn a_dropped_run_releases_its_resources() {
     let fixture = Fixture::new();
     let plugin = fixture.load("hostile").await;
-    let (grants, limits) = (nothing(), Limits::default());
+    let (grants, limits) = (no_grants(), Limits::default());
     let run = plugin.check(&grants, &limits, "waits", r#"{"do": "sleep"}"#);
     tokio::time::timeout(Duration::from_millis(100), run).await.unwrap_err();
-    fixture.unharmed().await;
+    fixture.assert_host_unharmed().await;
 }
 
 #[tokio::test]
 async fn a_memory_bomb_stops_at_the_memory_limit() {
     let fixture = Fixture::new();
-    let ran = fixture.attack("eat", "", &nothing(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
-    says(&ran, &["requested more than its 16 MiB of memory", "raise limits.memory"]);
+    let ran =
+        fixture.attack("eat", "", &no_grants(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
+    assert_report_contains(&ran, &["requested more than its 16 MiB of memory", "raise limits.memory"]);
     assert!(ran.usage.memory_bytes_peak <= 16 << 20);
 }
 
 #[tokio::test]
 async fn the_memory_of_all_runs_together_is_bounded() {
     let fixture = Fixture::with(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
-    let ran = fixture.attack("eat", "", &nothing(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
-    says(&ran, &["shared memory limit of 8 MiB", "plugin_memory_max"]);
+    let ran =
+        fixture.attack("eat", "", &no_grants(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
+    assert_report_contains(&ran, &["shared memory limit of 8 MiB", "plugin_memory_max"]);
 }
 
 #[tokio::test]
@@ -75,58 +77,64 @@ async fn runs_wait_for_memory_instead_of_failing() {
                 ),
                 false => (r#"{"do": "sleep", "with": ""}"#, Limits { wall, ..Limits::default() }),
             };
-            (grows, plugin.check(&nothing(), &limits, &number.to_string(), config).await)
+            (grows, plugin.check(&no_grants(), &limits, &number.to_string(), config).await)
         });
     }
     for (grows, ran) in runs.join_all().await {
-        says(&ran, &[if grows { "xxx" } else { "did not finish within 100 ms" }]);
+        assert_report_contains(&ran, &[if grows { "xxx" } else { "did not finish within 100 ms" }]);
     }
-    fixture.unharmed().await;
+    fixture.assert_host_unharmed().await;
 }
 
 #[tokio::test]
 async fn stack_overflows_panics_and_exits_have_distinct_errors() {
     let fixture = Fixture::new();
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
-    says(&fixture.attack("recurse", "", &nothing(), &limits).await, &["crashed", "infinite recursion"]);
-    let ran = fixture.attack("panic", "over tea", &nothing(), &limits).await;
-    says(&ran, &["aborted (possibly a panic)", "told to panic: over tea"]);
-    says(&fixture.attack("exit", "", &nothing(), &limits).await, &["exited with", "instead of returning"]);
+    assert_report_contains(
+        &fixture.attack("recurse", "", &no_grants(), &limits).await,
+        &["crashed", "infinite recursion"],
+    );
+    let ran = fixture.attack("panic", "over tea", &no_grants(), &limits).await;
+    assert_report_contains(&ran, &["aborted (possibly a panic)", "told to panic: over tea"]);
+    assert_report_contains(
+        &fixture.attack("exit", "", &no_grants(), &limits).await,
+        &["exited with", "instead of returning"],
+    );
 }
 
 #[tokio::test]
 async fn long_output_is_truncated_and_endless_output_hits_the_cpu_limit() {
     let fixture = Fixture::new();
-    let ran = fixture.attack("output", "5000000", &nothing(), &Limits::default()).await;
+    let ran = fixture.attack("output", "5000000", &no_grants(), &Limits::default()).await;
     assert_eq!(ran.result.unwrap().output.len(), 4096);
 
     let generous = Limits { memory_bytes: 64 << 20, cpu: Duration::from_secs(5), ..Limits::default() };
-    let ran = fixture.attack("output", "20000000", &nothing(), &generous).await;
-    says(&ran, &["passed more than 9 MiB to the agent in one call"]);
+    let ran = fixture.attack("output", "20000000", &no_grants(), &generous).await;
+    assert_report_contains(&ran, &["passed more than 9 MiB to the agent in one call"]);
 
-    let ran = fixture.attack("print", "", &nothing(), &Limits::default()).await;
-    says(&ran, &["CPU time"]);
+    let ran = fixture.attack("print", "", &no_grants(), &Limits::default()).await;
+    assert_report_contains(&ran, &["CPU time"]);
     assert!(ran.usage.log_lines_dropped > 0);
 }
 
 #[tokio::test]
 async fn log_lines_are_limited_truncated_and_sanitized() {
     let fixture = Fixture::new();
-    let ran = fixture.attack("log", "1000", &nothing(), &Limits::default()).await;
+    let ran = fixture.attack("log", "1000", &no_grants(), &Limits::default()).await;
     assert_eq!(ran.usage.log_lines_dropped, 1000 - 64);
     let lines: Vec<_> = fixture.log.0.lock().unwrap().iter().filter(|line| line.1 == "victim").cloned().collect();
     assert_eq!(lines.len(), 64 + 1);
     assert_eq!(lines[64].3, "936 more lines were dropped: the limit is 64 per run");
     assert_eq!(lines[3], ("hostile".into(), "victim".into(), LogLevel::Info, "line 3 forged".into()));
 
-    fixture.attack("alias", "1000000", &nothing(), &Limits::default()).await;
+    fixture.attack("alias", "1000000", &no_grants(), &Limits::default()).await;
     assert_eq!(fixture.log.messages().last().map(String::len), Some(1024));
 }
 
 #[tokio::test]
 async fn invalid_metrics_are_dropped() {
     let fixture = Fixture::new();
-    let outcome = fixture.attack("pass", "fine", &nothing(), &Limits::default()).await.result.unwrap();
+    let outcome = fixture.attack("pass", "fine", &no_grants(), &Limits::default()).await.result.unwrap();
     let names: Vec<&str> = outcome.metrics.iter().map(|metric| metric.name.as_str()).collect();
     assert_eq!((outcome.status, names), (Status::Passing, vec!["good"]));
 }
@@ -164,7 +172,10 @@ async fn a_missing_granted_directory_is_named_in_the_error() {
     let fixture = Fixture::new();
     let grants = Grants { directories: vec![DirectoryGrant::parse("/no/such/folder").unwrap()], ..Grants::default() };
     let ran = fixture.attack("pass", "", &grants, &Limits::default()).await;
-    says(&ran, &["could not be started", "/no/such/folder, which is listed in allow.directories", "No such file"]);
+    assert_report_contains(
+        &ran,
+        &["could not be started", "/no/such/folder, which is listed in allow.directories", "No such file"],
+    );
     assert!(matches!(ran.result.unwrap_err().kind, FailureKind::NotStarted(_)));
 }
 
@@ -175,5 +186,5 @@ async fn only_granted_environment_variables_are_visible() {
     let grants = Grants { environment: vec!["CARGO_PKG_NAME".to_owned()], ..Grants::default() };
     let ran = fixture.attack("variables", "", &grants, &limits).await;
     assert_eq!(ran.result.unwrap().output, "CARGO_PKG_NAME=agent-wasm ");
-    says(&fixture.attack("variable", "PATH", &grants, &limits).await, &["Critical", "not found"]);
+    assert_report_contains(&fixture.attack("variable", "PATH", &grants, &limits).await, &["Critical", "not found"]);
 }

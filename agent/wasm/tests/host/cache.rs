@@ -26,7 +26,7 @@ async fn compiled_code_is_reused_from_the_cache() {
     assert_eq!((mode(&cache), mode(entry), mode(&cache.join("key"))), (0o700, 0o600, 0o600));
     let made = fs::metadata(entry).unwrap().modified().unwrap();
     let second = with_cache(&cache);
-    second.unharmed().await;
+    second.assert_host_unharmed().await;
     assert_eq!(fs::metadata(entry).unwrap().modified().unwrap(), made);
     assert_eq!(second.log.messages(), Vec::<String>::new());
 }
@@ -49,7 +49,7 @@ async fn a_damaged_or_foreign_entry_is_recompiled() {
     for (what, bytes) in tampering {
         fs::write(&entry, bytes).unwrap();
         let fixture = with_cache(cache);
-        fixture.unharmed().await;
+        fixture.assert_host_unharmed().await;
         let log = fixture.log.messages();
         assert!(log[0].contains("cannot be used, compiling again: the file is damaged"), "{what}: {log:?}");
         assert_eq!(fs::read(&entry).unwrap().len(), good.len(), "{what}");
@@ -68,12 +68,12 @@ async fn an_entry_under_another_key_or_name_is_not_trusted() {
     fs::copy(other, one).unwrap();
     fs::write(other, swapped).unwrap();
     let fixture = with_cache(cache);
-    fixture.unharmed().await;
+    fixture.assert_host_unharmed().await;
     assert!(fixture.log.messages()[0].contains("compiling again"));
 
     fs::write(cache.join("key"), [7; 32]).unwrap();
     let fixture = with_cache(cache);
-    fixture.unharmed().await;
+    fixture.assert_host_unharmed().await;
     assert!(fixture.log.messages()[0].contains("compiling again"));
 }
 
@@ -83,7 +83,7 @@ async fn an_unwritable_cache_logs_a_warning_and_plugins_still_load() {
     let file = folder.path().join("file");
     fs::write(&file, "").unwrap();
     let fixture = with_cache(&file.join("plugins"));
-    fixture.unharmed().await;
+    fixture.assert_host_unharmed().await;
     let log = fixture.log.messages();
     assert!(log.iter().any(|line| line.contains("could not cache compiled code")), "{log:?}");
 }

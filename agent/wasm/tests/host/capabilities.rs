@@ -1,6 +1,6 @@
 //! Each capability with its grant, without it, with the grant of a neighboring resource, and in a plugin that hangs.
 
-use crate::fixture::{Attacked, Fixture, network, says};
+use crate::fixture::{CheckReport, Fixture, assert_report_contains, network};
 use agent_wasm::{DirectoryGrant, Grants, Hosts, Limits, Plugin};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -41,12 +41,12 @@ impl Devices {
         Devices { fixture, plugin }
     }
 
-    async fn run(&self, grants: &Grants, config: Value) -> Attacked {
+    async fn run(&self, grants: &Grants, config: Value) -> CheckReport {
         self.plugin.check(grants, &patient(), "check", &config.to_string()).await
     }
 
     async fn expect(&self, grants: &Grants, capability: &str, with: &str, words: &[&str]) {
-        says(&self.run(grants, json!({"use": capability, "with": with})).await, words);
+        assert_report_contains(&self.run(grants, json!({"use": capability, "with": with})).await, words);
     }
 
     fn holders(&self) -> usize {
@@ -61,12 +61,12 @@ impl Devices {
         for (then, limits, remedy) in [("hang", sleeping, "limits.wall"), ("spin", spinning, "limits.cpu")] {
             let holders = self.holders();
             let config = json!({"use": capability, "with": with, "then": then}).to_string();
-            says(&self.plugin.check(grants, &limits, "check", &config).await, &[remedy]);
+            assert_report_contains(&self.plugin.check(grants, &limits, "check", &config).await, &[remedy]);
             assert_eq!(self.holders(), holders + 1, "the run got the resource");
             until("the run's descriptors are closed", || open_descriptors() <= descriptors).await;
             self.expect(grants, capability, with, &["Passing"]).await;
         }
-        self.fixture.unharmed().await;
+        self.fixture.assert_host_unharmed().await;
     }
 }
 
@@ -154,7 +154,7 @@ async fn a_serial_bus_has_one_user_at_a_time() {
     tokio::select! {
         biased;
         _ = holder => panic!("the first run ended"),
-        ran = second => says(&ran, &["Critical", "another check or process is using the port"]),
+        ran = second => assert_report_contains(&ran, &["Critical", "another check or process is using the port"]),
     }
 
     let queued = || devices.expect(&aliased, "serial", &alias, &["Passing: HELLO ["]);
@@ -163,7 +163,10 @@ async fn a_serial_bus_has_one_user_at_a_time() {
     let flags = rustix::fs::OFlags::RDWR | rustix::fs::OFlags::NOCTTY;
     let other_program = rustix::fs::open(&port.path, flags, rustix::fs::Mode::empty()).unwrap();
     rustix::fs::flock(&other_program, rustix::fs::FlockOperation::LockExclusive).unwrap();
-    says(&devices.run(&aliased, impatient).await, &["Critical", "another check or process is using the port"]);
+    assert_report_contains(
+        &devices.run(&aliased, impatient).await,
+        &["Critical", "another check or process is using the port"],
+    );
     drop(other_program);
     queued().await;
 }
@@ -186,7 +189,10 @@ async fn only_granted_unix_sockets_are_connected_to() {
         devices.expect(&unix("a"), "unix", &path(neighbor), &["Critical", "to allow.unix"]).await;
     }
     devices.expect(&unix("a"), "unix", &path("a"), &["Passing: welcome"]).await;
-    says(&devices.run(&unix("ab"), json!({"use": "unix", "with": path("ab"), "timeout_ms": 50})).await, &["TimedOut"]);
+    assert_report_contains(
+        &devices.run(&unix("ab"), json!({"use": "unix", "with": path("ab"), "timeout_ms": 50})).await,
+        &["TimedOut"],
+    );
     devices.survives_hangs(&unix("a"), "unix", &path("a")).await;
 }
 
@@ -210,7 +216,7 @@ async fn udp_reaches_only_granted_ports_and_times_out() {
     devices.expect(&network(&[&neighbor]), "udp", &address, &["Critical", &denied]).await;
     devices.expect(&network(&[&address]), "udp", &address, &["Passing: welcome"]).await;
     let unanswered = json!({"use": "udp", "with": neighbor, "timeout_ms": 50});
-    says(&devices.run(&network(&[&neighbor]), unanswered).await, &["TimedOut"]);
+    assert_report_contains(&devices.run(&network(&[&neighbor]), unanswered).await, &["TimedOut"]);
     devices.survives_hangs(&network(&[&address]), "udp", &address).await;
 }
 
@@ -293,18 +299,27 @@ async fn state_belongs_to_one_check_and_survives_a_hang() {
     let devices = Devices::new().await;
     let grants = Grants { state: true, ..Grants::default() };
     let count = r#"{"use": "count"}"#;
-    says(&devices.run(&Grants::default(), json!({"use": "count"})).await, &["Critical", "set allow.state = true"]);
+    assert_report_contains(
+        &devices.run(&Grants::default(), json!({"use": "count"})).await,
+        &["Critical", "set allow.state = true"],
+    );
     for (check, expected) in [("a", "run 1"), ("a", "run 2"), ("neighbor", "run 1"), ("a", "run 3")] {
-        says(&devices.plugin.check(&grants, &patient(), check, count).await, &[expected]);
+        assert_report_contains(&devices.plugin.check(&grants, &patient(), check, count).await, &[expected]);
     }
-    says(&devices.plugin.check(&grants, &patient(), "a", r#"{"use": "count", "changed": 1}"#).await, &["run 1"]);
-    says(&devices.fixture.load("devices").await.check(&grants, &patient(), "a", count).await, &["run 1"]);
+    assert_report_contains(
+        &devices.plugin.check(&grants, &patient(), "a", r#"{"use": "count", "changed": 1}"#).await,
+        &["run 1"],
+    );
+    assert_report_contains(
+        &devices.fixture.load("devices").await.check(&grants, &patient(), "a", count).await,
+        &["run 1"],
+    );
 
     let hanging = Grants { environment: vec!["CARGO_PKG_NAME".to_owned()], ..grants.clone() };
     let limits = Limits { wall: Duration::from_secs(2), ..patient() };
-    says(&devices.plugin.check(&hanging, &limits, "a", count).await, &["limits.wall"]);
+    assert_report_contains(&devices.plugin.check(&hanging, &limits, "a", count).await, &["limits.wall"]);
     assert_eq!(devices.holders(), 1);
-    says(&devices.plugin.check(&grants, &patient(), "a", count).await, &["run 4"]);
+    assert_report_contains(&devices.plugin.check(&grants, &patient(), "a", count).await, &["run 4"]);
 
     devices.expect(&grants, "state", &"x".repeat(8192), &["Passing"]).await;
     devices.expect(&grants, "state", &"x".repeat(8193), &["Critical", "the limit is 8192"]).await;

@@ -82,17 +82,17 @@ impl Fixture {
     }
 
     /// Runs the hostile guest once.
-    pub async fn attack(&self, what: &str, with: &str, grants: &Grants, limits: &Limits) -> Attacked {
+    pub async fn attack(&self, what: &str, with: &str, grants: &Grants, limits: &Limits) -> CheckReport {
         let plugin = self.load("hostile").await;
         let config = serde_json::json!({"do": what, "with": with});
         plugin.description().schema.check(&config).unwrap();
         let ran = plugin.check(grants, limits, "victim", &config.to_string()).await;
-        self.unharmed().await;
+        self.assert_host_unharmed().await;
         ran
     }
 
     /// Asserts that no memory is still held and that another plugin runs normally.
-    pub async fn unharmed(&self) {
+    pub async fn assert_host_unharmed(&self) {
         assert_eq!(self.host.memory_in_use(), 0);
         let ran = self.load("trivial").await.check(&Grants::default(), &Limits::default(), "other", "{}").await;
         assert_eq!(ran.result.unwrap().output, "ok");
@@ -100,10 +100,10 @@ impl Fixture {
     }
 }
 
-pub type Attacked = RunReport<Result<CheckOutcome, Failure>>;
+pub type CheckReport = RunReport<Result<CheckOutcome, Failure>>;
 
 /// Returns the failure message, or the guest's outcome together with the host's denials.
-pub fn text(ran: &Attacked) -> String {
+pub fn text(ran: &CheckReport) -> String {
     match &ran.result {
         Err(failure) => failure.to_string(),
         Ok(outcome) => format!("{:?}: {} [{}]", outcome.status, outcome.output, ran.denied.join("; ")),
@@ -111,7 +111,7 @@ pub fn text(ran: &Attacked) -> String {
 }
 
 #[track_caller]
-pub fn says(ran: &Attacked, words: &[&str]) {
+pub fn assert_report_contains(ran: &CheckReport, words: &[&str]) {
     let text = text(ran);
     for word in words {
         assert!(text.contains(word), "{text:?} does not say {word:?}");

@@ -1,6 +1,6 @@
 //! Tests that plugins can request only granted URLs, and only at the address that was checked.
 
-use crate::fixture::{Fixture, network, says, urls};
+use crate::fixture::{Fixture, assert_report_contains, network, urls};
 use agent_wasm::{Grants, Limits};
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,15 +54,18 @@ async fn a_granted_url_is_allowed_and_similar_urls_are_denied() {
     let grants = urls(&[&format!("{at}/api")]);
     let limits = Limits::default();
     let ran = fixture.attack("get", &format!("{at}/api/status?full=1"), &grants, &limits).await;
-    says(&ran, &["Passing: 200", "you asked for /api/status?full=1"]);
+    assert_report_contains(&ran, &["Passing: 200", "you asked for /api/status?full=1"]);
     for path in ["/admin", "/api/../admin", "/apis", "/api/%2e%2e/admin", "/api%2fstatus", "/"] {
         let ran = fixture.attack("get", &format!("{at}{path}"), &grants, &limits).await;
-        says(&ran, &["Critical", "was not allowed to request http://127.0.0.1", "allow.urls does not grant it"]);
+        assert_report_contains(
+            &ran,
+            &["Critical", "was not allowed to request http://127.0.0.1", "allow.urls does not grant it"],
+        );
     }
     let ran = fixture.attack("get", &format!("{at}/api/moved"), &grants, &limits).await;
-    says(&ran, &["Passing: 302"]);
+    assert_report_contains(&ran, &["Passing: 302"]);
     let ran = fixture.attack("get", &format!("{at}/api"), &Grants::default(), &limits).await;
-    says(&ran, &["Critical", "allow.urls does not grant it"]);
+    assert_report_contains(&ran, &["Critical", "allow.urls does not grant it"]);
 }
 
 #[tokio::test]
@@ -74,17 +77,23 @@ async fn names_that_resolve_to_special_or_ungranted_addresses_are_denied() {
     for special in ["127.0.0.1", "0.0.0.0", "::1", "::ffff:127.0.0.1"] {
         fixture.names.set("api.example", special);
         let ran = fixture.attack("get", &url, &urls(&[&url]), &limits).await;
-        says(&ran, &["Critical", "was not allowed to connect to api.example: its address", "loopback, link-local"]);
+        assert_report_contains(
+            &ran,
+            &["Critical", "was not allowed to connect to api.example: its address", "loopback, link-local"],
+        );
     }
     fixture.names.set("api.example", "127.0.0.1");
     let mut grants = urls(&[&url]);
     grants.network = network(&["127.0.0.1:*"]).network;
-    says(&fixture.attack("get", &url, &grants, &limits).await, &["Passing: 200"]);
+    assert_report_contains(&fixture.attack("get", &url, &grants, &limits).await, &["Passing: 200"]);
     fixture.names.set("api.example", "127.0.0.2");
-    says(&fixture.attack("get", &url, &grants, &limits).await, &["Critical", "is not within allow.network"]);
+    assert_report_contains(
+        &fixture.attack("get", &url, &grants, &limits).await,
+        &["Critical", "is not within allow.network"],
+    );
     fixture.names.set("localhost", "127.0.0.1");
     let url = format!("http://localhost:{port}/");
-    says(&fixture.attack("get", &url, &urls(&[&url]), &limits).await, &["Passing: 200"]);
+    assert_report_contains(&fixture.attack("get", &url, &urls(&[&url]), &limits).await, &["Passing: 200"]);
 }
 
 #[tokio::test]
@@ -93,9 +102,9 @@ async fn bodies_and_the_number_of_requests_are_bounded() {
     let at = format!("http://127.0.0.1:{}", server().await);
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
     let ran = fixture.attack("get", &format!("{at}/api/large"), &urls(&[&at]), &limits).await;
-    says(&ran, &["Critical: 200 after"]);
+    assert_report_contains(&ran, &["Critical: 200 after"]);
     let ran = fixture.attack("gets", &format!("{at}/"), &urls(&[&at]), &limits).await;
-    says(&ran, &["Critical", "exceeded its limit of 8 sockets and requests"]);
+    assert_report_contains(&ran, &["Critical", "exceeded its limit of 8 sockets and requests"]);
 }
 
 #[tokio::test]
@@ -120,10 +129,10 @@ async fn https_uses_the_agents_trusted_roots() {
     let trusting = Fixture::with(Some(crate::fixture::shared_cache()), 64 << 20, roots);
     trusting.names.set("localhost", "127.0.0.1");
     let ran = trusting.attack("get", &url, &urls(&[&url]), &Limits::default()).await;
-    says(&ran, &["Passing: 200", "you asked for /"]);
+    assert_report_contains(&ran, &["Passing: 200", "you asked for /"]);
 
     let other = Fixture::new();
     other.names.set("localhost", "127.0.0.1");
     let ran = other.attack("get", &url, &urls(&[&url]), &Limits::default()).await;
-    says(&ran, &["Critical", "Tls"]);
+    assert_report_contains(&ran, &["Critical", "Tls"]);
 }

@@ -1,6 +1,6 @@
 //! Notifiers, discoverers, components of several kinds, and components built for 0.6.
 
-use crate::fixture::{Fixture, network, says};
+use crate::fixture::{Fixture, assert_report_contains, network};
 use agent_core::plugin::notification::Notification;
 use agent_wasm::{Grants, Host, Limits, Target, World};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -42,6 +42,9 @@ async fn a_component_built_for_0_6_runs_unchanged() {
     for file in [Host::compile(&component, Target::Portable).unwrap(), component] {
         let plugin = fixture.host.load_trusted(file).await.unwrap();
         let config = serde_json::json!({"address": address}).to_string();
-        says(&plugin.check(&network(&[&address]), &Limits::default(), "", &config).await, &["Passing"]);
+        assert_report_contains(
+            &plugin.check(&network(&[&address]), &Limits::default(), "", &config).await,
+            &["Passing"],
+        );
     }
 }

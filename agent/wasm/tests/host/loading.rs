@@ -29,10 +29,10 @@ fn renamed(component: &[u8], from: &str, to: &str) -> Vec<u8> {
     bytes
 }
 
-async fn refusal(component: Vec<u8>) -> String {
+async fn load_error_message(component: Vec<u8>) -> String {
     let fixture = Fixture::with(None, 64 << 20, rustls::RootCertStore::empty());
     let error = fixture.host.load(component).await.unwrap_err();
-    fixture.unharmed().await;
+    fixture.assert_host_unharmed().await;
     error.to_string()
 }
 
@@ -49,7 +49,7 @@ async fn non_components_are_rejected_with_the_reason() {
         (whole[..whole.len() - 1].to_vec(), "damaged, truncated"),
         (vec![0; (64 << 20) + 1], "size limit of 64 MiB"),
     ] {
-        let text = refusal(bytes).await;
+        let text = load_error_message(bytes).await;
         assert!(text.contains(words), "{text:?} does not say {words:?}");
     }
 }
@@ -57,24 +57,24 @@ async fn non_components_are_rejected_with_the_reason() {
 #[tokio::test]
 async fn unsupported_worlds_and_versions_are_named_in_the_error() {
     let trivial = guest("trivial");
-    let text = refusal(renamed(&trivial, "lictor:plugin/check@1.1.0", "lictor:plugin/chuck@1.1.0")).await;
+    let text = load_error_message(renamed(&trivial, "lictor:plugin/check@1.1.0", "lictor:plugin/chuck@1.1.0")).await;
     assert!(text.contains("a check, notifier, discoverer or renderer"), "{text}");
     assert!(text.contains("lictor:plugin/chuck@1.1.0"), "{text}");
     for version in ["1.2.0", "2.0.0"] {
         let newer = format!("lictor:plugin/check@{version}");
-        let text = refusal(renamed(&trivial, "lictor:plugin/check@1.1.0", &newer)).await;
+        let text = load_error_message(renamed(&trivial, "lictor:plugin/check@1.1.0", &newer)).await;
         assert!(
             text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.1.0: upgrade")),
             "{text}"
         );
     }
-    let text = refusal(renamed(&trivial, "wasi:cli/environment@", "wasi:cli/surrounding@")).await;
+    let text = load_error_message(renamed(&trivial, "wasi:cli/environment@", "wasi:cli/surrounding@")).await;
     assert!(text.contains("imports wasi:cli/surrounding@") && text.contains("provides only"), "{text}");
 }
 
 #[tokio::test]
 async fn a_trap_during_describe_fails_the_load() {
-    let text = refusal(guest("trapping")).await;
+    let text = load_error_message(guest("trapping")).await;
     assert!(text.contains("describe function failed: the plugin crashed"), "{text}");
 }
 
@@ -96,7 +96,7 @@ async fn precompiled_code_runs_only_on_its_target() {
     let compiled = Host::compile(&trivial, elsewhere).unwrap();
     let error = fixture.host.load_trusted(compiled).await.unwrap_err().to_string();
     assert!(error.contains("incompatible with this agent") && error.contains("lictor plugin compile"), "{error}");
-    fixture.unharmed().await;
+    fixture.assert_host_unharmed().await;
 }
 
 #[tokio::test]
@@ -105,8 +105,8 @@ async fn portable_code_is_interrupted_too() {
     let compiled = Host::compile(&guest("hostile"), Target::Portable).unwrap();
     let plugin = fixture.host.load_trusted(compiled).await.unwrap();
     let ran = plugin.check(&Grants::default(), &Limits::default(), "", r#"{"do": "spin"}"#).await;
-    crate::fixture::says(&ran, &["used its 100 ms of CPU time"]);
-    fixture.unharmed().await;
+    crate::fixture::assert_report_contains(&ran, &["used its 100 ms of CPU time"]);
+    fixture.assert_host_unharmed().await;
 }
 
 /// Random corruption is either rejected or harmless, and never causes a panic.

@@ -1,6 +1,6 @@
 //! Tests that sockets reach only granted destinations, by address or by name.
 
-use crate::fixture::{Fixture, network, says};
+use crate::fixture::{Fixture, assert_report_contains, network};
 use agent_wasm::{Grants, Limits};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -35,17 +35,17 @@ async fn ungranted_addresses_and_ports_are_denied_and_reported() {
     let to = format!("127.0.0.1:{port}");
     for grants in [network(&["127.0.0.1:1"]), network(&["10.0.0.0/8:*"])] {
         let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
-        says(
+        assert_report_contains(
             &ran,
             &["Critical", &format!("was not allowed to connect to {to} because allow.network does not grant it")],
         );
     }
     let ran = fixture.attack("connect", &to, &Grants::default(), &Limits::default()).await;
-    says(&ran, &["Critical", "was not allowed to open a socket because allow.network is empty"]);
+    assert_report_contains(&ran, &["Critical", "was not allowed to open a socket because allow.network is empty"]);
     let ran = fixture.attack("send", "10.0.0.1:53", &network(&["127.0.0.1:*"]), &Limits::default()).await;
-    says(&ran, &["Critical", "was not allowed to send to 10.0.0.1:53"]);
+    assert_report_contains(&ran, &["Critical", "was not allowed to send to 10.0.0.1:53"]);
     let ran = fixture.attack("send", &to, &network(&["127.0.0.1:*"]), &Limits::default()).await;
-    says(&ran, &["Passing: 5"]);
+    assert_report_contains(&ran, &["Passing: 5"]);
 }
 
 #[tokio::test]
@@ -53,9 +53,9 @@ async fn plugins_cannot_listen() {
     let fixture = Fixture::new();
     let grants = network(&["0.0.0.0/0:*"]);
     let ran = fixture.attack("listen", "0.0.0.0:0", &grants, &Limits::default()).await;
-    says(&ran, &["Critical", "was not allowed to listen on"]);
+    assert_report_contains(&ran, &["Critical", "was not allowed to listen on"]);
     let ran = fixture.attack("listen", "127.0.0.1:8500", &grants, &Limits::default()).await;
-    says(&ran, &["Critical", "was not allowed to bind a socket to 127.0.0.1:8500"]);
+    assert_report_contains(&ran, &["Critical", "was not allowed to bind a socket to 127.0.0.1:8500"]);
 }
 
 #[tokio::test]
@@ -66,14 +66,14 @@ async fn a_name_is_authorized_by_its_current_address() {
     let to = format!("db.example:{port}");
     fixture.names.set("db.example", "127.0.0.1");
     let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
-    says(&ran, &["Passing: welcome"]);
+    assert_report_contains(&ran, &["Passing: welcome"]);
     fixture.names.set("db.example", "127.0.0.2");
     let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
-    says(&ran, &["Critical", &format!("was not allowed to connect to 127.0.0.2:{port}")]);
+    assert_report_contains(&ran, &["Critical", &format!("was not allowed to connect to 127.0.0.2:{port}")]);
     let ran = fixture.attack("connect", &to, &Grants::default(), &Limits::default()).await;
-    says(&ran, &["Critical", "was not allowed to resolve db.example"]);
+    assert_report_contains(&ran, &["Critical", "was not allowed to resolve db.example"]);
     let ran = fixture.attack("connect", &format!("gone.example:{port}"), &grants, &Limits::default()).await;
-    says(&ran, &["Critical"]);
+    assert_report_contains(&ran, &["Critical"]);
 }
 
 #[tokio::test]
@@ -82,7 +82,10 @@ async fn opening_sockets_stops_at_the_limit() {
     let grants = network(&["127.0.0.1:*"]);
     for (kind, open) in [("tcp sockets", 8), ("udp sockets", 8)] {
         let ran = fixture.attack(kind, "10000", &grants, &Limits::default()).await;
-        says(&ran, &["Critical", &format!("{open} open, then"), "exceeded its limit of 8 sockets", "limits.sockets"]);
+        assert_report_contains(
+            &ran,
+            &["Critical", &format!("{open} open, then"), "exceeded its limit of 8 sockets", "limits.sockets"],
+        );
     }
 }
 
@@ -91,5 +94,5 @@ async fn dns_lookups_stop_at_the_limit() {
     let fixture = Fixture::new();
     fixture.names.set("many.example", "127.0.0.1");
     let ran = fixture.attack("names", "10000", &network(&["127.0.0.1:*"]), &Limits::default()).await;
-    says(&ran, &["Critical", "16 found, then", "exceeded its limit of 16 DNS lookups"]);
+    assert_report_contains(&ran, &["Critical", "16 found, then", "exceeded its limit of 16 DNS lookups"]);
 }

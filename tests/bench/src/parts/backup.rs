@@ -5,7 +5,7 @@ use std::process::Command;
 
 use tokio::time::Instant;
 
-use crate::http::each;
+use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::{peak_resident, reset_peak};
 use crate::report::{Figure, Metric, RESIDENT, TIME, mib};
@@ -48,7 +48,7 @@ pub fn backup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     };
     let source = Subject::ready(options, kind, Mode::Quick)?;
     let empty_bytes = source.usage()?.resident;
-    each(&source, CLIENTS, KEYS, |key, request| {
+    send_each_once(&source, CLIENTS, KEYS, |key, request| {
         wire::put(request, format_args!("/v1/kv/bench/{key:06}"), &value(key))
     })?;
     source.settle()?;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::http::{each, load};
+use crate::http::{load, send_each_once};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
@@ -23,7 +23,7 @@ const INSTANCES_EACH: u64 = 10;
 /// # Errors
 /// A registration fails.
 pub fn instances(subject: &Subject, service: &'static str, count: u64) -> io::Result<()> {
-    each(subject, CLIENTS, count, move |number, request| instance(service, number, request))
+    send_each_once(subject, CLIENTS, count, move |number, request| instance(service, number, request))
 }
 
 fn instance(service: &str, number: u64, request: &mut Vec<u8>) {
@@ -52,7 +52,7 @@ pub fn health(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 /// Measures reads of the service list.
 pub fn services(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = Subject::ready(options, kind, Mode::Quick)?;
-    each(&subject, CLIENTS, 200 * INSTANCES_EACH, |number, request| {
+    send_each_once(&subject, CLIENTS, 200 * INSTANCES_EACH, |number, request| {
         instance(&format!("service-{:03}", number / INSTANCES_EACH), number % INSTANCES_EACH, request);
     })?;
     let outcome = load(Plan::of(options, CLIENTS), &subject, |_, request| {

@@ -6,7 +6,7 @@ use std::io;
 use super::key::{fill, read_key, write_key, written};
 use crate::cluster::Cluster;
 use crate::etcd;
-use crate::http::{Turn, load};
+use crate::http::{RequestSequence, load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
@@ -34,7 +34,7 @@ const KEYS_EACH: u64 = 1_000;
 pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::ready(options, kind, Mode::Quick, 0)?;
     let leader = cluster.leader()?;
-    let target = cluster.by_way_of(&cluster.servers[leader]);
+    let target = cluster.via_member(&cluster.servers[leader]);
     let mut figures = Vec::new();
     for (line, clients) in [(PUT, CLIENTS), (LONE_PUT, 1)] {
         let plan = Plan::of(options, clients);
@@ -51,7 +51,7 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-fn read_consistently(turn: Turn, request: &mut Vec<u8>) {
+fn read_consistently(turn: RequestSequence, request: &mut Vec<u8>) {
     wire::get(request, format_args!("/v1/kv/bench/read/{:04}?consistent", turn.pick(1_000)));
 }
 
@@ -67,7 +67,7 @@ pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     for (line, consistent_line, asked) in
         [(FOLLOWER, FOLLOWER_CONSISTENT, follower), (CLIENT, CLIENT_CONSISTENT, client)]
     {
-        let target = cluster.by_way_of(asked);
+        let target = cluster.via_member(asked);
         figures.extend(load(plan, &target, read_key)?.without_errors()?.figures(line));
         figures.extend(load(plan, &target, read_consistently)?.without_errors()?.figures(consistent_line));
     }

@@ -19,7 +19,7 @@ pub const HEALTH: &str = "kill -9 of the leader to its serfHealth critical, defa
 /// The report line for the time until the dead node is critical, with `raft_multiplier = 1`.
 pub const HEALTH_QUICK: &str = "kill -9 of the leader to its serfHealth critical, raft_multiplier 1";
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures failover with both timing settings, each on its own cluster.
 pub fn failover(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
@@ -50,7 +50,7 @@ fn lose_leader(
     dead.kill()?;
     // Retry, because a server holds a write for a while and then reports that there is no leader.
     while survivor.caller.put("/v1/kv/after", b"x").is_err() {
-        if killed.elapsed() > PATIENCE {
+        if killed.elapsed() > FAILOVER_TIMEOUT {
             return Err(io::Error::other("no write was taken again"));
         }
         survivor.pause(Duration::from_millis(5));

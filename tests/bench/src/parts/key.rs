@@ -4,7 +4,7 @@ use std::io;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::http::{Turn, load};
+use crate::http::{RequestSequence, load};
 use crate::limit::syncs_per_second;
 use crate::load::{Outcome, Plan};
 use crate::options::{Kind, Options};
@@ -33,14 +33,14 @@ pub const KEYS_READ: u64 = 1_000;
 
 /// Encodes a write to the next of this client's `keys_each` keys. The 100-byte value always differs from the key's
 /// current one, because a no-op write is cheaper.
-pub fn write_key(turn: Turn, keys_each: u64, request: &mut Vec<u8>) {
+pub fn write_key(turn: RequestSequence, keys_each: u64, request: &mut Vec<u8>) {
     let (client, number) = (turn.client, turn.turn % keys_each);
     let value = format!("{:0>100}", turn.turn);
     wire::put(request, format_args!("/v1/kv/bench/write/{client:03}/{number:04}"), value.as_bytes());
 }
 
 /// Encodes a read of one of the keys that [`fill`] wrote.
-pub fn read_key(turn: Turn, request: &mut Vec<u8>) {
+pub fn read_key(turn: RequestSequence, request: &mut Vec<u8>) {
     wire::get(request, format_args!("/v1/kv/bench/read/{:04}", turn.pick(KEYS_READ)));
 }
 
@@ -53,7 +53,7 @@ pub fn fill(subject: &mut Subject) -> io::Result<()> {
         .try_for_each(|number| subject.caller.put(&format!("/v1/kv/bench/read/{number:04}"), &[b'v'; 100]).map(drop))
 }
 
-fn write_in_turn(turn: Turn, request: &mut Vec<u8>) {
+fn write_in_turn(turn: RequestSequence, request: &mut Vec<u8>) {
     write_key(turn, KEYS_EACH, request);
 }
 
@@ -89,8 +89,8 @@ pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         let outcome = options.relay.run(options.length, |plan, number| {
             let subject = subject.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
             // Offset the values, so that no key gets the value that it had in an earlier load.
-            let render = move |turn: Turn, request: &mut Vec<u8>| {
-                write_in_turn(Turn { turn: number * 1_000 * KEYS_EACH + turn.turn, ..turn }, request);
+            let render = move |turn: RequestSequence, request: &mut Vec<u8>| {
+                write_in_turn(RequestSequence { turn: number * 1_000 * KEYS_EACH + turn.turn, ..turn }, request);
             };
             load(plan, subject, render)?.without_errors()
         });
@@ -118,7 +118,7 @@ fn syncs_per_write(options: &Options, kind: Kind) -> io::Result<Option<f64>> {
     }
     // With -D, the agent remains our child process, and the tracer exits with it.
     let tracer = ["strace", "-D", "-f", "-qq", "--seccomp-bpf", "-c", "-e", "trace=fsync,fdatasync,msync"];
-    let mut subject = Subject::start_below(&tracer, options, kind, Mode::Quick)?;
+    let mut subject = Subject::start_with_wrapper(&tracer, options, kind, Mode::Quick)?;
     subject.wait_for_leadership()?;
     let plan = Plan { clients: CLIENTS, warm_up: Duration::ZERO, length: Duration::from_secs(1) };
     let outcome = load(plan, &subject, write_in_turn)?.without_errors()?;
@@ -154,7 +154,7 @@ fn read(
     options: &Options,
     kind: Kind,
     line: &'static str,
-    render: impl Fn(Turn, &mut Vec<u8>) + Copy + Sync + 'static,
+    render: impl Fn(RequestSequence, &mut Vec<u8>) + Copy + Sync + 'static,
 ) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
     fill(&mut subject)?;

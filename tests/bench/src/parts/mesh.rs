@@ -7,23 +7,23 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use real::address::own_address;
+use real::address::unique_address;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::caller::PATIENCE;
+use crate::caller::AGENT_TIMEOUT;
 use crate::load::{Client, Plan, run};
 use crate::options::{Kind, Options};
 use crate::process::{Usage, usage};
-use crate::report::{EACH, Figure};
+use crate::report::{Figure, MEMORY_PER_ITEM};
 use crate::subject::{Mode, Subject, Target};
 
 /// The report line for blocks sent over persistent connections.
-pub const CARRIED: &str = "16 KiB through two proxies and back";
+pub const PERSISTENT_CONNECTIONS_LINE: &str = "16 KiB through two proxies and back";
 /// The report line for one new connection per request.
-pub const CONNECTED: &str = "a new connection through two proxies";
+pub const NEW_CONNECTIONS_LINE: &str = "a new connection through two proxies";
 /// The report line for 10 sidecars in one agent.
 pub const SIDECARS: &str = "ten proxies in the agent";
 
@@ -37,7 +37,7 @@ const SERVICE: u16 = 9000;
 
 /// Starts an echo server on its own address.
 fn echo() -> io::Result<Ipv4Addr> {
-    let address = own_address();
+    let address = unique_address();
     let listener = TcpListener::bind((address, SERVICE))?;
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
@@ -69,12 +69,12 @@ fn register(subject: &mut Subject, name: &str, service: Ipv4Addr, upstream: Opti
 }
 
 /// Waits until data makes a round trip through the upstream with this port offset.
-fn wait_until_carried(subject: &Subject, number: u16) -> io::Result<()> {
+fn wait_for_upstream(subject: &Subject, number: u16) -> io::Result<()> {
     let address = SocketAddr::from((subject.address, UPSTREAMS + number));
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + AGENT_TIMEOUT;
     let once = || -> io::Result<()> {
         let mut stream = std::net::TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(AGENT_TIMEOUT))?;
         stream.write_all(b"x")?;
         stream.read_exact(&mut [0])
     };
@@ -108,7 +108,7 @@ impl Proxies {
             command.env("CONSUL_HTTP_ADDR", &api).stdout(Stdio::null()).stderr(Stdio::null());
             proxies.processes.push(command.spawn()?);
         }
-        wait_until_carried(&proxies.subject, 0)?;
+        wait_for_upstream(&proxies.subject, 0)?;
         Ok(proxies)
     }
 
@@ -176,7 +176,9 @@ pub fn proxies(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let proxies = Proxies::start(options, kind)?;
     let address = proxies.upstream();
     let mut figures = Vec::new();
-    for (line, block_bytes, stays) in [(CARRIED, BLOCK_BYTES, true), (CONNECTED, 1, false)] {
+    for (line, block_bytes, stays) in
+        [(PERSISTENT_CONNECTIONS_LINE, BLOCK_BYTES, true), (NEW_CONNECTIONS_LINE, 1, false)]
+    {
         let open = |_| async move { Ok(Sender { address, open: None, block: vec![7; block_bytes], stays }) };
         figures.extend(run(Plan::of(options, CLIENTS), &proxies, open)?.without_errors()?.figures(line));
     }
@@ -196,9 +198,9 @@ pub fn sidecars(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         register(&mut subject, &format!("web-{number}"), service, Some(number))?;
     }
     for number in 1..COUNT {
-        wait_until_carried(&subject, number)?;
+        wait_for_upstream(&subject, number)?;
     }
     subject.settle()?;
     let added = subject.usage()?.resident.saturating_sub(before.resident);
-    Ok(vec![Figure { line: SIDECARS, metric: EACH, value: added as f64 / 1024.0 / f64::from(COUNT) }])
+    Ok(vec![Figure { line: SIDECARS, metric: MEMORY_PER_ITEM, value: added as f64 / 1024.0 / f64::from(COUNT) }])
 }

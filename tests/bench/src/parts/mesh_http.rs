@@ -11,12 +11,12 @@ use real::tools::installed;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::caller::PATIENCE;
-use crate::http::{Turn, load};
+use crate::caller::AGENT_TIMEOUT;
+use crate::http::{RequestSequence, load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::process::{Usage, usage};
-use crate::report::{ANONYMOUS, EACH, Figure, mib};
+use crate::report::{ANONYMOUS, Figure, MEMORY_PER_ITEM, mib};
 use crate::subject::{Mode, Subject, Target};
 
 /// Small requests through the agent's proxies.
@@ -81,7 +81,7 @@ pub fn routed(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for (line, port, process) in [(ROUTED, UPSTREAM, subject.id()), (HAPROXY, HAPROXY_UPSTREAM, haproxy.0.id())] {
         wait_for_routes(&subject, port)?;
-        let request = |turn: Turn, request: &mut Vec<u8>| {
+        let request = |turn: RequestSequence, request: &mut Vec<u8>| {
             let path = if turn.turn.is_multiple_of(2) { "/items" } else { "/v2/items" };
             request.extend_from_slice(format!("GET {path} HTTP/1.1\r\nHost: api\r\nAccept: */*\r\n\r\n").as_bytes());
         };
@@ -166,7 +166,7 @@ fn start_haproxy(subject: &mut Subject, folder: &std::path::Path) -> io::Result<
 /// Sends a request, and reads the response up to its body.
 fn request(address: SocketAddr, path: &str) -> io::Result<(String, BufReader<TcpStream>)> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(AGENT_TIMEOUT))?;
     stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: api\r\n\r\n").as_bytes())?;
     let mut reader = BufReader::new(stream);
     Ok((read_head(&mut reader)?, reader))
@@ -187,7 +187,7 @@ fn wait_for_routes(subject: &Subject, port: u16) -> io::Result<()> {
     let has_status = |path: &str, status: &str| {
         request((subject.address, port).into(), path).is_ok_and(|(head, _)| head.split(' ').nth(1) == Some(status))
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + AGENT_TIMEOUT;
     while !(has_status("/items", "200") && has_status("/v2/admin", "403")) {
         if Instant::now() > deadline {
             return Err(io::Error::other(format!("the proxy on port {port} does not apply its routes")));
@@ -221,7 +221,7 @@ fn idle_proxies(subject: &mut Subject) -> io::Result<Figure> {
     }
     subject.settle()?;
     let added = subject.usage()?.resident.saturating_sub(before);
-    Ok(Figure { line: IDLE, metric: EACH, value: added as f64 / 1024.0 / f64::from(IDLE_PROXIES) })
+    Ok(Figure { line: IDLE, metric: MEMORY_PER_ITEM, value: added as f64 / 1024.0 / f64::from(IDLE_PROXIES) })
 }
 
 /// Responds to `/large` with [`LARGE_BYTES`], and to every other path with 100 bytes.

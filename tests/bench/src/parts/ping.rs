@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::options::{Kind, Options};
-use crate::report::{ANONYMOUS, CPU, Figure, RATE, RESIDENT, SHARE, mib};
+use crate::report::{ANONYMOUS, CPU, CPU_PERCENT, Figure, RATE, RESIDENT, mib};
 use crate::subject::{Mode, Subject, Target};
 
 /// The line of the report.
@@ -63,7 +63,7 @@ pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let figure = |metric, value| Figure { line: PING, metric, value };
     Ok(vec![
         figure(RATE, runs / seconds),
-        figure(SHARE, 100.0 * cpu / seconds),
+        figure(CPU_PERCENT, 100.0 * cpu / seconds),
         figure(CPU, cpu * 1e6 / runs),
         figure(RESIDENT, mib(resident)),
         figure(ANONYMOUS, mib(anonymous)),

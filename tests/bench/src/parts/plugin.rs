@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::options::{Kind, Options};
 use crate::process::Usage;
-use crate::report::{CPU, EACH, Figure, SHARE, TIME, WORST};
+use crate::report::{CPU, CPU_PERCENT, Figure, MEMORY_PER_ITEM, TIME, WORST_LATENCY};
 use crate::subject::{Mode, Subject, Target, data_folder};
 
 /// The report line for the no-op checks.
@@ -44,7 +44,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between the first run of all checks and the start of the measurement.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// The measurement duration. Clock ticks are 10 ms, so a shorter one is imprecise for an agent that uses 1% CPU.
-const WATCHED: Duration = Duration::from_secs(15);
+const MEASUREMENT_DURATION: Duration = Duration::from_secs(15);
 /// The number of plugins in the memory measurement.
 const PLUGINS: u8 = 20;
 
@@ -57,7 +57,7 @@ pub fn plugin(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = checks(options, kind)?;
     if kind == Kind::Lictor {
         figures.push(warm(options)?);
-        figures.extend(loaded(options)?);
+        figures.extend(measure_plugin_loading(options)?);
     }
     Ok(figures)
 }
@@ -68,15 +68,15 @@ fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
     let (more, check) = match kind {
         Kind::Consul => ("enable_script_checks = true".to_owned(), json!({"Args": ["/bin/true"]})),
-        _ => (declared(&files, "trivial", 1)?, json!({"Plugin": "trivial-0"})),
+        _ => (write_plugin_versions(&files, "trivial", 1)?, json!({"Plugin": "trivial-0"})),
     };
     subject.configure(options, &more)?;
     if kind == Kind::Lictor {
-        serving(&mut subject, 1)?;
+        wait_until_serving(&mut subject, 1)?;
     }
     subject.settle()?;
     let before = subject.usage()?;
-    subject.pause(WATCHED);
+    subject.pause(MEASUREMENT_DURATION);
     let at_rest = cpu(before, subject.usage()?);
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let servers = runtime.block_on(servers())?;
@@ -90,12 +90,12 @@ fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     subject.wait_until("/v1/agent/checks", passing)?;
     let watched = runtime.block_on(watch(servers, &subject))?;
     // This ignores the duration of each run, which is much shorter than the interval.
-    let runs = f64::from(COUNT) * WATCHED.as_secs_f64() / INTERVAL.as_secs_f64();
+    let runs = f64::from(COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
     let spent = watched.cpu.saturating_sub(at_rest).as_secs_f64();
     Ok(vec![
         figure(CHECKS, CPU, spent * 1e6 / runs),
-        figure(CHECKS, SHARE, 100.0 * spent / WATCHED.as_secs_f64()),
-        figure(NATIVE, WORST, watched.off.as_secs_f64() * 1e3),
+        figure(CHECKS, CPU_PERCENT, 100.0 * spent / MEASUREMENT_DURATION.as_secs_f64()),
+        figure(NATIVE, WORST_LATENCY, watched.off.as_secs_f64() * 1e3),
     ])
 }
 
@@ -103,8 +103,8 @@ fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 fn warm(options: &Options) -> io::Result<Figure> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = Subject::ready(options, Kind::Lictor, Mode::Quick)?;
-    subject.configure(options, &declared(&files, "trivial", 1)?)?;
-    serving(&mut subject, 1)?;
+    subject.configure(options, &write_plugin_versions(&files, "trivial", 1)?)?;
+    wait_until_serving(&mut subject, 1)?;
     for number in 0..WARM_COUNT {
         register(&mut subject, &format!("does-nothing-{number}"), &json!({"Plugin": "trivial-0"}))?;
     }
@@ -112,9 +112,9 @@ fn warm(options: &Options) -> io::Result<Figure> {
     subject.wait_until("/v1/agent/checks", passing)?;
     subject.pause(WARM_UP);
     let before = subject.usage()?;
-    subject.pause(WATCHED);
+    subject.pause(MEASUREMENT_DURATION);
     let spent = cpu(before, subject.usage()?).as_secs_f64();
-    let runs = f64::from(WARM_COUNT) * WATCHED.as_secs_f64() / INTERVAL.as_secs_f64();
+    let runs = f64::from(WARM_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
     Ok(figure(WARM, CPU, spent * 1e6 / runs))
 }
 
@@ -144,31 +144,31 @@ async fn servers() -> io::Result<Vec<TcpListener>> {
 }
 
 /// The measurements taken while all checks were running.
-struct Watched {
+struct CheckMeasurements {
     cpu: Duration,
     /// The largest deviation of any native check from its interval.
     off: Duration,
 }
 
-async fn watch(servers: Vec<TcpListener>, subject: &Subject) -> io::Result<Watched> {
+async fn watch(servers: Vec<TcpListener>, subject: &Subject) -> io::Result<CheckMeasurements> {
     let from = Instant::now() + WARM_UP;
     let mut seen = JoinSet::new();
     for server in servers {
-        seen.spawn(off_interval(server, from, from + WATCHED));
+        seen.spawn(max_interval_deviation(server, from, from + MEASUREMENT_DURATION));
     }
     tokio::time::sleep_until(from).await;
     let before = subject.usage()?;
-    tokio::time::sleep_until(from + WATCHED).await;
+    tokio::time::sleep_until(from + MEASUREMENT_DURATION).await;
     let cpu = cpu(before, subject.usage()?);
     let mut off = Duration::ZERO;
     while let Some(one) = seen.join_next().await {
         off = off.max(one.map_err(io::Error::other)??);
     }
-    Ok(Watched { cpu, off })
+    Ok(CheckMeasurements { cpu, off })
 }
 
 /// Accepts connections until `until`, and returns the largest deviation of the gaps between them from the interval.
-async fn off_interval(server: TcpListener, from: Instant, until: Instant) -> io::Result<Duration> {
+async fn max_interval_deviation(server: TcpListener, from: Instant, until: Instant) -> io::Result<Duration> {
     let (mut off, mut runs, mut last) = (Duration::ZERO, 0, None::<Instant>);
     while let Ok(accepted) = timeout_at(until, server.accept()).await {
         drop(accepted?);
@@ -186,27 +186,27 @@ async fn off_interval(server: TcpListener, from: Instant, until: Instant) -> io:
 }
 
 /// Compares an agent without plugins to one that loads plugins compiled during its previous start.
-fn loaded(options: &Options) -> io::Result<Vec<Figure>> {
+fn measure_plugin_loading(options: &Options) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = Subject::ready(options, Kind::Lictor, Mode::Quick)?;
     subject.configure(options, "")?;
     subject.settle()?;
     let without = subject.usage()?;
     // This is the largest guest in tests/guests, with more code than a typical check.
-    let more = declared(&files, "hostile", PLUGINS)?;
+    let more = write_plugin_versions(&files, "hostile", PLUGINS)?;
     subject.configure(options, &more)?;
-    serving(&mut subject, PLUGINS)?;
+    wait_until_serving(&mut subject, PLUGINS)?;
     subject.configure(options, &more)?;
-    let loads_ms = serving(&mut subject, PLUGINS)?;
+    let loads_ms = wait_until_serving(&mut subject, PLUGINS)?;
     subject.settle()?;
     let with = subject.usage()?;
     let kib = (with.resident as f64 - without.resident as f64) / 1024.0;
     let slowest_ms = loads_ms.into_iter().fold(0.0, f64::max);
-    Ok(vec![figure(LOAD, TIME, slowest_ms), figure(LOADED, EACH, kib / f64::from(PLUGINS))])
+    Ok(vec![figure(LOAD, TIME, slowest_ms), figure(LOADED, MEMORY_PER_ITEM, kib / f64::from(PLUGINS))])
 }
 
 /// Writes several versions of a guest, and returns the configuration that declares them.
-fn declared(files: &TempDir, name: &str, versions: u8) -> io::Result<String> {
+fn write_plugin_versions(files: &TempDir, name: &str, versions: u8) -> io::Result<String> {
     let component = guest(name);
     let mut more = String::new();
     for version in 0..versions {
@@ -220,7 +220,7 @@ fn declared(files: &TempDir, name: &str, versions: u8) -> io::Result<String> {
 }
 
 /// Waits until all plugins are serving, and returns each one's load time in milliseconds.
-fn serving(subject: &mut Subject, plugins: u8) -> io::Result<Vec<f64>> {
+fn wait_until_serving(subject: &mut Subject, plugins: u8) -> io::Result<Vec<f64>> {
     let loads_ms = |body: &[u8]| -> Option<Vec<f64>> {
         let body: Value = serde_json::from_slice(body).ok()?;
         let each = body.as_array()?.iter().map(|plugin| plugin["Serving"]["LoadMs"].as_f64());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, SERVERS};
 use crate::options::{Kind, Options};
 use crate::process::Usage;
-use crate::report::{ANONYMOUS, Figure, Metric, RESIDENT, SHARE, TOTAL_WRITTEN, mib};
+use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, Metric, RESIDENT, TOTAL_WRITTEN, mib};
 use crate::subject::{Mode, Subject, Target};
 
 /// The report line for servers.
@@ -17,7 +17,7 @@ pub const CLIENT: &str = "one of 97 clients, idle for 60 s";
 const MEMBERS: usize = 100;
 /// The delay after the last agent joins, for gossip to spread, the catalog to be written and logs to be compacted.
 const SETTLE: Duration = Duration::from_secs(45);
-const WATCHED: Duration = Duration::from_secs(60);
+const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
 
 /// Measures the mean resource usage of the servers and of the clients.
 pub fn pool(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
@@ -27,7 +27,7 @@ pub fn pool(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     cluster.servers[0].pause(SETTLE);
     let look = |agents: &[Subject]| agents.iter().map(Subject::usage).collect::<io::Result<Vec<Usage>>>();
     let before = (look(&cluster.servers)?, look(&cluster.clients)?);
-    cluster.servers[0].pause(WATCHED);
+    cluster.servers[0].pause(MEASUREMENT_DURATION);
     let after = (look(&cluster.servers)?, look(&cluster.clients)?);
     let mut figures = means(SERVER, &before.0, &after.0);
     figures.extend(means(CLIENT, &before.1, &after.1));
@@ -42,7 +42,10 @@ fn means(line: &'static str, before: &[Usage], after: &[Usage]) -> Vec<Figure> {
     vec![
         figure(RESIDENT, mean(&|_, after| mib(after.resident))),
         figure(ANONYMOUS, mean(&|_, after| mib(after.anonymous))),
-        figure(SHARE, mean(&|before, after| 100.0 * (after.cpu - before.cpu).as_secs_f64() / WATCHED.as_secs_f64())),
+        figure(
+            CPU_PERCENT,
+            mean(&|before, after| 100.0 * (after.cpu - before.cpu).as_secs_f64() / MEASUREMENT_DURATION.as_secs_f64()),
+        ),
         figure(TOTAL_WRITTEN, mean(&|before, after| (after.written - before.written) as f64 / 1024.0)),
     ]
 }

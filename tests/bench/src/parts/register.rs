@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::http::{Turn, load};
+use crate::http::{RequestSequence, load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::parts::key::written;
@@ -18,7 +18,7 @@ const CLIENTS: usize = 64;
 const NODES_EACH: u64 = 20;
 
 /// Encodes the registration of a node with a service and a check. The port and output change in every round.
-fn registration(turn: Turn, request: &mut Vec<u8>) {
+fn registration(turn: RequestSequence, request: &mut Vec<u8>) {
     let (client, node, round) = (turn.client, turn.turn % NODES_EACH, turn.turn / NODES_EACH);
     let body = format!(
         r#"{{"Node":"node-{client:03}-{node:03}","Address":"10.1.{client}.{node}",

@@ -17,28 +17,28 @@ use crate::subject::{Mode, Role, Subject};
 use crate::wire;
 
 /// The report line for reads.
-pub const FAR: &str = "KV GET ?dc, 200 ms away, 5 % lost each way";
+pub const REMOTE_READ_LINE: &str = "KV GET ?dc, 200 ms away, 5 % lost each way";
 
 /// The number of concurrent clients.
-const ASKERS: usize = 32;
+const CONCURRENT_CLIENTS: usize = 32;
 
 /// The one-way delay and packet loss of the link.
 const DELAY_MS: &str = "100";
 const LOST_PERCENT: &str = "5";
 
 /// The addresses of the two servers on the link.
-const NEAR: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 1);
-const AWAY: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 2);
+const LOCAL_SERVER_IP: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 1);
+const REMOTE_SERVER_IP: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 2);
 
 /// The emulated WAN link. Dropping it stops the emulator.
-struct Weather(Child);
+struct LossyLink(Child);
 
-impl Weather {
-    fn between(near: &Host, away: &Host) -> io::Result<Weather> {
+impl LossyLink {
+    fn between(near: &Host, away: &Host) -> io::Result<LossyLink> {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("weather.py");
         let mut command = Command::new("python3");
         command.arg(script).args([near.namespace(), away.namespace(), DELAY_MS, LOST_PERCENT]);
-        let mut weather = Weather(command.stdout(Stdio::piped()).spawn()?);
+        let mut weather = LossyLink(command.stdout(Stdio::piped()).spawn()?);
         let said = weather.0.stdout.take().ok_or_else(|| io::Error::other("its output is piped"))?;
         match BufReader::new(said).lines().next() {
             Some(line) => line.map(|_| weather),
@@ -47,7 +47,7 @@ impl Weather {
     }
 }
 
-impl Drop for Weather {
+impl Drop for LossyLink {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.0.kill();
@@ -59,15 +59,15 @@ impl Drop for Weather {
 pub fn read(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let network = Network::of(2);
     let (near, away) = (network.host(0), network.host(1));
-    let _weather = Weather::between(near, away)?;
-    on(near, || read_from(near, away, options, kind))
+    let _weather = LossyLink::between(near, away)?;
+    run_on_host(near, || read_from(near, away, options, kind))
 }
 
 fn read_from(near: &Host, away: &Host, options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let start = |host: &Host, address, words: Vec<String>| {
-        on(host, || Subject::start_at(address, Role::Site(words), &[], options, kind, Mode::Quick))
+        run_on_host(host, || Subject::start_at(address, Role::Site(words), &[], options, kind, Mode::Quick))
     };
-    let mut asked = start(near, NEAR, vec!["-datacenter=near".to_owned()])?;
+    let mut asked = start(near, LOCAL_SERVER_IP, vec!["-datacenter=near".to_owned()])?;
     asked.wait_for_leadership()?;
     let entrance = match kind {
         Kind::Lictor => {
@@ -75,19 +75,20 @@ fn read_from(near: &Host, away: &Host, options: &Options, kind: Kind) -> io::Res
             let made: serde_json::Value = serde_json::from_slice(&made)?;
             made["Invitation"].as_str().unwrap_or_default().to_owned()
         }
-        Kind::Consul | Kind::Etcd | Kind::Limit => NEAR.to_string(),
+        Kind::Consul | Kind::Etcd | Kind::Limit => LOCAL_SERVER_IP.to_string(),
     };
-    let mut other = start(away, AWAY, vec!["-datacenter=away".to_owned(), format!("-retry-join-wan={entrance}")])?;
+    let mut other =
+        start(away, REMOTE_SERVER_IP, vec!["-datacenter=away".to_owned(), format!("-retry-join-wan={entrance}")])?;
     other.wait_for_leadership()?;
     other.caller.put("/v1/kv/far", &[b'v'; 100])?;
     asked.wait_until("/v1/kv/far?dc=away", |_| true)?;
-    let plan = Plan { clients: ASKERS, warm_up: Duration::from_secs(5), length: Duration::from_secs(30) };
+    let plan = Plan { clients: CONCURRENT_CLIENTS, warm_up: Duration::from_secs(5), length: Duration::from_secs(30) };
     let read = load(plan, &asked, |_, request| wire::get(request, format_args!("/v1/kv/far?dc=away")))?;
-    Ok(read.without_errors()?.figures(FAR))
+    Ok(read.without_errors()?.figures(REMOTE_READ_LINE))
 }
 
 /// Runs a closure in a host's network namespace, so that its sockets and processes belong to that host.
-fn on<T: Send>(host: &Host, run: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+fn run_on_host<T: Send>(host: &Host, run: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let there = || {
         host.enter();
         run()

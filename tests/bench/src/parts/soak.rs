@@ -5,13 +5,13 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use crate::http::{Turn, load};
+use crate::http::{RequestSequence, load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::parts::catalog::instances;
 use crate::parts::key::{fill, read_key, write_key};
 use crate::process::usage;
-use crate::report::{ERRORS, Figure, GROWTH, WORST};
+use crate::report::{ERRORS, Figure, GROWTH, WORST_LATENCY};
 use crate::subject::{Mode, Subject};
 use crate::wire;
 
@@ -24,7 +24,7 @@ const KEYS_EACH: u64 = 200;
 
 /// Encodes the next request. Of every 8 requests, 4 read a key, 2 write a key, 1 reads a service and 1 registers an
 /// instance of another service. Keys and nodes are reused, so that the data stops growing during the warm-up.
-fn mixed(turn: Turn, request: &mut Vec<u8>) {
+fn mixed(turn: RequestSequence, request: &mut Vec<u8>) {
     match turn.turn % 8 {
         0..4 => read_key(turn, request),
         4 | 5 => write_key(turn, KEYS_EACH, request),
@@ -34,7 +34,7 @@ fn mixed(turn: Turn, request: &mut Vec<u8>) {
 }
 
 /// Encodes the registration of this client's only instance, with a different port each time.
-fn register(turn: Turn, request: &mut Vec<u8>) {
+fn register(turn: RequestSequence, request: &mut Vec<u8>) {
     let (client, port) = (turn.client, 1024 + turn.turn % 60_000);
     let body = format!(
         r#"{{"Node":"soak-{client:03}","Address":"10.2.0.1","Service":{{"ID":"api","Service":"api","Port":{port}}}}}"#
@@ -43,7 +43,7 @@ fn register(turn: Turn, request: &mut Vec<u8>) {
 }
 
 /// Samples the anonymous memory of a process, in bytes, every second while `act` runs.
-fn sampled<T>(process: u32, act: impl FnOnce() -> T) -> (T, Vec<u64>) {
+fn with_memory_samples<T>(process: u32, act: impl FnOnce() -> T) -> (T, Vec<u64>) {
     let (done, waiting) = mpsc::channel::<()>();
     thread::scope(|scope| {
         let sampler = scope.spawn(move || {
@@ -78,7 +78,7 @@ pub fn soak(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     fill(&mut subject)?;
     instances(&subject, "web", 50)?;
     let plan = Plan { clients: CLIENTS, warm_up: options.soak / 10, length: options.soak * 9 / 10 };
-    let (outcome, samples) = sampled(subject.id(), || load(plan, &subject, mixed));
+    let (outcome, samples) = with_memory_samples(subject.id(), || load(plan, &subject, mixed));
     let outcome = outcome?;
     if let Some(error) = &outcome.seen.first_error {
         eprintln!("the first error: {error}");
@@ -87,7 +87,7 @@ pub fn soak(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let figure = |metric, value| Figure { line: SOAK, metric, value };
     let mut figures = outcome.figures(SOAK);
     figures.push(figure(ERRORS, outcome.seen.errors as f64));
-    figures.push(figure(WORST, outcome.seen.latency.longest().as_secs_f64() * 1e3));
+    figures.push(figure(WORST_LATENCY, outcome.seen.latency.longest().as_secs_f64() * 1e3));
     figures.push(figure(GROWTH, growth(after_warm_up)));
     Ok(figures)
 }

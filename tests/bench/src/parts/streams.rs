@@ -10,24 +10,24 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::watch::memory;
-use crate::crowd::{Crowd, Way};
+use crate::crowd::{WatchMethod, WatcherPool};
 use crate::options::{Kind, Options};
 use crate::report::{COUNT, CPU, Figure, TIME, median};
 use crate::subject::{Mode, Subject, Target};
 
 /// The report line for memory with all subscribers connected.
-pub const FOLLOWED: &str = "followers of one prefix";
+pub const SUBSCRIBER_MEMORY_LINE: &str = "followers of one prefix";
 /// The report line for the time from sending a write until the last subscriber is notified.
-pub const TOLD: &str = "followers of one prefix, last told";
+pub const LAST_NOTIFIED_LINE: &str = "followers of one prefix, last told";
 
 /// The number of keys under the prefix. Each has a 100-byte value.
 const KEYS: usize = 10;
 /// The number of sequential writes that notify all subscribers. The median is reported.
 const WRITES: usize = 9;
 /// The maximum time to let the agent settle between writes.
-const BREATH: Duration = Duration::from_secs(1);
+const WRITE_SETTLE_MAX: Duration = Duration::from_secs(1);
 /// The maximum time to let the agent settle before measuring memory.
-const GATHERED: Duration = Duration::from_secs(3);
+const MEMORY_SETTLE_MAX: Duration = Duration::from_secs(3);
 
 /// Measures one set of subscribers on a fresh process.
 pub fn streams(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
@@ -36,27 +36,31 @@ pub fn streams(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     for key in 0..KEYS {
         write(&mut subject, key, 0)?;
     }
-    subject.settle_within(BREATH)?;
+    subject.settle_within(WRITE_SETTLE_MAX)?;
     let before = subject.usage()?;
     let mut crowd = match kind {
-        Kind::Lictor => Crowd::gather(subject.api(), Way::Events, count, |_| "/v1/kv/app/?recurse&stream".to_owned())?,
-        _ => Crowd::gather(subject.api(), Way::Queries, count, |_| "/v1/kv/app/?recurse".to_owned())?,
+        Kind::Lictor => WatcherPool::start_watchers(subject.api(), WatchMethod::Events, count, |_| {
+            "/v1/kv/app/?recurse&stream".to_owned()
+        })?,
+        _ => WatcherPool::start_watchers(subject.api(), WatchMethod::Queries, count, |_| {
+            "/v1/kv/app/?recurse".to_owned()
+        })?,
     };
-    subject.settle_within(GATHERED)?;
+    subject.settle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
     let mut times_ms = Vec::new();
     for number in 1..=WRITES {
         let begun = Instant::now();
         write(&mut subject, number % KEYS, number)?;
-        times_ms.push((crowd.all_awake()? - begun).as_secs_f64() * 1e3);
-        subject.settle_within(BREATH)?;
+        times_ms.push((crowd.wait_for_all_responses()? - begun).as_secs_f64() * 1e3);
+        subject.settle_within(WRITE_SETTLE_MAX)?;
     }
     let cpu = (subject.usage()?.cpu - gathered.cpu).as_secs_f64() * 1e6 / (WRITES * count) as f64;
-    let mut figures = memory(FOLLOWED, count, before, gathered).to_vec();
+    let mut figures = memory(SUBSCRIBER_MEMORY_LINE, count, before, gathered).to_vec();
     figures.extend([
-        Figure { line: FOLLOWED, metric: COUNT, value: count as f64 },
-        Figure { line: TOLD, metric: TIME, value: median(&times_ms) },
-        Figure { line: TOLD, metric: CPU, value: cpu },
+        Figure { line: SUBSCRIBER_MEMORY_LINE, metric: COUNT, value: count as f64 },
+        Figure { line: LAST_NOTIFIED_LINE, metric: TIME, value: median(&times_ms) },
+        Figure { line: LAST_NOTIFIED_LINE, metric: CPU, value: cpu },
     ]);
     Ok(figures)
 }

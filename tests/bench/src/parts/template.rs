@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::histogram::Histogram;
-use crate::http::each;
+use crate::http::send_each_once;
 use crate::options::{Kind, Options};
-use crate::report::{EACH, Figure, P50, P99, TIME};
+use crate::report::{Figure, MEMORY_PER_ITEM, P50, P99, TIME};
 use crate::subject::{Mode, Subject, Target, data_folder};
 use crate::wire;
 
@@ -26,11 +26,11 @@ const KEYS_EACH: usize = 10;
 /// The number of timed writes.
 const WRITES: usize = 500;
 /// The maximum time to let the agent settle before measuring memory.
-const GATHERED: Duration = Duration::from_secs(10);
+const MEMORY_SETTLE_MAX: Duration = Duration::from_secs(10);
 /// The polling interval for files.
-const LOOK: Duration = Duration::from_micros(200);
+const FILE_POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The timeout for a file to be written.
-const PATIENCE: Duration = Duration::from_secs(60);
+const FILE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn key(template: usize, place: usize) -> String {
     format!("/v1/kv/template/{template:04}/{place}")
@@ -59,10 +59,10 @@ fn inodes(folder: &Path) -> io::Result<Vec<u64>> {
 fn wait_until(subject: &Subject, what: &str, is_there: impl Fn() -> bool) -> io::Result<()> {
     let begun = tokio::time::Instant::now();
     while !is_there() {
-        if begun.elapsed() > PATIENCE {
-            return Err(io::Error::other(format!("{what} did not come within {PATIENCE:?}")));
+        if begun.elapsed() > FILE_TIMEOUT {
+            return Err(io::Error::other(format!("{what} did not come within {FILE_TIMEOUT:?}")));
         }
-        subject.pause(LOOK);
+        subject.pause(FILE_POLL_INTERVAL);
     }
     Ok(())
 }
@@ -72,21 +72,21 @@ pub fn template(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let folder = tempfile::Builder::new().prefix("rendered-").tempdir_in(data_folder()?)?;
     let folder = folder.path();
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
-    each(&subject, 64, (TEMPLATES * KEYS_EACH) as u64, |number, request| {
+    send_each_once(&subject, 64, (TEMPLATES * KEYS_EACH) as u64, |number, request| {
         let number = number as usize;
         wire::put(request, format_args!("{}", key(number / KEYS_EACH, number % KEYS_EACH)), b"0");
     })?;
     subject.configure(options, "")?;
-    subject.settle_within(GATHERED)?;
+    subject.settle_within(MEMORY_SETTLE_MAX)?;
     let before = subject.usage()?;
 
     subject.configure(options, &configuration(folder))?;
     let begun = tokio::time::Instant::now();
     wait_until(&subject, "the last file", || {
-        fs::read_dir(folder).is_ok_and(|files| files.flatten().filter(is_whole).count() == TEMPLATES)
+        fs::read_dir(folder).is_ok_and(|files| files.flatten().filter(is_installed_file).count() == TEMPLATES)
     })?;
     let all = begun.elapsed();
-    subject.settle_within(GATHERED)?;
+    subject.settle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
 
     let mut latency = Histogram::new();
@@ -114,11 +114,11 @@ pub fn template(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         figure(START, TIME, all.as_secs_f64() * 1e3),
         figure(CHANGE, P50, latency.quantile(0.5).as_secs_f64() * 1e6),
         figure(CHANGE, P99, latency.quantile(0.99).as_secs_f64() * 1e6),
-        figure(IDLE, EACH, each),
+        figure(IDLE, MEMORY_PER_ITEM, each),
     ])
 }
 
 /// Returns whether the entry is an installed file rather than a staged one.
-fn is_whole(entry: &fs::DirEntry) -> bool {
+fn is_installed_file(entry: &fs::DirEntry) -> bool {
     !entry.file_name().to_string_lossy().starts_with('.')
 }

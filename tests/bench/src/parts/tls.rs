@@ -40,7 +40,7 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 
 fn write(options: &Options, cluster: &mut Cluster, line: &'static str) -> io::Result<Vec<Figure>> {
     let leader = cluster.leader()?;
-    let target = cluster.by_way_of(&cluster.servers[leader]);
+    let target = cluster.via_member(&cluster.servers[leader]);
     let written = load(Plan::of(options, CLIENTS), &target, |turn, request| write_key(turn, KEYS_EACH, request))?;
     Ok(written.without_errors()?.figures(line))
 }

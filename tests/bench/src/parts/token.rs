@@ -3,14 +3,14 @@
 use std::io;
 
 use super::key::{KEYS_READ, read_key};
-use crate::http::{Turn, load};
+use crate::http::{RequestSequence, load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
 use crate::subject::{Mode, Subject};
 
 /// The report line for reads with ACLs disabled.
-pub const OPEN: &str = "KV GET, access open";
+pub const ACLS_DISABLED_LINE: &str = "KV GET, access open";
 /// The report line for reads that each use one of many tokens.
 pub const TOKEN: &str = "KV GET by a token";
 
@@ -19,17 +19,18 @@ const CLIENTS: usize = 64;
 const TOKENS: u64 = 1_000;
 
 /// The secret of the bootstrap token.
-const FIRST: &str = "5d1f6f60-0000-4000-8000-000000000000";
+const BOOTSTRAP_TOKEN: &str = "5d1f6f60-0000-4000-8000-000000000000";
 
 /// Reads keys with authorized tokens, then restarts the agent with ACLs disabled and reads the same keys.
 pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
     let settings = format!(
-        "primary_datacenter = \"dc1\"\nacl {{\n enabled = true\n default_policy = \"deny\"\n tokens {{\n  master = \"{FIRST}\"\n  agent = \"{FIRST}\"\n }}\n}}\n"
+        "primary_datacenter = \"dc1\"\nacl {{\n enabled = true\n default_policy = \"deny\"\n tokens {{\n  master = \"{BOOTSTRAP_TOKEN}\"\n  agent = \"{BOOTSTRAP_TOKEN}\"\n }}\n}}\n"
     );
     subject.configure(options, &settings)?;
-    subject.wait_until(&format!("/v1/acl/tokens?token={FIRST}"), |_| true)?;
-    let mut put = |path: String, body: &str| subject.caller.put(&format!("{path}?token={FIRST}"), body.as_bytes());
+    subject.wait_until(&format!("/v1/acl/tokens?token={BOOTSTRAP_TOKEN}"), |_| true)?;
+    let mut put =
+        |path: String, body: &str| subject.caller.put(&format!("{path}?token={BOOTSTRAP_TOKEN}"), body.as_bytes());
     for number in 0..KEYS_READ {
         put(format!("/v1/kv/bench/read/{number:04}"), &"v".repeat(100))?;
     }
@@ -44,7 +45,7 @@ pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     // Precompute the headers, because the load generator competes with the agent for CPU.
     let headers = (0..TOKENS).map(|number| format!("X-Consul-Token: {}\r\n\r\n", secret(number)).into_bytes());
     let headers: &'static [Vec<u8>] = headers.collect::<Vec<_>>().leak();
-    let by_token = |turn: Turn, request: &mut Vec<u8>| {
+    let by_token = |turn: RequestSequence, request: &mut Vec<u8>| {
         read_key(turn, request);
         // Append the token after the other headers.
         request.truncate(request.len() - 2);
@@ -52,7 +53,7 @@ pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     };
     let mut figures = load(Plan::of(options, CLIENTS), &subject, by_token)?.without_errors()?.figures(TOKEN);
     subject.configure(options, "")?;
-    figures.extend(load(Plan::of(options, CLIENTS), &subject, read_key)?.without_errors()?.figures(OPEN));
+    figures.extend(load(Plan::of(options, CLIENTS), &subject, read_key)?.without_errors()?.figures(ACLS_DISABLED_LINE));
     Ok(figures)
 }
 

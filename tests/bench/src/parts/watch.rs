@@ -3,12 +3,12 @@
 use std::io;
 use std::time::Duration;
 
-use crate::crowd::{Crowd, Way};
+use crate::crowd::{WatchMethod, WatcherPool};
 use crate::histogram::Histogram;
-use crate::http::each;
+use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::Usage;
-use crate::report::{CPU, EACH, Figure, Metric, TIME, WATCHER_ANONYMOUS};
+use crate::report::{CPU, Figure, MEMORY_PER_ITEM, Metric, TIME, WATCHER_ANONYMOUS};
 use crate::subject::{Mode, Subject, Target};
 use crate::wire;
 
@@ -27,11 +27,11 @@ const WATCHERS: usize = 10_000;
 /// The number of writes that wake all watchers. The slowest is reported.
 const BROADCASTS: u32 = 3;
 /// The maximum time to let the agent settle between writes.
-const BREATH: Duration = Duration::from_secs(1);
+const WRITE_SETTLE_MAX: Duration = Duration::from_secs(1);
 /// The maximum time to let the agent settle before measuring memory.
-const GATHERED: Duration = Duration::from_secs(3);
+const MEMORY_SETTLE_MAX: Duration = Duration::from_secs(3);
 /// The number of writes that wake one watcher each.
-const SINGLES: usize = 200;
+const SINGLE_KEY_WRITES: usize = 200;
 
 fn figure(line: &'static str, metric: Metric, value: f64) -> Figure {
     Figure { line, metric, value }
@@ -50,7 +50,7 @@ pub fn watch(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 pub fn memory(line: &'static str, count: usize, before: Usage, after: Usage) -> [Figure; 2] {
     let each = |after: u64, before: u64| (after as f64 - before as f64) / 1024.0 / count as f64;
     [
-        figure(line, EACH, each(after.resident, before.resident)),
+        figure(line, MEMORY_PER_ITEM, each(after.resident, before.resident)),
         figure(line, WATCHER_ANONYMOUS, each(after.anonymous, before.anonymous)),
     ]
 }
@@ -58,17 +58,18 @@ pub fn memory(line: &'static str, count: usize, before: Usage, after: Usage) -> 
 fn one_key(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
     subject.caller.put("/v1/kv/watched", b"before")?;
-    subject.settle_within(BREATH)?;
+    subject.settle_within(WRITE_SETTLE_MAX)?;
     let before = subject.usage()?;
-    let mut crowd = Crowd::gather(subject.api(), Way::Queries, WATCHERS, |_| "/v1/kv/watched".to_owned())?;
-    subject.settle_within(GATHERED)?;
+    let mut crowd =
+        WatcherPool::start_watchers(subject.api(), WatchMethod::Queries, WATCHERS, |_| "/v1/kv/watched".to_owned())?;
+    subject.settle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
     let mut slowest = 0.0_f64;
     for number in 0..BROADCASTS {
         let begun = tokio::time::Instant::now();
         subject.caller.put("/v1/kv/watched", number.to_string().as_bytes())?;
-        slowest = slowest.max((crowd.all_awake()? - begun).as_secs_f64() * 1e3);
-        subject.settle_within(BREATH)?;
+        slowest = slowest.max((crowd.wait_for_all_responses()? - begun).as_secs_f64() * 1e3);
+        subject.settle_within(WRITE_SETTLE_MAX)?;
     }
     let woken = f64::from(BROADCASTS) * WATCHERS as f64;
     let cpu = (subject.usage()?.cpu - gathered.cpu).as_secs_f64() * 1e6 / woken;
@@ -83,24 +84,24 @@ fn path(number: usize) -> String {
 
 fn many_keys(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Quick)?;
-    each(&subject, 64, WATCHERS as u64, |number, request| {
+    send_each_once(&subject, 64, WATCHERS as u64, |number, request| {
         wire::put(request, format_args!("{}", path(number as usize)), b"0");
     })?;
-    subject.settle_within(BREATH)?;
+    subject.settle_within(WRITE_SETTLE_MAX)?;
     let before = subject.usage()?;
-    let mut crowd = Crowd::gather(subject.api(), Way::Queries, WATCHERS, path)?;
-    subject.settle_within(GATHERED)?;
+    let mut crowd = WatcherPool::start_watchers(subject.api(), WatchMethod::Queries, WATCHERS, path)?;
+    subject.settle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
     let mut latency = Histogram::new();
-    for number in (0..WATCHERS).step_by(WATCHERS / SINGLES) {
+    for number in (0..WATCHERS).step_by(WATCHERS / SINGLE_KEY_WRITES) {
         let begun = tokio::time::Instant::now();
         subject.caller.put(&path(number), b"1")?;
-        latency.record(crowd.awake(1)? - begun);
+        latency.record(crowd.wait_for_responses(1)? - begun);
     }
-    subject.settle_within(BREATH)?;
+    subject.settle_within(WRITE_SETTLE_MAX)?;
     let begun = tokio::time::Instant::now();
     subject.caller.delete("/v1/kv/watched/?recurse")?;
-    let last = crowd.all_awake()? - begun;
+    let last = crowd.wait_for_all_responses()? - begun;
     let mut figures = memory(MANY_KEYS, WATCHERS, before, gathered).to_vec();
     figures.extend([
         figure(MANY_KEYS_AWAKE, TIME, latency.quantile(0.99).as_secs_f64() * 1e3),

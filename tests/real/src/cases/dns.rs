@@ -7,7 +7,7 @@ use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 /// The DNS server under test.
-pub trait World {
+pub trait DnsTarget {
     /// Registers a `PUT /v1/catalog/register` body.
     fn register(&mut self, json: &str);
 
@@ -21,7 +21,7 @@ pub fn config(case: &str) -> Option<&str> {
 }
 
 /// Returns the case with the recorded answers replaced by those of `world`.
-pub fn answered(case: &str, world: &mut impl World) -> String {
+pub fn with_actual_answers(case: &str, world: &mut impl DnsTarget) -> String {
     let mut out = String::new();
     for line in case.lines().filter(|line| !line.starts_with("  ")) {
         writeln!(out, "{line}").expect("a String takes all that is written");
@@ -37,7 +37,7 @@ pub fn answered(case: &str, world: &mut impl World) -> String {
 }
 
 /// Returns the answer to one question. Both use the case file notation.
-pub fn ask(question: &str, world: &mut impl World) -> Vec<String> {
+pub fn ask(question: &str, world: &mut impl DnsTarget) -> Vec<String> {
     let reply = world.ask(&packet(question), question.contains(" tcp"));
     describe(&reply, question.ends_with(" count"))
 }

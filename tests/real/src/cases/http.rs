@@ -39,24 +39,28 @@ pub async fn replay(file: &Path, mut send: impl AsyncFnMut(Request) -> Response)
 }
 
 /// Values captured by earlier steps, by name.
-type Kept = BTreeMap<String, String>;
+type Captures = BTreeMap<String, String>;
 
-fn fill(text: &str, kept: &Kept) -> String {
+fn expand_captures(text: &str, kept: &Captures) -> String {
     kept.iter().fold(text.to_owned(), |text, (name, value)| text.replace(&format!("${{{name}}}"), value))
 }
 
-fn request(step: &Value, kept: &Kept) -> Request {
+fn request(step: &Value, kept: &Captures) -> Request {
     let (method, path) = step["do"].as_str().and_then(|act| act.split_once(' ')).expect("a method and a path");
     let body = match (step.get("body"), step.get("text")) {
         (Some(json), _) => json.to_string(),
         (None, Some(text)) => text.as_str().expect("a text is a string").to_owned(),
         (None, None) => String::new(),
     };
-    Request { method: method.to_owned(), path: fill(path, kept), body: fill(&body, kept).into_bytes() }
+    Request {
+        method: method.to_owned(),
+        path: expand_captures(path, kept),
+        body: expand_captures(&body, kept).into_bytes(),
+    }
 }
 
 /// Compares one response, and captures the values that later steps need.
-fn compare(step: &Value, response: &Response, kept: &mut Kept) -> Result<(), String> {
+fn compare(step: &Value, response: &Response, kept: &mut Captures) -> Result<(), String> {
     let text = response.text();
     if step["status"] != response.status {
         return Err(format!("status {} with {text:?}", response.status));
@@ -68,7 +72,7 @@ fn compare(step: &Value, response: &Response, kept: &mut Kept) -> Result<(), Str
         }
     }
     if let Some(expected) = step["says"].as_str()
-        && canonical(&fill(expected, kept)) != canonical(text.trim_end_matches('\n'))
+        && canonical(&expand_captures(expected, kept)) != canonical(text.trim_end_matches('\n'))
     {
         return Err(format!("body {text:?}"));
     }
@@ -125,10 +129,10 @@ fn headers(step: &Value) -> BTreeMap<String, String> {
 
 /// Compares JSON values. `"*"` matches anything, `${names}` expand to captured values, and fields whose name ends in
 /// `?` are optional.
-fn matches(expected: &Value, got: &Value, kept: &Kept) -> bool {
+fn matches(expected: &Value, got: &Value, kept: &Captures) -> bool {
     match (expected, got) {
         (Value::String(any), _) if any == "*" => true,
-        (Value::String(text), _) => got.as_str() == Some(&fill(text, kept)),
+        (Value::String(text), _) => got.as_str() == Some(&expand_captures(text, kept)),
         (Value::Array(expected), Value::Array(got)) => {
             let has_optional_items = got.len() == expected.len();
             let present = expected.iter().filter(|item| has_optional_items || item.get("?").is_none());

@@ -29,7 +29,7 @@ pub fn files(kind: &str, extension: &str) -> Vec<PathBuf> {
 ///
 /// # Panics
 /// If the future is pending.
-pub fn at_once<T>(future: impl Future<Output = T>) -> T {
+pub fn expect_ready<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
         Poll::Pending => panic!("it waits for something"),

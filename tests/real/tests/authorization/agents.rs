@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use serde_json::json;
 
@@ -13,7 +13,7 @@ fn client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
     let own = root.token_from(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
     let acl = deny(&format!("tokens {{ agent = {:?} }}", own.secret));
     let mut agent =
-        Agent::start_member(directory, "c1", own_address(), &[root.address], &[&[acl.as_str()], flags].concat());
+        Agent::start_member(directory, "c1", unique_address(), &[root.address], &[&[acl.as_str()], flags].concat());
     agent.wait_for_line("Synced node info");
     agent
 }

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use real::agent::{Agent, Binary, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Response, request};
 use real::pool::until;
 use real::tools::installed;
@@ -33,7 +33,7 @@ pub fn server(binary: Binary, flags: &[&str]) -> (Agent, Api) {
 }
 
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    until(PATIENCE, what, || holds().then_some(()));
+    until(AGENT_TIMEOUT, what, || holds().then_some(()));
 }
 
 pub fn dig(agent: &Agent, name: &str) -> String {

@@ -4,13 +4,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use real::address::own_address;
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::guests::{guest, write};
 use real::http::Connection;
 use real::plugins::component;
 use real::pool::until;
-use real::servers::ours;
+use real::servers::mock_server;
 use serde_json::{Value, json};
 
 use super::api::{Api, ROOT, deny, eventually, root_token, server, text};
@@ -21,7 +21,7 @@ const WEB: &str = r#"service "web" { policy = "write" } service "web-sidecar-pro
 fn responding(status: &str, headers: &str, body: &str) -> SocketAddr {
     let response =
         format!("HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
-    ours(move |mut stream| {
+    mock_server(move |mut stream| {
         BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
         let _ = stream.write_all(response.as_bytes());
     })
@@ -31,7 +31,7 @@ fn responding(status: &str, headers: &str, body: &str) -> SocketAddr {
 fn output(caller: &Api, id: &str, mut check: Value) -> String {
     (check["CheckID"], check["Interval"]) = (id.into(), "1s".into());
     caller.ok(&format!("PUT agent/service/register {}", json!({"Name": "web", "Check": check})));
-    until(PATIENCE, id, || {
+    until(AGENT_TIMEOUT, id, || {
         Some(text(&caller.ok("GET agent/checks")[id]["Output"]).to_owned()).filter(|it| !it.is_empty())
     })
 }
@@ -67,7 +67,7 @@ fn a_check_never_gets_the_default_token() {
         assert!(output.contains("403 Forbidden"), "{output}");
     }
     let (tx, head) = std::sync::mpsc::channel();
-    let proxy = ours(move |stream| {
+    let proxy = mock_server(move |stream| {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
         let _ = tx.send(lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>());
     });
@@ -178,7 +178,7 @@ fn a_later_proxy_cannot_fail_the_check_of_another_service() {
 fn a_stored_registration_gets_the_permissions_of_its_token() {
     let directory = tempfile::tempdir().unwrap();
     let file = write(directory.path(), "trivial.wasm", &guest("trivial"));
-    let address = own_address();
+    let address = unique_address();
     let start = |more: &str| {
         let config = format!(
             r#"data_dir = {:?} plugin "db" {{ path = {file:?} allow {{ environment = ["PGPASSWORD"] }} {more} }}"#,

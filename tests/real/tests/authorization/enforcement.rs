@@ -4,7 +4,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::Agent;
 use real::http::request;
 use tempfile::TempDir;
@@ -16,7 +16,7 @@ struct Stopped(TempDir, Ipv4Addr);
 
 impl Stopped {
     fn with_data() -> Stopped {
-        let stopped = Stopped(tempfile::tempdir().expect("a temporary directory"), own_address());
+        let stopped = Stopped(tempfile::tempdir().expect("a temporary directory"), unique_address());
         let (_agent, anonymous) = stopped.start(&[]);
         anonymous.ok("PUT kv/a 1");
         stopped
@@ -73,7 +73,9 @@ fn a_datacenter_that_was_left_open_logs_an_error_until_it_is_bootstrapped() {
     for _ in 0..2 {
         let (mut agent, anonymous) = stopped.start(&[&deny("")]);
         anonymous.ok("GET kv/a");
-        eventually("error", || agent.said().iter().any(|line| line.contains("ERROR") && line.contains("NOT enforced")));
+        eventually("error", || {
+            agent.output_lines().iter().any(|line| line.contains("ERROR") && line.contains("NOT enforced"))
+        });
     }
     let (agent, anonymous) = stopped.start(&[&deny("")]);
     let root = Api::of(&agent, text(&anonymous.ok("PUT acl/bootstrap")["SecretID"]));

@@ -1,6 +1,6 @@
 //! ACLs across datacenters: token resolution at the primary, DNS tokens and key replication.
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use real::tools::installed;
 use serde_json::json;
@@ -80,7 +80,7 @@ fn dns_uses_the_default_token_in_every_datacenter() {
     let dc2 = secondary(&primary, &[]);
     let directory = tempfile::tempdir().unwrap();
     let mut client =
-        Agent::start_member(directory.path(), "c2", own_address(), &[dc2.address], &["-datacenter=dc2", &deny("")]);
+        Agent::start_member(directory.path(), "c2", unique_address(), &[dc2.address], &["-datacenter=dc2", &deny("")]);
     client.wait_for_line("Adding server");
     for agent in [&primary, &dc2, &client] {
         let answers = || ["agent.node.dc1.consul", "s2.node.dc2.consul"].map(|name| dig(agent, name));
@@ -120,7 +120,7 @@ fn dns_fails_while_its_token_cannot_be_resolved() {
     let mut agent = Agent::start(Binary::Lictor, &flags);
     agent.wait_for_leadership();
     let arguments = [&format!("@{}", agent.address), "-p", "8600", "s2.node.consul"];
-    let output = real::tools::succeeded(installed("dig").args(arguments).output().unwrap());
+    let output = real::tools::expect_success(installed("dig").args(arguments).output().unwrap());
     assert!(output.contains("SERVFAIL"), "{output}");
 }
 

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use real::agent::Binary;
-use real::tools::{installed, succeeded};
+use real::tools::{expect_success, installed};
 use serde_json::{Value, json};
 
 use super::api::{Api, ROOT, eventually, server, text};
@@ -129,7 +129,9 @@ fn rsa_signatures_made_by_openssl_are_verified() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     let (issuer, directory) = (Provider::start("http"), tempfile::tempdir().unwrap());
     let openssl = |arguments: &str| {
-        succeeded(installed("openssl").args(arguments.split_whitespace()).current_dir(&directory).output().unwrap())
+        expect_success(
+            installed("openssl").args(arguments.split_whitespace()).current_dir(&directory).output().unwrap(),
+        )
     };
     openssl("genrsa -out key.pem 2048");
     let modulus = openssl("rsa -in key.pem -noout -modulus");
@@ -219,6 +221,6 @@ fn kubernetes_reviews_every_login_and_binding_rules_see_the_service_account() {
     cluster.respond(REVIEWS, "403 Forbidden", &json!({"message": reviewer}));
     assert_rejected(login(&root, "k8s", &pod), "could not query the Kubernetes API server");
     agent.wait_for_line("to create tokenreviews");
-    assert!(!agent.said().iter().any(|line| line.contains(&reviewer) || line.contains(&pod)));
+    assert!(!agent.output_lines().iter().any(|line| line.contains(&reviewer) || line.contains(&pod)));
     assert!(!root.call("GET acl/auth-methods").text().contains(&reviewer));
 }

@@ -10,13 +10,13 @@ use std::process::{Child, Command, Stdio};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use real::agent::{Agent, Binary, config_file};
-use real::tools::tools_folder;
+use real::tools::tools_dir;
 
 const PODS: &str = r#"provider=k8s namespace=infra label_selector="app in (a, b)""#;
 const CA: &str = "consul-agent-ca.pem";
 
 fn python() -> PathBuf {
-    tools_folder().join("python/bin/python")
+    tools_dir().join("python/bin/python")
 }
 
 /// Creates a CA, a server certificate for `address`, and a client certificate.
@@ -95,11 +95,11 @@ fn an_agent_joins_the_pods_that_a_kubeconfig_lets_it_list() {
     assert!(client.command(&["members"]).1.contains("server "));
     assert!(
         client
-            .said()
+            .output_lines()
             .iter()
             .any(|line| line.contains("skipping pod") && line.contains("typo") && line.contains("sref"))
     );
-    assert!(!client.said().iter().any(|line| line.contains("sesame") || line.contains("hunter2")));
+    assert!(!client.output_lines().iter().any(|line| line.contains("sesame") || line.contains("hunter2")));
 
     let data = |file: &str| BASE64_STANDARD.encode(fs::read(directory.path().join(file)).unwrap());
     let user =
@@ -127,5 +127,5 @@ fn an_unsupported_provider_is_named_without_its_credentials() {
     let mut agent =
         Agent::start(Binary::Lictor, &["-server", "-log-level=trace", &data_dir, &format!("-config-file={file}")]);
     agent.wait_for_line("Join cluster failed");
-    assert!(!agent.said().iter().any(|line| line.contains("hunter2")));
+    assert!(!agent.output_lines().iter().any(|line| line.contains("hunter2")));
 }

@@ -70,5 +70,5 @@ fn an_agent_starts_although_its_join_list_leads_to_itself() {
     let mut agent = Agent::start_on(host, &[], &flags.map(str::to_owned));
     agent.wait_for_line("Join completed. Synced with 1 initial agents");
     agent.wait_for_line("agent running!");
-    assert!(!agent.said().iter().any(|line| line.contains("conflict")));
+    assert!(!agent.output_lines().iter().any(|line| line.contains("conflict")));
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use real::agent::PATIENCE;
+use real::agent::AGENT_TIMEOUT;
 use real::guests::{digest, write};
 use real::pool::until;
 use serde_json::json;
@@ -87,13 +87,13 @@ fn clients_of_both_cas_renew_their_certificates_unless_revoked() {
     for client in [old, early, late] {
         reconnects("write", || client.status("PUT kv/k v") == 200);
     }
-    reconnects("rejection", || lab.agent("revoked").said().iter().any(|line| line.contains("was revoked")));
+    reconnects("rejection", || lab.agent("revoked").output_lines().iter().any(|line| line.contains("was revoked")));
 }
 
 #[test]
 fn an_auto_encrypt_client_reconnects() {
     let mut lab = Lab::new();
-    let offline = Api { address: real::address::own_address(), secret: String::new() };
+    let offline = Api { address: real::address::unique_address(), secret: String::new() };
     lab.run(&offline, "tls ca create");
     lab.run(&offline, "tls cert create -server");
     let ca = format!("-hcl=verify_outgoing = true ca_file = {:?}", lab.path("consul-agent-ca.pem"));
@@ -130,7 +130,7 @@ fn a_bootstrap_token_survives_a_backup_from_before_acls() {
 
 /// Waits through the backoff of an agent that has lost its servers.
 fn reconnects(what: &str, mut holds: impl FnMut() -> bool) {
-    until(3 * PATIENCE, what, || holds().then_some(()));
+    until(3 * AGENT_TIMEOUT, what, || holds().then_some(()));
 }
 
 fn join(lab: &Lab, inviter: &Api, command: &str) -> String {
@@ -159,7 +159,7 @@ fn publish_plugin(lab: &Lab, root: &Api) -> String {
 
 /// Registers `db`, which greets its callers, and `web` with an upstream for it.
 fn register_services(client: &Api) {
-    let db = real::servers::ours(|mut stream| _ = stream.write_all(b"db"));
+    let db = real::servers::mock_server(|mut stream| _ = stream.write_all(b"db"));
     let address = client.address.to_string();
     let upstream = json!({"DestinationName": "db", "LocalBindAddress": address, "LocalBindPort": UPSTREAM_PORT});
     for (name, proxy) in
@@ -173,6 +173,6 @@ fn register_services(client: &Api) {
 
 fn through_mesh(client: &Api) -> Option<()> {
     let mut stream = TcpStream::connect((client.address, UPSTREAM_PORT)).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    stream.set_read_timeout(Some(AGENT_TIMEOUT)).ok()?;
     stream.read_exact(&mut [0; 2]).ok()
 }

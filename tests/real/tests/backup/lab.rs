@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::process::Command;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use tempfile::TempDir;
 
@@ -33,7 +33,7 @@ impl Lab {
     /// Starts or restarts an agent. Returns its API with the management token.
     pub fn start(&mut self, name: &'static str, flags: &[&str]) -> Api {
         self.kill(name);
-        let address = *self.addresses.entry(name).or_insert_with(own_address);
+        let address = *self.addresses.entry(name).or_insert_with(unique_address);
         let (node, data_dir) = (format!("-node={name}"), format!("-data-dir={}", self.path(name)));
         let base = [&node, &data_dir, "-retry-interval=1s", "-retry-interval-wan=1s"];
         self.agents.insert(name, Agent::start_at(address, Binary::Lictor, &[&base, flags].concat()));
@@ -78,7 +78,7 @@ impl Lab {
 impl Drop for Lab {
     fn drop(&mut self) {
         for (name, agent) in self.agents.iter_mut().filter(|_| std::thread::panicking()) {
-            let log = agent.said();
+            let log = agent.output_lines();
             eprintln!("--- {name}\n{}", log[log.len().saturating_sub(20)..].join("\n"));
         }
     }

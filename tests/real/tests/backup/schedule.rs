@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use real::pool::throughout;
+use real::pool::repeat_for;
 
 use super::lab::Lab;
 use crate::authorization::api::{Api, eventually, text};
@@ -22,7 +22,7 @@ fn changes_are_backed_up_and_only_this_clusters_files_are_rotated() {
     assert_eq!(fs::metadata(&saved[1]).unwrap().permissions().mode() & 0o777, 0o600);
 
     server.ok("PUT kv/k?cas=0 rejected");
-    throughout(Duration::from_secs(3), || assert_eq!(archives(&lab, "backups"), saved));
+    repeat_for(Duration::from_secs(3), || assert_eq!(archives(&lab, "backups"), saved));
     eventually("confirmation of the unchanged backup", || gauge(&server, "backup.age") < 2.0);
 
     lab.destroy("server");
@@ -82,7 +82,7 @@ fn backups_continue_after_the_raft_index_goes_back() {
 
 #[test]
 fn invalid_settings_are_rejected() {
-    let (lab, offline) = (Lab::new(), Api { address: real::address::own_address(), secret: String::new() });
+    let (lab, offline) = (Lab::new(), Api { address: real::address::unique_address(), secret: String::new() });
     let config = r#"data_dir = "x" bind_addr = "127.0.0.1" backup { interval = "0s" retain = -1 }"#;
     fs::write(lab.path("agent.hcl"), config).unwrap();
     let error = lab.try_run(&offline, "validate agent.hcl").unwrap_err();

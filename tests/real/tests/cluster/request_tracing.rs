@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use real::address::own_address;
-use real::agent::{Agent, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, config_file};
 use real::http::request;
 use real::pool::until;
 use real::tools::installed;
@@ -40,7 +40,7 @@ fn a_request_is_followed_from_a_client_to_the_leader() {
     expect(&mut leader, &id, &["Forwarded request finished"]);
 
     for agent in [&mut client, &mut leader, &mut follower] {
-        assert_eq!(agent.said().iter().find(|line| line.contains(SECRET)), None);
+        assert_eq!(agent.output_lines().iter().find(|line| line.contains(SECRET)), None);
     }
 }
 
@@ -50,7 +50,7 @@ fn the_id_reaches_another_datacenter_through_a_server_without_debug_logging() {
     let root = directory.path();
     let mut hub = start(root, "hub", &["-server", "-bootstrap"]);
     let invitation =
-        until(PATIENCE, "an invitation", || Some(hub.command(&["invite", "-wan"])).filter(|(ok, _)| *ok)).1;
+        until(AGENT_TIMEOUT, "an invitation", || Some(hub.command(&["invite", "-wan"])).filter(|(ok, _)| *ok)).1;
     let join = format!("-retry-join-wan={}", invitation.lines().next().unwrap());
     let mut remote = start(root, "remote", &["-server", "-bootstrap", "-datacenter=dc2", &join, DEBUG]);
     let mut client = start(root, "client", &[&format!("-retry-join={}", hub.address), DEBUG]);
@@ -61,11 +61,11 @@ fn the_id_reaches_another_datacenter_through_a_server_without_debug_logging() {
     expect(&mut remote, &id, &["Forwarded DNS query finished"]);
 
     assert_eq!(send(&hub, "GET", "/v1/kv/a?dc=dc2"), None);
-    assert_eq!(hub.said().iter().find(|line| line.contains("request_id")), None);
+    assert_eq!(hub.output_lines().iter().find(|line| line.contains("request_id")), None);
 }
 
 fn start(root: &Path, name: &str, flags: &[&str]) -> Agent {
-    let mut agent = Agent::start_member(root, name, own_address(), &[], flags);
+    let mut agent = Agent::start_member(root, name, unique_address(), &[], flags);
     agent.wait_for_line("agent running!");
     agent
 }
@@ -74,7 +74,7 @@ fn start(root: &Path, name: &str, flags: &[&str]) -> Agent {
 fn send(agent: &Agent, method: &str, path: &str) -> Option<String> {
     let body = if method == "PUT" { SECRET } else { "" };
     let attempt = || Some(request(agent.address, method, path, body.as_bytes())).filter(|reply| reply.status == 200);
-    until(PATIENCE, path, attempt).header(HEADER).map(str::to_owned)
+    until(AGENT_TIMEOUT, path, attempt).header(HEADER).map(str::to_owned)
 }
 
 /// Sends the agent's first DNS query, and returns its ID.
@@ -88,8 +88,8 @@ fn dig(agent: &mut Agent, name: &str) -> String {
 fn expect(agent: &mut Agent, id: &str, steps: &[&str]) {
     let field = format!("request_id={id}");
     for step in steps {
-        until(PATIENCE, step, || {
-            agent.said().iter().find(|line| line.contains(step) && line.contains(&field)).map(drop)
+        until(AGENT_TIMEOUT, step, || {
+            agent.output_lines().iter().find(|line| line.contains(step) && line.contains(&field)).map(drop)
         });
     }
 }

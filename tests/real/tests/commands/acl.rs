@@ -1,6 +1,6 @@
 //! ACL commands, and the built-in read-only policy.
 
-use real::agent::PATIENCE;
+use real::agent::AGENT_TIMEOUT;
 use real::pool::until;
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ const SECRET: &str = "3f6f1f0c-6a5d-4c1e-9d55-0d1b7c1f5a10";
 fn bootstrapped() -> Shell {
     let shell = Shell::with_agent(r#"acl { enabled = true default_policy = "deny" }"#);
     shell.write("secret", &format!("{SECRET}\n"));
-    let output = until(PATIENCE, "ACL bootstrap", || shell.run("acl bootstrap secret").ok());
+    let output = until(AGENT_TIMEOUT, "ACL bootstrap", || shell.run("acl bootstrap secret").ok());
     assert!(output.contains(SECRET), "{output}");
     Shell { token: SECRET.to_owned(), ..shell }
 }

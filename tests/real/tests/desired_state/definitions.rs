@@ -50,7 +50,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
           tokens {{ initial_management = "{ROOT}" agent = "{AGENT_TOKEN}" default = "{AGENT_TOKEN}" }} }}"#
     );
     let (server_config, server_address, client_address) =
-        (site_config(&[&hub], 1) + &common, own_address(), own_address());
+        (site_config(&[&hub], 1) + &common, unique_address(), unique_address());
     let client_config = format!(r#"datacenter = "shop" node_meta {{ role = "till" }} {common}"#);
     let start_server = || lab.start("server", server_address, &[], &server_config);
     let start_client = || lab.start("client", client_address, &[server_address], &client_config);
@@ -100,8 +100,8 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
 fn a_client_agent_runs_its_definitions_without_a_server() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
-    let server = lab.start("server", own_address(), &[], &site_config(&[&hub], 1));
-    let (address, seeds) = (own_address(), [server.address]);
+    let server = lab.start("server", unique_address(), &[], &site_config(&[&hub], 1));
+    let (address, seeds) = (unique_address(), [server.address]);
     let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
     lab.apply(&hub, r#"assignment "all" { service { name = "till" check { ttl = "1h" } } }"#);
     until_json(&client, "/v1/agent/services", |services| services["till"].is_object());
@@ -118,7 +118,7 @@ fn a_site_rejects_a_whole_revision_until_its_limits_allow_it() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let config = site_config(&[&hub], 1) + "node_meta { role = \"till\" }\n";
-    let site = lab.start("site", own_address(), &[], &config);
+    let site = lab.start("site", unique_address(), &[], &config);
     lab.apply(&hub, &till("EUR"));
     let rejected = until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"]["Revision"] == 1);
     assert!(rejected["Report"]["Rejected"]["Error"].to_string().contains("fleet.commands"), "{rejected}");
@@ -148,7 +148,7 @@ fn a_command_that_a_new_value_breaks_is_reported_with_the_revision() {
     let limits = LIMITS.replace("echo ran >> $LAB/commands", "grep -q EUR $LAB/out/till.conf");
     let _site = lab.start(
         "site",
-        own_address(),
+        unique_address(),
         &[],
         &format!("{} node_meta {{ role = \"till\" }} {limits}", site_config(&[&hub], 1)),
     );
@@ -165,7 +165,7 @@ fn a_failing_command_is_reported_even_if_its_file_is_current() {
     let hub = lab.hub("hub", "");
     let commands = r#"{ good = "echo >> $LAB/good", bad = "echo >> $LAB/bad; false" }"#;
     let limits = format!(r#"fleet {{ template_directories = ["$LAB/out"] commands = {commands} }}"#);
-    let (config, address) = (site_config(&[&hub], 1) + &limits, own_address());
+    let (config, address) = (site_config(&[&hub], 1) + &limits, unique_address());
     let site = lab.start("site", address, &[], &config);
     let template =
         |name: &str, more: &str| format!(r#"template {{ contents = "a" destination = "$LAB/out/{name}" {more} }}"#);
@@ -195,7 +195,7 @@ fn a_successful_retry_clears_the_problem_and_earns_the_receipt() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let limits = r#"fleet { template_directories = ["$LAB/out"] commands = { reload = "test -e $LAB/flag" } }"#;
-    let _site = lab.start("site", own_address(), &[], &(site_config(&[&hub], 1) + limits));
+    let _site = lab.start("site", unique_address(), &[], &(site_config(&[&hub], 1) + limits));
     lab.apply(
         &hub,
         r#"assignment "all" { template { contents = "a" destination = "$LAB/out/late" command = "reload" } }"#,

@@ -15,10 +15,10 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     let (lab, relay) = (Lab::new(), Relay::new());
     let hub = lab.hub("hub", &relay.hub_config());
     relay.forward_to(hub.address);
-    let (config, addresses) = (site_config(&[&hub], 3), [(); 3].map(|()| own_address()));
+    let (config, addresses) = (site_config(&[&hub], 3), [(); 3].map(|()| unique_address()));
     let start = |index: usize| lab.start(&format!("s{index}"), addresses[index], &addresses, &config);
     let servers = [0, 1, 2].map(start);
-    let client = lab.start("client", own_address(), &addresses, r#"datacenter = "shop""#);
+    let client = lab.start("client", unique_address(), &addresses, r#"datacenter = "shop""#);
     until_converged(&hub, 0);
     fs::write(lab.path("fleet/files/big.wasm"), padded(&guest("trivial"), SIZE as usize)).expect("it is writable");
 
@@ -58,7 +58,7 @@ fn a_small_change_is_cheap_and_a_returning_site_gets_only_the_last_revision() {
     let (lab, relay) = (Lab::new(), Relay::new());
     let hub = lab.hub("hub", &relay.hub_config());
     relay.forward_to(hub.address);
-    let (config, address) = (site_config(&[&hub], 1), own_address());
+    let (config, address) = (site_config(&[&hub], 1), unique_address());
     let site = lab.start("site", address, &[], &config);
     let others: String = (0..200).map(|number| format!("key{number} = \"{number}\"\n")).collect();
     let others = format!(r#"assignment "others" {{ keys "others/" {{ values = {{ {others} }} }} }}"#);
@@ -95,7 +95,7 @@ fn a_site_follows_one_of_two_hubs_also_after_a_restore() {
     let (first, second) = (lab.hub("west", ""), lab.hub("east", ""));
     lab.apply(&second, &value("east"));
     let config = site_config(&[&first, &second], 1);
-    let mut site = lab.start("site", own_address(), &[], &config);
+    let mut site = lab.start("site", unique_address(), &[], &config);
     until_converged(&second, 0);
     lab.apply(&first, &value("west 1"));
     assert!(site.wait_for_line("applied the desired state").contains("west"));

@@ -9,8 +9,8 @@ fn a_check_from_the_hub_reaches_the_api_only_if_the_site_allows_it() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let config = site_config(&[&hub], 1);
-    let site = lab.start("site", own_address(), &[], &config);
-    let client = lab.start("client", own_address(), &[site.address], "datacenter = \"shop\"");
+    let site = lab.start("site", unique_address(), &[], &config);
+    let client = lab.start("client", unique_address(), &[site.address], "datacenter = \"shop\"");
     until(PATIENCE, "a leader", || site.command(&["kv", "put", "pin", "4711"]).0.then_some(()));
     let check = |id: &str, agent: &Agent, path: &str| {
         let url = format!("http://{}:8500/v1/{path}", agent.address);
@@ -41,7 +41,7 @@ fn the_hub_replaces_only_the_plugins_that_the_site_lists() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let config = site_config(&[&hub], 1) + r#"fleet { replaceable_plugins = ["listed"] }"#;
-    let site = lab.start("site", own_address(), &[], &config);
+    let site = lab.start("site", unique_address(), &[], &config);
     until(PATIENCE, "the site", || hub.command(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
     let file = write(&lab.path("fleet"), "trivial.wasm", &guest("trivial"));
     let push = |name: &str| hub.command(&["plugin", "push", "-datacenter=shop", "-name", name, &file]);
@@ -64,7 +64,7 @@ fn a_token_from_the_hub_closes_the_bootstrap_of_a_site() {
     let hub = lab.hub("hub", "");
     let policy = r#"wan { keep_alive = "5s" hub_policy = "acl = \"write\" node_prefix \"\" { policy = \"read\" }" }"#;
     let config = site_config(&[&hub], 1).replace(r#"wan { keep_alive = "5s" }"#, policy) + acl;
-    let site = lab.start("site", own_address(), &[], &config);
+    let site = lab.start("site", unique_address(), &[], &config);
     let is_reported = |site: &Value| site["Report"]["Problems"].to_string().contains("acl:bootstrap");
     until_json(&hub, "/v1/site/shop", is_reported);
 
@@ -83,7 +83,7 @@ fn a_token_from_the_hub_closes_the_bootstrap_of_a_site() {
 fn names_from_a_site_cannot_control_the_terminal() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
-    let site = lab.start("site", own_address(), &[], &site_config(&[&hub], 1));
+    let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     let name = "x\u{1b}[2J\u{9b}";
     let operations = serde_json::json!([
         {"KV": {"Verb": "set", "Key": name, "Value": "G1sySg=="}},

@@ -12,7 +12,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, config_file};
 use real::http::request;
 use real::pool::until;
@@ -54,7 +54,7 @@ impl Lab {
     fn hub(&self, name: &str, config: &str) -> Agent {
         let hub = self.start(
             name,
-            own_address(),
+            unique_address(),
             &[],
             &format!("server = true bootstrap = true datacenter = {name:?} {config}"),
         );

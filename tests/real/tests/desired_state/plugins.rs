@@ -29,7 +29,7 @@ const FLEET: &str = r#"assignment "all" {
 fn a_revision_settles_with_the_result_of_its_own_plugin_version() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
-    let site = lab.start("site", own_address(), &[], &site_config(&[&hub], 1));
+    let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     let apply = |component: &[u8]| {
         let file = write(&lab.path("fleet/files"), "trivial.wasm", component);
         lab.apply(&hub, FLEET);
@@ -69,7 +69,7 @@ fn signed_releases_reach_agents_without_a_compiler_in_both_ways() {
     let file = write(&lab.path("fleet/files"), "trivial.wasm", &guest("trivial"));
     let replicate = r#"replicate { datacenter = "hub" source = "lictor/plugins/" }"#;
     let config = format!("{} {trust} {replicate} plugin_compile = false", site_config(&[&hub], 1));
-    let server = lab.start("server", own_address(), &[], &config);
+    let server = lab.start("server", unique_address(), &[], &config);
     lab.apply(&hub, FLEET);
     until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"].to_string().contains("not signed"));
 
@@ -78,7 +78,7 @@ fn signed_releases_reach_agents_without_a_compiler_in_both_ways() {
     lab.apply(&hub, FLEET);
     let own = r#"plugin "pushed" {} check { id = "pushed" plugin = "pushed" interval = "1s" }"#;
     let config = format!("datacenter = \"shop\" plugin_compile = false {trust} {own}");
-    let client = lab.start("client", own_address(), &[server.address], &config);
+    let client = lab.start("client", unique_address(), &[server.address], &config);
     let is_passing = |checks: &Value| ["pushed", "service:till"].iter().all(|id| checks[id]["Status"] == "passing");
     until_json(&client, "/v1/agent/checks", is_passing);
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
-use real::address::own_address;
+use real::address::unique_address;
 
 /// The IPv4 and UDP headers of a packet.
 const HEADER_BYTES: u64 = 28;
@@ -21,7 +21,7 @@ pub struct Relay {
 
 impl Relay {
     pub fn new() -> Arc<Relay> {
-        let socket = UdpSocket::bind((own_address(), 0)).expect("a free port");
+        let socket = UdpSocket::bind((unique_address(), 0)).expect("a free port");
         Arc::new(Relay { socket, hub: OnceLock::new(), bytes: AtomicU64::new(0), limit: AtomicU64::new(u64::MAX) })
     }
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use real::agent::Binary;
 use real::plugins::component;
-use real::servers::ours;
+use real::servers::mock_server;
 
 use super::*;
 
@@ -78,7 +78,7 @@ type Requests = Arc<Mutex<String>>;
 fn server(status: u16) -> (SocketAddr, Requests) {
     let requests = Requests::default();
     let recorded = Arc::clone(&requests);
-    let address = ours(move |mut stream| {
+    let address = mock_server(move |mut stream| {
         let mut reader = BufReader::new(&stream);
         let head: Vec<String> =
             (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
@@ -155,7 +155,7 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
     places.insert("debug archive".to_owned(), unpacked(&debug.with_extension("tar.gz")));
     places.insert("doctor".to_owned(), site.command(&["doctor"]).1);
     places.insert("site read".to_owned(), run(&hub, &["site", "read", "shop"]));
-    places.insert("logs".to_owned(), site.said().join("\n") + &hub.said().join("\n"));
+    places.insert("logs".to_owned(), site.output_lines().join("\n") + &hub.output_lines().join("\n"));
     for (place, text) in &places {
         let lines: Vec<&str> = text.lines().filter(|line| line.contains(MARK)).take(3).collect();
         assert!(lines.is_empty(), "{place} has {:?}: {lines:#?}", markers(text));

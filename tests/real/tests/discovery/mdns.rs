@@ -3,12 +3,12 @@
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Stdio};
 
-use real::agent::{Agent, Binary, PATIENCE, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::get;
 use real::namespaces::{Host, Network};
 use real::plugins::component;
 use real::pool::until;
-use real::tools::tools_folder;
+use real::tools::tools_dir;
 use serde_json::{Value, json};
 
 use super::count;
@@ -18,7 +18,7 @@ pub struct Responder(Child);
 
 impl Responder {
     pub fn start(host: &Host) -> Responder {
-        let mut command = host.command(&tools_folder().join("python/bin/python"));
+        let mut command = host.command(&tools_dir().join("python/bin/python"));
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/mdns_responder.py")).arg(host.address.to_string());
         Responder(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Python starts: run tests/setup"))
     }
@@ -71,7 +71,7 @@ fn devices_that_announce_themselves_become_services_until_they_leave() {
     agent.wait_for_leadership();
     host.enter();
     let wait = |path: &str, instances: usize| -> Value {
-        until(2 * PATIENCE, &format!("{instances} results from {path}"), || {
+        until(2 * AGENT_TIMEOUT, &format!("{instances} results from {path}"), || {
             Some(get(host.address, path)).filter(|found| count(found) == instances)
         })
     };

@@ -6,8 +6,8 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 
-use real::address::own_address;
-use real::agent::{Agent, PATIENCE, config_file};
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, config_file};
 use real::guests::{guest, write};
 use real::http::{Connection, get, request};
 use real::plugins::component;
@@ -26,7 +26,7 @@ struct Lab {
 
 impl Lab {
     fn new() -> Lab {
-        let lab = Lab { folder: tempfile::tempdir().expect("a temporary directory"), address: own_address() };
+        let lab = Lab { folder: tempfile::tempdir().expect("a temporary directory"), address: unique_address() };
         write(lab.folder.path(), "inventory.wasm", &guest("inventory"));
         lab
     }
@@ -52,7 +52,7 @@ impl Lab {
         let config = format!("-config-file={}/agent.hcl", self.folder.path().display());
         let agent =
             Agent::start_member(self.folder.path(), "n1", self.address, &[], &["-server", "-bootstrap", &config]);
-        until(PATIENCE, "HTTP listener", || Connection::open(self.address).ok());
+        until(AGENT_TIMEOUT, "HTTP listener", || Connection::open(self.address).ok());
         agent
     }
 
@@ -68,7 +68,7 @@ impl Lab {
 
     /// Polls a route until its response is as wanted.
     fn wait(&self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
-        until(PATIENCE, &format!("expected response from {path}"), || {
+        until(AGENT_TIMEOUT, &format!("expected response from {path}"), || {
             serde_json::from_str(&request(self.address, "GET", path, b"").text()).ok().filter(&is_wanted)
         })
     }

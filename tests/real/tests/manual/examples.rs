@@ -8,7 +8,7 @@ use std::{env, fs};
 
 use real::agent::Binary;
 use real::readme::blocks;
-use real::tools::target_folder;
+use real::tools::target_dir;
 use regex::Regex;
 
 use super::{read, task_pages};
@@ -101,7 +101,7 @@ fn run(script: &str) -> String {
     let binaries = directory.path().join("target/trial");
     fs::create_dir_all(&binaries).expect("the directory is writable");
     symlink(Binary::Lictor.path(), binaries.join("lictor")).expect("a link");
-    symlink(target_folder().join("plugins"), directory.path().join("target/plugins")).expect("a link");
+    symlink(target_dir().join("plugins"), directory.path().join("target/plugins")).expect("a link");
     let done = Command::new("unshare")
         .args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "timeout", TIMEOUT, "bash", "-ec", script])
         .current_dir(&directory)

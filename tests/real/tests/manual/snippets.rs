@@ -5,7 +5,7 @@ use std::process::Command;
 
 use real::plugins::lictor;
 use real::readme::blocks;
-use real::tools::succeeded;
+use real::tools::expect_success;
 
 use super::{markdown_files, read, task_pages};
 
@@ -14,7 +14,7 @@ fn code_fences_are_known_and_shell_blocks_that_are_not_run_have_valid_syntax() {
     for page in task_pages() {
         for block in blocks(&read(&page)) {
             if block.language.starts_with("sh not-run: ") {
-                succeeded(Command::new("bash").args(["-nc", &block.text]).output().unwrap());
+                expect_success(Command::new("bash").args(["-nc", &block.text]).output().unwrap());
             } else {
                 let known = ["sh", "text", "hcl", "json", "yaml", "js", "python", "rust"];
                 assert!(known.contains(&block.language.as_str()), "{page}: unknown code fence {:?}", block.language);

@@ -4,12 +4,12 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 
-use real::tools::{succeeded, tools_folder};
+use real::tools::{expect_success, tools_dir};
 
 use super::*;
 
 pub(super) fn python(arguments: &[&str]) -> Command {
-    let mut command = Command::new(tools_folder().join("python/bin/python"));
+    let mut command = Command::new(tools_dir().join("python/bin/python"));
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/mesh.py")).args(arguments);
     command
 }
@@ -57,8 +57,10 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     mesh.caller(&cases.each_ref().map(|(name, .., port)| mesh.upstream(name, *port)));
     for (name, .., client, port) in cases {
         // A service that does not understand the probe causes a 502, which also shows that it was reached.
-        until(PATIENCE, name, || mesh.send_to(port, "GET /", "", "").ok().filter(|response| response.status != 503));
-        succeeded(python(&[client, &format!("{host}:{port}")]).output().unwrap());
+        until(AGENT_TIMEOUT, name, || {
+            mesh.send_to(port, "GET /", "", "").ok().filter(|response| response.status != 503)
+        });
+        expect_success(python(&[client, &format!("{host}:{port}")]).output().unwrap());
     }
 }
 
@@ -83,7 +85,7 @@ fn curl_works_in_every_http_version() {
             "name=ann",
             &url,
         ]);
-        let echo = succeeded(curl.output().unwrap());
+        let echo = expect_success(curl.output().unwrap());
         assert!(
             echo.starts_with("POST /form?a=1 HTTP/1.1\r\n") && echo.ends_with("\r\n\r\nname=ann"),
             "{version}: {echo}"
@@ -108,14 +110,14 @@ fn a_large_body_and_a_slow_reader_leave_memory_flat() {
     let assert_flat = || assert!(anonymous_mib(&mesh.agent) < before + 24, "{before} MiB before");
     let open = |head: String| {
         let mut stream = TcpStream::connect((mesh.agent.address, UPSTREAM)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(AGENT_TIMEOUT)).unwrap();
         stream.write_all(head.as_bytes()).unwrap();
         stream
     };
     let mut block = vec![0; 1 << 20];
 
     let mut download = open(format!("GET /bytes/{} HTTP/1.1\r\nHost: api\r\n\r\n", MIB << 20));
-    until(PATIENCE, "backpressure", || backend.state.has_stalled.load(Ordering::Relaxed).then_some(()));
+    until(AGENT_TIMEOUT, "backpressure", || backend.state.has_stalled.load(Ordering::Relaxed).then_some(()));
     for _ in 0..MIB {
         assert_flat();
         download.read_exact(&mut block).unwrap();

@@ -22,7 +22,7 @@ fn with_raw_upstream() -> (Mesh, Backend) {
     raw["Config"] = json!({"protocol": "tcp"});
     mesh.caller(&[mesh.upstream("api", UPSTREAM), raw]);
     for port in [UPSTREAM, RAW] {
-        until(PATIENCE, "a response", || mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200));
+        until(AGENT_TIMEOUT, "a response", || mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200));
     }
     (mesh, backend)
 }
@@ -96,7 +96,7 @@ fn a_deny_ends_a_request_in_flight_and_an_allow_applies_to_the_next_one() {
     mesh.wait_for_instance("GET /", "api");
     let mut hanging = mesh.open(UPSTREAM).unwrap();
     hanging.send(b"POST /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
-    until(PATIENCE, "the hanging request", || (backend.count("POST /hang") == 1).then_some(()));
+    until(AGENT_TIMEOUT, "the hanging request", || (backend.count("POST /hang") == 1).then_some(()));
 
     mesh.config(&intentions(json!({"Name": "web", "Action": "deny"})));
     assert_eq!(hanging.response().unwrap().status, 502);
@@ -169,7 +169,7 @@ fn https_provider(keys: &Value) -> (SocketAddr, String) {
     let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
     let config = ServerConfig::builder().with_no_client_auth().with_single_cert(vec![issued.cert.der().clone()], key);
     let (config, keys) = (Arc::new(config.expect("the key belongs to the certificate")), keys.to_string());
-    let address = real::servers::ours(move |stream| {
+    let address = real::servers::mock_server(move |stream| {
         let connection = ServerConnection::new(Arc::clone(&config)).expect("a valid configuration");
         let mut stream = StreamOwned::new(connection, stream);
         if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {

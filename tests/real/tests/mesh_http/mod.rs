@@ -13,7 +13,7 @@ mod trust;
 use std::io;
 use std::net::TcpStream;
 
-use real::agent::{Agent, Binary, PATIENCE};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, Response, request};
 use real::pool::until;
 use serde_json::{Value, json};
@@ -90,7 +90,7 @@ impl Mesh {
     /// Repeats a request until the response satisfies a condition.
     fn wait_for(&self, target: &str, headers: &str, is_expected: impl Fn(&Response) -> bool) -> Response {
         let send = || self.send_to(UPSTREAM, target, headers, "").ok().filter(&is_expected);
-        until(PATIENCE, &format!("the expected response to {target}"), send)
+        until(AGENT_TIMEOUT, &format!("the expected response to {target}"), send)
     }
 
     fn wait_for_instance(&self, target: &str, id: &str) -> Response {

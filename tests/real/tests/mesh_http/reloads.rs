@@ -1,6 +1,6 @@
 //! Proxies during reloads and outages.
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::config_file;
 use real::http::get;
 
@@ -32,7 +32,7 @@ fn an_open_connection_outlives_new_upstreams_and_a_misspelled_sidecar() {
 
     assert!(reload(upstreams(&[9193]), upstreams(&[UPSTREAM, 9192])).0);
     for port in [9192, 9193] {
-        until(PATIENCE, "the new upstream", || mesh.send_to(port, "GET /", "", "").ok());
+        until(AGENT_TIMEOUT, "the new upstream", || mesh.send_to(port, "GET /", "", "").ok());
     }
     assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
 
@@ -44,7 +44,7 @@ fn an_open_connection_outlives_new_upstreams_and_a_misspelled_sidecar() {
 
 #[test]
 fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
-    let (folder, addresses) = (tempfile::tempdir().unwrap(), [own_address(), own_address()]);
+    let (folder, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
     let sidecars = "-hcl=connect { sidecars = true }";
     let start = |name, address, more: &[&str]| Agent::start_member(folder.path(), name, address, &addresses[..1], more);
     let mut server = start("server", addresses[0], &["-server", "-bootstrap-expect=1", sidecars]);
@@ -52,7 +52,7 @@ fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
     let mesh = Mesh { agent: start("client", addresses[1], &[sidecars]) };
     let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}).to_string();
     let write_defaults = || Connection::open(addresses[1])?.request("PUT", "/v1/config", defaults.as_bytes());
-    until(PATIENCE, "the client to join", || write_defaults().ok().filter(|response| response.status == 200));
+    until(AGENT_TIMEOUT, "the client to join", || write_defaults().ok().filter(|response| response.status == 200));
     let permissions =
         json!([{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
     let sources = json!([{"Name": "web", "Permissions": permissions}, {"Name": "other", "Action": "allow"}, {"Name": "*", "Action": "deny"}]);
@@ -63,7 +63,7 @@ fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
     let _backends = [mesh.add("api", "api"), mesh.add("ping", "ping")];
     for (caller, port) in [("other", UPSTREAM), ("web", 9192), ("stranger", 9193)] {
         mesh.register(caller, caller, 9001, json!({"Upstreams": [mesh.upstream("api", port)]}));
-        until(PATIENCE, "a ping", || mesh.send_to(port, "GET /ping", "", "").ok().filter(|one| one.status == 200));
+        until(AGENT_TIMEOUT, "a ping", || mesh.send_to(port, "GET /ping", "", "").ok().filter(|one| one.status == 200));
         mesh.wait_for_instance("GET /", "api");
     }
 

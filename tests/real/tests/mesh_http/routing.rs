@@ -65,9 +65,9 @@ fn a_router_matches_rewrites_and_times_out_requests() {
     mesh.config(
         &json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}, "AccessLogs": logs}),
     );
-    let line = until(PATIENCE, "an access log entry", || {
+    let line = until(AGENT_TIMEOUT, "an access log entry", || {
         mesh.send("GET /logged?secret=1", "");
-        mesh.agent.said().iter().find(|line| line.contains("/logged")).cloned()
+        mesh.agent.output_lines().iter().find(|line| line.contains("/logged")).cloned()
     });
     assert!(line.contains("status=200") && !line.contains("secret"), "{line}");
 }
@@ -98,7 +98,7 @@ fn a_request_that_an_instance_did_not_receive_goes_to_another_one() {
     let (mesh, backends) = two_instances();
     // No service listens on the discard port.
     mesh.register("api", "a", 9, json!({}));
-    until(PATIENCE, "the new port", || (0..2).all(|_| instance(&mesh.send("GET /", "")) == "b").then_some(()));
+    until(AGENT_TIMEOUT, "the new port", || (0..2).all(|_| instance(&mesh.send("GET /", "")) == "b").then_some(()));
     for _ in 0..4 {
         assert!(mesh.send_to(UPSTREAM, "POST /order", "", "body").unwrap().text().ends_with("\r\n\r\nbody"));
     }
@@ -129,7 +129,7 @@ fn a_passive_health_check_ejects_a_failing_instance_but_not_the_last_one() {
     backends[0].state.is_failing.store(true, Ordering::Relaxed);
     let check = json!({"MaxFailures": 2, "BaseEjectionTime": "1h", "MaxEjectionPercent": 100});
     mesh.config(&upstream_defaults(&json!({"PassiveHealthCheck": check})));
-    until(PATIENCE, "an ejection", || (0..6).all(|_| mesh.send("GET /", "").status == 200).then_some(()));
+    until(AGENT_TIMEOUT, "an ejection", || (0..6).all(|_| mesh.send("GET /", "").status == 200).then_some(()));
 
     backends[1].state.is_failing.store(true, Ordering::Relaxed);
     assert!((0..6).all(|_| !instance(&mesh.send("GET /", "")).is_empty()));
@@ -145,7 +145,7 @@ fn requests_share_connections_and_wait_or_fail_at_the_limits() {
 
     let mut hanging = mesh.open(UPSTREAM).unwrap();
     hanging.send(b"GET /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
-    until(PATIENCE, "the hanging request", || (backend.count("GET /hang") == 1).then_some(()));
+    until(AGENT_TIMEOUT, "the hanging request", || (backend.count("GET /hang") == 1).then_some(()));
     mesh.config(&upstream_defaults(&json!({"Limits": {"MaxConcurrentRequests": 1}})));
     mesh.wait_for("GET /", "", |response| response.status == 503 && response.text().contains("MaxConcurrentRequests"));
 
@@ -158,7 +158,7 @@ fn requests_share_connections_and_wait_or_fail_at_the_limits() {
             scope.spawn(move || {
                 let send = || Connection::over(TcpStream::connect((address, UPSTREAM))?)?.request("GET", "/", b"");
                 let is_new = |response: &Response| !response.text().contains("MaxConcurrentRequests");
-                tx.send(until(PATIENCE, "the new limits", || send().ok().filter(is_new))).unwrap();
+                tx.send(until(AGENT_TIMEOUT, "the new limits", || send().ok().filter(is_new))).unwrap();
             });
         }
         assert!(responses.recv().unwrap().text().contains("MaxPendingRequests"));
@@ -179,12 +179,12 @@ fn a_prepared_query_and_an_exposed_path_reach_the_service() {
     upstream["DestinationType"] = "prepared_query".into();
     mesh.caller(&[upstream]);
 
-    let through_query = until(PATIENCE, "the query's instance", || {
+    let through_query = until(AGENT_TIMEOUT, "the query's instance", || {
         mesh.send_to(9192, "GET /", "", "").ok().filter(|one| one.status == 200)
     });
     assert!(through_query.text().contains("/svc/web"), "{}", through_query.text());
     let forged = "X-Forwarded-Client-Cert: forged\r\n";
-    let exposed = until(PATIENCE, "the exposed path", || mesh.send_to(9300, "GET /health", forged, "").ok());
+    let exposed = until(AGENT_TIMEOUT, "the exposed path", || mesh.send_to(9300, "GET /health", forged, "").ok());
     assert!(exposed.status == 200 && !exposed.text().contains("forged"), "{}", exposed.text());
     for other in ["GET /", "GET /health/../admin", "GET /healthz"] {
         assert_eq!(mesh.send_to(9300, other, "", "").unwrap().status, 404, "{other}");
@@ -245,7 +245,7 @@ fn a_canary_takes_over_under_load_while_the_root_rotates_and_instances_are_drain
             let target = load.posts.load(Ordering::Relaxed) + 60;
             let is_done =
                 || clients.iter().any(|client| client.is_finished()) || load.posts.load(Ordering::Relaxed) > target;
-            until(PATIENCE, "more requests", || is_done().then_some(()));
+            until(AGENT_TIMEOUT, "more requests", || is_done().then_some(()));
         };
         continue_load();
         assert_eq!(backends[2].count("POST"), 0);
@@ -274,7 +274,7 @@ fn an_occupied_port_affects_no_other_upstream_and_is_retried() {
     let occupied = TcpListener::bind((mesh.agent.address, 9192)).unwrap();
     mesh.caller(&[mesh.upstream("api", 9192), mesh.upstream("api", 9193)]);
     let reach = |port| {
-        until(PATIENCE, "a response", || mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200))
+        until(AGENT_TIMEOUT, "a response", || mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200))
     };
     reach(9193);
     drop(occupied);

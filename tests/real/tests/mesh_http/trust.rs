@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 
-use real::servers::ours;
+use real::servers::mock_server;
 
 use super::*;
 
@@ -22,7 +22,7 @@ fn with_connection_login(name: &'static str) -> u16 {
             }
         }
     };
-    ours(move |stream| drop(std::thread::spawn(move || serve(stream)))).port()
+    mock_server(move |stream| drop(std::thread::spawn(move || serve(stream)))).port()
 }
 
 #[test]
@@ -60,6 +60,6 @@ fn a_removed_site_is_not_reached_over_a_direct_route() {
     assert!(hub.agent.command(&["site", "remove", "shop"]).0);
 
     hub.wait_for("GET /", "", |response| response.status == 503 && response.text().contains("no instance"));
-    real::pool::throughout(std::time::Duration::from_secs(2), || assert_eq!(hub.send("GET /removed", "").status, 503));
+    real::pool::repeat_for(std::time::Duration::from_secs(2), || assert_eq!(hub.send("GET /removed", "").status, 503));
     assert_eq!(camera.count("GET /removed"), 0);
 }

@@ -1,6 +1,6 @@
 //! Three servers: an uplink outage, the loss of the leader, and a flapping check.
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, config_file};
 use real::http::request;
 use real::pool::until;
@@ -32,7 +32,7 @@ fn messages_survive_an_outage_and_a_killed_leader_and_200_flaps_send_at_most_3()
     let plugin = plugin_block("webhook", &format!("urls = [{url:?}]"));
     let config = [plugin, block("ops", "ServiceName == pump"), block("nodes", "Node != device")].concat();
     let config = format!("-config-file={}", config_file(directory.path(), "notify.hcl", &config));
-    let addresses = [(); 3].map(|()| own_address());
+    let addresses = [(); 3].map(|()| unique_address());
     let start = |number: usize| {
         let flags = ["-server", "-bootstrap-expect=3", &config];
         Agent::start_member(directory.path(), &format!("s{number}"), addresses[number], &addresses, &flags)
@@ -40,7 +40,7 @@ fn messages_survive_an_outage_and_a_killed_leader_and_200_flaps_send_at_most_3()
     let mut servers: Vec<Agent> = (0..3).map(start).collect();
     for server in &mut servers {
         until(TIMEOUT, "loaded plugin", || {
-            server.said().iter().any(|line| line.contains("activated a plugin")).then_some(())
+            server.output_lines().iter().any(|line| line.contains("activated a plugin")).then_some(())
         });
     }
 

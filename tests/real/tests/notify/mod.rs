@@ -63,7 +63,7 @@ impl Server {
         let file = config_file(directory.path(), "notify.hcl", config);
         let mut agent = Agent::start_with(Binary::Lictor, environment, &["-dev", &format!("-config-file={file}")]);
         real::pool::until(TIMEOUT, "loaded plugin", || {
-            agent.said().iter().any(|line| line.contains("activated a plugin version")).then_some(())
+            agent.output_lines().iter().any(|line| line.contains("activated a plugin version")).then_some(())
         });
         Server { agent, directory }
     }

@@ -85,7 +85,7 @@ fn failing_notifiers_are_reported_without_secrets_and_block_no_other() {
     let metrics = request(agent.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
     assert!(metrics.contains("notify_queued{notifier=\"rejected\"} 1"), "{metrics}");
     let own = request(agent.address, "GET", "/v1/agent/self", b"").text();
-    for text in [tested, shown, diagnosis, metrics, own, server.agent.said().join("\n")] {
+    for text in [tested, shown, diagnosis, metrics, own, server.agent.output_lines().join("\n")] {
         assert!(!text.contains(SECRET), "{text}");
     }
 

@@ -7,7 +7,7 @@ use std::process::Output;
 use real::http::Connection;
 use real::pool::until;
 use real::servers::{self, Server as Peer};
-use real::tools::{faketime_library, installed, succeeded};
+use real::tools::{expect_success, faketime_library, installed};
 use serde_json::{Value, json};
 
 use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set, status};
@@ -91,7 +91,7 @@ fn subscribe(broker: &Peer, arguments: &[&str]) -> Output {
 #[test]
 fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
     let broker = servers::mosquitto();
-    succeeded(subscribe(&broker, &["-E"]));
+    expect_success(subscribe(&broker, &["-E"]));
     let login = format!("address = \"{}\" username = \"edge\"", broker.address);
     let config = [
         plugin_block("mqtt", &format!("network = [\"{}\"] environment = [\"MQTT_PASSWORD\"]", broker.address)),
@@ -107,7 +107,7 @@ fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
             (status["OpenAlerts"] == open_alerts && status["Queued"] == 0).then_some(())
         });
     }
-    let received = succeeded(subscribe(&broker, &["-C", "2", "-F", "%q %p"]));
+    let received = expect_success(subscribe(&broker, &["-C", "2", "-F", "%q %p"]));
     let messages: Vec<Value> =
         received.lines().map(|line| serde_json::from_str(line.strip_prefix("1 ").unwrap()).unwrap()).collect();
     assert_eq!([&messages[0]["event"], &messages[1]["event"]], ["failure", "recovery"]);

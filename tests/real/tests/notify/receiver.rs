@@ -36,7 +36,7 @@ impl Receiver {
     pub fn start() -> Receiver {
         let (is_offline, accepted) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Vec<Posted>>>::default());
         let shared = (Arc::clone(&is_offline), Arc::clone(&accepted));
-        let address = servers::ours(move |mut stream| {
+        let address = servers::mock_server(move |mut stream| {
             let Some(posted) = read(&stream).filter(|_| !shared.0.load(Ordering::SeqCst)) else { return };
             let status = if posted.path.starts_with("/missing") { "404 Not Found" } else { "200 OK" };
             let (path, length) = (posted.path.clone(), posted.path.len());

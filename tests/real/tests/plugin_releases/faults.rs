@@ -32,7 +32,7 @@ fn the_agent_starts_without_a_plugin_that_crashes_it() {
     fs::create_dir(site.path("server")).expect("the directory is writable");
     for _ in 0..3 {
         let mut agent = Agent::start_at(site.server, Binary::Peer, &["-server", "-bootstrap", "-config-file", &config]);
-        until(PATIENCE, "a crash", || agent.has_ended().then_some(()));
+        until(PATIENCE, "a crash", || agent.has_exited().then_some(()));
     }
 
     let server = site.start_server(&[&crashing, CHECK]);

@@ -40,7 +40,11 @@ fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
     for (name, agent) in [("server", &mut server), ("edge", &mut edge)] {
         site.wait_for_row(name, &[" rejected ", &digest(&good)[7..19], "a trial run of check"]);
         assert_eq!(wait_until_rejected(agent, &broken, &good)["Refusals"], 0, "{name} did not test the version again");
-        assert!(!agent.said().iter().any(|line| line.contains("Check is now critical")), "{:?}", agent.said());
+        assert!(
+            !agent.output_lines().iter().any(|line| line.contains("Check is now critical")),
+            "{:?}",
+            agent.output_lines()
+        );
     }
 }
 
@@ -80,7 +84,7 @@ fn a_saved_variant_does_not_run_after_its_key_is_revoked() {
     }
     let mut edge = site.start_edge(&[&new_trust, PUBLISHED, CHECK]);
     let is_distrust = |line: &String| line.contains("which is not one of the keys of plugin_trust");
-    until(PATIENCE, "warning about the key", || edge.said().iter().any(is_distrust).then_some(()));
+    until(PATIENCE, "warning about the key", || edge.output_lines().iter().any(is_distrust).then_some(()));
     let _server = site.start_server(&[]);
     assert!(wait_for(&edge, "/SourceError", "must be signed by a key in plugin_trust")["Serving"].is_null());
 
@@ -158,7 +162,7 @@ fn variants_for_the_next_engine_are_downloaded_without_disturbing_the_agent() {
     let is_next = |path: &PathBuf| std::fs::read(path).is_ok_and(|code| code == b"code for another engine");
     until(PATIENCE, "saved variant", || files_in(&saved).iter().any(is_next).then_some(()));
     assert_eq!(wait_until_running(&edge, &good), before);
-    assert_eq!(edge.said().iter().filter(|line| line.contains("activated a plugin version")).count(), 1);
+    assert_eq!(edge.output_lines().iter().filter(|line| line.contains("activated a plugin version")).count(), 1);
     site.push(&good);
     assert!(
         site.run(&["plugin", "show", "trivial"]).contains(&format!("{ARCH}/{next}")),

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::agent::{Agent, Binary, config_file};
 use real::guests::{another_version, digest, guest, write};
 use real::http::{Connection, get};
@@ -42,7 +42,7 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let (server, edge) = (own_address(), own_address());
+        let (server, edge) = (unique_address(), unique_address());
         let mut site = Site { directory, key: String::new(), trust: String::new(), server, edge };
         (site.key, site.trust) = site.keygen("release.key");
         site
@@ -154,7 +154,7 @@ fn wait_until_rejected(agent: &mut Agent, broken: &str, good: &str) -> Value {
     wait_for(agent, "/Refused/Digest", &broken);
     let status = wait_until_running(agent, good);
     let is_activation = |line: &&String| line.contains("activated a plugin version") && line.contains(&broken);
-    assert_eq!(agent.said().iter().find(is_activation), None);
+    assert_eq!(agent.output_lines().iter().find(is_activation), None);
     status
 }
 

@@ -40,7 +40,7 @@ fn reports_use_the_agent_token_and_are_filtered_by_the_reader_token() {
 fn a_new_leader_receives_all_reports_and_shows_the_failed_node() {
     let site = Site::new();
     let config = format!("-config-file={}", config_file(site.directory.path(), "plugin.hcl", PUBLISHED));
-    let (names, addresses) = (["s1", "s2", "s3"], [own_address(), own_address(), own_address()]);
+    let (names, addresses) = (["s1", "s2", "s3"], [unique_address(), unique_address(), unique_address()]);
     let start = |place: usize| {
         let arguments = ["-server", "-bootstrap-expect=3", &config];
         Agent::start_member(site.directory.path(), names[place], addresses[place], &addresses, &arguments)

@@ -1,6 +1,6 @@
 //! Sprig's functions for keys and certificates, with OpenSSL as the judge.
 
-use real::tools::succeeded;
+use real::tools::expect_success;
 
 use super::*;
 
@@ -20,11 +20,12 @@ const TEMPLATE: &str = r#"
 fn generated_certificates_match_their_keys_names_and_issuers() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
-    let openssl =
-        |line: &str| succeeded(Command::new("openssl").args(line.split(' ')).current_dir(folder).output().unwrap());
+    let openssl = |line: &str| {
+        expect_success(Command::new("openssl").args(line.split(' ')).current_dir(folder).output().unwrap())
+    };
     openssl("genrsa -traditional -out rsa.key 2048");
     config_file(folder, "t", TEMPLATE);
-    succeeded(template(folder, own_address(), &["-once", "-template=t:out"]).output().unwrap());
+    expect_success(template(folder, unique_address(), &["-once", "-template=t:out"]).output().unwrap());
     for (name, issuer) in [("signed", "ca"), ("ed25519", "rsa-ca"), ("self", "self"), ("ecdsa", "ecdsa")] {
         openssl(&format!("verify -CAfile {issuer} -verify_hostname web.test -verify_ip 10.0.0.1 {name}"));
         assert_eq!(openssl(&format!("x509 -in {name} -noout -pubkey")), openssl(&format!("pkey -in {name} -pubout")));

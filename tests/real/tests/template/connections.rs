@@ -5,14 +5,14 @@ use real::http::get;
 use super::*;
 
 /// Renders `count` keys and a prefix, and changes some of them.
-fn follow_keys(agent: &Agent, folder: &Path, count: usize) -> Running {
+fn follow_keys(agent: &Agent, folder: &Path, count: usize) -> RunningCommand {
     let mut text = r#"{{ range ls "tree" }}{{ .Value }}{{ end }}"#.to_owned();
     text.extend((0..count).map(|number| format!(r#"{{{{ keyOrDefault "a b/{number}" "" }}}}"#)));
     config_file(folder, "t", &text);
     // No change may depend on the end of a wait.
     config_file(folder, "config.hcl", "block_query_wait = \"10m\"");
     put(agent.address, "/v1/kv/tree/first", "-");
-    let running = Running::start(template(folder, agent.address, &["-config=config.hcl", "-template=t:out"]));
+    let running = RunningCommand::start(template(folder, agent.address, &["-config=config.hcl", "-template=t:out"]));
     wait_for(&folder.join("out"), "-");
     let last = format!("a%20b/{}", count - 1);
     for (key, value, expected) in
@@ -27,7 +27,7 @@ fn follow_keys(agent: &Agent, folder: &Path, count: usize) -> Running {
 #[test]
 fn many_keys_stay_below_the_connection_limit_and_survive_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, address) = (directory.path(), own_address());
+    let (folder, address) = (directory.path(), unique_address());
     let start = || {
         let mut agent = Agent::start_member(folder, "n1", address, &[], &["-server", "-bootstrap", "-profile=edge"]);
         agent.wait_for_leadership();
@@ -45,5 +45,5 @@ fn many_keys_stay_below_the_connection_limit_and_survive_a_restart() {
 #[test]
 fn changes_arrive_from_consul_which_has_no_streams() {
     let directory = tempfile::tempdir().unwrap();
-    drop(follow_keys(&started(Binary::Consul), directory.path(), 5));
+    drop(follow_keys(&start_agent(Binary::Consul), directory.path(), 5));
 }

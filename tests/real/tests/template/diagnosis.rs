@@ -23,7 +23,7 @@ fn agent_with(folder: &Path, config: &str, templates: &[&str]) -> Agent {
 
 /// Waits until the first template's error contains `text`, or is empty like it. Returns all states.
 fn wait_for_error(agent: &Agent, text: &str) -> Value {
-    until(PATIENCE, &format!("the error {text:?}"), || {
+    until(AGENT_TIMEOUT, &format!("the error {text:?}"), || {
         let states = get(agent.address, "/v1/agent/templates");
         let error = states[0]["Error"].as_str()?;
         let is_expected = error.contains(text) && error.is_empty() == text.is_empty();
@@ -84,7 +84,7 @@ fn a_denied_key_is_an_error_until_the_token_may_read_it() {
     let config = r#"acl { enabled = true default_policy = "allow" tokens { initial_management = "root" } }"#;
     let agent = agent_with(directory.path(), config, &[r#"{{ if keyExists "on" }}{{ key "private" }}{{ end }}"#]);
     let as_root = |path: &str, body: Value| {
-        until(PATIENCE, path, || {
+        until(AGENT_TIMEOUT, path, || {
             let path = format!("{path}?token=root");
             let response = real::http::request(agent.address, "PUT", &path, body.to_string().as_bytes());
             (response.status == 200).then_some(())
@@ -121,7 +121,8 @@ fn validate_warns_about_templates_and_addresses_that_cannot_work() {
     ] {
         config_file(directory.path(), "agent.hcl", &format!("data_dir = \"d\"\nbind_addr = \"127.0.0.1\"\n{config}"));
         let mut command = Command::new(Binary::Lictor.path());
-        let (code, text) = said(&command.args(["validate", "agent.hcl"]).current_dir(&directory).output().unwrap());
+        let (code, text) =
+            exit_code_and_stderr(&command.args(["validate", "agent.hcl"]).current_dir(&directory).output().unwrap());
         assert!(code == Some(0) && text.contains(expected) && !text.contains("hunter2"), "{config}: {text}");
         assert_eq!(text.is_empty(), expected.is_empty(), "{config}: {text}");
     }

@@ -14,7 +14,7 @@ while :; do sleep 0.05; done
 ";
 
 /// Starts exec mode with a template of the file `input`, and waits for the program.
-fn supervise(folder: &Path, words: &[&str]) -> Running {
+fn supervise(folder: &Path, words: &[&str]) -> RunningCommand {
     script(folder, "program", PROGRAM);
     config_file(folder, "input", "1");
     config_file(folder, "t", r#"{{ file "input" }}"#);
@@ -28,14 +28,14 @@ fn script(folder: &Path, name: &str, text: &str) {
 }
 
 /// Renders `t` without a terminal, and logs to the file `stderr`.
-fn start_logged(folder: &Path, words: &[&str]) -> Running {
-    let mut command = template(folder, own_address(), &[&["-template=t:out"], words].concat());
+fn start_logged(folder: &Path, words: &[&str]) -> RunningCommand {
+    let mut command = template(folder, unique_address(), &[&["-template=t:out"], words].concat());
     command.stdin(Stdio::null()).stderr(fs::File::create(folder.join("stderr")).expect("our own file"));
-    Running(command.spawn().expect("the binary can be started"))
+    RunningCommand(command.spawn().expect("the binary can be started"))
 }
 
 fn wait_for_message(folder: &Path, text: &str) -> String {
-    until(PATIENCE, text, || fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.contains(text)))
+    until(AGENT_TIMEOUT, text, || fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.contains(text)))
 }
 
 fn program_id(folder: &Path) -> String {
@@ -44,7 +44,7 @@ fn program_id(folder: &Path) -> String {
 
 fn wait_for_exit(id: &str) {
     let is_running = || fs::read_to_string(format!("/proc/{id}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
-    until(PATIENCE, "exit of the program", || (!is_running()).then_some(()));
+    until(AGENT_TIMEOUT, "exit of the program", || (!is_running()).then_some(()));
 }
 
 fn change(folder: &Path, text: &str) {
@@ -98,7 +98,7 @@ fn without_a_program_only_stop_signals_end_the_command() {
     let folder = directory.path();
     config_file(folder, "input", "1");
     config_file(folder, "t", r#"{{ file "input" }}"#);
-    let mut running = Running::start(template(folder, own_address(), &["-template=t:out"]));
+    let mut running = RunningCommand::start(template(folder, unique_address(), &["-template=t:out"]));
     wait_for(&folder.join("out"), "1");
     running.signal(Signal::WINCH);
     change(folder, "2");
@@ -113,7 +113,7 @@ fn all_commands_run_before_a_failure_ends_the_command() {
     let folder = directory.path();
     config_file(folder, "t", "x");
     let words = ["-once", "-template=t:a:false", "-template=t:b:touch ran"];
-    assert_eq!(said(&template(folder, own_address(), &words).output().unwrap()).0, Some(14));
+    assert_eq!(exit_code_and_stderr(&template(folder, unique_address(), &words).output().unwrap()).0, Some(14));
     assert!(folder.join("ran").exists());
 }
 
@@ -222,7 +222,7 @@ fn an_outage_logs_one_warning_for_all_keys() {
     // No agent listens at this test's address.
     let _running =
         start_logged(folder, &["-log-level=debug", "-consul-retry-backoff=1h", "-consul-retry-max-backoff=1h"]);
-    let log = until(PATIENCE, "a failure of each key", || {
+    let log = until(AGENT_TIMEOUT, "a failure of each key", || {
         fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.matches("retrying in").count() == 20)
     });
     assert_eq!(log.matches("[WARN]").count(), 1, "{log}");

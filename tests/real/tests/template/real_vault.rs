@@ -1,29 +1,29 @@
 //! Templates against a Vault dev server. `just ecosystem` installs Vault and runs these tests; CI does not.
 
-use real::tools::succeeded;
+use real::tools::expect_success;
 
 use super::*;
 
 struct Vault {
     url: String,
     directory: tempfile::TempDir,
-    _server: Option<Running>,
+    _server: Option<RunningCommand>,
 }
 
 impl Vault {
     /// Starts a server with TLS on a loopback address.
     fn start() -> Vault {
         let (address, directory) =
-            (format!("{}:8200", own_address()), tempfile::tempdir().expect("a temporary directory"));
+            (format!("{}:8200", unique_address()), tempfile::tempdir().expect("a temporary directory"));
         let vault = Vault { url: format!("https://{address}"), directory, _server: None };
         let mut server = vault.command(&format!(
             "server -dev-tls -dev-tls-cert-dir=. -dev-root-token-id=root -dev-listen-address={address}"
         ));
         server.stdout(Stdio::null());
-        let vault = Vault { _server: Some(Running::start(server)), ..vault };
+        let vault = Vault { _server: Some(RunningCommand::start(server)), ..vault };
         let is_ready =
             || vault.command("kv put secret/app password=one").output().expect("Vault can be started").status.success();
-        until(PATIENCE * 4, "Vault", || is_ready().then_some(()));
+        until(AGENT_TIMEOUT * 4, "Vault", || is_ready().then_some(()));
         vault
     }
 
@@ -47,12 +47,12 @@ impl Vault {
     }
 
     fn run(&self, line: &str) -> String {
-        succeeded(self.command(line).output().expect("Vault can be started")).trim().to_owned()
+        expect_success(self.command(line).output().expect("Vault can be started")).trim().to_owned()
     }
 
     fn template(&self, text: &str, words: &[&str]) -> Command {
         config_file(self.directory.path(), "t", text);
-        let mut command = template(self.directory.path(), own_address(), &[&["-template=t:out"], words].concat());
+        let mut command = template(self.directory.path(), unique_address(), &[&["-template=t:out"], words].concat());
         self.connect(&mut command);
         command
     }
@@ -60,7 +60,7 @@ impl Vault {
     /// Waits until the rendered file differs from `previous`.
     fn next_output(&self, previous: &str) -> String {
         let read = || fs::read_to_string(self.directory.path().join("out")).ok();
-        until(PATIENCE * 2, "a new file", || read().filter(|text| text != previous))
+        until(AGENT_TIMEOUT * 2, "a new file", || read().filter(|text| text != previous))
     }
 }
 
@@ -73,19 +73,19 @@ fn templates_follow_rotating_secrets() {
     let wrapped = vault.run("token create -policy=reader -period=6s -wrap-ttl=5m -field=wrapping_token");
     let words = [&format!("-vault-token={wrapped}"), "-vault-unwrap-token", "-vault-default-lease-duration=1s"];
     let text = r#"{{ secrets "secret" }} {{ with secret "secret/app" }}{{ .Data.data.password }}{{ end }}"#;
-    let reader = Running::start(vault.template(text, &words));
+    let reader = RunningCommand::start(vault.template(text, &words));
     assert_eq!(vault.next_output(""), "[app] one");
 
     // A template's own token is renewed up to its maximum TTL, which is longer than the reader's period.
     let text = r#"{{ with secret "auth/token/create" "policies=reader" "ttl=6s" "explicit_max_ttl=15s" }}{{ .Auth.ClientToken }}{{ end }}"#;
     let folder = vault.directory.path();
     config_file(folder, "token.ctmpl", text);
-    let mut command = template(folder, own_address(), &["-template=token.ctmpl:token:echo >>tokens"]);
+    let mut command = template(folder, unique_address(), &["-template=token.ctmpl:token:echo >>tokens"]);
     vault.connect(&mut command);
-    let _creator = Running::start(command);
+    let _creator = RunningCommand::start(command);
     wait_for(&folder.join("tokens"), "\n");
     let lookup = format!("token lookup {}", fs::read_to_string(folder.join("token")).unwrap());
-    until(PATIENCE, "a renewal", || vault.run(&lookup).contains("last_renewal").then_some(()));
+    until(AGENT_TIMEOUT, "a renewal", || vault.run(&lookup).contains("last_renewal").then_some(()));
     wait_for(&folder.join("tokens"), "\n\n");
 
     vault.run("kv put secret/app password=two");
@@ -105,12 +105,12 @@ fn certificates_are_reused_and_replaced() {
             r#"{{{{ with pkiCert "pki/issue/web" "common_name=web" "ttl={ttl}" }}}}{{{{ .Cert }}}}{{{{ .CA }}}}{{{{ .Key }}}}{{{{ end }}}}"#
         )
     };
-    let running = Running::start(vault.template(&text("3s"), &[]));
+    let running = RunningCommand::start(vault.template(&text("3s"), &[]));
     vault.next_output(&vault.next_output(""));
     drop(running);
     fs::remove_file(vault.directory.path().join("out")).unwrap();
     let [first, second] = [(); 2].map(|()| {
-        succeeded(vault.template(&text("1h"), &["-once"]).output().unwrap());
+        expect_success(vault.template(&text("1h"), &["-once"]).output().unwrap());
         vault.next_output("")
     });
     assert_eq!((first.matches("-----BEGIN").count(), &first), (3, &second));

@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn a_restart_does_not_render_a_healthy_service_as_gone() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, address) = (directory.path(), own_address());
+    let (folder, address) = (directory.path(), unique_address());
     let service = std::net::TcpListener::bind((address, 0)).unwrap();
     config_file(folder, "t", r#"{{ range service "web" }}up{{ else }}gone{{ end }}{{ keyOrDefault "k" "" }};"#);
     let start = |interval: &str| {
@@ -22,7 +22,7 @@ fn a_restart_does_not_render_a_healthy_service_as_gone() {
         agent
     };
     let agent = start("1s");
-    until(PATIENCE, "the first reload", || {
+    until(AGENT_TIMEOUT, "the first reload", || {
         fs::read_to_string(folder.join("log")).ok().filter(|log| log.ends_with("up;"))
     });
     agent.kill();
@@ -30,7 +30,7 @@ fn a_restart_does_not_render_a_healthy_service_as_gone() {
     let _agent = start("1000h");
     // The agent has compared its checks with the catalog once it syncs another service.
     put(address, "/v1/agent/service/register", r#"{"Name": "marker"}"#);
-    until(PATIENCE, "the first sync", || get(address, "/v1/catalog/services").get("marker").map(drop));
+    until(AGENT_TIMEOUT, "the first sync", || get(address, "/v1/catalog/services").get("marker").map(drop));
     put(address, "/v1/kv/k", "!");
     wait_for(&folder.join("log"), "up!;");
 }
@@ -44,7 +44,7 @@ fn a_failed_command_shows_in_a_metric_until_a_retry_succeeds() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
     agent.wait_for_leadership();
     let wait_for_gauge = |value: f64| {
-        until(PATIENCE, "the gauge template.failing", || {
+        until(AGENT_TIMEOUT, "the gauge template.failing", || {
             let gauges = get(agent.address, "/v1/agent/metrics")["Gauges"].as_array()?.clone();
             let is_ours = |gauge: &serde_json::Value| {
                 gauge["Name"].as_str().is_some_and(|name| name.ends_with("template.failing"))
@@ -61,7 +61,7 @@ fn a_failed_command_shows_in_a_metric_until_a_retry_succeeds() {
 #[test]
 fn a_client_that_leaves_and_returns_does_not_render_its_healthy_service_as_gone() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, seed, address) = (directory.path(), own_address(), own_address());
+    let (folder, seed, address) = (directory.path(), unique_address(), unique_address());
     let mut server = Agent::start_member(folder, "s1", seed, &[], &["-server", "-bootstrap"]);
     server.wait_for_leadership();
     let service = std::net::TcpListener::bind((address, 0)).unwrap();
@@ -73,13 +73,13 @@ fn a_client_that_leaves_and_returns_does_not_render_its_healthy_service_as_gone(
     );
     let config = format!("-config-file={}", config_file(folder, "agent.hcl", &config));
     let client = Agent::start_member(folder, "c1", address, &[seed], &[&config]);
-    until(PATIENCE, "the first reload", || {
+    until(AGENT_TIMEOUT, "the first reload", || {
         fs::read_to_string(folder.join("log")).ok().filter(|log| log.ends_with("up;"))
     });
     fs::remove_file(folder.join("log")).unwrap();
     client.signal(Signal::TERM);
     assert_eq!(client.wait().0, 0);
-    until(PATIENCE, "the deregistration", || get(seed, "/v1/catalog/services").get("web").is_none().then_some(()));
+    until(AGENT_TIMEOUT, "the deregistration", || get(seed, "/v1/catalog/services").get("web").is_none().then_some(()));
     put(seed, "/v1/kv/k", "!");
     let _client = Agent::start_member(folder, "c1", address, &[seed], &[&config]);
     wait_for(&folder.join("log"), "up!;");

@@ -18,7 +18,7 @@ pub(super) struct MockVault {
 impl MockVault {
     /// `respond` receives the path below `/v1/` and the number of earlier requests for it.
     pub(super) fn start(respond: impl Fn(&str, usize) -> (u16, Value) + Send + 'static) -> MockVault {
-        let listener = TcpListener::bind((own_address(), 0)).expect("a free port");
+        let listener = TcpListener::bind((unique_address(), 0)).expect("a free port");
         let vault = MockVault {
             url: format!("http://{}", listener.local_addr().expect("a bound socket")),
             requests: Arc::default(),
@@ -59,7 +59,7 @@ impl MockVault {
 
     fn template(&self, folder: &Path, text: &str, words: &[&str]) -> Command {
         config_file(folder, "t", text);
-        let mut command = template(folder, own_address(), &[&["-template=t:out"], words].concat());
+        let mut command = template(folder, unique_address(), &[&["-template=t:out"], words].concat());
         command.env("VAULT_ADDR", &self.url).env("VAULT_TOKEN", "t0ken");
         command
     }
@@ -79,11 +79,11 @@ fn secrets_are_read_listed_and_written() {
     let text = r#"{{ with secret "kv/app?version=2" }}{{ .Data.data | toJSON }} {{ eq .Data.data.port "12345678" }}{{ end }} {{ secrets "kv/" }} {{ secrets "none" }}
 {{ with secret "auth/token/create" (printf "policies=%v" (secret "/old/app").LeaseDuration) }}{{ .Auth.ClientToken }}{{ end }}"#;
     let done = vault.template(directory.path(), text, &["-once"]).output().unwrap();
-    assert_eq!(said(&done), (Some(0), String::new()));
+    assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));
     wait_for(&directory.path().join("out"), "{\"password\":\"p\",\"port\":12345678} true [a b] []\nchild");
     assert_eq!(vault.count(r#"PUT auth/token/create t0ken {"policies":"60"}"#), 1);
     let done = vault.template(directory.path(), r#"{{ secret "kv/none" }}"#, &["-once", "-vault-retry=false"]).output();
-    let (code, text) = said(&done.unwrap());
+    let (code, text) = exit_code_and_stderr(&done.unwrap());
     assert!(code == Some(14) && text.ends_with("vault.read(kv/none): no secret exists at kv/none\n"), "{text}");
 }
 
@@ -101,10 +101,12 @@ fn the_token_and_leases_are_renewed_until_a_secret_must_be_replaced() {
     });
     let directory = tempfile::tempdir().unwrap();
     let text = r#"{{ with secret "db/creds/app" }}{{ .Data.user }}{{ end }}"#;
-    let _running = Running::start(vault.template(directory.path(), text, &[]));
+    let _running = RunningCommand::start(vault.template(directory.path(), text, &[]));
     wait_for(&directory.path().join("out"), "u2");
     assert_eq!(vault.count(r#"PUT sys/leases/renew t0ken {"lease_id":"l1"}"#), 1);
-    until(PATIENCE, "renewals of the token", || (vault.count("PUT auth/token/renew-self t0ken") >= 3).then_some(()));
+    until(AGENT_TIMEOUT, "renewals of the token", || {
+        (vault.count("PUT auth/token/renew-self t0ken") >= 3).then_some(())
+    });
 }
 
 #[test]
@@ -117,7 +119,8 @@ fn a_wrapped_token_is_unwrapped_once_and_a_new_token_file_fetches_secrets_again(
     let folder = directory.path();
     config_file(folder, "token", "outer0\n");
     let words = ["-vault-agent-token-file=token", "-vault-unwrap-token"];
-    let running = Running::start(vault.template(folder, r#"{{ with secret "a" }}{{ .Data.count }}{{ end }}"#, &words));
+    let running =
+        RunningCommand::start(vault.template(folder, r#"{{ with secret "a" }}{{ .Data.count }}{{ end }}"#, &words));
     wait_for(&folder.join("out"), "0");
     running.signal(Signal::HUP);
     wait_for(&folder.join("out"), "1");
@@ -132,7 +135,7 @@ fn a_certificate_in_the_destination_is_reused() {
     let vault = MockVault::start(|_, _| {
         let directory = tempfile::tempdir().unwrap();
         for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {
-            real::tools::succeeded(
+            real::tools::expect_success(
                 Command::new(Binary::Lictor.path()).args(words).current_dir(&directory).output().unwrap(),
             );
         }
@@ -146,7 +149,7 @@ fn a_certificate_in_the_destination_is_reused() {
     let render = |fields: &str| {
         let text = format!(r#"{{{{ with pkiCert "pki/issue/web" "common_name=web" }}}}{fields}{{{{ end }}}}"#);
         let done = vault.template(directory.path(), &text, &["-once"]).output().unwrap();
-        assert_eq!(said(&done), (Some(0), String::new()));
+        assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));
         fs::read_to_string(directory.path().join("out")).unwrap()
     };
     let issued = || vault.count(r#"PUT pki/issue/web t0ken {"common_name":"web"}"#);
@@ -182,7 +185,7 @@ fn secrets_reach_neither_the_log_nor_the_api() {
     agent.wait_for_line("vault.write(b): Vault responded with status 400: the value * is not allowed");
     let states = get(agent.address, "/v1/agent/templates").to_string();
     assert_eq!(states.matches("the details are hidden").count(), 3, "{states}");
-    let all = format!("{states}{}{}", get(agent.address, "/v1/agent/self"), agent.said().join("\n"));
+    let all = format!("{states}{}{}", get(agent.address, "/v1/agent/self"), agent.output_lines().join("\n"));
     assert!(!all.contains("hunter2") && !all.contains("t0ken"), "{all}");
 }
 
@@ -196,7 +199,7 @@ fn one_redirect_from_a_standby_node_is_followed() {
     let standby = MockVault::start(move |path, _| (307, json!({"location": format!("{url}/v1/{path}")})));
     let directory = tempfile::tempdir().unwrap();
     let run = |text| {
-        said(
+        exit_code_and_stderr(
             &standby
                 .template(directory.path(), text, &["-once", "-vault-retry=false", "-vault-renew-token=false"])
                 .output()
@@ -230,8 +233,8 @@ fn a_kubernetes_login_is_repeated_with_the_current_file_when_its_token_is_revoke
         ("VAULT_K8S_SERVICE_MOUNT_PATH", "pods"),
         ("VAULT_K8S_SERVICE_ACCOUNT_TOKEN_PATH", "jwt"),
     ]);
-    let _running = Running::start(command);
-    until(PATIENCE, "a read with the second token", || (vault.count("GET a t1") > 0).then_some(()));
+    let _running = RunningCommand::start(command);
+    until(AGENT_TIMEOUT, "a read with the second token", || (vault.count("GET a t1") > 0).then_some(()));
     let logins = ["first", "second"].map(|jwt| format!("PUT auth/pods/login  {}", json!({"role": "web", "jwt": jwt})));
     assert_eq!(logins.map(|login| vault.count(&login)), [1, 1]);
     assert_eq!(vault.count("PUT auth/token/renew-self t0"), 1);
@@ -240,7 +243,7 @@ fn a_kubernetes_login_is_repeated_with_the_current_file_when_its_token_is_revoke
 #[test]
 fn a_connection_error_quotes_no_parameters() {
     let directory = tempfile::tempdir().unwrap();
-    let listener = TcpListener::bind((own_address(), 0)).unwrap();
+    let listener = TcpListener::bind((unique_address(), 0)).unwrap();
     let vault = MockVault { url: format!("http://{}", listener.local_addr().unwrap()), requests: Arc::default() };
     // Answers the lookup of the mount, and closes the connection of the read itself.
     std::thread::spawn(move || {
@@ -253,6 +256,6 @@ fn a_connection_error_quotes_no_parameters() {
     });
     let mut command =
         vault.template(directory.path(), r#"{{ secret "a?code=hunter2" }}"#, &["-once", "-vault-retry=false"]);
-    let (code, text) = said(&command.output().unwrap());
+    let (code, text) = exit_code_and_stderr(&command.output().unwrap());
     assert!(code == Some(14) && text.contains("/v1/a\"") && !text.contains("hunter2"), "{text}");
 }

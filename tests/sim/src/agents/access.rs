@@ -6,14 +6,14 @@ use agent_core::acl::record::{MANAGEMENT_ID, Record};
 use agent_core::level::ACLS;
 use agent_core::state::tables::Collection;
 
-use super::clients::{self, ask};
+use super::clients::{self, request_with_timeout};
 use super::hosts::Host;
-use super::life::Life;
+use super::life::AgentProcess;
 use super::{Plan, World};
 use crate::world::Report;
 
 /// The timeout for the cluster to reach an expected state.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to watch for a second token.
 const QUIET: Duration = Duration::from_secs(2);
@@ -21,7 +21,7 @@ const QUIET: Duration = Duration::from_secs(2);
 fn world(seed: u64) -> World {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: 3, clients: 0, ..Plan::of(seed) });
-    world.hosts.iter_mut().for_each(Host::control_access);
+    world.hosts.iter_mut().for_each(Host::enable_acls);
     world
 }
 
@@ -31,9 +31,9 @@ fn world(seed: u64) -> World {
 /// When a client panics.
 pub fn bootstrap(seed: u64) -> Report {
     let mut world = world(seed);
-    if world.gather() {
+    if world.boot_cluster() {
         let verdict = world.bootstrap_while_the_leader_dies();
-        world.scene.judge(verdict);
+        world.scene.record_violation(verdict);
     }
     world.report()
 }
@@ -45,30 +45,30 @@ pub fn bootstrap(seed: u64) -> Report {
 pub fn upgrade(seed: u64) -> Report {
     let mut world = world(seed);
     world.hosts[1].set_level(ACLS - 1);
-    if world.gather() {
-        let verdict = world.begin_access_control();
-        world.scene.judge(verdict);
+    if world.boot_cluster() {
+        let verdict = world.upgrade_and_bootstrap_acls();
+        world.scene.record_violation(verdict);
     }
     world.report()
 }
 
 /// Returns the number of management tokens in a server's state.
-fn first_tokens(host: &Host) -> Option<usize> {
-    let state = host.life.as_ref().and_then(Life::store)?.snapshot();
+fn management_token_count(host: &Host) -> Option<usize> {
+    let state = host.life.as_ref().and_then(AgentProcess::store)?.snapshot();
     let tokens = Record::all(&state, Collection::AclToken);
     Some(tokens.iter().filter(|token| token.texts("Policies").any(|id| id == MANAGEMENT_ID)).count())
 }
 
 impl World {
     /// Repeats an anonymous request until its status is one of `statuses`, and returns that response.
-    fn answer_of(
+    fn request_until_status(
         &mut self,
         method: &'static str,
         path: &'static str,
         statuses: &'static [u16],
     ) -> Result<String, String> {
         let asked = self.begin(method, path, statuses);
-        match self.run_until(PATIENCE, |_| asked.is_finished()) {
+        match self.run_until(TIMEOUT, |_| asked.is_finished()) {
             true => Ok(self.people.block_on(asked).expect("clients do not panic")),
             false => Err(format!("access: nobody answers {method} {path}")),
         }
@@ -84,7 +84,8 @@ impl World {
         self.people.spawn(async move {
             loop {
                 let (_, mut client) = scene.any("operator");
-                let answer = ask(&mut client, method, path, String::new(), clients::PATIENCE).await;
+                let answer =
+                    request_with_timeout(&mut client, method, path, String::new(), clients::REQUEST_TIMEOUT).await;
                 if let Some(answer) = answer.filter(|answer| statuses.contains(&answer.status)) {
                     return format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body));
                 }
@@ -97,46 +98,46 @@ impl World {
         let asked = self.begin("PUT", "/v1/acl/bootstrap", &[200, 403]);
         let moment = Duration::from_millis(self.random.below(40));
         self.run_for(moment);
-        let leads = |place: &usize| self.scene.leads(*place);
+        let leads = |place: &usize| self.scene.believes_is_leader(*place);
         let leader = (0..3).find(leads).unwrap_or_default();
         let power_failed = self.random.below(2) == 0;
         self.crash(leader, power_failed);
         let away = Duration::from_millis(self.random.below(4_000));
         self.run_for(away);
         self.boot(leader);
-        if !self.run_until(PATIENCE, |_| asked.is_finished()) {
+        if !self.run_until(TIMEOUT, |_| asked.is_finished()) {
             return Err("access: nobody says whether there is a token".to_owned());
         }
-        let is_one = |world: &mut World| world.servers().all(|host| first_tokens(host) == Some(1));
-        if !self.run_until(PATIENCE, is_one) {
+        let is_one = |world: &mut World| world.servers().all(|host| management_token_count(host) == Some(1));
+        if !self.run_until(TIMEOUT, is_one) {
             return Err("access: there is no token on some server".to_owned());
         }
         self.run_for(QUIET);
         if is_one(self) { Ok(()) } else { Err("access: there is a second token".to_owned()) }
     }
 
-    fn begin_access_control(&mut self) -> Result<(), String> {
-        let refused = self.answer_of("PUT", "/v1/acl/bootstrap", &[200, 403, 500])?;
+    fn upgrade_and_bootstrap_acls(&mut self) -> Result<(), String> {
+        let refused = self.request_until_status("PUT", "/v1/acl/bootstrap", &[200, 403, 500])?;
         if !refused.contains("requires lictor 0.3 or later on every agent") {
             return Err(format!("access: bootstrap says {refused:?} while s1 is old"));
         }
-        self.answer_of("PUT", "/v1/kv/early", &[403])?;
+        self.request_until_status("PUT", "/v1/kv/early", &[403])?;
 
         self.crash(1, false);
         self.hosts[1].set_level(ACLS);
         self.boot(1);
         let is_raised = |host: &Host| {
-            host.life.as_ref().and_then(Life::store).is_some_and(|store| store.snapshot().level() == ACLS)
+            host.life.as_ref().and_then(AgentProcess::store).is_some_and(|store| store.snapshot().level() == ACLS)
         };
-        if !self.run_until(PATIENCE, |world| world.servers().all(is_raised)) {
+        if !self.run_until(TIMEOUT, |world| world.servers().all(is_raised)) {
             return Err("access: the level does not rise although all understand it".to_owned());
         }
-        self.answer_of("PUT", "/v1/kv/late", &[403])?;
-        self.answer_of("PUT", "/v1/acl/bootstrap", &[200])?;
-        if !self.run_until(PATIENCE, |world| world.servers().all(|host| first_tokens(host) == Some(1))) {
+        self.request_until_status("PUT", "/v1/kv/late", &[403])?;
+        self.request_until_status("PUT", "/v1/acl/bootstrap", &[200])?;
+        if !self.run_until(TIMEOUT, |world| world.servers().all(|host| management_token_count(host) == Some(1))) {
             return Err("access: there is no token on some server".to_owned());
         }
-        let said = self.answer_of("PUT", "/v1/kv/late", &[200, 403])?;
+        let said = self.request_until_status("PUT", "/v1/kv/late", &[200, 403])?;
         if said.starts_with("403") { Ok(()) } else { Err(format!("access: who has no token writes: {said}")) }
     }
 }

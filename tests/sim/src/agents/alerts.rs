@@ -16,7 +16,7 @@ use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
 use serde_json::json;
 
-use super::life::Life;
+use super::life::AgentProcess;
 use super::{Plan, World};
 use crate::outside::SimRandom;
 use crate::world::Report;
@@ -107,9 +107,9 @@ pub fn run(seed: u64) -> Report {
     let mut world = World::new(seed, Plan { servers: SERVERS, clients: 0, ..Plan::of(seed) });
     let receiver = Arc::new(Receiver { inbox: Mutex::default(), random: SimRandom::new(!seed) });
     world.hosts.iter_mut().for_each(|host| host.set_notifiers(declarations(), receiver.clone()));
-    if world.gather() {
+    if world.boot_cluster() {
         let verdict = Scenarios { world: &mut world, receiver }.run();
-        world.scene.judge(verdict);
+        world.scene.record_violation(verdict);
     }
     world.report()
 }
@@ -176,10 +176,10 @@ impl Scenarios<'_> {
 
     /// The backup has neither the check nor its alert, but the receiver still gets the recovery.
     fn restore(&mut self) -> Result<(), String> {
-        let backup = self.world.done("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
+        let backup = self.world.request_until_ok("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
         self.set("fan", "critical")?;
         self.expect("fan", &[Event::Failure])?;
-        self.world.done("PUT", "/v1/snapshot".to_owned(), backup)?;
+        self.world.request_until_ok("PUT", "/v1/snapshot".to_owned(), backup)?;
         self.expect("fan", &[Event::Failure, Event::Recovery])
     }
 
@@ -209,13 +209,15 @@ impl Scenarios<'_> {
             0 => self.world.crash(leader, true),
             _ => self.world.ground.net.cut(&self.world.ips(), |from, to| from == ip || to == ip),
         }
-        self.world.run_until(TIMEOUT, |world| (0..SERVERS).any(|other| other != leader && world.scene.leads(other)));
+        self.world.run_until(TIMEOUT, |world| {
+            (0..SERVERS).any(|other| other != leader && world.scene.believes_is_leader(other))
+        });
         self.world.heal();
     }
 
     fn set(&mut self, check: &str, status: &str) -> Result<(), String> {
         let body = json!({"Node": "device", "Address": "10.8.0.1", "Check": {"Name": check, "Status": status}});
-        self.world.done("PUT", "/v1/catalog/register".to_owned(), body.to_string().into()).map(drop)
+        self.world.request_until_ok("PUT", "/v1/catalog/register".to_owned(), body.to_string().into()).map(drop)
     }
 
     /// The leader with the highest term.
@@ -227,7 +229,7 @@ impl Scenarios<'_> {
     }
 
     fn read<T>(&self, query: impl FnOnce(&State) -> T) -> Option<T> {
-        Some(self.world.hosts[self.leader()?].life.as_ref().and_then(Life::store)?.read(query))
+        Some(self.world.hosts[self.leader()?].life.as_ref().and_then(AgentProcess::store)?.read(query))
     }
 
     fn queued(&self) -> Option<u64> {

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::World;
-use super::net::Weather;
+use super::net::NetworkConditions;
 use crate::disk::Speed;
 
 /// The maximum wall clock offset, in milliseconds.
-const WRONG_BY_MS: u64 = 120_000;
+const CLOCK_OFFSET_MAX_MS: u64 = 120_000;
 
 impl World {
     /// Injects faults for the duration in the plan.
@@ -21,7 +21,7 @@ impl World {
             if self.random.happens(450) {
                 self.ground.net.heal();
             }
-            self.something_goes_wrong();
+            self.inject_fault();
             for place in 0..self.hosts.len() {
                 if self.random.happens(750) {
                     self.boot(place);
@@ -37,11 +37,11 @@ impl World {
     /// Picks the leader 50% of the time, and otherwise a random host.
     pub(super) fn victim(&self) -> usize {
         let other = self.below(self.hosts.len());
-        let leader = (0..self.hosts.len()).find(|place| self.scene.leads(*place));
+        let leader = (0..self.hosts.len()).find(|place| self.scene.believes_is_leader(*place));
         leader.filter(|_| self.random.happens(500)).unwrap_or(other)
     }
 
-    fn something_goes_wrong(&mut self) {
+    fn inject_fault(&mut self) {
         let (place, what) = (self.victim(), self.random.below(24));
         let (ip, ips) = (self.hosts[place].ip, self.ips());
         self.ground.trace.note(format_args!("chaos {what} {}", self.hosts[place].name));
@@ -67,12 +67,12 @@ impl World {
                 let clock_goes_on = !self.plan.freezes_clocks;
                 self.hosts[place].stop(&self.ground, time, clock_goes_on);
             }
-            15..18 => self.ground.net.set_weather(Weather::ROUGH),
+            15..18 => self.ground.net.set_conditions(NetworkConditions::ROUGH),
             18 => self.hosts[place].disks.set_speed(Speed::SLOW),
             19 => self.hosts[place].disks.set_speed(Speed::FAST),
             20 => {
-                let wrong_by = i64::try_from(self.random.below(2 * WRONG_BY_MS)).expect("minutes");
-                self.hosts[place].wall.set(wrong_by - i64::try_from(WRONG_BY_MS).expect("minutes"));
+                let wrong_by = i64::try_from(self.random.below(2 * CLOCK_OFFSET_MAX_MS)).expect("minutes");
+                self.hosts[place].wall.set(wrong_by - i64::try_from(CLOCK_OFFSET_MAX_MS).expect("minutes"));
             }
             _ => self.compact(place),
         }

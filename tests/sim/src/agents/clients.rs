@@ -11,11 +11,11 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::observe::WAKES_WITHIN_MS;
-use super::scene::Scene;
+use super::observe::WAKE_DEADLINE_MS;
+use super::scene::ClientContext;
 use crate::client::{Client, Response};
 use crate::clients::kv::value;
-use linear::{Answered, Asked, Call, Key};
+use linear::{Call, Key, KeyOperation, KeyResponse};
 
 /// The keys shared by all KV clients.
 const KEYS: [&str; 3] = ["x", "y", "z"];
@@ -30,13 +30,13 @@ pub const WATCHED: &str = "watched";
 pub const STATUS: &str = "status of web";
 
 /// The request timeout of a client.
-pub const PATIENCE: Duration = Duration::from_millis(1_500);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The request timeout of a watcher.
-const WATCHER_PATIENCE: Duration = Duration::from_secs(5);
+const WATCHER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates an external node and the sessions that the clients need, and returns the session IDs.
-pub async fn prepare(scene: Scene) -> Vec<String> {
+pub async fn prepare(scene: ClientContext) -> Vec<String> {
     let mut client = scene.client("prepare", 0);
     let node = json!({ "Node": "n", "Address": "10.1.0.1" }).to_string();
     let session = json!({ "Node": "n", "Checks": [], "LockDelay": "0s" }).to_string();
@@ -52,12 +52,12 @@ pub async fn prepare(scene: Scene) -> Vec<String> {
 
 /// Sends a PUT request, and returns the JSON body if the status is 200.
 async fn put(client: &mut Client, path: &str, body: &str) -> Option<Value> {
-    let response = ask(client, "PUT", path, body.to_owned(), PATIENCE).await?;
+    let response = request_with_timeout(client, "PUT", path, body.to_owned(), REQUEST_TIMEOUT).await?;
     (response.status == 200).then(|| response.json())
 }
 
 /// Sends a request. Returns `None` on an error or timeout.
-pub async fn ask(
+pub async fn request_with_timeout(
     client: &mut Client,
     method: &str,
     path: &str,
@@ -82,7 +82,7 @@ enum Outcome {
 }
 
 async fn write(client: &mut Client, method: &str, path: &str, body: String) -> Outcome {
-    match ask(client, method, path, body, PATIENCE).await {
+    match request_with_timeout(client, method, path, body, REQUEST_TIMEOUT).await {
         Some(response) if response.status == 200 => match response.body.trim_ascii() {
             b"true" => Outcome::Done(true),
             b"false" => Outcome::Done(false),
@@ -95,7 +95,7 @@ async fn write(client: &mut Client, method: &str, path: &str, body: String) -> O
 }
 
 /// Reads and writes the shared keys.
-pub async fn keys(scene: Scene, number: u64) {
+pub async fn keys(scene: ClientContext, number: u64) {
     let mut seen = [(None, 0); KEYS.len()];
     while scene.is_writing() {
         scene.pause(2, 80).await;
@@ -109,19 +109,19 @@ pub async fn keys(scene: Scene, number: u64) {
             let locker = u8::try_from(session).expect("few sessions");
             let (expected, index) = seen[place];
             let (asked, how) = match scene.below(100) {
-                0..50 => (Asked::Get, None),
-                50..70 => (Asked::Put(value), Some(String::new())),
-                70..84 => (Asked::Cas(expected, value), Some(format!("?cas={index}"))),
-                84..91 => (Asked::Lock(locker, value), Some(format!("?acquire={of}"))),
-                91..97 => (Asked::Unlock(locker, value), Some(format!("?release={of}"))),
-                _ => (Asked::Delete, Some(String::new())),
+                0..50 => (KeyOperation::Get, None),
+                50..70 => (KeyOperation::Put(value), Some(String::new())),
+                70..84 => (KeyOperation::Cas(expected, value), Some(format!("?cas={index}"))),
+                84..91 => (KeyOperation::Lock(locker, value), Some(format!("?acquire={of}"))),
+                91..97 => (KeyOperation::Unlock(locker, value), Some(format!("?release={of}"))),
+                _ => (KeyOperation::Delete, Some(String::new())),
             };
             let call = scene.checks().histories.called(key, asked);
             match how {
                 None => {
                     if let Some((found, index)) = get(&scene, door, &mut client, key).await {
                         seen[place] = (found.value, index);
-                        scene.checks().histories.answered(&call, Answered::Read(found));
+                        scene.checks().histories.answered(&call, KeyResponse::Read(found));
                     }
                 }
                 Some(how) => change(&scene, &mut client, &call, asked, &format!("/v1/kv/{key}{how}"), value).await,
@@ -131,22 +131,22 @@ pub async fn keys(scene: Scene, number: u64) {
     }
 }
 
-async fn change(scene: &Scene, client: &mut Client, call: &Call, asked: Asked, path: &str, value: u64) {
+async fn change(scene: &ClientContext, client: &mut Client, call: &Call, asked: KeyOperation, path: &str, value: u64) {
     let outcome = match asked {
-        Asked::Delete => write(client, "DELETE", path, String::new()).await,
+        KeyOperation::Delete => write(client, "DELETE", path, String::new()).await,
         _ => write(client, "PUT", path, value.to_string()).await,
     };
     let mut checks = scene.checks();
     match outcome {
-        Outcome::Done(done) => checks.histories.answered(call, Answered::Done(done)),
+        Outcome::Done(done) => checks.histories.answered(call, KeyResponse::Done(done)),
         Outcome::Refused => checks.histories.refused(call),
         Outcome::Unknown => {}
     }
 }
 
 /// Performs a read that must be linearizable. Returns the key's state and its modify index.
-async fn get(scene: &Scene, door: usize, client: &mut Client, key: &str) -> Option<(Key, u64)> {
-    let believes_itself = scene.plan.bugs.stale_leader_reads && scene.leads(door);
+async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str) -> Option<(Key, u64)> {
+    let believes_itself = scene.plan.bugs.stale_leader_reads && scene.believes_is_leader(door);
     let mode = match (believes_itself, scene.plan.freezes_clocks, scene.below(10)) {
         // The injected bug.
         (true, _, _) => "?stale",
@@ -155,12 +155,13 @@ async fn get(scene: &Scene, door: usize, client: &mut Client, key: &str) -> Opti
     };
     let query = format!("{key} of host {door}");
     let floor = scene.checks().index.floor(&query);
-    let response = ask(client, "GET", &format!("/v1/kv/{key}{mode}"), String::new(), PATIENCE).await?;
+    let response =
+        request_with_timeout(client, "GET", &format!("/v1/kv/{key}{mode}"), String::new(), REQUEST_TIMEOUT).await?;
     if !matches!(response.status, 200 | 404) {
         return None;
     }
     let verdict = scene.checks().index.answered(&query, floor, response.index);
-    scene.judge(verdict);
+    scene.record_violation(verdict);
     if response.status == 404 {
         return Some((Key::default(), 0));
     }
@@ -174,7 +175,7 @@ async fn get(scene: &Scene, door: usize, client: &mut Client, key: &str) -> Opti
 }
 
 /// Writes each of its own pages once, and records which writes were acknowledged.
-pub async fn ledger(scene: Scene, number: u64) {
+pub async fn ledger(scene: ClientContext, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 250).await;
         if !scene.is_writing() {
@@ -192,7 +193,7 @@ pub async fn ledger(scene: Scene, number: u64) {
 }
 
 /// Repeatedly registers an instance of `web` on the external node, with a random status.
-pub async fn registrar(scene: Scene) {
+pub async fn registrar(scene: ClientContext) {
     while scene.is_writing() {
         scene.pause(50, 600).await;
         let status = ["passing", "warning", "critical"][scene.below(3)];
@@ -211,7 +212,7 @@ pub async fn registrar(scene: Scene) {
 }
 
 /// Changes the watched key at random intervals.
-pub async fn changer(scene: Scene) {
+pub async fn changer(scene: ClientContext) {
     while scene.is_writing() {
         scene.pause(20, 700).await;
         let (_, mut client) = scene.any("changer");
@@ -222,18 +223,18 @@ pub async fn changer(scene: Scene) {
 
 /// Changes the watched key in consecutive log entries, and then leaves it alone, so that no later change hides a lost
 /// wake-up. Runs after the other writers have stopped.
-pub async fn last_changes(scene: Scene) {
+pub async fn last_changes(scene: ClientContext) {
     let (_, mut client) = scene.any("changer");
     // The first pause lets the other writers finish. The last key moves the log past the watched key.
     for (key, pause_ms) in [("unwatched", 800), (WATCHED, 50), (WATCHED, 0), ("unwatched", 0)] {
         while put(&mut client, &format!("/v1/kv/{key}"), &scene.next_value().to_string()).await.is_none() {}
         scene.pause(pause_ms, pause_ms).await;
     }
-    tokio::time::sleep(Duration::from_millis(WAKES_WITHIN_MS * 11 / 10)).await;
+    tokio::time::sleep(Duration::from_millis(WAKE_DEADLINE_MS * 11 / 10)).await;
 }
 
 /// Watches the watched key with blocking queries, switching agents periodically.
-pub async fn watcher(scene: Scene, number: u64) {
+pub async fn watcher(scene: ClientContext, number: u64) {
     while scene.running.load(Ordering::Relaxed) {
         // Query only servers: a client agent would forward to an arbitrary one.
         let door = scene.below(scene.plan.servers);
@@ -243,9 +244,9 @@ pub async fn watcher(scene: Scene, number: u64) {
             // A stale query tests this agent's own state, whether or not it is the newest.
             let past = if scene.plan.bugs.late_subscriptions { seen + 2 } else { seen };
             let path = format!("/v1/kv/{WATCHED}?stale&wait=60s&index={past}");
-            let asleep = scene.sleeps(door, seen);
-            let answer = ask(&mut client, "GET", &path, String::new(), WATCHER_PATIENCE).await;
-            scene.wakes(asleep);
+            let asleep = scene.register_query(door, seen);
+            let answer = request_with_timeout(&mut client, "GET", &path, String::new(), WATCHER_TIMEOUT).await;
+            scene.unregister_query(asleep);
             match answer.filter(|answer| matches!(answer.status, 200 | 404)).and_then(|answer| answer.index) {
                 Some(index) if scene.running.load(Ordering::Relaxed) => seen = index,
                 Some(_) | None => break,

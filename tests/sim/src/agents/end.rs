@@ -11,19 +11,19 @@ use agent_core::state::tables::Status;
 use super::World;
 use super::clients::STATUS;
 use super::hosts::Host;
-use super::life::Life;
+use super::life::AgentProcess;
 
 /// The timeout after healing for all servers to become voters and converge.
-const CONVERGE: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout for the catalog to show that an agent is gone.
-const NOTICE: Duration = Duration::from_secs(30);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl World {
     /// Checks that all servers are voters, have converged, and have all acknowledged writes.
     pub(super) fn converge(&mut self) {
         let mut why = String::new();
-        let agrees = self.run_until(CONVERGE, |world| match world.disagreement() {
+        let agrees = self.run_until(CONVERGENCE_TIMEOUT, |world| match world.disagreement() {
             None => true,
             Some(what) => {
                 why = what;
@@ -31,16 +31,16 @@ impl World {
             }
         });
         if !agrees {
-            return self.scene.judge(Err(format!("convergence: {why}")));
+            return self.scene.record_violation(Err(format!("convergence: {why}")));
         }
         self.note("all agree");
         for host in self.servers() {
-            self.look_at(host);
-            let Some(store) = host.life.as_ref().and_then(Life::store) else { continue };
+            self.check_host_state(host);
+            let Some(store) = host.life.as_ref().and_then(AgentProcess::store) else { continue };
             let state = store.snapshot();
-            self.scene.judge(agent_core::state::invariants::check(&state));
+            self.scene.record_violation(agent_core::state::invariants::check(&state));
             let missing = self.missing(&state);
-            self.scene.judge(missing.map_or(Ok(()), |what| Err(format!("{what}, on {}", host.name))));
+            self.scene.record_violation(missing.map_or(Ok(()), |what| Err(format!("{what}, on {}", host.name))));
         }
     }
 
@@ -58,7 +58,7 @@ impl World {
     fn disagreement(&self) -> Option<String> {
         let mut states = Vec::new();
         for host in self.servers() {
-            let Some(consensus) = host.life.as_ref().and_then(Life::consensus) else {
+            let Some(consensus) = host.life.as_ref().and_then(AgentProcess::consensus) else {
                 return Some(format!("{} is not up", host.name));
             };
             let voters = consensus.servers().iter().filter(|server| server.voter).count();
@@ -68,9 +68,9 @@ impl World {
             if consensus.leadership().leader.is_none() {
                 return Some(format!("{} knows no leader", host.name));
             }
-            states.extend(host.life.as_ref().and_then(Life::store).map(|store| store.snapshot()));
+            states.extend(host.life.as_ref().and_then(AgentProcess::store).map(|store| store.snapshot()));
         }
-        if let Some(what) = self.hosts.iter().find_map(|host| self.unknown_to(host)) {
+        if let Some(what) = self.hosts.iter().find_map(|host| self.missing_member(host)) {
             return Some(what);
         }
         let first = states.first()?;
@@ -84,8 +84,8 @@ impl World {
 
     /// Describes a host that this agent does not see as an alive member. An agent that lost its member list in a crash
     /// may relearn it only at the next state exchange.
-    fn unknown_to(&self, host: &Host) -> Option<String> {
-        let roster = host.life.as_ref()?.look(|agent| agent.gossip().roster())?;
+    fn missing_member(&self, host: &Host) -> Option<String> {
+        let roster = host.life.as_ref()?.with_agent(|agent| agent.gossip().roster())?;
         let lives = |name: &str| {
             roster.members.iter().any(|member| &*member.profile.name == name && member.status == gossip::Status::Alive)
         };
@@ -99,7 +99,7 @@ impl World {
         let power_failed = self.random.happens(500);
         self.crash(place, power_failed);
         let name = self.hosts[place].name.clone();
-        let is_noticed = self.run_until(NOTICE, |world| {
+        let is_noticed = self.run_until(DETECTION_TIMEOUT, |world| {
             world.hosts.iter().filter_map(|host| host.life.as_ref()?.store()).all(|store| {
                 let healths = statuses(&store.snapshot(), SERF_HEALTH);
                 // A node that was cleaned up is no longer listed.
@@ -107,15 +107,16 @@ impl World {
             })
         });
         if !is_noticed {
-            return self.scene.judge(Err(format!("catalog: {name} is gone and still passes")));
+            return self.scene.record_violation(Err(format!("catalog: {name} is gone and still passes")));
         }
         for host in self.hosts.iter().filter(|host| host.name != name) {
-            let Some(store) = host.life.as_ref().and_then(Life::store) else { continue };
+            let Some(store) = host.life.as_ref().and_then(AgentProcess::store) else { continue };
             let healths = statuses(&store.snapshot(), SERF_HEALTH);
             let wrong = self.hosts.iter().map(|host| &host.name).filter(|other| **other != name);
             let wrong: Vec<&String> = wrong.filter(|other| healths.get(*other) != Some(&Status::Passing)).collect();
             if !wrong.is_empty() {
-                self.scene.judge(Err(format!("catalog: {wrong:?} are there, but {} does not say so", host.name)));
+                self.scene
+                    .record_violation(Err(format!("catalog: {wrong:?} are there, but {} does not say so", host.name)));
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Simulated hosts, each with its own agent, disk and clocks.
 //!
-//! The clock of an agent's [`Life`] can run fast, run slow or stop. When a paused process resumes, its clock has either
+//! The clock of an agent's [`AgentProcess`] can run fast, run slow or stop. When a paused process resumes, its clock has either
 //! jumped ahead, as after SIGSTOP, or not advanced, as after a machine suspend.
 
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +21,7 @@ use agent_local::checks::Prober;
 use agent_runtime::env::{BoxFuture, ListenAddress};
 
 use super::clock::{Clock, STEP_US, WallClock};
-use super::life::{Life, Outside};
+use super::life::{AgentDependencies, AgentProcess};
 use super::net::Net;
 use super::sockets::HostNetwork;
 use crate::disk::SimDisks;
@@ -43,7 +43,7 @@ pub struct Host {
     /// The clock rate, in local microseconds per true millisecond.
     pub rate: u64,
     /// The running agent process, if any.
-    pub life: Option<Life>,
+    pub life: Option<AgentProcess>,
     settings: Settings,
     notification_sender: Option<Arc<dyn NotificationSender>>,
     random: SimRandom,
@@ -61,7 +61,7 @@ struct Stopped {
 }
 
 /// The environment shared by all hosts.
-pub struct Ground {
+pub struct SharedEnvironment {
     /// The simulation clock.
     pub clock: Clock,
     /// The network.
@@ -72,7 +72,7 @@ pub struct Ground {
 
 impl Host {
     /// Creates host `number`, stopped and with an empty disk. The first `servers` hosts are servers.
-    pub fn new(seed: u64, number: usize, servers: usize, ground: &Ground) -> Host {
+    pub fn new(seed: u64, number: usize, servers: usize, ground: &SharedEnvironment) -> Host {
         let random = SimRandom::new(seed.wrapping_mul(1_000).wrapping_add(number as u64));
         let ip = address(number);
         let is_server = number < servers;
@@ -108,7 +108,7 @@ impl Host {
     }
 
     /// Enables ACLs with a default policy of `deny` from the next start.
-    pub fn control_access(&mut self) {
+    pub fn enable_acls(&mut self) {
         (self.settings.access.enabled, self.settings.access.default) = (true, ByDefault::Deny);
     }
 
@@ -120,17 +120,17 @@ impl Host {
 
     /// Replaces the `notify` blocks, and reloads the running agent. `sender` applies from the next start.
     pub fn set_notifiers(&mut self, declared: NotifierDeclarations, sender: Arc<dyn NotificationSender>) {
-        if let Some(server) = self.life.as_ref().and_then(|life| life.look(|agent| agent.server().cloned())?) {
+        if let Some(server) = self.life.as_ref().and_then(|life| life.with_agent(|agent| agent.server().cloned())?) {
             server.notifiers.declare(declared.clone());
         }
         (self.settings.notifiers, self.notification_sender) = (declared, Some(sender));
     }
 
     /// Starts the agent with the current contents of the disk.
-    pub fn boot(&mut self, ground: &Ground, number: u64) {
+    pub fn boot(&mut self, ground: &SharedEnvironment, number: u64) {
         ground.trace.note(format_args!("{} boots", self.name));
         ground.net.boot(self.ip);
-        let outside = Outside {
+        let outside = AgentDependencies {
             wall: self.wall.clone(),
             random: self.random.clone(),
             network: HostNetwork { net: ground.net.clone(), host: self.ip.into() },
@@ -140,11 +140,11 @@ impl Host {
         };
         let peers = RetryJoin { addresses: self.peers.clone(), interval: Duration::from_secs(1), attempts_max: 0 };
         (self.stopped_until, self.stopped, self.owed_us) = (0, None, 0);
-        self.life = Some(Life::start(number, self.settings.clone(), outside, peers));
+        self.life = Some(AgentProcess::start(number, self.settings.clone(), outside, peers));
     }
 
     /// Kills the process, or simulates a power failure.
-    pub fn crash(&mut self, ground: &Ground, power_failed: bool) {
+    pub fn crash(&mut self, ground: &SharedEnvironment, power_failed: bool) {
         let Some(life) = self.life.take() else { return };
         ground.trace.note(format_args!("{} crashes, power failed: {power_failed}", self.name));
         ground.net.crash(self.ip, power_failed);
@@ -153,7 +153,7 @@ impl Host {
     }
 
     /// Pauses the process for `time`. If `clock_goes_on` is set, its clock keeps advancing meanwhile.
-    pub fn stop(&mut self, ground: &Ground, time: Duration, clock_goes_on: bool) {
+    pub fn stop(&mut self, ground: &SharedEnvironment, time: Duration, clock_goes_on: bool) {
         if self.life.is_none() {
             return;
         }
@@ -163,7 +163,7 @@ impl Host {
     }
 
     /// Resumes a paused process.
-    pub fn go_on(&mut self) {
+    pub fn resume(&mut self) {
         self.stopped_until = 0;
     }
 
@@ -175,7 +175,7 @@ impl Host {
             return;
         }
         if let Some(Stopped { since, clock_goes_on: true }) = self.stopped.take() {
-            life.oversleep(Duration::from_micros(now - since));
+            life.advance_clock(Duration::from_micros(now - since));
         }
         self.owed_us += rate;
         while self.owed_us >= STEP_US {
@@ -193,7 +193,7 @@ fn address(number: usize) -> IpAddr {
 fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Settings {
     let ip = address(number);
     let id = format!("7a1a6d5e-0000-4000-8000-{:012}", number + 1);
-    let mut settings = Settings::alone(name, &id, SocketAddr::new(ip, 8500), seed);
+    let mut settings = Settings::single_server(name, &id, SocketAddr::new(ip, 8500), seed);
     (settings.identity.bootstrap, settings.identity.server) = (false, expect.is_some());
     settings.http = vec![ListenAddress::Tcp(SocketAddr::new(ip, 8500))];
     (settings.rpc_address, settings.rpc_bind) = (SocketAddr::new(ip, 8300), SocketAddr::new(ip, 8300));

@@ -28,7 +28,7 @@ use crate::outside::SimRandom;
 use crate::runtime;
 
 /// An agent's external dependencies.
-pub struct Outside {
+pub struct AgentDependencies {
     /// The host's wall clock.
     pub wall: WallClock,
     /// The random number generator.
@@ -44,11 +44,11 @@ pub struct Outside {
 }
 
 /// One run of an agent process.
-pub struct Life {
+pub struct AgentProcess {
     /// Declared first, so that it is dropped before the runtime.
     gate: BlockingGate,
     runtime: Runtime,
-    seat: Seat,
+    seat: AgentSlot,
     /// The sequence number of this run within the simulation.
     pub number: u64,
     /// The time that the process has run, in milliseconds.
@@ -56,10 +56,10 @@ pub struct Life {
 }
 
 /// The shared slot that holds the agent once it has started.
-type Seat = Arc<Mutex<Started>>;
+type AgentSlot = Arc<Mutex<ProcessState>>;
 
 #[derive(Default)]
-enum Started {
+enum ProcessState {
     #[default]
     NotYet,
     /// The running agent, and its DNS responder if it is a server.
@@ -70,40 +70,42 @@ enum Started {
     Stopping,
 }
 
-impl Life {
+impl AgentProcess {
     /// Starts an agent, which joins `peers` once it runs.
     ///
     /// # Panics
     /// When the runtime cannot be built.
-    pub fn start(number: u64, mut settings: Settings, outside: Outside, peers: RetryJoin) -> Life {
+    pub fn start(number: u64, mut settings: Settings, outside: AgentDependencies, peers: RetryJoin) -> AgentProcess {
         let mut builder = runtime::builder(number);
         let gate = BlockingGate::install(&mut builder);
         let runtime = builder.build().expect("a runtime without I/O asks nothing of the system");
-        let seat = Seat::default();
+        let seat = AgentSlot::default();
         let taken = seat.clone();
         runtime.spawn(async move {
-            let Outside { wall, random, network, disks, prober, notification_sender } = outside;
+            let AgentDependencies { wall, random, network, disks, prober, notification_sender } = outside;
             let env = Env::new(Arc::new(wall), Arc::new(random), Arc::new(network));
             let parts = Parts { disks: Arc::new(disks), prober, plugins: None, notification_sender, log: None };
             let put = |started| *taken.lock().unwrap_or_else(PoisonError::into_inner) = started;
             if let Err(error) = settings.enroll(&env, &*parts.disks).await {
-                return put(Started::Failed(format!("does not start: {error}")));
+                return put(ProcessState::Failed(format!("does not start: {error}")));
             }
             let agent = match Agent::start(settings, env.clone(), parts).await {
                 Ok(agent) => agent,
-                Err(error) => return put(Started::Failed(format!("does not start on what a crash left: {error}"))),
+                Err(error) => {
+                    return put(ProcessState::Failed(format!("does not start on what a crash left: {error}")));
+                }
             };
-            let (broken, pool) = (agent.broken(), agent.gossip().clone());
+            let (broken, pool) = (agent.raft_failure(), agent.gossip().clone());
             let desk =
                 agent.server().map(|server| DnsResponder::new(server.store.clone(), "dc1", env, server.access.clone()));
-            put(Started::Runs(Box::new((agent, desk))));
+            put(ProcessState::Runs(Box::new((agent, desk))));
             tokio::spawn(
                 async move { maintain_membership(pool, peers, NO_PROVIDERS).await.expect("it never gives up") },
             );
             let why = broken.await;
-            put(Started::Failed(format!("stopped: {why}")));
+            put(ProcessState::Failed(format!("stopped: {why}")));
         });
-        Life { gate, runtime, seat, number, ran_ms: 0 }
+        AgentProcess { gate, runtime, seat, number, ran_ms: 0 }
     }
 
     /// Runs the process for `ms` milliseconds.
@@ -113,35 +115,35 @@ impl Life {
     }
 
     /// Advances the process's clock by the time that it was paused.
-    pub fn oversleep(&self, time: Duration) {
+    pub fn advance_clock(&self, time: Duration) {
         self.runtime.block_on(async { tokio::time::advance(time).await });
     }
 
-    fn seat(&self) -> MutexGuard<'_, Started> {
+    fn seat(&self) -> MutexGuard<'_, ProcessState> {
         self.seat.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Calls `look` with the agent, if it is running.
-    pub fn look<T>(&self, look: impl FnOnce(&Agent) -> T) -> Option<T> {
+    pub fn with_agent<T>(&self, look: impl FnOnce(&Agent) -> T) -> Option<T> {
         match &*self.seat() {
-            Started::Runs(running) => Some(look(&running.0)),
-            Started::NotYet | Started::Failed(_) | Started::Stopping => None,
+            ProcessState::Runs(running) => Some(look(&running.0)),
+            ProcessState::NotYet | ProcessState::Failed(_) | ProcessState::Stopping => None,
         }
     }
 
     /// Returns the replicated store, if the agent is a running server.
     pub fn store(&self) -> Option<Arc<Store>> {
-        self.look(|agent| agent.server().map(|server| server.store.clone()))?
+        self.with_agent(|agent| agent.server().map(|server| server.store.clone()))?
     }
 
     /// Returns the consensus handle, if the agent is a running server.
     pub fn consensus(&self) -> Option<Consensus> {
-        self.look(|agent| agent.server().map(|server| server.consensus.clone()))?
+        self.with_agent(|agent| agent.server().map(|server| server.consensus.clone()))?
     }
 
     /// Answers a UDP DNS query forwarded by a client agent, if the agent is a server whose state is ready.
     pub fn ask_dns(&self, packet: &[u8]) -> Option<Vec<u8>> {
-        let Started::Runs(running) = &*self.seat() else { return None };
+        let ProcessState::Runs(running) = &*self.seat() else { return None };
         let head = DnsHead { tcp: false, policy: policy::encode(&DnsConfig::default()), resolved: None };
         let reply = running.1.as_ref()?.answer("", &head, packet, false);
         assert_eq!(reply.is_ok(), running.0.server()?.store.is_ready(), "{:?}", reply.as_ref().err());
@@ -157,28 +159,28 @@ impl Life {
     /// Returns the reason that the agent exited or failed to start.
     pub fn failure(&self) -> Option<String> {
         match &*self.seat() {
-            Started::Failed(why) => Some(why.clone()),
-            Started::NotYet | Started::Runs(_) | Started::Stopping => None,
+            ProcessState::Failed(why) => Some(why.clone()),
+            ProcessState::NotYet | ProcessState::Runs(_) | ProcessState::Stopping => None,
         }
     }
 
-    /// Starts a graceful shutdown. [`Life::failure`] returns a value once it is complete.
+    /// Starts a graceful shutdown. [`AgentProcess::failure`] returns a value once it is complete.
     pub fn stop(&self) {
-        let running = std::mem::replace(&mut *self.seat(), Started::Stopping);
+        let running = std::mem::replace(&mut *self.seat(), ProcessState::Stopping);
         let seat = self.seat.clone();
         self.spawn(async move {
-            if let Started::Runs(running) = running {
+            if let ProcessState::Runs(running) = running {
                 let (agent, desk) = *running;
                 drop(desk);
                 agent.shutdown().await;
             }
-            *seat.lock().unwrap_or_else(PoisonError::into_inner) = Started::Failed("was stopped".to_owned());
+            *seat.lock().unwrap_or_else(PoisonError::into_inner) = ProcessState::Failed("was stopped".to_owned());
         });
     }
 
     /// Kills the process and all its tasks.
     pub fn end(self) {
-        let Life { gate, runtime, seat, .. } = self;
+        let AgentProcess { gate, runtime, seat, .. } = self;
         drop(gate);
         // Drop the runtime first, because its tasks also hold `seat`.
         drop(runtime);

@@ -19,9 +19,9 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 
-use super::clients::ask;
+use super::clients::request_with_timeout;
 use super::hosts::Host;
-use super::scene::Scene;
+use super::scene::ClientContext;
 use super::sockets::HostNetwork;
 use super::{Plan, World};
 use crate::client::Response;
@@ -77,9 +77,9 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     world.hosts.iter_mut().for_each(Host::enable_mesh);
     let old = world.scene.below(SERVERS);
     world.hosts[old].set_level(GATEWAYS - 1);
-    if world.gather() {
+    if world.boot_cluster() {
         let verdict = world.mesh_scenario(old, bug);
-        world.scene.judge(verdict.map_err(|why| format!("mesh: {why}")));
+        world.scene.record_violation(verdict.map_err(|why| format!("mesh: {why}")));
     }
     world.report()
 }
@@ -155,7 +155,7 @@ impl World {
         for (step, percent) in [10, 50, 90, 100].into_iter().enumerate() {
             self.put(FRONT, "/v1/config", &splitter(percent))?;
             if step == crash_at {
-                let leader = (0..SERVERS).find(|place| self.scene.leads(*place)).unwrap_or_default();
+                let leader = (0..SERVERS).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
                 self.crash(leader, true);
             }
             let pause = Duration::from_millis(self.random.below(1000));
@@ -235,7 +235,8 @@ impl World {
     ) -> Option<Response> {
         let (mut client, path) = (self.scene.client_of("operator", address), path.to_owned());
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let sent = self.people.spawn(async move { ask(&mut client, method, &path, body, limit).await });
+        let sent =
+            self.people.spawn(async move { request_with_timeout(&mut client, method, &path, body, limit).await });
         self.run_until(LIMIT, |_| sent.is_finished());
         self.people.block_on(sent).expect("clients do not panic")
     }
@@ -295,10 +296,10 @@ fn intentions(action_for_shop: &str) -> Value {
 }
 
 /// Sends POST requests, which no proxy may repeat. Every one must succeed.
-async fn send_load(scene: Scene, address: SocketAddr, is_running: Arc<AtomicBool>) -> Result<(), String> {
+async fn send_load(scene: ClientContext, address: SocketAddr, is_running: Arc<AtomicBool>) -> Result<(), String> {
     let mut client = scene.client_of("load", address);
     while is_running.load(Ordering::Relaxed) {
-        let response = ask(&mut client, "POST", "/orders", "", REQUEST_LIMIT).await;
+        let response = request_with_timeout(&mut client, "POST", "/orders", "", REQUEST_LIMIT).await;
         if response.as_ref().is_none_or(|response| response.status != 200) {
             return Err(format!("a request to {address} got {response:?}"));
         }
@@ -308,14 +309,14 @@ async fn send_load(scene: Scene, address: SocketAddr, is_running: Arc<AtomicBool
 }
 
 /// An instance of `api`.
-async fn respond_with(version: &'static str, scene: Scene, network: HostNetwork, port: u16) {
+async fn respond_with(version: &'static str, scene: ClientContext, network: HostNetwork, port: u16) {
     let address = ListenAddress::Tcp(SocketAddr::new(network.host.ip(), port));
     let listener = network.listen(&address).await.expect("the port is free");
     while let Ok((stream, _)) = listener.accept().await {
         let scene = scene.clone();
         let respond = move |request: hyper::Request<Incoming>| {
             if request.uri().path() == DENIED_PATH {
-                scene.judge(Err(format!("mesh: {version} received the request of a denied caller")));
+                scene.record_violation(Err(format!("mesh: {version} received the request of a denied caller")));
             }
             async move { Ok::<_, Infallible>(hyper::Response::new(Full::<Bytes>::from(version))) }
         };

@@ -36,9 +36,9 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use self::clock::{Clock, STEP_US};
-use self::hosts::{Ground, Host};
+use self::hosts::{Host, SharedEnvironment};
 use self::net::Net;
-use self::scene::{CLIENTS, Scene};
+use self::scene::{CLIENT_IP, ClientContext};
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 use crate::world::Report;
@@ -88,19 +88,19 @@ impl Plan {
 }
 
 /// The timeout for a cluster to form.
-const FORM: Duration = Duration::from_secs(30);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The timeout for in-flight requests to finish after the clients are stopped.
-const FINISH: Duration = Duration::from_secs(15);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A simulation: the agents, their clients and the network.
 pub struct World {
     plan: Plan,
-    ground: Ground,
+    ground: SharedEnvironment,
     random: SimRandom,
     hosts: Vec<Host>,
     people: Runtime,
-    scene: Scene,
+    scene: ClientContext,
     lives: u64,
     /// Whether an agent may exit on its own and be restarted.
     may_exit: bool,
@@ -131,15 +131,15 @@ impl World {
         let (clock, random) = (Clock::default(), SimRandom::new(seed));
         let trace = Trace::of_world(&clock);
         let net = Net::new(&clock, &random, &trace);
-        net.boot(CLIENTS);
-        let ground = Ground { clock, net, trace };
+        net.boot(CLIENT_IP);
+        let ground = SharedEnvironment { clock, net, trace };
         let hosts = (0..plan.servers + plan.clients).map(|number| Host::new(seed, number, plan.servers, &ground));
         let hosts: Vec<Host> = hosts.collect();
         if plan.bugs.lying_disks {
-            hosts.iter().for_each(|host| host.disks.lie());
+            hosts.iter().for_each(|host| host.disks.acknowledge_before_flush());
         }
         let doors = hosts.iter().map(Host::http).collect();
-        let scene = Scene::new(seed, plan, &ground.net, &ground.trace, doors);
+        let scene = ClientContext::new(seed, plan, &ground.net, &ground.trace, doors);
         let people = crate::runtime::new(seed);
         World { plan, ground, random, hosts, people, scene, lives: 0, may_exit: true }
     }
@@ -197,33 +197,33 @@ impl World {
     }
 
     /// Starts all agents at about the same time, and waits for a cluster to form.
-    fn gather(&mut self) -> bool {
+    fn boot_cluster(&mut self) -> bool {
         for place in 0..self.hosts.len() {
             self.boot(place);
             let late = Duration::from_millis(self.random.below(300));
             self.run_for(late);
         }
-        let is_formed = self.run_until(FORM, |world| {
+        let is_formed = self.run_until(FORMATION_TIMEOUT, |world| {
             world.servers().all(|host| {
                 let servers = host.life.as_ref().and_then(|life| life.consensus()).map(|consensus| consensus.servers());
                 servers.is_some_and(|servers| servers.len() == world.plan.servers)
             })
         });
         if !is_formed {
-            self.scene.judge(Err("convergence: no cluster is formed".to_owned()));
+            self.scene.record_violation(Err("convergence: no cluster is formed".to_owned()));
         }
         is_formed
     }
 
     /// Forms a cluster and creates the node and sessions that the clients need.
     fn form(&mut self) -> bool {
-        if !self.gather() {
+        if !self.boot_cluster() {
             return false;
         }
         let scene = self.scene.clone();
         let prepared = self.people.spawn(clients::prepare(scene));
-        if !self.run_until(FORM, |_| prepared.is_finished()) {
-            self.scene.judge(Err("convergence: the cluster takes no write".to_owned()));
+        if !self.run_until(FORMATION_TIMEOUT, |_| prepared.is_finished()) {
+            self.scene.record_violation(Err("convergence: the cluster takes no write".to_owned()));
             return false;
         }
         let sessions = self.people.block_on(prepared).expect("clients do not panic");
@@ -248,7 +248,7 @@ impl World {
         self.note("healed");
         self.ground.net.heal();
         for place in 0..self.hosts.len() {
-            self.hosts[place].go_on();
+            self.hosts[place].resume();
             self.hosts[place].disks.set_speed(crate::disk::Speed::FAST);
             self.hosts[place].disks.set_outage(None);
             self.boot(place);
@@ -260,11 +260,11 @@ impl World {
         self.run_for(Duration::from_millis(1_000));
         self.scene.writing.store(false, Ordering::Relaxed);
         let last_changes = self.people.spawn(clients::last_changes(self.scene.clone()));
-        self.run_until(FINISH, |_| last_changes.is_finished());
+        self.run_until(DRAIN_TIMEOUT, |_| last_changes.is_finished());
         last_changes.abort();
         self.scene.running.store(false, Ordering::Relaxed);
         let mut panicked = false;
-        let all_ended = self.run_until(FINISH, |_| {
+        let all_ended = self.run_until(DRAIN_TIMEOUT, |_| {
             while let Some(ended) = clients.try_join_next() {
                 panicked |= ended.is_err();
             }
@@ -275,7 +275,7 @@ impl World {
 
     fn report(mut self) -> Report {
         let verdict = self.scene.checks().histories.check();
-        self.scene.judge(verdict);
+        self.scene.record_violation(verdict);
         for place in 0..self.hosts.len() {
             self.crash(place, false);
         }

@@ -36,7 +36,7 @@ impl Net {
     }
 
     /// Sets the range of times that a stream survives a partition before it breaks, in microseconds.
-    pub fn set_patience(&self, least_us: u64, most_us: u64) {
+    pub fn set_stall_timeout(&self, least_us: u64, most_us: u64) {
         self.inner().patience_us = (least_us, most_us);
     }
 }

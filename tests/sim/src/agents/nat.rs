@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::net::Net;
-use super::scene::CLIENTS;
+use super::scene::CLIENT_IP;
 
 /// A UDP mapping expires this long after the last outbound datagram, in microseconds.
 const MAPPING_US: u64 = 30_000_000;
@@ -32,7 +32,7 @@ pub(super) struct Nats {
 }
 
 fn is_remote(host: IpAddr, other: IpAddr) -> bool {
-    other != CLIENTS && !matches!((host, other), (IpAddr::V4(a), IpAddr::V4(b)) if a.octets()[..3] == b.octets()[..3])
+    other != CLIENT_IP && !matches!((host, other), (IpAddr::V4(a), IpAddr::V4(b)) if a.octets()[..3] == b.octets()[..3])
 }
 
 impl Nats {

@@ -25,17 +25,17 @@ const DIAL_US_MAX: u64 = 3_000_000;
 const RETRY_US: u64 = 100_000;
 
 /// The extra delay of a lost and retransmitted stream segment, in microseconds.
-const SENT_AGAIN_US: u64 = 200_000;
+const RETRANSMIT_DELAY_US: u64 = 200_000;
 
 /// The first ephemeral port.
-const PORTS_FROM: u16 = 20_000;
+const FIRST_EPHEMERAL_PORT: u16 = 20_000;
 
 /// The range of times that a stream survives a partition before it breaks, in microseconds.
-const PATIENCE_US: (u64, u64) = (1_000_000, 5_000_000);
+const STALL_TIMEOUT_US: (u64, u64) = (1_000_000, 5_000_000);
 
 /// Network conditions: latency, loss and duplication.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// The minimum one-way delay, in microseconds.
     pub delay_us_min: u64,
     /// The maximum one-way delay outside spikes, in microseconds.
@@ -48,18 +48,20 @@ pub struct Weather {
     pub twice: u64,
 }
 
-impl Weather {
+impl NetworkConditions {
     /// A reliable network within one rack.
-    pub const CALM: Weather = Weather { delay_us_min: 100, delay_us_max: 1_000, spikes: 0, lost: 0, twice: 0 };
+    pub const CALM: NetworkConditions =
+        NetworkConditions { delay_us_min: 100, delay_us_max: 1_000, spikes: 0, lost: 0, twice: 0 };
     /// A slow and lossy network.
-    pub const ROUGH: Weather = Weather { delay_us_min: 300, delay_us_max: 8_000, spikes: 20, lost: 20, twice: 20 };
+    pub const ROUGH: NetworkConditions =
+        NetworkConditions { delay_us_min: 300, delay_us_max: 8_000, spikes: 20, lost: 20, twice: 20 };
 }
 
 /// An incoming connection and its peer address.
-pub(super) type Arriving = (SimStream, SocketAddr);
+pub(super) type IncomingConnection = (SimStream, SocketAddr);
 
 /// A datagram and its source address.
-pub(super) type Letter = (Vec<u8>, SocketAddr);
+pub(super) type Datagram = (Vec<u8>, SocketAddr);
 
 /// A scheduled network event.
 pub(super) enum Event {
@@ -92,9 +94,9 @@ pub(super) struct Dial {
 #[derive(Default)]
 pub(super) struct Effects {
     pub wake: Vec<Waker>,
-    accept: Option<(mpsc::Sender<Arriving>, Arriving)>,
+    accept: Option<(mpsc::Sender<IncomingConnection>, IncomingConnection)>,
     answer: Option<(oneshot::Sender<io::Result<SimStream>>, io::Result<SimStream>)>,
-    letter: Option<(mpsc::Sender<Letter>, Letter)>,
+    letter: Option<(mpsc::Sender<Datagram>, Datagram)>,
     over: Option<Connection>,
 }
 
@@ -128,7 +130,7 @@ pub struct Net {
 }
 
 pub(super) struct Inner {
-    weather: Weather,
+    weather: NetworkConditions,
     pub(super) patience_us: (u64, u64),
     /// See [`Net::forbid_reconnects`].
     pub(super) forbids_reconnects: bool,
@@ -141,8 +143,8 @@ pub(super) struct Inner {
     pub(super) names: BTreeMap<String, IpAddr>,
     pub(super) events: BTreeMap<(u64, u64), Event>,
     numbers: u64,
-    pub(super) listeners: BTreeMap<SocketAddr, mpsc::Sender<Arriving>>,
-    pub(super) sockets: BTreeMap<SocketAddr, mpsc::Sender<Letter>>,
+    pub(super) listeners: BTreeMap<SocketAddr, mpsc::Sender<IncomingConnection>>,
+    pub(super) sockets: BTreeMap<SocketAddr, mpsc::Sender<Datagram>>,
     pub(super) connections: BTreeMap<u64, Connection>,
 }
 
@@ -170,8 +172,8 @@ impl Net {
     /// Creates a reliable network with no hosts.
     pub fn new(clock: &Clock, random: &SimRandom, trace: &Trace) -> Self {
         let inner = Inner {
-            weather: Weather::CALM,
-            patience_us: PATIENCE_US,
+            weather: NetworkConditions::CALM,
+            patience_us: STALL_TIMEOUT_US,
             forbids_reconnects: false,
             cut: BTreeSet::new(),
             nats: Nats::default(),
@@ -192,7 +194,7 @@ impl Net {
     }
 
     /// Sets the network conditions for all subsequent traffic.
-    pub fn set_weather(&self, weather: Weather) {
+    pub fn set_conditions(&self, weather: NetworkConditions) {
         self.inner().weather = weather;
     }
 
@@ -206,7 +208,7 @@ impl Net {
     pub fn heal(&self) {
         let mut inner = self.inner();
         inner.cut.clear();
-        inner.weather = Weather::CALM;
+        inner.weather = NetworkConditions::CALM;
     }
 
     /// Marks a host as up.
@@ -260,9 +262,9 @@ impl Net {
             };
             self.trace.count(self.clock.us() ^ (number << 40));
             match event {
-                Event::Letter { from, to, bytes } => self.deliver_letter(from, to, bytes),
+                Event::Letter { from, to, bytes } => self.deliver_datagram(from, to, bytes),
                 Event::Dial(dial) => self.deliver_dial(dial),
-                Event::Piece { connection, to } => self.deliver_piece(connection, to),
+                Event::Piece { connection, to } => self.deliver_segment(connection, to),
                 Event::Reset { connection, to } => {
                     let effects = {
                         let mut inner = self.inner();
@@ -280,13 +282,13 @@ impl Net {
     }
 
     /// Sends a datagram.
-    pub(super) fn post(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
+    pub(super) fn send_datagram(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         self.trace.count(bytes.len() as u64);
-        self.post_untraced(from, to, bytes);
+        self.send_datagram_untraced(from, to, bytes);
     }
 
     /// Sends a datagram without tracing its length, which is not determined by the seed.
-    pub(super) fn post_untraced(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
+    pub(super) fn send_datagram_untraced(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         let weather = self.inner().weather;
         let copies = match (self.random.happens(weather.lost), self.random.happens(weather.twice)) {
             (true, _) => 0,
@@ -299,7 +301,7 @@ impl Net {
         }
     }
 
-    fn deliver_letter(&self, from: SocketAddr, to: SocketAddr, bytes: Vec<u8>) {
+    fn deliver_datagram(&self, from: SocketAddr, to: SocketAddr, bytes: Vec<u8>) {
         let mut inner = self.inner();
         if inner.is_cut(from.ip(), inner.nats.host_at(to.ip())) {
             return;
@@ -315,7 +317,7 @@ impl Net {
         let (answer, answered) = oneshot::channel();
         let there_and_back = self.delay() + self.delay();
         let mut inner = self.inner();
-        let port = PORTS_FROM + u16::try_from(inner.number() % 40_000).expect("below 40,000");
+        let port = FIRST_EPHEMERAL_PORT + u16::try_from(inner.number() % 40_000).expect("below 40,000");
         let (since, from) = (self.clock.us(), SocketAddr::new(from, port));
         inner.at(since + there_and_back, Event::Dial(Dial { from, to, since, answer }));
         answered
@@ -354,17 +356,17 @@ impl Net {
     }
 
     /// Returns the arrival time of a segment sent now, unless an earlier segment delays it.
-    pub(super) fn piece_due(&self) -> u64 {
+    pub(super) fn segment_arrival_time(&self) -> u64 {
         let lost = self.inner().weather.lost;
-        let again = if self.random.happens(lost) { SENT_AGAIN_US } else { 0 };
+        let again = if self.random.happens(lost) { RETRANSMIT_DELAY_US } else { 0 };
         self.clock.us() + self.delay() + again
     }
 
-    pub(super) fn expect_piece(inner: &mut Inner, connection: u64, to: usize, at: u64) {
+    pub(super) fn schedule_segment(inner: &mut Inner, connection: u64, to: usize, at: u64) {
         inner.at(at, Event::Piece { connection, to });
     }
 
-    fn deliver_piece(&self, connection: u64, to: usize) {
+    fn deliver_segment(&self, connection: u64, to: usize) {
         let now = self.clock.us();
         let effects = {
             let mut inner = self.inner();
@@ -399,7 +401,7 @@ impl Net {
 /// Breaks a connection and wakes both ends. The connection is removed once both ends are gone.
 pub(super) fn end(inner: &mut Inner, connection: u64) -> Effects {
     let Some(open) = inner.connections.get_mut(&connection) else { return Effects::default() };
-    let wake = open.break_off();
+    let wake = open.abort();
     let is_over = open.ends.iter().all(|end| end.is_gone);
     let over = if is_over { inner.connections.remove(&connection) } else { None };
     Effects { wake, over, ..Effects::default() }

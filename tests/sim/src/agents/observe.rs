@@ -6,64 +6,65 @@ use agent_core::state::tables::Status;
 use super::World;
 use super::clients::WATCHED;
 use super::hosts::Host;
-use super::life::Life;
+use super::life::AgentProcess;
 use crate::invariants::prefix::digest;
 
 /// The maximum time that a blocking query may stay blocked after its agent applies a change, in the agent's
 /// milliseconds.
-pub(super) const WAKES_WITHIN_MS: u64 = 2_000;
+pub(super) const WAKE_DEADLINE_MS: u64 = 2_000;
 
 impl World {
     /// Checks every agent.
     pub(super) fn observe(&mut self) {
-        self.bury();
+        self.reap_exited_agents();
         let mut leading = Vec::new();
         for host in &self.hosts {
-            let leadership = host.life.as_ref().and_then(Life::consensus).map(|consensus| consensus.leadership());
+            let leadership =
+                host.life.as_ref().and_then(AgentProcess::consensus).map(|consensus| consensus.leadership());
             let leads = leadership.filter(|leadership| leadership.is_self);
             leading.push(leads.is_some());
             if let Some(leadership) = leads {
                 let verdict = self.scene.checks().leaders.saw(leadership.term, &host.name);
-                self.scene.judge(verdict);
+                self.scene.record_violation(verdict);
             }
             if self.random.happens(20) {
-                self.look_at(host);
+                self.check_host_state(host);
             }
         }
         let lives = self.hosts.iter().map(|host| host.life.as_ref().map_or(0, |life| life.number)).collect();
         let mut checks = self.scene.checks();
         (checks.leading, checks.lives) = (leading, lives);
         drop(checks);
-        self.look_at_sleepers();
+        self.check_blocking_queries();
     }
 
     /// Cleans up agents that exited on their own, so that they can restart as under a supervisor. A failure to start is
     /// a violation.
-    fn bury(&mut self) {
+    fn reap_exited_agents(&mut self) {
         for place in 0..self.hosts.len() {
-            let Some(why) = self.hosts[place].life.as_ref().and_then(Life::failure) else { continue };
+            let Some(why) = self.hosts[place].life.as_ref().and_then(AgentProcess::failure) else { continue };
             self.ground.trace.note(format_args!("{} {why}", self.hosts[place].name));
             if why.starts_with("does not start") || !self.may_exit {
-                self.scene.judge(Err(format!("restart: {} {why}", self.hosts[place].name)));
+                self.scene.record_violation(Err(format!("restart: {} {why}", self.hosts[place].name)));
             }
             self.crash(place, false);
         }
     }
 
     /// Compares an agent's state with other agents' at the same index, and its DNS answers with its state.
-    pub(super) fn look_at(&self, host: &Host) {
-        let Some(store) = host.life.as_ref().and_then(Life::store) else { return };
+    pub(super) fn check_host_state(&self, host: &Host) {
+        let Some(store) = host.life.as_ref().and_then(AgentProcess::store) else { return };
         let state = store.snapshot();
         if state.index == 0 {
             return;
         }
         let verdict = self.scene.checks().prefixes.saw(&host.name, state.index, digest(&state));
-        self.scene.judge(verdict);
-        self.scene.judge(lists_no_critical_instance(host, &state));
+        self.scene.record_violation(verdict);
+        self.scene.record_violation(lists_no_critical_instance(host, &state));
     }
 
     /// Checks that blocking queries return soon after their agent applies a change.
-    fn look_at_sleepers(&self) {
+    fn check_blocking_queries(&self) {
         let mut checks = self.scene.checks();
         let mut overslept = None;
         for (number, asleep) in &mut checks.asleep {
@@ -76,14 +77,14 @@ impl World {
                 continue;
             }
             let since_ms = *asleep.overdue_since_ms.get_or_insert(life.ran_ms);
-            if life.ran_ms - since_ms > WAKES_WITHIN_MS {
+            if life.ran_ms - since_ms > WAKE_DEADLINE_MS {
                 overslept = Some((*number, format!("wake: a query of {} sleeps past {index}", host.name)));
             }
         }
         drop(checks);
         if let Some((number, what)) = overslept {
-            self.scene.wakes(number);
-            self.scene.judge(Err(what));
+            self.scene.unregister_query(number);
+            self.scene.record_violation(Err(what));
         }
     }
 }

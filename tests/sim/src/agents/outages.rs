@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::clients::{PATIENCE, ask};
+use super::clients::{REQUEST_TIMEOUT, request_with_timeout};
 use super::{Plan, World};
 use crate::disk::Outage;
 use crate::world::Report;
@@ -54,13 +54,16 @@ impl World {
         let written = self.people.spawn(async move {
             for door in 0..doors {
                 let mut client = scene.client("resumer", door);
-                while ask(&mut client, "PUT", "/v1/kv/resumed", "1", PATIENCE).await.is_none_or(|it| it.status != 200) {
+                while request_with_timeout(&mut client, "PUT", "/v1/kv/resumed", "1", REQUEST_TIMEOUT)
+                    .await
+                    .is_none_or(|it| it.status != 200)
+                {
                     scene.pause(50, 50).await;
                 }
             }
         });
         if !self.run_until(RESUME, |_| written.is_finished()) {
-            self.scene.judge(Err("outage: writes do not resume".to_owned()));
+            self.scene.record_violation(Err("outage: writes do not resume".to_owned()));
         }
         written.abort();
     }

@@ -13,7 +13,7 @@ use agent_endpoints::plugin::reporter;
 use agent_endpoints::plugin::view::NodesView;
 use tokio::sync::Notify;
 
-use super::life::Life;
+use super::life::AgentProcess;
 use super::{Plan, World};
 use crate::world::Report as Outcome;
 
@@ -35,7 +35,7 @@ pub fn run(seed: u64) -> Outcome {
     let mut world = World::new(seed, Plan { servers: SERVERS, clients: 1, ..Plan::of(seed) });
     if world.form() {
         let result = world.report_through_failures();
-        world.scene.judge(result);
+        world.scene.record_violation(result);
     }
     world.report()
 }
@@ -51,7 +51,8 @@ impl World {
             self.expect_reports(0, &version, None)?;
 
             // The reports do not change, so only the election can make the agents send them again.
-            let is_leader = |life: &Life| life.consensus().is_some_and(|consensus| consensus.leadership().is_self);
+            let is_leader =
+                |life: &AgentProcess| life.consensus().is_some_and(|consensus| consensus.leadership().is_self);
             let leader = self.hosts.iter().position(|host| host.life.as_ref().is_some_and(is_leader)).unwrap_or(0);
             let power_failed = self.random.below(2) == 0;
             self.crash(leader, power_failed);
@@ -63,9 +64,9 @@ impl World {
         Ok(())
     }
 
-    fn server_api(&self, place: usize) -> Option<(&Life, Arc<Api>)> {
+    fn server_api(&self, place: usize) -> Option<(&AgentProcess, Arc<Api>)> {
         let life = self.hosts[place].life.as_ref()?;
-        Some((life, Arc::new(Api::Server(life.look(|agent| agent.server().cloned())??))))
+        Some((life, Arc::new(Api::Server(life.with_agent(|agent| agent.server().cloned())??))))
     }
 
     fn start_reporter(&mut self, place: usize, fleet: &Fleet) -> Result<(), String> {

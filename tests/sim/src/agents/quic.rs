@@ -13,7 +13,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::mpsc;
 
-use super::net::{Letter, Net};
+use super::net::{Datagram, Net};
 
 /// ECDSA signatures vary in length, and their randomness cannot be seeded. With jumbo frames a whole handshake flight
 /// fits one datagram, so that the number of datagrams depends only on the seed.
@@ -25,12 +25,12 @@ const FIRST_CONNECTION_US: u64 = 10_000_000;
 struct Socket {
     net: Net,
     address: SocketAddr,
-    rx: Mutex<mpsc::Receiver<Letter>>,
+    rx: Mutex<mpsc::Receiver<Datagram>>,
     /// When each address first sent a datagram.
     first_contact_us: Mutex<BTreeMap<SocketAddr, u64>>,
 }
 
-pub(super) fn socket(net: Net, address: SocketAddr, rx: mpsc::Receiver<Letter>) -> QuicSocket {
+pub(super) fn socket(net: Net, address: SocketAddr, rx: mpsc::Receiver<Datagram>) -> QuicSocket {
     let socket = Socket { net, address, rx: Mutex::new(rx), first_contact_us: Mutex::default() };
     QuicSocket { socket: Arc::new(socket), path_mtu: Some(MTU) }
 }
@@ -64,7 +64,7 @@ impl AsyncUdpSocket for Socket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         if !(self.net.inner().forbids_reconnects && self.is_reconnect(transmit)) {
-            self.net.post_untraced(self.address, transmit.destination, transmit.contents);
+            self.net.send_datagram_untraced(self.address, transmit.destination, transmit.contents);
         }
         Ok(())
     }

@@ -18,11 +18,11 @@ use crate::trace::Trace;
 use linear::Histories;
 
 /// The IP address of all clients.
-pub const CLIENTS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 9, 0, 1));
+pub const CLIENT_IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 9, 0, 1));
 
 /// The state shared by all clients. Cheap to clone.
 #[derive(Clone)]
-pub struct Scene {
+pub struct ClientContext {
     /// The parameters of the run.
     pub plan: Plan,
     /// The event trace.
@@ -52,7 +52,7 @@ pub struct Checks {
     /// Histories of keys are linearizable.
     pub histories: Histories,
     /// The pending blocking queries, which must not miss a change.
-    pub asleep: Vec<(u64, Asleep)>,
+    pub asleep: Vec<(u64, PendingQuery)>,
     /// Whether each agent believes that it is the leader.
     pub leading: Vec<bool>,
     /// The run number of each agent's process, or zero while it is down.
@@ -64,7 +64,7 @@ pub struct Checks {
 
 /// A pending blocking query.
 #[derive(Clone, Copy, Debug)]
-pub struct Asleep {
+pub struct PendingQuery {
     /// The index of the agent that received the query.
     pub door: usize,
     /// The index that the query is blocking on.
@@ -75,15 +75,15 @@ pub struct Asleep {
     pub overdue_since_ms: Option<u64>,
 }
 
-impl Scene {
+impl ClientContext {
     /// Creates the shared state for agents that listen on `doors`.
     pub fn new(seed: u64, plan: Plan, net: &Net, trace: &Trace, doors: Vec<SocketAddr>) -> Self {
-        Scene {
+        ClientContext {
             plan,
             trace: trace.clone(),
             writing: Arc::new(AtomicBool::new(true)),
             running: Arc::new(AtomicBool::new(true)),
-            network: Arc::new(HostNetwork { net: net.clone(), host: CLIENTS.into() }),
+            network: Arc::new(HostNetwork { net: net.clone(), host: CLIENT_IP.into() }),
             random: SimRandom::new(!seed),
             doors,
             sessions: Arc::default(),
@@ -97,7 +97,7 @@ impl Scene {
     }
 
     /// Records a violation if `verdict` is an error.
-    pub fn judge(&self, verdict: Result<(), String>) {
+    pub fn record_violation(&self, verdict: Result<(), String>) {
         if let Err(broken) = verdict {
             self.trace.note(format_args!("BROKEN {broken}"));
             self.checks().broken.push(broken);
@@ -154,21 +154,21 @@ impl Scene {
     }
 
     /// Returns whether an agent believes that it is the leader.
-    pub fn leads(&self, door: usize) -> bool {
+    pub fn believes_is_leader(&self, door: usize) -> bool {
         self.checks().leading.get(door).copied().unwrap_or(false)
     }
 
     /// Registers a blocking query for changes after index `seen`, and returns its ID.
-    pub fn sleeps(&self, door: usize, seen: u64) -> u64 {
+    pub fn register_query(&self, door: usize, seen: u64) -> u64 {
         let number = self.next_value();
         let mut checks = self.checks();
         let life = checks.lives.get(door).copied().unwrap_or(0);
-        checks.asleep.push((number, Asleep { door, seen, life, overdue_since_ms: None }));
+        checks.asleep.push((number, PendingQuery { door, seen, life, overdue_since_ms: None }));
         number
     }
 
     /// Unregisters a blocking query that has returned or was abandoned.
-    pub fn wakes(&self, number: u64) {
+    pub fn unregister_query(&self, number: u64) {
         self.checks().asleep.retain(|(known, _)| *known != number);
     }
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 use agent_core::state::State;
 use bytes::Bytes;
 
-use super::clients::{self, ask};
+use super::clients::{self, request_with_timeout};
 use super::hosts::Host;
-use super::life::Life;
+use super::life::AgentProcess;
 use super::{Plan, World};
 use crate::world::Report;
 
 /// The timeout for the cluster to reach an expected state.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Enough keys, with `VALUE_BYTES` each, for a snapshot of several chunks.
 const KEYS: usize = 50;
@@ -25,16 +25,16 @@ const VALUE_BYTES: usize = 20_000;
 pub fn restore(seed: u64) -> Report {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: 3, clients: 0, ..Plan::of(seed) });
-    if world.gather() {
+    if world.boot_cluster() {
         let verdict = world.restore_while_the_leader_dies();
-        world.scene.judge(verdict);
+        world.scene.record_violation(verdict);
     }
     world.report()
 }
 
 /// Returns the first letters of a server's values, with consecutive duplicates removed.
 fn values(host: &Host) -> Option<String> {
-    let state = host.life.as_ref().and_then(Life::store)?.snapshot();
+    let state = host.life.as_ref().and_then(AgentProcess::store)?.snapshot();
     let value = |number| state.kv.get(&key(number)).and_then(|entry| entry.value.first().copied().map(char::from));
     let mut found: Vec<char> = (0..KEYS).map(|number| value(number).unwrap_or('-')).collect();
     found.dedup();
@@ -47,19 +47,25 @@ fn key(number: usize) -> String {
 
 impl World {
     /// Retries a request until it succeeds, and returns the response body.
-    pub(super) fn done(&mut self, method: &'static str, path: String, body: Bytes) -> Result<Bytes, String> {
+    pub(super) fn request_until_ok(
+        &mut self,
+        method: &'static str,
+        path: String,
+        body: Bytes,
+    ) -> Result<Bytes, String> {
         let (scene, what) = (self.scene.clone(), path.clone());
         let asked = self.people.spawn(async move {
             loop {
                 let (_, mut client) = scene.any("operator");
-                let answer = ask(&mut client, method, &path, body.clone(), clients::PATIENCE).await;
+                let answer =
+                    request_with_timeout(&mut client, method, &path, body.clone(), clients::REQUEST_TIMEOUT).await;
                 if let Some(answer) = answer.filter(|answer| answer.status == 200) {
                     return answer.body;
                 }
                 scene.pause(5, 200).await;
             }
         });
-        match self.run_until(PATIENCE, |_| asked.is_finished()) {
+        match self.run_until(TIMEOUT, |_| asked.is_finished()) {
             true => Ok(self.people.block_on(asked).expect("clients do not panic")),
             false => Err(format!("snapshot: nobody answers {method} {what}")),
         }
@@ -68,18 +74,21 @@ impl World {
     fn fill(&mut self, letter: &str) -> Result<(), String> {
         for number in 0..KEYS {
             let value = letter.repeat(VALUE_BYTES).into();
-            self.done("PUT", format!("/v1/kv/{}", key(number)), value)?;
+            self.request_until_ok("PUT", format!("/v1/kv/{}", key(number)), value)?;
         }
         Ok(())
     }
 
     fn restore_while_the_leader_dies(&mut self) -> Result<(), String> {
         self.fill("a")?;
-        let saved = self.done("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
+        let saved = self.request_until_ok("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
         self.fill("b")?;
         let indexes = |world: &mut World| -> Vec<u64> {
             let index = |host: &Host| {
-                host.life.as_ref().and_then(Life::store).map_or(0, |store| store.read(|state: &State| state.index))
+                host.life
+                    .as_ref()
+                    .and_then(AgentProcess::store)
+                    .map_or(0, |store| store.read(|state: &State| state.index))
             };
             world.servers().map(index).collect()
         };
@@ -88,30 +97,30 @@ impl World {
         let scene = self.scene.clone();
         let asked = self.people.spawn(async move {
             let (_, mut client) = scene.any("operator");
-            ask(&mut client, "PUT", "/v1/snapshot", saved, PATIENCE).await.map(|answer| answer.status)
+            request_with_timeout(&mut client, "PUT", "/v1/snapshot", saved, TIMEOUT).await.map(|answer| answer.status)
         });
         let moment = Duration::from_millis(self.random.below(60));
         self.run_for(moment);
-        let leader = (0..3).find(|place| self.scene.leads(*place)).unwrap_or_default();
+        let leader = (0..3).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
         let power_failed = self.random.below(2) == 0;
         self.crash(leader, power_failed);
         let away = Duration::from_millis(self.random.below(4_000));
         self.run_for(away);
         self.boot(leader);
-        if !self.run_until(PATIENCE * 2, |_| asked.is_finished()) {
+        if !self.run_until(TIMEOUT * 2, |_| asked.is_finished()) {
             return Err("snapshot: nobody says whether it was restored".to_owned());
         }
         let status = self.people.block_on(asked).expect("clients do not panic");
 
         // Once a later write is on every server, so is everything before it.
-        self.done("PUT", "/v1/kv/last".to_owned(), "1".into())?;
+        self.request_until_ok("PUT", "/v1/kv/last".to_owned(), "1".into())?;
         let has_last = |host: &Host| {
             host.life
                 .as_ref()
-                .and_then(Life::store)
+                .and_then(AgentProcess::store)
                 .is_some_and(|store| store.read(|state| state.kv.get("last").is_some()))
         };
-        if !self.run_until(PATIENCE, |world| world.servers().all(has_last)) {
+        if !self.run_until(TIMEOUT, |world| world.servers().all(has_last)) {
             return Err("snapshot: a server does not follow any more".to_owned());
         }
         let found: Vec<Option<String>> = self.servers().map(values).collect();

@@ -9,13 +9,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 use agent_runtime::env::{AcceptedStream, BoxFuture, Datagrams, ListenAddress, Listener, Network, QuicSocket, Stream};
 use tokio::sync::{Mutex, mpsc};
 
-use super::net::{Arriving, Letter, Net};
+use super::net::{Datagram, IncomingConnection, Net};
 
 /// The length of a listener's accept queue.
 const BACKLOG: usize = 64;
 
 /// The length of a socket's receive queue, in datagrams.
-const SOCKET_LETTERS: usize = 1024;
+const SOCKET_QUEUE_LEN: usize = 1024;
 
 /// A host's current address. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ impl HostAddress {
     }
 
     /// Returns the address at which peers reach a socket bound to `address`. Fails if `address` is not local.
-    fn reached_at(&self, address: SocketAddr) -> io::Result<SocketAddr> {
+    fn reachable_address(&self, address: SocketAddr) -> io::Result<SocketAddr> {
         let ip = self.ip();
         match address.ip().is_unspecified() || address.ip() == ip {
             true => Ok(SocketAddr::new(ip, address.port())),
@@ -56,13 +56,13 @@ pub struct HostNetwork {
 }
 
 impl HostNetwork {
-    fn bind_udp(&self, address: SocketAddr) -> io::Result<mpsc::Receiver<Letter>> {
-        let reached_at = self.host.reached_at(address)?;
+    fn bind_udp(&self, address: SocketAddr) -> io::Result<mpsc::Receiver<Datagram>> {
+        let reached_at = self.host.reachable_address(address)?;
         let mut inner = self.net.inner();
         if inner.sockets.get(&reached_at).is_some_and(|socket| !socket.is_closed()) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        let (sender, letters) = mpsc::channel(SOCKET_LETTERS);
+        let (sender, letters) = mpsc::channel(SOCKET_QUEUE_LEN);
         inner.sockets.insert(reached_at, sender);
         Ok(letters)
     }
@@ -72,7 +72,7 @@ impl Network for HostNetwork {
     fn listen<'a>(&'a self, address: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let ListenAddress::Tcp(address) = *address else { return Err(io::ErrorKind::Unsupported.into()) };
-            let reached_at = self.host.reached_at(address)?;
+            let reached_at = self.host.reachable_address(address)?;
             let mut inner = self.net.inner();
             if inner.listeners.get(&reached_at).is_some_and(|listener| !listener.is_closed()) {
                 return Err(io::ErrorKind::AddrInUse.into());
@@ -100,7 +100,7 @@ impl Network for HostNetwork {
     }
 
     fn quic_socket(&self, address: SocketAddr) -> io::Result<QuicSocket> {
-        Ok(super::quic::socket(self.net.clone(), self.host.reached_at(address)?, self.bind_udp(address)?))
+        Ok(super::quic::socket(self.net.clone(), self.host.reachable_address(address)?, self.bind_udp(address)?))
     }
 
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
@@ -111,7 +111,7 @@ impl Network for HostNetwork {
 
 struct SimListener {
     address: SocketAddr,
-    streams: Mutex<mpsc::Receiver<Arriving>>,
+    streams: Mutex<mpsc::Receiver<IncomingConnection>>,
 }
 
 impl Listener for SimListener {
@@ -131,7 +131,7 @@ struct SimSocket {
     net: Net,
     host: HostAddress,
     address: SocketAddr,
-    letters: Mutex<mpsc::Receiver<Letter>>,
+    letters: Mutex<mpsc::Receiver<Datagram>>,
 }
 
 impl Datagrams for SimSocket {
@@ -146,9 +146,9 @@ impl Datagrams for SimSocket {
 
     fn send<'a>(&'a self, bytes: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<()>> {
         // A socket bound to an address that the host no longer has cannot send.
-        let from = self.host.reached_at(self.address);
+        let from = self.host.reachable_address(self.address);
         Box::pin(async move {
-            self.net.post(from?, to, bytes);
+            self.net.send_datagram(from?, to, bytes);
             Ok(())
         })
     }
@@ -159,4 +159,4 @@ impl Datagrams for SimSocket {
 }
 
 /// The wildcard address.
-pub const EVERYWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+pub const WILDCARD_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);

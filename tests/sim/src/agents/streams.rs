@@ -17,7 +17,7 @@ use super::net::{Effects, Net, end};
 const WINDOW_BYTES: usize = 64 << 10;
 
 /// The maximum segment size.
-const PIECE_BYTES: usize = 16 << 10;
+const SEGMENT_BYTES: usize = 16 << 10;
 
 /// One end of a connection.
 pub(super) struct End {
@@ -31,7 +31,7 @@ pub(super) struct End {
 /// The state of a connection. Index 0 is the dialer; each direction has the index of its receiving end.
 pub(super) struct Connection {
     pub ends: [End; 2],
-    ways: [Way; 2],
+    ways: [Direction; 2],
     is_broken: bool,
     /// Whether a NAT has lost the connection's mapping, and drops its packets.
     pub is_unmapped: bool,
@@ -41,7 +41,7 @@ pub(super) struct Connection {
 
 /// One direction of a connection. An empty segment closes it.
 #[derive(Default)]
-struct Way {
+struct Direction {
     coming: VecDeque<(u64, Bytes)>,
     arrived: BytesMut,
     /// The bytes that are in flight or unread.
@@ -82,7 +82,7 @@ impl Connection {
     }
 
     /// Breaks the connection, and returns the wakers of its readers and writers.
-    pub fn break_off(&mut self) -> Vec<Waker> {
+    pub fn abort(&mut self) -> Vec<Waker> {
         self.is_broken = true;
         self.ways.iter_mut().for_each(|way| way.coming.clear());
         self.ways.iter_mut().flat_map(|way| [way.reader.take(), way.writer.take()]).flatten().collect()
@@ -103,7 +103,7 @@ impl SimStream {
 
     /// Sends a segment. An empty one closes this direction.
     fn send(&self, piece: Bytes) {
-        let due = self.net.piece_due();
+        let due = self.net.segment_arrival_time();
         let mut inner = self.net.inner();
         let to = 1 - self.side;
         let Some(open) = inner.connections.get_mut(&self.connection) else { return };
@@ -115,7 +115,7 @@ impl SimStream {
         way.unread += piece.len();
         way.coming.push_back((due, piece));
         if way.coming.len() == 1 {
-            Net::expect_piece(&mut inner, self.connection, to, due);
+            Net::schedule_segment(&mut inner, self.connection, to, due);
         }
         inner.nats.count_segment(hosts, length);
     }
@@ -164,7 +164,7 @@ impl AsyncWrite for SimStream {
                 way.writer = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            bytes.len().min(WINDOW_BYTES - way.unread).min(PIECE_BYTES)
+            bytes.len().min(WINDOW_BYTES - way.unread).min(SEGMENT_BYTES)
         };
         if size > 0 {
             self.send(Bytes::copy_from_slice(&bytes[..size]));

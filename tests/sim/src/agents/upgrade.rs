@@ -8,12 +8,12 @@ use agent_core::state::command::{DocumentOp, KvOp, KvWrite};
 use agent_core::state::tables::{Collection, Document};
 
 use super::hosts::Host;
-use super::life::Life;
+use super::life::AgentProcess;
 use super::{Plan, World};
 use crate::world::Report;
 
 /// The timeout for a server to respond, or for the cluster to reach an expected state.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to verify that an outdated server is not added.
 const WAIT: Duration = Duration::from_secs(20);
@@ -28,7 +28,7 @@ pub fn run(seed: u64) -> Report {
     world.hosts[1].set_level(0);
     if world.form() {
         let verdict = world.upgrade(seed);
-        world.scene.judge(verdict);
+        world.scene.record_violation(verdict);
     }
     world.report()
 }
@@ -36,26 +36,27 @@ pub fn run(seed: u64) -> Report {
 impl World {
     fn upgrade(&mut self, seed: u64) -> Result<(), String> {
         for place in 0..3 {
-            let refused = self.ask(place, document("early"))?;
+            let refused = self.submit_command(place, document("early"))?;
             if !refused
                 .as_ref()
                 .is_err_and(|why| why.contains("requires lictor 0.2 or later on every agent") && why.contains("s1"))
             {
                 return Err(format!("level: s{place} answers {refused:?} while s1 is old"));
             }
-            self.ask(place, key("early"))??;
+            self.submit_command(place, key("early"))??;
         }
 
         self.crash(1, false);
         self.hosts[1].set_level(1);
         self.boot(1);
-        let is_raised =
-            |host: &Host| host.life.as_ref().and_then(Life::store).is_some_and(|store| store.snapshot().level() == 1);
-        if !self.run_until(PATIENCE, |world| world.servers().all(is_raised)) {
+        let is_raised = |host: &Host| {
+            host.life.as_ref().and_then(AgentProcess::store).is_some_and(|store| store.snapshot().level() == 1)
+        };
+        if !self.run_until(TIMEOUT, |world| world.servers().all(is_raised)) {
             return Err("level: it does not rise although all understand it".to_owned());
         }
         for place in 0..3 {
-            self.ask(place, document(&format!("late{place}")))??;
+            self.submit_command(place, document(&format!("late{place}")))??;
         }
 
         // An outdated server that joins later is not added until it is upgraded.
@@ -64,7 +65,7 @@ impl World {
         self.hosts.push(old);
         self.boot(4);
         let is_in = |world: &mut World| {
-            let consensus = world.hosts[0].life.as_ref().and_then(Life::consensus);
+            let consensus = world.hosts[0].life.as_ref().and_then(AgentProcess::consensus);
             consensus.is_some_and(|consensus| consensus.servers().iter().any(|server| server.node == "s4"))
         };
         if self.run_until(WAIT, is_in) {
@@ -73,14 +74,14 @@ impl World {
         self.crash(4, false);
         self.hosts[4].set_level(1);
         self.boot(4);
-        if self.run_until(PATIENCE, is_in) { Ok(()) } else { Err("level: an upgraded server is not added".to_owned()) }
+        if self.run_until(TIMEOUT, is_in) { Ok(()) } else { Err("level: an upgraded server is not added".to_owned()) }
     }
 
     /// Submits a command to a server and returns the result.
-    fn ask(&mut self, place: usize, command: Command) -> Result<Result<(), String>, String> {
+    fn submit_command(&mut self, place: usize, command: Command) -> Result<Result<(), String>, String> {
         let answer = Arc::<Mutex<Option<Result<(), String>>>>::default();
         let life = self.hosts[place].life.as_ref().ok_or("it is down")?;
-        let server = life.look(|agent| agent.server().cloned()).flatten().ok_or("it is no server")?;
+        let server = life.with_agent(|agent| agent.server().cloned()).flatten().ok_or("it is no server")?;
         let answered = Arc::clone(&answer);
         life.spawn(async move {
             let outcome = server.write(command).await.map(drop).map_err(|error| error.to_string());
@@ -88,7 +89,7 @@ impl World {
         });
         let take = || answer.lock().unwrap_or_else(PoisonError::into_inner).take();
         let mut outcome = None;
-        self.run_until(PATIENCE, |_| {
+        self.run_until(TIMEOUT, |_| {
             outcome = take();
             outcome.is_some()
         });

@@ -11,9 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::clients::ask;
+use super::clients::request_with_timeout;
 use super::hosts::Host;
-use super::scene::Scene;
+use super::scene::ClientContext;
 use super::{Plan, World};
 use crate::client::Response;
 use crate::world::Report;
@@ -53,7 +53,7 @@ struct Observations {
 
 #[derive(Clone)]
 struct Workload {
-    scene: Scene,
+    scene: ClientContext,
     observations: Arc<Mutex<Observations>>,
 }
 
@@ -64,10 +64,10 @@ struct Workload {
 pub fn run(seed: u64) -> Report {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: SERVERS, clients: 1, ..Plan::of(seed) });
-    world.hosts.iter_mut().for_each(Host::control_access);
-    if world.gather() {
+    world.hosts.iter_mut().for_each(Host::enable_acls);
+    if world.boot_cluster() {
         let verdict = world.watch_through_faults();
-        world.scene.judge(verdict);
+        world.scene.record_violation(verdict);
     }
     world.report()
 }
@@ -89,7 +89,7 @@ impl World {
         }
         self.people.block_on(operator).expect("the operator does not panic");
         let metrics =
-            self.hosts[SERVERS].life.as_ref().and_then(|life| life.look(|agent| agent.metrics().prometheus(&[])));
+            self.hosts[SERVERS].life.as_ref().and_then(|life| life.with_agent(|agent| agent.metrics().prometheus(&[])));
         let is_used = |line: &str| line.strip_prefix("consul_view_hits ").is_some_and(|count| count != "0");
         if !metrics.is_some_and(|metrics| metrics.lines().any(is_used)) {
             return Err("views: no view answered a query".to_owned());
@@ -101,7 +101,7 @@ impl World {
 
     /// Crashes or freezes the leader until another server leads. A follower may crash as well, so that subscriptions move.
     fn replace_leader(&mut self) {
-        let leader = (0..SERVERS).find(|place| self.scene.leads(*place)).unwrap_or_default();
+        let leader = (0..SERVERS).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
         if self.random.below(2) == 0 {
             let follower = (leader + 1 + self.scene.below(SERVERS - 1)) % SERVERS;
             self.crash(follower, false);
@@ -112,7 +112,8 @@ impl World {
             0 => self.hosts[leader].stop(&self.ground, LIMIT, true),
             _ => self.crash(leader, false),
         }
-        let has_successor = |world: &mut World| (0..SERVERS).any(|place| place != leader && world.scene.leads(place));
+        let has_successor =
+            |world: &mut World| (0..SERVERS).any(|place| place != leader && world.scene.believes_is_leader(place));
         self.run_until(Duration::from_secs(10), has_successor);
         self.heal();
     }
@@ -162,11 +163,11 @@ impl Workload {
     /// Repeats a request at the leader until the status is not a server error.
     async fn send(&self, token: &str, method: &str, path: &str, body: impl Into<Bytes> + Clone) -> Response {
         loop {
-            let leaders: Vec<usize> = (0..SERVERS).filter(|place| self.scene.leads(*place)).collect();
+            let leaders: Vec<usize> = (0..SERVERS).filter(|place| self.scene.believes_is_leader(*place)).collect();
             if !leaders.is_empty() {
                 let mut client =
                     self.scene.client("operator", leaders[self.scene.below(leaders.len())]).with_token(token);
-                match ask(&mut client, method, path, body.clone(), Duration::from_millis(500)).await {
+                match request_with_timeout(&mut client, method, path, body.clone(), Duration::from_millis(500)).await {
                     Some(response) if response.status < 500 || is_duplicate(&response) => return response,
                     _ => {}
                 }
@@ -264,12 +265,15 @@ impl Workload {
         let (token, path) = QUERIES[query];
         let (mut client, mut index) = (self.scene.client("watcher", SERVERS).with_token(token), 1);
         loop {
-            match ask(&mut client, "GET", &format!("{path}{mode}&index={index}&wait=3s"), "", LIMIT).await {
+            match request_with_timeout(&mut client, "GET", &format!("{path}{mode}&index={index}&wait=3s"), "", LIMIT)
+                .await
+            {
                 Some(response) if response.status == 200 => {
                     let next = response.index.unwrap_or_default();
                     if next < index {
-                        self.scene
-                            .judge(Err(format!("views: the index of watcher {watcher} fell from {index} to {next}")));
+                        self.scene.record_violation(Err(format!(
+                            "views: the index of watcher {watcher} fell from {index} to {next}"
+                        )));
                     }
                     index = next;
                     let mut observations = self.observations();

@@ -3,13 +3,13 @@
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::Scene;
+use super::ClientContext;
 
 /// The name of the durability record that holds the instance's status. It has no value while deregistered.
 const RECORD: &str = "catalog web";
 
 /// Runs until `writes_end`. Only one instance may run, because each record has a single writer.
-pub async fn run(scene: Scene) {
+pub async fn run(scene: ClientContext) {
     let mut client = scene.client("catalog");
     while Instant::now() < scene.writes_end {
         let known = scene.oracle.checks().durability.known(RECORD).map(|status| status.map(str::to_owned));
@@ -45,12 +45,12 @@ pub async fn run(scene: Scene) {
 }
 
 /// Reads the instance's status and checks it against the acknowledged writes.
-pub async fn read(scene: &Scene, client: &mut crate::client::Client) {
+pub async fn read(scene: &ClientContext, client: &mut crate::client::Client) {
     let response = scene.read(client, "/v1/health/service/web", "").await;
     let Some(response) = response.ok().filter(|response| response.status == 200) else { return };
     let json = response.json();
     let status = json[0]["Checks"].as_array().and_then(|checks| checks.iter().find(|check| check["CheckID"] == "web1"));
     let status = status.and_then(|check| check["Status"].as_str());
     let verdict = scene.oracle.checks().durability.read(RECORD, status);
-    scene.oracle.judge(verdict);
+    scene.oracle.record_violation(verdict);
 }

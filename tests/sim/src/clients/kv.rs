@@ -7,14 +7,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::Scene;
+use super::ClientContext;
 use crate::client::{Client, Response};
 
 /// The number of keys under one prefix.
 const KEYS: u64 = 5;
 
 /// Runs until `writes_end`.
-pub async fn run(scene: Scene, number: u64) {
+pub async fn run(scene: ClientContext, number: u64) {
     let mut user = User { client: scene.client(&format!("kv{number}")), scene, number, generation: 0, values: 0 };
     while tokio::time::Instant::now() < user.scene.writes_end {
         let known = match user.scene.random.below(10) {
@@ -34,7 +34,7 @@ pub async fn run(scene: Scene, number: u64) {
 
 struct User {
     client: Client,
-    scene: Scene,
+    scene: ClientContext,
     number: u64,
     generation: u64,
     values: u64,
@@ -70,7 +70,7 @@ impl User {
     async fn put(&mut self) -> Option<()> {
         let (key, value) = (self.key(), self.value());
         let written = self.write(&key, "", &value).await?;
-        self.scene.oracle.judge(expect(written, || format!("kv: a put of {key} was refused")));
+        self.scene.oracle.record_violation(expect(written, || format!("kv: a put of {key} was refused")));
         Some(())
     }
 
@@ -81,7 +81,9 @@ impl User {
         let right = self.scene.random.happens(600);
         let index = if right { index } else { index + 1_000_000 };
         let written = self.write(&key, &format!("?cas={index}"), &value).await?;
-        self.scene.oracle.judge(expect(written == right, || format!("kv: cas={index} of {key} answered {written}")));
+        self.scene
+            .oracle
+            .record_violation(expect(written == right, || format!("kv: cas={index} of {key} answered {written}")));
         Some(())
     }
 
@@ -119,7 +121,7 @@ impl User {
         if let Some(response) = self.read(&format!("/v1/kv/{key}"), mode).await {
             let found = value(&response.json()[0]);
             let verdict = self.scene.oracle.checks().durability.read(&key, found.as_deref());
-            self.scene.oracle.judge(verdict);
+            self.scene.oracle.record_violation(verdict);
         }
         Some(())
     }
@@ -134,7 +136,7 @@ impl User {
             for key in keys {
                 let entry = listed.iter().find(|entry| entry["Key"] == *key);
                 let verdict = self.scene.oracle.checks().durability.read(&key, entry.and_then(value).as_deref());
-                self.scene.oracle.judge(verdict);
+                self.scene.oracle.record_violation(verdict);
             }
         }
         Some(())

@@ -2,16 +2,16 @@
 
 use tokio::time::Instant;
 
-use super::Scene;
+use super::ClientContext;
 use super::session::{TTL, create, renew};
 use crate::client::Client;
-use crate::invariants::ttl::Left;
+use crate::invariants::ttl::TrackedSession;
 
 /// The key of the contended lock.
 const LOCK: &str = "lock/one";
 
 /// Competes for the lock until the run ends.
-pub async fn run(scene: Scene, number: u64) {
+pub async fn run(scene: ClientContext, number: u64) {
     let mut client = scene.client(&format!("lock{number}"));
     while Instant::now() < scene.ends {
         if let Some(mut left) = create(&scene, &mut client).await {
@@ -22,7 +22,7 @@ pub async fn run(scene: Scene, number: u64) {
 }
 
 /// Makes up to 10 attempts with one session, then destroys the session.
-async fn compete(scene: &Scene, client: &mut Client, left: &mut Left) {
+async fn compete(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) {
     for _ in 0..10 {
         if Instant::now() > scene.ends {
             return;
@@ -34,12 +34,12 @@ async fn compete(scene: &Scene, client: &mut Client, left: &mut Left) {
                 let alive_until = left.renewed_from + TTL;
                 let verdict =
                     scene.oracle.checks().lock.granted(LOCK, &left.session, sent_at, Instant::now(), alive_until);
-                scene.oracle.judge(verdict);
+                scene.oracle.record_violation(verdict);
                 if !hold(scene, client, left).await {
                     return;
                 }
             }
-            Some(_) => renew_certainly(scene, client, left).await,
+            Some(_) => renew_and_record(scene, client, left).await,
             // The request failed, its outcome is unknown, or the session is gone. The client must not assume that it
             // holds the lock.
             None => break,
@@ -50,10 +50,10 @@ async fn compete(scene: &Scene, client: &mut Client, left: &mut Left) {
 }
 
 /// Holds the lock for a while. Returns whether the session is still usable.
-async fn hold(scene: &Scene, client: &mut Client, left: &mut Left) -> bool {
+async fn hold(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) -> bool {
     for _ in 0..scene.random.below(4) {
         scene.pause(100, 2_000).await;
-        renew_certainly(scene, client, left).await;
+        renew_and_record(scene, client, left).await;
     }
     match scene.random.below(4) {
         // Simulate a client crash: the lock stays held until the session expires.
@@ -70,13 +70,13 @@ async fn hold(scene: &Scene, client: &mut Client, left: &mut Left) -> bool {
     }
 }
 
-async fn renew_certainly(scene: &Scene, client: &mut Client, left: &mut Left) {
+async fn renew_and_record(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) {
     if renew(scene, client, left).await {
         scene.oracle.checks().lock.renewed(&left.session, left.renewed_from + TTL);
     }
 }
 
-async fn end(scene: &Scene, client: &mut Client, left: &Left) {
+async fn end(scene: &ClientContext, client: &mut Client, left: &TrackedSession) {
     scene.oracle.checks().lock.ends(&left.session);
     // If the request fails, the session expires on its own.
     let _ = scene.write(client, &format!("/v1/session/destroy/{}", left.session), "").await;

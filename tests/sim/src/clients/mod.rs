@@ -21,7 +21,7 @@ use crate::trace::Trace;
 
 /// The context shared by all clients.
 #[derive(Clone)]
-pub struct Scene {
+pub struct ClientContext {
     /// The random number generator.
     pub random: SimRandom,
     /// The network to the agent.
@@ -38,7 +38,7 @@ pub struct Scene {
     pub ends: Instant,
 }
 
-impl Scene {
+impl ClientContext {
     /// Returns a new client for the agent.
     pub fn client(&self, name: &str) -> Client {
         Client::new(name, self.agent, Arc::new(self.network.clone()), &self.trace)
@@ -58,7 +58,7 @@ impl Scene {
         let response = client.request("GET", &format!("{query}{parameters}"), "").await?;
         if matches!(response.status, 200 | 404) {
             let verdict = self.oracle.checks().index.answered(query, floor, response.index);
-            self.oracle.judge(verdict);
+            self.oracle.record_violation(verdict);
         }
         Ok(response)
     }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::Scene;
+use super::ClientContext;
 use crate::client::Client;
-use crate::invariants::ttl::Left;
+use crate::invariants::ttl::TrackedSession;
 
 /// The shortest TTL Consul allows.
 pub const TTL: Duration = Duration::from_secs(10);
 
 /// Creates a session, acquires a key, renews a few times, then watches the session expire.
-pub async fn run(scene: Scene, number: u64) {
+pub async fn run(scene: ClientContext, number: u64) {
     let mut client = scene.client(&format!("session{number}"));
     let key = format!("session/{number}");
     while Instant::now() < scene.writes_end {
@@ -27,21 +27,26 @@ pub async fn run(scene: Scene, number: u64) {
             scene.pause(100, 3_000).await;
             renew(&scene, &mut client, &mut left).await;
         }
-        watch_it_end(&scene, &mut client, &left, held.then_some(key.as_str())).await;
+        wait_for_expiry(&scene, &mut client, &left, held.then_some(key.as_str())).await;
     }
 }
 
 /// Creates a session. Returns `None` unless the creation is acknowledged.
-pub(super) async fn create(scene: &Scene, client: &mut Client) -> Option<Left> {
+pub(super) async fn create(scene: &ClientContext, client: &mut Client) -> Option<TrackedSession> {
     let renewed_from = Instant::now();
     let body = json!({ "TTL": "10s", "LockDelay": "1s" }).to_string();
     let answer = scene.write(client, "/v1/session/create", &body).await?;
     let answer: serde_json::Value = serde_json::from_str(&answer).ok()?;
-    Some(Left { session: answer["ID"].as_str()?.to_owned(), ttl: TTL, renewed_from, renewed_by: Instant::now() })
+    Some(TrackedSession {
+        session: answer["ID"].as_str()?.to_owned(),
+        ttl: TTL,
+        renewed_from,
+        renewed_by: Instant::now(),
+    })
 }
 
 /// Renews the session. Returns whether that was acknowledged; an unacknowledged renewal may still have applied.
-pub(super) async fn renew(scene: &Scene, client: &mut Client, left: &mut Left) -> bool {
+pub(super) async fn renew(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) -> bool {
     let sent_at = Instant::now();
     let renewed = scene.write(client, &format!("/v1/session/renew/{}", left.session), "").await.is_some();
     if renewed {
@@ -51,7 +56,7 @@ pub(super) async fn renew(scene: &Scene, client: &mut Client, left: &mut Left) -
     renewed
 }
 
-async fn watch_it_end(scene: &Scene, client: &mut Client, left: &Left, key: Option<&str>) {
+async fn wait_for_expiry(scene: &ClientContext, client: &mut Client, left: &TrackedSession, key: Option<&str>) {
     while Instant::now() < scene.ends {
         let sent_at = Instant::now();
         let info = client.request("GET", &format!("/v1/session/info/{}", left.session), "").await;
@@ -60,7 +65,7 @@ async fn watch_it_end(scene: &Scene, client: &mut Client, left: &Left, key: Opti
             continue;
         };
         let exists = info.json().as_array().is_some_and(|found| !found.is_empty());
-        judge(scene, left, sent_at, exists);
+        check_ttl(scene, left, sent_at, exists);
         if !exists {
             return check_released(scene, client, left, key).await;
         }
@@ -68,17 +73,17 @@ async fn watch_it_end(scene: &Scene, client: &mut Client, left: &Left, key: Opti
     }
 }
 
-fn judge(scene: &Scene, left: &Left, sent_at: Instant, exists: bool) {
+fn check_ttl(scene: &ClientContext, left: &TrackedSession, sent_at: Instant, exists: bool) {
     let checks = scene.oracle.checks();
-    let verdict = checks.ttl.looked(left, checks.booted, sent_at, Instant::now(), exists);
+    let verdict = checks.ttl.check_lookup(left, checks.booted, sent_at, Instant::now(), exists);
     drop(checks);
-    scene.oracle.judge(verdict);
+    scene.oracle.record_violation(verdict);
 }
 
-async fn check_released(scene: &Scene, client: &mut Client, left: &Left, key: Option<&str>) {
+async fn check_released(scene: &ClientContext, client: &mut Client, left: &TrackedSession, key: Option<&str>) {
     let Some(key) = key else { return };
     let Ok(response) = client.request("GET", &format!("/v1/kv/{key}"), "").await else { return };
     if response.json()[0]["Session"] == *left.session {
-        scene.oracle.judge(Err(format!("ttl: session {} has ended and still holds {key}", left.session)));
+        scene.oracle.record_violation(Err(format!("ttl: session {} has ended and still holds {key}", left.session)));
     }
 }

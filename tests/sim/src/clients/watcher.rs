@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Scene;
-use crate::invariants::wake::Slept;
+use super::ClientContext;
+use crate::invariants::wake::BlockingQuery;
 
 /// The target of a watcher's queries.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ pub const QUIET: [Subject; 3] = [
 ];
 
 /// Changes the watched key at random intervals.
-pub async fn write(scene: Scene) {
+pub async fn write(scene: ClientContext) {
     let mut client = scene.client("changer");
     let mut number = 0;
     while Instant::now() < scene.writes_end {
@@ -46,7 +46,7 @@ pub async fn write(scene: Scene) {
 }
 
 /// Repeats blocking queries on `subject`. `quiet` means that it never changes.
-pub async fn watch(scene: Scene, number: u64, subject: Subject, quiet: bool) {
+pub async fn watch(scene: ClientContext, number: u64, subject: Subject, quiet: bool) {
     let mut client = scene.client(&format!("watch{number}"));
     let mut known: Option<(u64, Instant)> = None;
     while Instant::now() < scene.ends {
@@ -63,7 +63,7 @@ pub async fn watch(scene: Scene, number: u64, subject: Subject, quiet: bool) {
             Ok(response) if matches!(response.status, 200 | 404) => {
                 if let Some((_, known_at)) = known {
                     let wait = Duration::from_millis(u64::try_from(wait.as_millis()).expect("seconds"));
-                    judge(&scene, &Slept { subject: subject.name, known_at, sent_at, wait }, now, quiet);
+                    check_wakeup(&scene, &BlockingQuery { subject: subject.name, known_at, sent_at, wait }, now, quiet);
                 }
                 known = response.index.map(|index| (index, now));
             }
@@ -73,15 +73,15 @@ pub async fn watch(scene: Scene, number: u64, subject: Subject, quiet: bool) {
     }
 }
 
-fn judge(scene: &Scene, query: &Slept<'_>, now: Instant, quiet: bool) {
+fn check_wakeup(scene: &ClientContext, query: &BlockingQuery<'_>, now: Instant, quiet: bool) {
     let checks = scene.oracle.checks();
     let verdict = if quiet { checks.wake.returned_untouched(query, now) } else { checks.wake.returned(query, now) };
     drop(checks);
-    scene.oracle.judge(verdict);
+    scene.oracle.record_violation(verdict);
 }
 
 /// Starts blocking queries and disconnects while they are pending.
-pub async fn leave(scene: Scene) {
+pub async fn abandon_queries(scene: ClientContext) {
     while Instant::now() < scene.ends {
         let mut client = scene.client("leaver");
         let patience = Duration::from_millis(scene.random.below(1_500));

@@ -10,11 +10,11 @@ use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, Reply, State};
 use agent_core::watch::Topic;
 use agent_raft::{Change, ReadMode, WriteError};
-use linear::{Answered, Asked, Call, Key};
+use linear::{Call, Key, KeyOperation, KeyResponse};
 use tokio::time::{Instant, timeout};
 
-use super::Scene;
-use super::servers::Life;
+use super::ClientContext;
+use super::servers::ServerProcess;
 
 /// The keys shared by all KV clients.
 pub const KEYS: [&str; 3] = ["x", "y", "z"];
@@ -23,7 +23,7 @@ pub const KEYS: [&str; 3] = ["x", "y", "z"];
 pub const SESSIONS: u8 = 3;
 
 /// The client request timeout.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Returns the ID of a session.
 pub fn session(number: u8) -> String {
@@ -35,7 +35,7 @@ fn session_number(id: &str) -> Option<u8> {
 }
 
 /// Returns a key's state and its modify index.
-fn look(state: &State, key: &str) -> (Key, u64) {
+fn key_state(state: &State, key: &str) -> (Key, u64) {
     match state.kv.get(key) {
         Some(entry) => {
             let value = std::str::from_utf8(&entry.value).ok().and_then(|value| value.parse().ok());
@@ -50,7 +50,7 @@ fn write_of(key: &str, value: u64) -> KvWrite {
 }
 
 /// Reads and writes the shared keys.
-pub async fn keys(scene: Scene, number: u64) {
+pub async fn keys(scene: ClientContext, number: u64) {
     let mut seen = [(None, 0); KEYS.len()];
     while Instant::now() < scene.writes_end {
         scene.pause(2, 60).await;
@@ -61,15 +61,17 @@ pub async fn keys(scene: Scene, number: u64) {
         let session_of = u8::try_from(scene.random.below(u64::from(SESSIONS))).expect("a small number");
         let write = write_of(key, value);
         let (asked, op) = match scene.random.below(100) {
-            0..50 => (Asked::Get, None),
-            50..70 => (Asked::Put(value), Some(KvOp::Set(write))),
+            0..50 => (KeyOperation::Get, None),
+            50..70 => (KeyOperation::Put(value), Some(KvOp::Set(write))),
             70..84 => {
                 let (expected, index) = seen[place];
-                (Asked::Cas(expected, value), Some(KvOp::Cas { write, index }))
+                (KeyOperation::Cas(expected, value), Some(KvOp::Cas { write, index }))
             }
-            84..91 => (Asked::Lock(session_of, value), Some(KvOp::Lock { write, session: session(session_of) })),
-            91..97 => (Asked::Unlock(session_of, value), Some(KvOp::Unlock { write, session: session(session_of) })),
-            _ => (Asked::Delete, Some(KvOp::Delete { key: key.to_owned() })),
+            84..91 => (KeyOperation::Lock(session_of, value), Some(KvOp::Lock { write, session: session(session_of) })),
+            91..97 => {
+                (KeyOperation::Unlock(session_of, value), Some(KvOp::Unlock { write, session: session(session_of) }))
+            }
+            _ => (KeyOperation::Delete, Some(KvOp::Delete { key: key.to_owned() })),
         };
         let call = scene.checks().histories.called(key, asked);
         match op {
@@ -77,7 +79,7 @@ pub async fn keys(scene: Scene, number: u64) {
                 if let Some(read) = get(&scene, &id, &life, key).await {
                     scene.trace.note(format_args!("client {number} at {id} read {key} {read:?}"));
                     seen[place] = (read.0.value, read.1);
-                    scene.checks().histories.answered(&call, Answered::Read(read.0));
+                    scene.checks().histories.answered(&call, KeyResponse::Read(read.0));
                 }
             }
             Some(op) => put(&scene, &life, op, &call, number).await,
@@ -86,27 +88,27 @@ pub async fn keys(scene: Scene, number: u64) {
 }
 
 /// A linearizable read.
-async fn get(scene: &Scene, id: &str, life: &Life, key: &str) -> Option<(Key, u64)> {
+async fn get(scene: &ClientContext, id: &str, life: &ServerProcess, key: &str) -> Option<(Key, u64)> {
     let mode = if scene.random.happens(300) { ReadMode::Quorum } else { ReadMode::Lease };
     let floor = scene.checks().index.floor(id);
     let believes_itself = scene.plan.bugs.stale_leader_reads && life.consensus.leadership().is_self;
     if !believes_itself {
-        timeout(PATIENCE, life.gone.unless(life.consensus.barrier(mode))).await.ok()??.ok()?;
+        timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.barrier(mode))).await.ok()??.ok()?;
     }
     let state = life.store.snapshot();
     let verdict = scene.checks().index.answered(id, floor, Some(state.index));
-    scene.judge(verdict);
-    Some(look(&state, key))
+    scene.record_violation(verdict);
+    Some(key_state(&state, key))
 }
 
-async fn put(scene: &Scene, life: &Life, op: KvOp, call: &Call, number: u64) {
-    let answer = timeout(PATIENCE, life.gone.unless(life.consensus.write(Command::Kv(op)))).await;
+async fn put(scene: &ClientContext, life: &ServerProcess, op: KvOp, call: &Call, number: u64) {
+    let answer = timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.write(Command::Kv(op)))).await;
     scene.trace.note(format_args!("client {number} {answer:?}"));
     let mut checks = scene.checks();
     match answer {
         Ok(Some(Ok(applied))) => match applied.reply {
-            Reply::Done => checks.histories.answered(call, Answered::Done(true)),
-            Reply::Bool(done) => checks.histories.answered(call, Answered::Done(done)),
+            Reply::Done => checks.histories.answered(call, KeyResponse::Done(true)),
+            Reply::Bool(done) => checks.histories.answered(call, KeyResponse::Done(done)),
             other => checks.broken.push(format!("a write answered {other:?}")),
         },
         Ok(Some(Err(WriteError::NoLeader | WriteError::Rejected(_)))) => checks.histories.refused(call),
@@ -115,7 +117,7 @@ async fn put(scene: &Scene, life: &Life, op: KvOp, call: &Call, number: u64) {
 }
 
 /// Writes each of its own records once, and tracks which writes were acknowledged.
-pub async fn ledger(scene: Scene, number: u64) {
+pub async fn ledger(scene: ClientContext, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 200).await;
         if Instant::now() > scene.writes_end {
@@ -125,7 +127,7 @@ pub async fn ledger(scene: Scene, number: u64) {
         let key = format!("ledger/{number}/{page}");
         scene.checks().durability.began(&key, Some("1"));
         let write = Command::Kv(KvOp::Set(write_of(&key, 1)));
-        let answer = timeout(PATIENCE, life.gone.unless(life.consensus.write(write))).await;
+        let answer = timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.write(write))).await;
         scene.trace.note(format_args!("ledger {number} {answer:?}"));
         match answer {
             Ok(Some(Ok(_))) => scene.checks().durability.acknowledged(&key, Some("1")),
@@ -136,43 +138,43 @@ pub async fn ledger(scene: Scene, number: u64) {
 }
 
 /// Watches a key on a random server, as a blocking query does, and switches servers on a crash or timeout.
-pub async fn watcher(scene: Scene, key: &'static str) {
+pub async fn watcher(scene: ClientContext, key: &'static str) {
     while Instant::now() < scene.ends {
         let Some((id, life)) = scene.servers.any() else {
             scene.pause(50, 50).await;
             continue;
         };
-        let woken = life.gone.unless(watch(&scene, &life, key));
+        let woken = life.gone.run_until_crashed(watch(&scene, &life, key));
         drop(timeout(Duration::from_secs(2), woken).await);
         scene.checks().asleep.retain(|asleep| asleep.server != id || asleep.key != key);
     }
 }
 
-async fn watch(scene: &Scene, life: &Life, key: &'static str) {
+async fn watch(scene: &ClientContext, life: &ServerProcess, key: &'static str) {
     let topics = [Topic::KvKey(key.to_owned())];
     let mut seen = 0;
     loop {
         let (index, watch) = if scene.plan.bugs.late_subscriptions {
             // The injected bug: a change between the read and the subscription is lost.
-            let index = look(&life.store.snapshot(), key).1;
+            let index = key_state(&life.store.snapshot(), key).1;
             tokio::time::sleep(Duration::from_millis(3)).await;
             (index, life.store.watch(&topics))
         } else {
             let watch = life.store.watch(&topics);
-            (look(&life.store.snapshot(), key).1, watch)
+            (key_state(&life.store.snapshot(), key).1, watch)
         };
         if index != seen {
             seen = index;
             continue;
         }
-        let sleeper = scene.sleeps(life, key, seen);
+        let sleeper = scene.register_query(life, key, seen);
         watch.await;
-        scene.wakes(sleeper);
+        scene.unregister_query(sleeper);
     }
 }
 
 /// A watcher that is blocked until its key changes.
-pub struct Asleep {
+pub struct PendingQuery {
     /// The ID of this wait.
     pub number: u64,
     /// The ID of the server.
@@ -187,10 +189,10 @@ pub struct Asleep {
     pub overdue_since: Option<Instant>,
 }
 
-impl Asleep {
+impl PendingQuery {
     /// Returns whether the watcher has missed a change for longer than a wake-up can take.
-    pub fn oversleeps(&mut self) -> bool {
-        if look(&self.store.snapshot(), self.key).1 == self.seen {
+    pub fn is_overdue(&mut self) -> bool {
+        if key_state(&self.store.snapshot(), self.key).1 == self.seen {
             self.overdue_since = None;
             return false;
         }
@@ -200,7 +202,7 @@ impl Asleep {
 }
 
 /// Transfers leadership and changes the membership at random.
-pub async fn operator(scene: Scene) {
+pub async fn operator(scene: ClientContext) {
     let ids = scene.servers.ids();
     while Instant::now() < scene.writes_end {
         scene.pause(300, 2_000).await;
@@ -213,7 +215,7 @@ pub async fn operator(scene: Scene) {
             15..17 if ids.len() > 3 => Change::Remove(id),
             _ => Change::Add(super::Servers::server(&id)),
         };
-        let answer = timeout(PATIENCE, life.gone.unless(life.consensus.change(&change))).await;
+        let answer = timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.change(&change))).await;
         scene.trace.note(format_args!("operator at {at}: {change:?} {answer:?}"));
     }
 }

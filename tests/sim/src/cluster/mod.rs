@@ -19,10 +19,10 @@ use linear::Histories;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use self::clients::{Asleep, KEYS, SESSIONS};
-use self::servers::Life;
+use self::clients::{KEYS, PendingQuery, SESSIONS};
+use self::servers::ServerProcess;
 pub use self::servers::Servers;
-use self::wires::{Weather, Wires};
+use self::wires::{NetworkConditions, RaftNetwork};
 use crate::disk::Speed;
 use crate::invariants::durability::Durability;
 use crate::invariants::index::IndexOrder;
@@ -63,11 +63,11 @@ impl Plan {
 }
 
 /// The timeout for a healed cluster to accept a write, and again for all servers to converge.
-const CONVERGE: Duration = Duration::from_secs(15);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state shared by all tasks of a run. Cheap to clone.
 #[derive(Clone)]
-pub struct Scene {
+pub struct ClientContext {
     /// The parameters of the run.
     pub plan: Plan,
     /// The seeded random number generator.
@@ -75,7 +75,7 @@ pub struct Scene {
     /// The event trace.
     pub trace: Trace,
     /// The network.
-    pub wires: Wires,
+    pub wires: RaftNetwork,
     /// The servers.
     pub servers: Servers,
     /// The time at which clients stop writing.
@@ -99,21 +99,21 @@ pub struct Checks {
     /// Histories of keys are linearizable.
     pub histories: Histories,
     /// The pending blocking queries, which must not miss a change.
-    pub asleep: Vec<Asleep>,
+    pub asleep: Vec<PendingQuery>,
     /// The violations found.
     pub broken: Vec<String>,
     values: u64,
 }
 
-impl Scene {
+impl ClientContext {
     fn new(seed: u64, plan: Plan) -> Self {
         let random = SimRandom::new(seed);
         let trace = Trace::new();
-        let wires = Wires::new(random.clone(), trace.clone());
+        let wires = RaftNetwork::new(random.clone(), trace.clone());
         let servers = Servers::new(plan.servers, &random, &wires, &trace, plan.bugs.lying_disks);
         let now = Instant::now();
         let checks = Arc::default();
-        Scene { plan, random, trace, wires, servers, writes_end: now, ends: now, checks }
+        ClientContext { plan, random, trace, wires, servers, writes_end: now, ends: now, checks }
     }
 
     /// Locks the invariant checkers.
@@ -122,7 +122,7 @@ impl Scene {
     }
 
     /// Records a violation if `verdict` is an error.
-    pub fn judge(&self, verdict: Result<(), String>) {
+    pub fn record_violation(&self, verdict: Result<(), String>) {
         if let Err(broken) = verdict {
             self.trace.note(format_args!("BROKEN {broken}"));
             self.checks().broken.push(broken);
@@ -142,16 +142,16 @@ impl Scene {
     }
 
     /// Registers a blocked watcher, and returns the ID of its wait.
-    pub fn sleeps(&self, life: &Life, key: &'static str, seen: u64) -> u64 {
+    pub fn register_query(&self, life: &ServerProcess, key: &'static str, seen: u64) -> u64 {
         let number = self.next_value();
         let server = life.id.clone();
-        let asleep = Asleep { number, server, key, seen, store: life.store.clone(), overdue_since: None };
+        let asleep = PendingQuery { number, server, key, seen, store: life.store.clone(), overdue_since: None };
         self.checks().asleep.push(asleep);
         number
     }
 
     /// Unregisters a watcher that has woken up.
-    pub fn wakes(&self, number: u64) {
+    pub fn unregister_query(&self, number: u64) {
         self.checks().asleep.retain(|asleep| asleep.number != number);
     }
 }
@@ -162,7 +162,7 @@ impl Scene {
 /// If a client panics, or if the cluster fails to form before any fault is injected.
 pub async fn run(seed: u64, plan: Plan) -> Report {
     agent_raft::runtime::seed(seed);
-    let mut scene = Scene::new(seed, plan);
+    let mut scene = ClientContext::new(seed, plan);
     form(&scene).await;
     scene.writes_end = Instant::now() + plan.chaos;
     scene.ends = scene.writes_end + Duration::from_secs(1);
@@ -179,7 +179,7 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     }
     converge(&scene).await;
     let verdict = scene.checks().histories.check();
-    scene.judge(verdict);
+    scene.record_violation(verdict);
     scene.servers.ids().iter().for_each(|id| scene.servers.crash(id));
     let (operations, leaders) = {
         let checks = scene.checks();
@@ -187,12 +187,12 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     };
     scene.trace.note(format_args!("{operations} operations were answered, {leaders} terms had a leader"));
     let mut broken = scene.checks().broken.clone();
-    broken.append(&mut scene.servers.unreadable());
+    broken.append(&mut scene.servers.startup_errors());
     Report { digest: scene.trace.digest(), broken, tail: scene.trace.tail() }
 }
 
 /// Starts all servers, forms the cluster, and creates the node and sessions that the clients need.
-async fn form(scene: &Scene) {
+async fn form(scene: &ClientContext) {
     let ids = scene.servers.ids();
     for id in &ids {
         scene.servers.boot(id).await;
@@ -210,7 +210,7 @@ async fn form(scene: &Scene) {
         commands.push(Command::SessionCreate(Box::new(session)));
     }
     for command in commands {
-        let formed = Instant::now() + CONVERGE;
+        let formed = Instant::now() + CONVERGENCE_TIMEOUT;
         while let Err(error) = life.consensus.write(command.clone()).await {
             assert!(Instant::now() < formed, "the cluster does not form: {error}");
         }
@@ -219,8 +219,8 @@ async fn form(scene: &Scene) {
 }
 
 /// Injects faults for the duration in the plan.
-async fn chaos(scene: &Scene) {
-    let Scene { random, wires, servers, .. } = scene;
+async fn chaos(scene: &ClientContext) {
+    let ClientContext { random, wires, servers, .. } = scene;
     let ids = servers.ids();
     let any = || ids[usize::try_from(random.below(ids.len() as u64)).expect("a small number")].clone();
     while Instant::now() < scene.writes_end {
@@ -244,7 +244,7 @@ async fn chaos(scene: &Scene) {
                 wires.cut(&ids, |from, to| side_of(from) != side_of(to));
             }
             10..14 => wires.pause(&id, Duration::from_millis(random.below(3_000))),
-            14 => wires.set_weather(Weather::ROUGH),
+            14 => wires.set_conditions(NetworkConditions::ROUGH),
             15 => servers.set_speed(&id, Speed::SLOW),
             16 => servers.set_speed(&id, Speed::FAST),
             _ => {
@@ -263,14 +263,14 @@ async fn chaos(scene: &Scene) {
 }
 
 /// Returns the leader 50% of the time, and otherwise `other`.
-fn leader_or(scene: &Scene, other: String) -> String {
+fn leader_or(scene: &ClientContext, other: String) -> String {
     let up = scene.servers.up();
     let leader = up.into_iter().find(|(_, life)| life.consensus.leadership().is_self);
     leader.filter(|_| scene.random.happens(500)).map_or(other, |(id, _)| id)
 }
 
 /// Removes all faults and starts all stopped servers.
-async fn heal(scene: &Scene) {
+async fn heal(scene: &ClientContext) {
     scene.trace.note(format_args!("healed"));
     scene.wires.heal();
     for id in scene.servers.ids() {
@@ -280,67 +280,68 @@ async fn heal(scene: &Scene) {
 }
 
 /// Periodically checks the invariants on all running servers.
-async fn observe(scene: Scene) {
+async fn observe(scene: ClientContext) {
     while Instant::now() < scene.ends {
         tokio::time::sleep(Duration::from_millis(10)).await;
         for (id, life) in scene.servers.up() {
             let leadership = life.consensus.leadership();
             if leadership.is_self {
                 let verdict = scene.checks().leaders.saw(leadership.term, &id);
-                scene.judge(verdict);
+                scene.record_violation(verdict);
             }
             if scene.random.happens(100) {
-                look_at(&scene, &id, &life.store.snapshot());
+                check_state_digest(&scene, &id, &life.store.snapshot());
             }
         }
         let oversleep = {
             let mut checks = scene.checks();
-            let late = checks.asleep.iter_mut().position(Asleep::oversleeps);
+            let late = checks.asleep.iter_mut().position(PendingQuery::is_overdue);
             late.map(|place| checks.asleep.remove(place))
         };
-        if let Some(Asleep { server, key, seen, .. }) = oversleep {
-            scene.judge(Err(format!("wake: a query on {server} sleeps past a change of {key} after {seen}")));
+        if let Some(PendingQuery { server, key, seen, .. }) = oversleep {
+            scene
+                .record_violation(Err(format!("wake: a query on {server} sleeps past a change of {key} after {seen}")));
         }
     }
 }
 
-fn look_at(scene: &Scene, id: &str, state: &State) {
+fn check_state_digest(scene: &ClientContext, id: &str, state: &State) {
     let verdict = scene.checks().prefixes.saw(id, state.index, digest(state));
-    scene.judge(verdict);
+    scene.record_violation(verdict);
 }
 
 /// Makes every server a voter again, and checks that all converge on a state that has every acknowledged write.
-async fn converge(scene: &Scene) {
+async fn converge(scene: &ClientContext) {
     for id in scene.servers.ids() {
         for change in [Change::Add(Servers::server(&id)), Change::Promote(id.clone())] {
-            let ends = Instant::now() + CONVERGE;
+            let ends = Instant::now() + CONVERGENCE_TIMEOUT;
             loop {
                 let Some((_, life)) = scene.servers.any() else { return };
-                let answer = timeout(CONVERGE, life.consensus.change(&change)).await;
+                let answer = timeout(CONVERGENCE_TIMEOUT, life.consensus.change(&change)).await;
                 scene.trace.note(format_args!("converge {change:?} {answer:?}"));
                 if matches!(answer, Ok(Ok(()))) {
                     break;
                 }
                 if Instant::now() > ends {
-                    return scene.judge(Err(format!("convergence: {change:?} is not taken: {answer:?}")));
+                    return scene.record_violation(Err(format!("convergence: {change:?} is not taken: {answer:?}")));
                 }
             }
         }
     }
     for (id, life) in scene.servers.up() {
-        match timeout(CONVERGE, life.consensus.barrier(ReadMode::Quorum)).await {
+        match timeout(CONVERGENCE_TIMEOUT, life.consensus.barrier(ReadMode::Quorum)).await {
             Ok(Ok(())) => {}
-            other => return scene.judge(Err(format!("convergence: {id} cannot read: {other:?}"))),
+            other => return scene.record_violation(Err(format!("convergence: {id} cannot read: {other:?}"))),
         }
         let state = life.store.snapshot();
-        look_at(scene, &id, &state);
-        scene.judge(agent_core::state::invariants::check(&state));
+        check_state_digest(scene, &id, &state);
+        scene.record_violation(agent_core::state::invariants::check(&state));
         let missing = {
             let checks = scene.checks();
             let records = checks.durability.below("ledger/");
             let found = |record: &str| state.kv.contains_key(record).then_some("1");
             records.iter().find_map(|record| checks.durability.read(record, found(record)).err())
         };
-        scene.judge(missing.map_or(Ok(()), Err));
+        scene.record_violation(missing.map_or(Ok(()), Err));
     }
 }

@@ -13,8 +13,8 @@ use agent_daemon::agent::disks::Disks;
 use agent_raft::{Config, Consensus, Server, Timing};
 use agent_runtime::env::Random;
 
-use super::gone::Gone;
-use super::wires::{Wire, Wires};
+use super::gone::CrashSignal;
+use super::wires::{RaftNetwork, SimTransport};
 use crate::disk::{SimDisks, Speed};
 use crate::outside::SimRandom;
 use crate::trace::Trace;
@@ -24,7 +24,7 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 
 /// A server process, from its start until it crashes.
 #[derive(Clone)]
-pub struct Life {
+pub struct ServerProcess {
     /// The server's ID.
     pub id: String,
     /// The consensus handle.
@@ -32,19 +32,19 @@ pub struct Life {
     /// The applied state.
     pub store: Arc<Store>,
     /// Signals when the process crashes.
-    pub gone: Arc<Gone>,
+    pub gone: Arc<CrashSignal>,
 }
 
-enum Standing {
+enum ServerStatus {
     Down,
     Booting,
-    Up(Life),
+    Up(ServerProcess),
 }
 
 struct Host {
     disks: SimDisks,
     timing: Timing,
-    standing: Standing,
+    standing: ServerStatus,
 }
 
 /// All servers of one simulation. Cheap to clone.
@@ -52,21 +52,21 @@ struct Host {
 pub struct Servers {
     random: SimRandom,
     trace: Trace,
-    wires: Wires,
+    wires: RaftNetwork,
     hosts: Arc<Mutex<BTreeMap<String, Host>>>,
     unreadable: Arc<Mutex<Vec<String>>>,
 }
 
 impl Servers {
     /// Creates `count` hosts with empty disks. Their clock speeds deviate by up to 10%.
-    pub fn new(count: usize, random: &SimRandom, wires: &Wires, trace: &Trace, disks_lie: bool) -> Self {
+    pub fn new(count: usize, random: &SimRandom, wires: &RaftNetwork, trace: &Trace, disks_lie: bool) -> Self {
         let hosts = (0..count).map(|number| {
             let disks = SimDisks::new(random.clone());
             if disks_lie {
-                disks.lie();
+                disks.acknowledge_before_flush();
             }
             let timing = timing(90 + u32::try_from(random.below(21)).expect("below 21"));
-            (format!("s{number}"), Host { disks, timing, standing: Standing::Down })
+            (format!("s{number}"), Host { disks, timing, standing: ServerStatus::Down })
         });
         let hosts = Arc::new(Mutex::new(hosts.collect()));
         Servers {
@@ -83,7 +83,7 @@ impl Servers {
     }
 
     /// Returns the errors of servers that failed to start. A crash must leave a readable disk.
-    pub fn unreadable(&self) -> MutexGuard<'_, Vec<String>> {
+    pub fn startup_errors(&self) -> MutexGuard<'_, Vec<String>> {
         self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -99,11 +99,11 @@ impl Servers {
     }
 
     /// Returns the running servers, sorted by ID.
-    pub fn up(&self) -> Vec<(String, Life)> {
+    pub fn up(&self) -> Vec<(String, ServerProcess)> {
         let hosts = self.hosts();
         let lives = hosts.iter().filter_map(|(id, host)| match &host.standing {
-            Standing::Up(life) => Some((id.clone(), life.clone())),
-            Standing::Down | Standing::Booting => None,
+            ServerStatus::Up(life) => Some((id.clone(), life.clone())),
+            ServerStatus::Down | ServerStatus::Booting => None,
         });
         lives.collect()
     }
@@ -111,11 +111,11 @@ impl Servers {
     /// Returns the IDs of the stopped servers, sorted.
     pub fn down(&self) -> Vec<String> {
         let hosts = self.hosts();
-        hosts.iter().filter(|(_, host)| matches!(host.standing, Standing::Down)).map(|(id, _)| id.clone()).collect()
+        hosts.iter().filter(|(_, host)| matches!(host.standing, ServerStatus::Down)).map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns a random running server.
-    pub fn any(&self) -> Option<(String, Life)> {
+    pub fn any(&self) -> Option<(String, ServerProcess)> {
         let up = self.up();
         if up.is_empty() {
             return None;
@@ -131,26 +131,28 @@ impl Servers {
         }
     }
 
-    /// Starts a stopped server with the current contents of its disk. A failure is reported in [`Servers::unreadable`].
+    /// Starts a stopped server with the current contents of its disk. A failure is reported in [`Servers::startup_errors`].
     ///
     /// # Panics
     /// When a simulated disk does not open.
     pub async fn boot(&self, id: &str) {
         let (disks, timing) = {
             let mut hosts = self.hosts();
-            let Some(host) = hosts.get_mut(id).filter(|host| matches!(host.standing, Standing::Down)) else { return };
-            host.standing = Standing::Booting;
+            let Some(host) = hosts.get_mut(id).filter(|host| matches!(host.standing, ServerStatus::Down)) else {
+                return;
+            };
+            host.standing = ServerStatus::Booting;
             (host.disks.clone(), host.timing)
         };
         let (gone, store, ids) =
-            (Arc::new(Gone::default()), Arc::new(Store::new(State::default())), self.random.clone());
+            (Arc::new(CrashSignal::default()), Arc::new(Store::new(State::default())), self.random.clone());
         let config = Config {
             server: Self::server(id),
             bootstrap: false,
             timing,
             hold_time: HOLD_TIME,
             disk: disks.open(None).await.expect("simulated disks open"),
-            transport: Arc::new(Wire { from: id.to_owned(), gone: gone.clone(), wires: self.wires.clone() }),
+            transport: Arc::new(SimTransport { from: id.to_owned(), gone: gone.clone(), wires: self.wires.clone() }),
             store: store.clone(),
             stamp: Arc::new(move || (u128::from(ids.u64()), ids.below(1_000_000))),
         };
@@ -158,16 +160,16 @@ impl Servers {
             Ok(consensus) => consensus,
             Err(error) => {
                 self.trace.note(format_args!("{id} does not start: {error}"));
-                self.unreadable().push(format!("restart: {id} does not start on what a crash left: {error}"));
+                self.startup_errors().push(format!("restart: {id} does not start on what a crash left: {error}"));
                 return;
             }
         };
         self.trace.note(format_args!("{id} is up"));
         self.wires.plug(id, consensus.clone());
-        tokio::spawn(watch_for_the_end(self.clone(), id.to_owned(), consensus.clone(), gone.clone()));
-        let life = Life { id: id.to_owned(), consensus, store, gone };
+        tokio::spawn(crash_when_stopped(self.clone(), id.to_owned(), consensus.clone(), gone.clone()));
+        let life = ServerProcess { id: id.to_owned(), consensus, store, gone };
         if let Some(host) = self.hosts().get_mut(id) {
-            host.standing = Standing::Up(life);
+            host.standing = ServerStatus::Up(life);
         }
     }
 
@@ -177,13 +179,13 @@ impl Servers {
             let mut hosts = self.hosts();
             let Some(host) = hosts.get_mut(id) else { return };
             // This simulation does not crash servers while they boot.
-            let Standing::Up(life) = &host.standing else { return };
+            let ServerStatus::Up(life) = &host.standing else { return };
             let life = life.clone();
-            host.standing = Standing::Down;
+            host.standing = ServerStatus::Down;
             life
         };
         self.trace.note(format_args!("{id} crashes"));
-        life.gone.say();
+        life.gone.trigger();
         self.wires.unplug(id);
         let disks = self.hosts().get(id).map(|host| host.disks.clone());
         if let Some(disks) = disks {
@@ -193,8 +195,8 @@ impl Servers {
 }
 
 /// Crashes a server whose Raft stops on its own, so that it restarts as under a supervisor.
-async fn watch_for_the_end(servers: Servers, id: String, consensus: Consensus, gone: Arc<Gone>) {
-    if let Some(why) = gone.unless(consensus.stopped()).await {
+async fn crash_when_stopped(servers: Servers, id: String, consensus: Consensus, gone: Arc<CrashSignal>) {
+    if let Some(why) = gone.run_until_crashed(consensus.stopped()).await {
         servers.trace.note(format_args!("{id} stopped: {why}"));
         drop(consensus);
         servers.crash(&id);

@@ -10,13 +10,13 @@ use std::time::Duration;
 use agent_raft::{Consensus, ResponseFuture, Rpc, Server, Transport, TransportError};
 use tokio::time::Instant;
 
-use super::gone::Gone;
+use super::gone::CrashSignal;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
 /// Network conditions: latency, loss and duplication.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// The minimum one-way delay, in microseconds.
     pub delay_us_min: u64,
     /// The maximum one-way delay outside spikes, in microseconds.
@@ -29,23 +29,25 @@ pub struct Weather {
     pub twice: u64,
 }
 
-impl Weather {
+impl NetworkConditions {
     /// A reliable network within one rack.
-    pub const CALM: Weather = Weather { delay_us_min: 100, delay_us_max: 1_000, spikes: 0, lost: 0, twice: 0 };
+    pub const CALM: NetworkConditions =
+        NetworkConditions { delay_us_min: 100, delay_us_max: 1_000, spikes: 0, lost: 0, twice: 0 };
     /// A slow and lossy network.
-    pub const ROUGH: Weather = Weather { delay_us_min: 300, delay_us_max: 8_000, spikes: 20, lost: 20, twice: 10 };
+    pub const ROUGH: NetworkConditions =
+        NetworkConditions { delay_us_min: 300, delay_us_max: 8_000, spikes: 20, lost: 20, twice: 10 };
 }
 
 /// The network between the servers of one simulation. Cheap to clone.
 #[derive(Clone)]
-pub struct Wires {
+pub struct RaftNetwork {
     random: SimRandom,
     trace: Trace,
     inner: Arc<Mutex<Inner>>,
 }
 
 struct Inner {
-    weather: Weather,
+    weather: NetworkConditions,
     /// The blocked directions, as (from, to).
     cut: BTreeSet<(String, String)>,
     /// Whether sending in a blocked direction fails immediately instead of hanging.
@@ -55,17 +57,17 @@ struct Inner {
     up: BTreeMap<String, Consensus>,
 }
 
-impl Wires {
+impl RaftNetwork {
     /// Creates a reliable network with no servers.
     pub fn new(random: SimRandom, trace: Trace) -> Self {
         let inner = Inner {
-            weather: Weather::CALM,
+            weather: NetworkConditions::CALM,
             cut: BTreeSet::new(),
             refuses: false,
             paused: BTreeMap::new(),
             up: BTreeMap::new(),
         };
-        Wires { random, trace, inner: Arc::new(Mutex::new(inner)) }
+        RaftNetwork { random, trace, inner: Arc::new(Mutex::new(inner)) }
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -73,7 +75,7 @@ impl Wires {
     }
 
     /// Sets the network conditions for all subsequent messages.
-    pub fn set_weather(&self, weather: Weather) {
+    pub fn set_conditions(&self, weather: NetworkConditions) {
         self.inner().weather = weather;
     }
 
@@ -95,7 +97,7 @@ impl Wires {
     /// Removes all partitions and pauses, and restores reliable conditions.
     pub fn heal(&self) {
         let mut inner = self.inner();
-        inner.weather = Weather::CALM;
+        inner.weather = NetworkConditions::CALM;
         inner.cut.clear();
         inner.paused.clear();
     }
@@ -113,7 +115,7 @@ impl Wires {
     }
 
     /// Returns the one-way delay of a message, or `None` if it is lost.
-    fn passage(&self, from: &str, to: &str) -> Option<Duration> {
+    fn transit_delay(&self, from: &str, to: &str) -> Option<Duration> {
         let (weather, is_cut, until) = {
             let inner = self.inner();
             let is_cut = inner.cut.contains(&(from.to_owned(), to.to_owned()));
@@ -140,7 +142,7 @@ impl Wires {
 
     async fn send(&self, from: &str, to: &str, rpc: Rpc, body: Vec<u8>) -> Result<Vec<u8>, TransportError> {
         let size = body.len();
-        let there = self.passage(from, to);
+        let there = self.transit_delay(from, to);
         self.trace.note(format_args!("{from} > {to} {rpc:?} {size} {there:?}"));
         let Some(after) = there else { return self.lost(from, to).await };
         let is_raft = !matches!(rpc, Rpc::Forward | Rpc::Change);
@@ -152,7 +154,7 @@ impl Wires {
         }
         let delivery = tokio::spawn(self.clone().deliver(to.to_owned(), after, rpc, body));
         let answer = delivery.await.map_err(|_| TransportError::Broken("the other side broke".to_owned()))?;
-        let back = self.passage(to, from);
+        let back = self.transit_delay(to, from);
         let shown = answer.as_ref().map(Vec::len);
         self.trace.note(format_args!("{from} < {to} {rpc:?} {shown:?} {back:?}"));
         match back {
@@ -182,21 +184,21 @@ impl Wires {
 }
 
 /// The transport of one server process.
-pub struct Wire {
+pub struct SimTransport {
     /// The server's ID.
     pub from: String,
     /// Signals when the process crashes.
-    pub gone: Arc<Gone>,
+    pub gone: Arc<CrashSignal>,
     /// The network.
-    pub wires: Wires,
+    pub wires: RaftNetwork,
 }
 
-impl Transport for Wire {
+impl Transport for SimTransport {
     fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move {
             // A crashed server sends nothing.
             self.gone
-                .unless(self.wires.send(&self.from, &target.id, rpc, body))
+                .run_until_crashed(self.wires.send(&self.from, &target.id, rpc, body))
                 .await
                 .unwrap_or_else(|| Err(TransportError::Unreachable("this server is gone".to_owned())))
         })

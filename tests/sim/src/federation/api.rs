@@ -9,9 +9,9 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::host::Address;
-use crate::agents::clients::ask;
-use crate::agents::hosts::Ground;
-use crate::agents::scene::CLIENTS;
+use crate::agents::clients::request_with_timeout;
+use crate::agents::hosts::SharedEnvironment;
+use crate::agents::scene::CLIENT_IP;
 use crate::agents::sockets::HostNetwork;
 use crate::client::{Client, Response};
 use crate::trace::Trace;
@@ -44,8 +44,8 @@ pub(crate) struct Api {
 }
 
 impl Api {
-    pub fn new(ground: &Ground) -> Api {
-        let network = Arc::new(HostNetwork { net: ground.net.clone(), host: CLIENTS.into() });
+    pub fn new(ground: &SharedEnvironment) -> Api {
+        let network = Arc::new(HostNetwork { net: ground.net.clone(), host: CLIENT_IP.into() });
         Api { network, trace: Trace::of_world(&ground.clock), token: ROOT_TOKEN.to_owned() }
     }
 
@@ -57,8 +57,14 @@ impl Api {
     pub async fn send(&self, node: impl Address, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let (method, path) = request.split_once(' ').expect("a method and a path");
         let client = Client::new("user", SocketAddr::new(node.ip(), 8500), self.network.clone(), &self.trace);
-        let response =
-            ask(&mut client.with_token(&self.token), method, &format!("/v1/{path}"), body, REQUEST_TIMEOUT).await;
+        let response = request_with_timeout(
+            &mut client.with_token(&self.token),
+            method,
+            &format!("/v1/{path}"),
+            body,
+            REQUEST_TIMEOUT,
+        )
+        .await;
         response.ok_or_else(|| format!("{}: {request}: no response", node.name()))
     }
 

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use super::api::{Api, RECOVERY_TIMEOUT, retry};
 use super::host::{Address, Host};
 use crate::agents::clock::Clock;
-use crate::agents::hosts::Ground;
+use crate::agents::hosts::SharedEnvironment;
 use crate::agents::net::Net;
-use crate::agents::scene::CLIENTS;
+use crate::agents::scene::CLIENT_IP;
 use crate::client::Response;
 use crate::log;
 use crate::outside::SimRandom;
@@ -22,24 +22,29 @@ use crate::trace::Trace;
 pub(crate) const STEP_MS: u64 = 10;
 
 /// An empty network, the run's randomness, and the runtime for users.
-pub(crate) fn environment(seed: u64) -> (Ground, SimRandom, Runtime) {
+pub(crate) fn environment(seed: u64) -> (SharedEnvironment, SimRandom, Runtime) {
     agent_raft::runtime::seed(seed);
     let (clock, random) = (Clock::default(), SimRandom::new(seed));
     let trace = Trace::of_world(&clock);
     let net = Net::new(&clock, &SimRandom::new(random.u64()), &trace);
-    net.boot(CLIENTS);
+    net.boot(CLIENT_IP);
     // Linux retransmits for about 15 minutes before it closes a connection.
-    net.set_patience(900_000_000, 1_000_000_000);
-    (Ground { clock, net, trace }, random, crate::runtime::new(seed))
+    net.set_stall_timeout(900_000_000, 1_000_000_000);
+    (SharedEnvironment { clock, net, trace }, random, crate::runtime::new(seed))
 }
 
 /// Runs one step. Fails if an agent has stopped or could not start.
-pub(crate) fn advance<N>(ground: &Ground, hosts: &mut [Host<N>], users: &Runtime, step_ms: u64) -> Result<(), String> {
+pub(crate) fn advance<N>(
+    ground: &SharedEnvironment,
+    hosts: &mut [Host<N>],
+    users: &Runtime,
+    step_ms: u64,
+) -> Result<(), String> {
     ground.clock.advance(step_ms);
     ground.net.deliver();
     for Host { name, life, .. } in hosts {
         let Some(life) = life else { continue };
-        log::speaks(name, ground.clock.us());
+        log::set_log_prefix(name, ground.clock.us());
         life.run_for_ms(step_ms);
         if let Some(cause) = life.failure() {
             return Err(format!("agent: {name} {cause}"));
@@ -51,7 +56,7 @@ pub(crate) fn advance<N>(ground: &Ground, hosts: &mut [Host<N>], users: &Runtime
 
 /// A simulation in which an operator waits for results.
 pub(crate) trait Driver {
-    fn ground(&self) -> &Ground;
+    fn ground(&self) -> &SharedEnvironment;
 
     /// Runs the operator's requests, the workload and the checks.
     fn users(&self) -> &Runtime;

@@ -11,7 +11,7 @@ use super::api::{RESCUE_TOKEN, ROOT_TOKEN};
 use super::driver::Driver;
 use super::host::{Address, Host};
 use super::plan::{Datacenter, Fault, Node, Scope};
-use crate::agents::net::Weather;
+use crate::agents::net::NetworkConditions;
 
 /// Longer than the default certificate lifetime, and than servers remember an invitation.
 const LONG_OUTAGE_MS: u64 = 10 * 24 * 3600 * 1000;
@@ -50,8 +50,8 @@ impl Federation {
                 self.run_for(time).map(|()| self.partition(None))
             }
             Fault::PacketLoss(time) => {
-                self.ground.net.set_weather(Weather { lost: 100, ..Weather::ROUGH });
-                self.run_for(time).map(|()| self.ground.net.set_weather(Weather::CALM))
+                self.ground.net.set_conditions(NetworkConditions { lost: 100, ..NetworkConditions::ROUGH });
+                self.run_for(time).map(|()| self.ground.net.set_conditions(NetworkConditions::CALM))
             }
             Fault::Restore(datacenter) => self.restore(datacenter, |_| Ok(ROOT_TOKEN)),
             Fault::Rebuild(datacenter) => self.restore(datacenter, |world| world.replace_servers(datacenter)),

@@ -14,8 +14,8 @@ use tempfile::TempDir;
 use super::api::{AGENT_TOKEN, REPLICATION_TOKEN, uuid};
 use super::plan::{Bug, Datacenter, Node, Plan};
 use crate::agents::clock::WallClock;
-use crate::agents::hosts::{AlwaysPassing, Ground};
-use crate::agents::life::{Life, Outside};
+use crate::agents::hosts::{AlwaysPassing, SharedEnvironment};
+use crate::agents::life::{AgentDependencies, AgentProcess};
 use crate::agents::sockets::HostNetwork;
 use crate::disk::SimDisks;
 use crate::outside::SimRandom;
@@ -30,7 +30,7 @@ pub(crate) struct Host<N = Node> {
     pub node: N,
     pub name: String,
     pub wall: WallClock,
-    pub life: Option<Life>,
+    pub life: Option<AgentProcess>,
     pub disks: SimDisks,
     /// The configuration file for the next boot.
     pub config: Value,
@@ -44,7 +44,7 @@ pub(crate) struct Host<N = Node> {
 
 impl Host {
     /// A new machine of the federation.
-    pub fn new(node: Node, plan: &Plan, seed: u64, ground: &Ground) -> Host {
+    pub fn new(node: Node, plan: &Plan, seed: u64, ground: &SharedEnvironment) -> Host {
         let has_stale_certificate = plan.bug == Some(Bug::StaleCertificate) && !node.is_server;
         Host { has_stale_certificate, ..Host::with_config(node, configuration(node, plan), seed, ground) }
     }
@@ -52,7 +52,7 @@ impl Host {
 
 impl<N: Address> Host<N> {
     /// A new machine that is switched off.
-    pub fn with_config(node: N, mut config: Value, seed: u64, ground: &Ground) -> Self {
+    pub fn with_config(node: N, mut config: Value, seed: u64, ground: &SharedEnvironment) -> Self {
         // A RAM disk makes fsync free.
         let directory = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).expect("a temporary directory");
         let random = SimRandom::new(seed);
@@ -79,10 +79,10 @@ impl<N: Address> Host<N> {
         self.config["node_name"] = original.config["node_name"].clone();
     }
 
-    pub fn boot(&mut self, ground: &Ground) {
+    pub fn boot(&mut self, ground: &SharedEnvironment) {
         ground.trace.note(format_args!("{} boots", self.name));
         ground.net.boot(self.node.ip());
-        let outside = Outside {
+        let outside = AgentDependencies {
             notification_sender: None,
             wall: self.wall.clone(),
             random: self.random.clone(),
@@ -92,10 +92,10 @@ impl<N: Address> Host<N> {
         };
         let settings = self.settings();
         let retry_join = settings.gossip.retry_join.clone();
-        self.life = Some(Life::start(0, settings, outside, retry_join));
+        self.life = Some(AgentProcess::start(0, settings, outside, retry_join));
     }
 
-    pub fn cut_power(&mut self, ground: &Ground) {
+    pub fn cut_power(&mut self, ground: &SharedEnvironment) {
         let Some(life) = self.life.take() else { return };
         ground.net.crash(self.node.ip(), true);
         self.disks.crash();

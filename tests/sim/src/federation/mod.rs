@@ -24,7 +24,7 @@ use self::driver::{Driver, STEP_MS};
 use self::host::Host;
 pub use self::plan::{Bug, DAY, Datacenter, Fault, Node, Plan, Scope};
 use self::workload::Workload;
-use crate::agents::hosts::Ground;
+use crate::agents::hosts::SharedEnvironment;
 use crate::outside::SimRandom;
 use crate::world::Report;
 
@@ -33,7 +33,7 @@ const IDLE_STEP_MS: u64 = 50;
 
 struct Federation {
     plan: Plan,
-    ground: Ground,
+    ground: SharedEnvironment,
     random: SimRandom,
     hosts: Vec<Host>,
     /// Runs the operator's requests, the workload and the checks.
@@ -111,7 +111,7 @@ impl Federation {
 }
 
 impl Driver for Federation {
-    fn ground(&self) -> &Ground {
+    fn ground(&self) -> &SharedEnvironment {
         &self.ground
     }
 
@@ -120,7 +120,7 @@ impl Driver for Federation {
     }
 
     fn step(&mut self) -> Result<(), String> {
-        let Ground { clock, net, .. } = &self.ground;
+        let SharedEnvironment { clock, net, .. } = &self.ground;
         let is_idle = net.next_due().is_none_or(|due| due > clock.us() + IDLE_STEP_MS * 1_000);
         driver::advance(&self.ground, &mut self.hosts, &self.users, if is_idle { IDLE_STEP_MS } else { STEP_MS })
     }

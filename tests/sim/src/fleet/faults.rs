@@ -8,7 +8,7 @@ use agent_runtime::env::Clock;
 use super::model::{Node, site_name};
 use super::{Fault, Fleet, Outage, SiteClock};
 use crate::agents::clock::WallClock;
-use crate::agents::net::Weather;
+use crate::agents::net::NetworkConditions;
 use crate::federation::DAY;
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
@@ -56,7 +56,7 @@ impl Fleet {
                 DAILY_SAMPLE
             }
             Fault::PacketLoss(time) => {
-                self.ground.net.set_weather(Weather { lost: 100, ..Weather::ROUGH });
+                self.ground.net.set_conditions(NetworkConditions { lost: 100, ..NetworkConditions::ROUGH });
                 time
             }
             Fault::Rebind | Fault::ToggleUdp => {
@@ -106,7 +106,7 @@ impl Fleet {
         (0..7).try_for_each(|_| {
             let day = Duration::from_secs(DAY.cast_unsigned());
             self.ground.clock.advance(day.as_secs() * 1_000);
-            self.hosts.iter().filter_map(|host| host.life.as_ref()).for_each(|life| life.oversleep(day));
+            self.hosts.iter().filter_map(|host| host.life.as_ref()).for_each(|life| life.advance_clock(day));
             self.run_for(DAILY_SAMPLE)
         })
     }
@@ -115,7 +115,7 @@ impl Fleet {
         if self.fault.end_us.is_some_and(|end_us| end_us <= self.ground.clock.us()) {
             self.ground.trace.note(format_args!("the fault ends"));
             self.fault = ActiveFault { unplugged: self.fault.unplugged, ..ActiveFault::default() };
-            self.ground.net.set_weather(Weather::CALM);
+            self.ground.net.set_conditions(NetworkConditions::CALM);
             self.apply_partitions();
             self.hosts.iter_mut().filter(|host| host.life.is_none()).for_each(|host| host.boot(&self.ground));
         }

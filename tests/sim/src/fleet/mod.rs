@@ -27,7 +27,7 @@ use self::faults::ActiveFault;
 use self::model::{Node, SharedModel};
 pub use self::plan::{Bug, Change, Episode, Fault, Outage, Plan, Restore, Site, SiteClock};
 use self::workload::Workload;
-use crate::agents::hosts::Ground;
+use crate::agents::hosts::SharedEnvironment;
 use crate::federation::api::Api;
 use crate::federation::driver::{self, Driver, STEP_MS};
 use crate::federation::host::Host;
@@ -39,7 +39,7 @@ const STEP_MS_MAX: u64 = 200;
 struct Fleet {
     /// Faults update the conditions in `plan.sites`.
     plan: Plan,
-    ground: Ground,
+    ground: SharedEnvironment,
     random: SimRandom,
     hosts: Vec<Host<Node>>,
     users: Runtime,
@@ -136,7 +136,7 @@ impl Fleet {
 }
 
 impl Driver for Fleet {
-    fn ground(&self) -> &Ground {
+    fn ground(&self) -> &SharedEnvironment {
         &self.ground
     }
 

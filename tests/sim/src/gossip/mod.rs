@@ -7,5 +7,5 @@
 pub mod weather;
 pub mod world;
 
-pub use weather::Weather;
+pub use weather::NetworkConditions;
 pub use world::World;

@@ -8,11 +8,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// The limit on TCP retransmissions. It exceeds every gossip stream timeout.
-const TCP_GIVES_UP: Duration = Duration::from_secs(60);
+const TCP_RETRANSMIT_LIMIT: Duration = Duration::from_secs(60);
 
 /// The conditions of a network and its hosts.
 #[derive(Debug)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// The random number generator.
     pub rng: StdRng,
     /// The packet loss rate. Lost datagrams are gone; lost stream packets are retransmitted.
@@ -37,10 +37,10 @@ pub struct Weather {
     pub run: Duration,
 }
 
-impl Weather {
+impl NetworkConditions {
     /// Returns good conditions: 0.2 to 1 ms latency, no loss and no slow hosts.
-    pub fn good(seed: u64) -> Weather {
-        Weather {
+    pub fn good(seed: u64) -> NetworkConditions {
+        NetworkConditions {
             rng: StdRng::seed_from_u64(seed),
             loss: 0.0,
             latency_min: Duration::from_micros(200),
@@ -64,18 +64,21 @@ impl Weather {
     /// Returns the retransmission delay of a stream message, including the handshake if `connects` is set.
     ///
     /// As in TCP, a lost SYN is retransmitted after 1 second and lost data after 200 ms, with exponential backoff.
-    pub fn resent(&mut self, connects: bool) -> Duration {
+    pub fn retransmission_delay(&mut self, connects: bool) -> Duration {
         const SYN: Duration = Duration::from_secs(1);
         const DATA: Duration = Duration::from_millis(200);
         // The handshake needs a round trip. Data does not wait for its acknowledgment.
-        let opened = if connects { self.tries(SYN, 2) } else { Duration::ZERO };
-        opened + self.tries(DATA, 1)
+        let opened = if connects { self.backoff_until_delivered(SYN, 2) } else { Duration::ZERO };
+        opened + self.backoff_until_delivered(DATA, 1)
     }
 
     /// Returns the time spent on retransmissions until `packets` consecutive packets get through.
-    fn tries(&mut self, first: Duration, packets: i32) -> Duration {
+    fn backoff_until_delivered(&mut self, first: Duration, packets: i32) -> Duration {
         let (mut waited, mut wait) = (Duration::ZERO, first);
-        while self.loss > 0.0 && waited < TCP_GIVES_UP && self.rng.random::<f64>() >= (1.0 - self.loss).powi(packets) {
+        while self.loss > 0.0
+            && waited < TCP_RETRANSMIT_LIMIT
+            && self.rng.random::<f64>() >= (1.0 - self.loss).powi(packets)
+        {
             waited += wait;
             wait *= 2;
         }
@@ -95,7 +98,7 @@ impl Weather {
     }
 
     /// Returns the next time that a member can run: now, or when its host's stall ends.
-    pub fn awake(&self, member: usize, now: Instant) -> Instant {
+    pub fn next_runnable_at(&self, member: usize, now: Instant) -> Instant {
         if !self.slow.contains(&member) {
             return now;
         }

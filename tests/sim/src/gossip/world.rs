@@ -14,7 +14,7 @@ use agent_core::gossip::{
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::Weather;
+use super::NetworkConditions;
 
 /// A message or timer event for one member.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct World {
     /// Virtual time.
     pub now: Instant,
     /// The network conditions.
-    pub weather: Weather,
+    pub weather: NetworkConditions,
     queue: BinaryHeap<Reverse<(Instant, u64, usize)>>,
     arrivals: BTreeMap<u64, Arrival>,
     next: u64,
@@ -62,7 +62,7 @@ pub fn config(number: usize) -> Config {
 
 impl World {
     /// Creates an empty pool.
-    pub fn new(weather: Weather) -> World {
+    pub fn new(weather: NetworkConditions) -> World {
         World {
             members: Vec::new(),
             down: BTreeSet::new(),
@@ -82,17 +82,17 @@ impl World {
     }
 
     /// Creates a pool of `count` members that already know each other.
-    pub fn settled(count: usize, weather: Weather) -> World {
+    pub fn settled(count: usize, weather: NetworkConditions) -> World {
         World::settled_as(count, weather, config)
     }
 
     /// Like `settled`, with a custom configuration for each member.
-    pub fn settled_as(count: usize, weather: Weather, config: impl Fn(usize) -> Config) -> World {
+    pub fn settled_as(count: usize, weather: NetworkConditions, config: impl Fn(usize) -> Config) -> World {
         let mut world = World::new(weather);
         (0..count).for_each(|number| world.add(config(number)));
         let profiles: Vec<Arc<Profile>> = world.members.iter().map(|member| member.me().profile).collect();
         for number in 0..count {
-            world.members[number].assume(Instant::START, &profiles);
+            world.members[number].assume_alive(Instant::START, &profiles);
             world.wake_later(number);
         }
         world
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Feeds an input to a member at the current time.
-    pub fn tell(&mut self, number: usize, input: Input) {
+    pub fn feed_input(&mut self, number: usize, input: Input) {
         self.step(number, input);
     }
 
@@ -138,7 +138,7 @@ impl World {
 
     /// Runs until `holds` is true for at least `share` of the members. Returns the elapsed time, or `None` on timeout.
     pub fn run_until(&mut self, share: f64, time_max: Duration, holds: impl Fn(&Gossip) -> bool) -> Option<Duration> {
-        const LOOK_EVERY: Duration = Duration::from_millis(20);
+        const POLL_INTERVAL: Duration = Duration::from_millis(20);
         let start = self.now;
         while self.now.saturating_since(start) < time_max {
             let up = self.up().count();
@@ -146,7 +146,7 @@ impl World {
             if count as f64 >= share * up as f64 {
                 return Some(self.now.saturating_since(start));
             }
-            self.run(LOOK_EVERY);
+            self.run(POLL_INTERVAL);
         }
         None
     }
@@ -198,7 +198,7 @@ impl World {
         if self.down.contains(&member) || is_stale {
             return;
         }
-        let awake = self.weather.awake(member, at);
+        let awake = self.weather.next_runnable_at(member, at);
         if awake > at {
             if matches!(arrival, Arrival::Wake) {
                 self.wakes[member] = Some(awake);
@@ -281,7 +281,7 @@ impl World {
     /// Sends a stream message, unless the stream would time out before it arrives.
     fn send_by_stream(&mut self, opened: (usize, StreamId), to: usize, arrival: Arrival, connects: bool) {
         let Some(deadline) = self.streams.get(&opened).copied() else { return };
-        let at = self.now + self.weather.resent(connects) + self.weather.latency(to);
+        let at = self.now + self.weather.retransmission_delay(connects) + self.weather.latency(to);
         let is_late = at > deadline;
         if is_late || !connects {
             self.streams.remove(&opened);

@@ -59,7 +59,7 @@ impl Oracle {
     }
 
     /// Records a violation if `verdict` is an error.
-    pub fn judge(&self, verdict: Result<(), String>) {
+    pub fn record_violation(&self, verdict: Result<(), String>) {
         if let Err(what) = verdict {
             self.trace.note(format_args!("BROKEN {what}"));
             self.checks().broken.push(what);
@@ -67,7 +67,7 @@ impl Oracle {
     }
 
     /// Returns the violations, in order.
-    pub fn broken(&self) -> Vec<String> {
+    pub fn violations(&self) -> Vec<String> {
         self.checks().broken.clone()
     }
 }

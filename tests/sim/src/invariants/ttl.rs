@@ -12,7 +12,7 @@ pub struct Ttl;
 
 /// A session that is left to expire.
 #[derive(Clone, Debug)]
-pub struct Left {
+pub struct TrackedSession {
     /// The session ID.
     pub session: String,
     /// The session's TTL.
@@ -28,15 +28,15 @@ impl Ttl {
     ///
     /// # Errors
     /// The session expired too early or lived too long.
-    pub fn looked(
+    pub fn check_lookup(
         &self,
-        left: &Left,
+        left: &TrackedSession,
         booted: Instant,
         sent_at: Instant,
         now: Instant,
         exists: bool,
     ) -> Result<(), String> {
-        let Left { session, ttl, renewed_from, renewed_by } = left;
+        let TrackedSession { session, ttl, renewed_from, renewed_by } = left;
         if !exists && now < *renewed_from + *ttl {
             return Err(format!("ttl: session {session} ended {:?} after its renewal", now - *renewed_from));
         }
@@ -57,8 +57,9 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let ttl = Duration::from_secs(10);
-        let left = Left { session: "s".into(), ttl, renewed_from: start, renewed_by: at(1) };
-        let looked = |booted_s, now_s, exists| Ttl.looked(&left, at(booted_s), at(now_s), at(now_s), exists).is_ok();
+        let left = TrackedSession { session: "s".into(), ttl, renewed_from: start, renewed_by: at(1) };
+        let looked =
+            |booted_s, now_s, exists| Ttl.check_lookup(&left, at(booted_s), at(now_s), at(now_s), exists).is_ok();
 
         assert!(looked(0, 9, true) && !looked(0, 9, false), "before its TTL");
         assert!(looked(0, 15, true) && looked(0, 15, false), "between");

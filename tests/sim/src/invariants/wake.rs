@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The maximum delay from the acknowledgment of a change to the response of a query waiting for it.
-const LATE: Duration = Duration::from_secs(3);
+const WAKE_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// The send and acknowledgment times of the changes to each subject.
 #[derive(Default)]
@@ -15,7 +15,7 @@ pub struct Wake {
 }
 
 /// One blocking query.
-pub struct Slept<'a> {
+pub struct BlockingQuery<'a> {
     /// The subject of the query.
     pub subject: &'a str,
     /// The time of the response that provided the query's index.
@@ -36,13 +36,13 @@ impl Wake {
     ///
     /// # Errors
     /// The query returned too long after a change that should have woken it.
-    pub fn returned(&self, query: &Slept<'_>, now: Instant) -> Result<(), String> {
+    pub fn returned(&self, query: &BlockingQuery<'_>, now: Instant) -> Result<(), String> {
         let changes = self.changes.get(query.subject).map_or(&[][..], Vec::as_slice);
         for (sent_at, acknowledged_at) in changes {
             let must_wake = *sent_at > query.known_at;
-            let woken_by = *acknowledged_at.max(&query.sent_at) + LATE;
+            let woken_by = *acknowledged_at.max(&query.sent_at) + WAKE_DELAY_MAX;
             if must_wake && now > woken_by {
-                let late = now - woken_by + LATE;
+                let late = now - woken_by + WAKE_DELAY_MAX;
                 return Err(format!("wake: a query of {} slept {late:?} past a change", query.subject));
             }
         }
@@ -53,7 +53,7 @@ impl Wake {
     ///
     /// # Errors
     /// The query returned before its wait time elapsed.
-    pub fn returned_untouched(&self, query: &Slept<'_>, now: Instant) -> Result<(), String> {
+    pub fn returned_untouched(&self, query: &BlockingQuery<'_>, now: Instant) -> Result<(), String> {
         let slept = now - query.sent_at;
         if slept >= query.wait {
             return Ok(());
@@ -66,9 +66,9 @@ impl Wake {
 mod tests {
     use super::*;
 
-    fn query(start: Instant, known_s: u64, sent_s: u64) -> Slept<'static> {
+    fn query(start: Instant, known_s: u64, sent_s: u64) -> BlockingQuery<'static> {
         let at = |seconds| start + Duration::from_secs(seconds);
-        Slept { subject: "k", known_at: at(known_s), sent_at: at(sent_s), wait: Duration::from_secs(10) }
+        BlockingQuery { subject: "k", known_at: at(known_s), sent_at: at(sent_s), wait: Duration::from_secs(10) }
     }
 
     #[test]

@@ -9,11 +9,11 @@ use serde_json::Value;
 
 use super::Week;
 use super::host::{HTTP, Host};
-use super::ledger::{Users, ask};
+use super::ledger::{Users, request_ok};
 use super::services::port;
 
 /// The timeout for all queries to complete or fail.
-const ANSWERS: Duration = Duration::from_secs(100);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// The addresses of a service's healthy instances.
 type Instances = BTreeSet<SocketAddr>;
@@ -23,9 +23,9 @@ impl Week {
     ///
     /// # Errors
     /// An agent does not respond, or its response is wrong.
-    pub(super) fn ask_everybody(&mut self) -> Result<(), String> {
-        let services = self.working();
-        let there: Vec<&Host> = self.hosts.iter().filter(|host| host.is_there()).collect();
+    pub(super) fn verify_all_agents(&mut self) -> Result<(), String> {
+        let services = self.healthy_instances();
+        let there: Vec<&Host> = self.hosts.iter().filter(|host| host.is_reachable()).collect();
         for life in there.iter().filter(|host| host.is_server).filter_map(|host| host.life.as_ref()) {
             for (name, instances) in &services {
                 let answer = life.ask_dns(&question(name)).ok_or("DNS: a server does not answer")?;
@@ -37,20 +37,20 @@ impl Week {
         }
         let agents: Vec<(String, SocketAddr)> =
             there.iter().map(|host| (host.name.clone(), SocketAddr::new(host.ip(), HTTP))).collect();
-        let asking = self.people.spawn(ask_all(self.users.clone(), agents, services));
-        if !self.run_until(ANSWERS, |_| asking.is_finished()) {
+        let asking = self.people.spawn(verify_over_http(self.users.clone(), agents, services));
+        if !self.run_until(QUERY_TIMEOUT, |_| asking.is_finished()) {
             return Err("HTTP: answers take too long".to_owned());
         }
         self.people.block_on(asking).expect("users do not panic")
     }
 
     /// Returns the healthy instances of each service.
-    fn working(&self) -> BTreeMap<&'static str, Instances> {
+    fn healthy_instances(&self) -> BTreeMap<&'static str, Instances> {
         let mut services: BTreeMap<_, Instances> = BTreeMap::new();
         for host in &self.hosts {
             for (name, status) in host.services.all() {
                 let instances = services.entry(name).or_default();
-                if host.is_there() && status == Status::Passing {
+                if host.is_reachable() && status == Status::Passing {
                     instances.insert(SocketAddr::new(host.ip(), port(name)));
                 }
             }
@@ -59,7 +59,7 @@ impl Week {
     }
 }
 
-async fn ask_all(
+async fn verify_over_http(
     users: Users,
     agents: Vec<(String, SocketAddr)>,
     services: BTreeMap<&'static str, Instances>,
@@ -68,7 +68,7 @@ async fn ask_all(
         let mut client = users.client("looker", *at);
         for (name, expected) in &services {
             let path = format!("/v1/health/service/{name}?passing");
-            let answer = ask(&mut client, "GET", &path, String::new()).await;
+            let answer = request_ok(&mut client, "GET", &path, String::new()).await;
             let answer = answer.ok_or_else(|| format!("HTTP: {agent} does not answer {path}"))?;
             let found = instances(&serde_json::from_slice(&answer).unwrap_or_default());
             if found != *expected {
@@ -77,7 +77,7 @@ async fn ask_all(
         }
     }
     let (agent, at) = users.one_of(&agents);
-    let written = ask(&mut users.client("looker", *at), "PUT", "/v1/kv/looked", String::new()).await;
+    let written = request_ok(&mut users.client("looker", *at), "PUT", "/v1/kv/looked", String::new()).await;
     written.map(drop).ok_or_else(|| format!("HTTP: {agent} takes no write"))
 }
 

@@ -40,7 +40,7 @@ pub enum Event {
         /// The affected host.
         host: usize,
         /// The wrong time.
-        shows: Wrong,
+        shows: ClockError,
         /// How long the clock stays wrong.
         wrong: Duration,
     },
@@ -67,7 +67,7 @@ pub struct PowerCut {
 
 /// The error of a wall clock.
 #[derive(Clone, Copy, Debug)]
-pub enum Wrong {
+pub enum ClockError {
     /// The clock is reset to January 1, 1970.
     Epoch,
     /// The clock is off by this many hours.
@@ -75,15 +75,15 @@ pub enum Wrong {
 }
 
 /// A seeded event generator.
-pub struct Fate {
+pub struct EventGenerator {
     random: SimRandom,
     hosts: usize,
 }
 
-impl Fate {
+impl EventGenerator {
     /// Creates a generator for this number of hosts.
-    pub fn new(random: SimRandom, hosts: usize) -> Fate {
-        Fate { random, hosts }
+    pub fn new(random: SimRandom, hosts: usize) -> EventGenerator {
+        EventGenerator { random, hosts }
     }
 
     /// Returns a random number below `end`.
@@ -139,7 +139,7 @@ impl Fate {
             }
             16 | 17 => {
                 let hours = i64::try_from(self.below(48)).expect("a small number") - 24;
-                let shows = if self.random.happens(300) { Wrong::Epoch } else { Wrong::ByHours(hours) };
+                let shows = if self.random.happens(300) { ClockError::Epoch } else { ClockError::ByHours(hours) };
                 Event::ClockJumps { host: self.host(), shows, wrong: self.time(5, 120) }
             }
             18 => Event::Renamed(self.host()),

@@ -7,9 +7,9 @@ use agent_core::state::tables::Status;
 use agent_runtime::env::Clock;
 
 use super::Week;
-use super::event::{Event, PowerCut, Wrong};
-use super::truth::WITHIN;
-use crate::agents::scene::CLIENTS;
+use super::event::{ClockError, Event, PowerCut};
+use super::truth::CONVERGENCE_TIMEOUT;
+use crate::agents::scene::CLIENT_IP;
 
 /// The maximum spread of boot times after a shared power failure, in seconds.
 const BOOTS_WITHIN_S: u64 = 30;
@@ -18,23 +18,23 @@ const BOOTS_WITHIN_S: u64 = 30;
 const RESTART: Duration = Duration::from_secs(1);
 
 /// The maximum time for an agent to detect an address change, in milliseconds.
-const NOTICED_WITHIN_MS: u64 = 10_000;
+const ADDRESS_DETECTION_MS: u64 = 10_000;
 
 /// The time after power returns until clocks that were reset are synchronized.
-const TOLD_THE_TIME_AFTER: Duration = Duration::from_secs(20);
+const CLOCK_SYNC_DELAY: Duration = Duration::from_secs(20);
 
 impl Week {
     /// Executes an event. Returns when all hosts are running again.
-    pub(super) fn happen(&mut self, event: &Event) {
+    pub(super) fn execute_event(&mut self, event: &Event) {
         match event {
             Event::Moves(hosts) => {
                 hosts.iter().for_each(|host| self.hosts[*host].end(&self.ground, true));
-                self.give_addresses(hosts);
+                self.assign_new_addresses(hosts);
                 self.boot_soon(hosts, RESTART);
             }
             Event::MovesRunning(hosts) => {
-                self.give_addresses(hosts);
-                let looks = hosts.iter().map(|host| (self.random.below(NOTICED_WITHIN_MS), *host));
+                self.assign_new_addresses(hosts);
+                let looks = hosts.iter().map(|host| (self.random.below(ADDRESS_DETECTION_MS), *host));
                 let mut looks: Vec<(u64, usize)> = looks.collect();
                 looks.sort_unstable();
                 let began = self.ground.clock.us();
@@ -49,19 +49,19 @@ impl Week {
                     self.hosts[*host].end(&self.ground, true);
                     self.hosts[*host].lose_disk();
                 }
-                self.go_without(*off);
+                self.run_during_outage(*off);
                 self.boot_soon(hosts, Duration::ZERO);
             }
             Event::Replaced { host, off } => {
                 self.hosts[*host].end(&self.ground, false);
                 self.hosts[*host].lose_disk();
-                self.go_without(*off);
-                self.give_addresses(&[*host]);
+                self.run_during_outage(*off);
+                self.assign_new_addresses(&[*host]);
                 self.boot_soon(&[*host], Duration::ZERO);
             }
             Event::CablesPulled { hosts, out } => {
                 self.plug(hosts, false);
-                self.go_without(*out);
+                self.run_during_outage(*out);
                 self.plug(hosts, true);
             }
             Event::PowerCut(cut) => self.cut_power(cut),
@@ -92,31 +92,31 @@ impl Week {
         if let Some(host) = cut.disk_lost {
             self.hosts[host].lose_disk();
         }
-        self.go_without(cut.off);
+        self.run_during_outage(cut.off);
         if cut.addresses_change {
-            self.give_addresses(&cut.hosts);
+            self.assign_new_addresses(&cut.hosts);
         }
         if cut.clocks_forget {
-            cut.hosts.iter().for_each(|host| self.set_clock(*host, Some(Wrong::Epoch)));
+            cut.hosts.iter().for_each(|host| self.set_clock(*host, Some(ClockError::Epoch)));
         }
         for host in &cut.hosts {
             let late = Duration::from_millis(self.random.below(BOOTS_WITHIN_S * 1_000));
             self.boot_soon(&[*host], late);
         }
         if cut.clocks_forget {
-            self.run_for(TOLD_THE_TIME_AFTER);
+            self.run_for(CLOCK_SYNC_DELAY);
             cut.hosts.iter().for_each(|host| self.set_clock(*host, None));
         }
     }
 
     /// Runs for `time` while some hosts are down. In a long outage with a quorum, the remaining hosts must detect it.
-    fn go_without(&mut self, time: Duration) {
-        let has_majority = self.servers().filter(|host| host.is_there()).count() > self.servers().count() / 2;
-        if time < WITHIN || !has_majority {
+    fn run_during_outage(&mut self, time: Duration) {
+        let has_majority = self.servers().filter(|host| host.is_reachable()).count() > self.servers().count() / 2;
+        if time < CONVERGENCE_TIMEOUT || !has_majority {
             return self.run_for(time);
         }
         let began = self.ground.clock.us();
-        self.come_true();
+        self.wait_for_convergence();
         let passed = Duration::from_micros(self.ground.clock.us() - began);
         self.run_for(time.saturating_sub(passed));
     }
@@ -137,7 +137,7 @@ impl Week {
     }
 
     /// Assigns unused addresses to hosts. These may be addresses that other hosts had before.
-    fn give_addresses(&mut self, hosts: &[usize]) {
+    fn assign_new_addresses(&mut self, hosts: &[usize]) {
         let taken = |ip: &IpAddr| {
             self.hosts.iter().enumerate().any(|(place, host)| !hosts.contains(&place) && host.ip() == *ip)
         };
@@ -158,30 +158,30 @@ impl Week {
             self.ground.trace.note(format_args!("{} is at {} now", host.name, host.ip()));
             self.ground.net.name(&host.hostname, host.ip());
         }
-        self.lay_cables();
+        self.update_partitions();
     }
 
     fn plug(&mut self, hosts: &[usize], is_plugged: bool) {
         hosts.iter().for_each(|host| self.hosts[*host].is_plugged = is_plugged);
-        self.lay_cables();
+        self.update_partitions();
     }
 
     /// Updates the network partitions to match the unplugged hosts.
-    fn lay_cables(&self) {
+    fn update_partitions(&self) {
         let mut ips: Vec<IpAddr> = self.hosts.iter().map(|host| host.ip()).collect();
         let unplugged: Vec<IpAddr> = self.hosts.iter().filter(|host| !host.is_plugged).map(|host| host.ip()).collect();
-        ips.push(CLIENTS);
+        ips.push(CLIENT_IP);
         self.ground.net.cut(&ips, |from, to| unplugged.contains(&from) || unplugged.contains(&to));
     }
 
     /// Applies an error to a host's clock, or corrects it if `shows` is `None`.
-    fn set_clock(&self, host: usize, shows: Option<Wrong>) {
+    fn set_clock(&self, host: usize, shows: Option<ClockError>) {
         let wall = &self.hosts[host].wall;
         wall.set(0);
         let wrong_by_ms = match shows {
             None => 0,
-            Some(Wrong::Epoch) => -i64::try_from(wall.wall_ms()).expect("a date of our century"),
-            Some(Wrong::ByHours(hours)) => hours * 3_600_000,
+            Some(ClockError::Epoch) => -i64::try_from(wall.wall_ms()).expect("a date of our century"),
+            Some(ClockError::ByHours(hours)) => hours * 3_600_000,
         };
         wall.set(wrong_by_ms);
     }

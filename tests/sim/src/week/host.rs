@@ -15,9 +15,9 @@ use agent_runtime::env::{ListenAddress, Random};
 
 use super::services::{Services, definitions};
 use crate::agents::clock::WallClock;
-use crate::agents::hosts::Ground;
-use crate::agents::life::{Life, Outside};
-use crate::agents::sockets::{EVERYWHERE, HostAddress, HostNetwork};
+use crate::agents::hosts::SharedEnvironment;
+use crate::agents::life::{AgentDependencies, AgentProcess};
+use crate::agents::sockets::{HostAddress, HostNetwork, WILDCARD_IP};
 use crate::disk::SimDisks;
 use crate::outside::SimRandom;
 
@@ -58,14 +58,14 @@ pub struct Host {
     /// The host's services and their health.
     pub services: Services,
     /// The running agent process, if any.
-    pub life: Option<Life>,
+    pub life: Option<AgentProcess>,
     disks: SimDisks,
     random: SimRandom,
 }
 
 impl Host {
     /// Creates host `number`, stopped and with an empty disk. The first hosts are servers.
-    pub fn new(number: usize, ip: IpAddr, seed: u64, ground: &Ground) -> Host {
+    pub fn new(number: usize, ip: IpAddr, seed: u64, ground: &SharedEnvironment) -> Host {
         let random = SimRandom::new(seed);
         let (hostname, is_server) = (hostname(number), number < SERVERS);
         ground.net.name(&hostname, ip);
@@ -99,16 +99,16 @@ impl Host {
     }
 
     /// Returns whether the agent is running and reachable.
-    pub fn is_there(&self) -> bool {
+    pub fn is_reachable(&self) -> bool {
         self.life.is_some() && self.is_plugged
     }
 
     /// Starts its agent.
-    pub fn boot(&mut self, ground: &Ground, number: u64) {
+    pub fn boot(&mut self, ground: &SharedEnvironment, number: u64) {
         self.name = self.next_name.take().unwrap_or_else(|| std::mem::take(&mut self.name));
         ground.trace.note(format_args!("{} boots at {}", self.name, self.ip()));
         ground.net.boot(self.ip());
-        let outside = Outside {
+        let outside = AgentDependencies {
             notification_sender: None,
             wall: self.wall.clone(),
             random: self.random.clone(),
@@ -119,11 +119,11 @@ impl Host {
         // The configuration lists the servers by host name.
         let addresses = (0..SERVERS).map(hostname).collect();
         let peers = RetryJoin { addresses, interval: Duration::from_secs(30), attempts_max: 0 };
-        self.life = Some(Life::start(number, self.settings(), outside, peers));
+        self.life = Some(AgentProcess::start(number, self.settings(), outside, peers));
     }
 
     /// Kills the agent's process, or simulates a power failure.
-    pub fn end(&mut self, ground: &Ground, power_failed: bool) {
+    pub fn end(&mut self, ground: &SharedEnvironment, power_failed: bool) {
         self.is_stopping = false;
         let Some(life) = self.life.take() else { return };
         let how = if power_failed { "loses its power" } else { "ends its agent" };
@@ -141,8 +141,8 @@ impl Host {
 
     fn settings(&self) -> Settings {
         let (ip, seed) = (self.ip(), self.random.u64());
-        let everywhere = |port| SocketAddr::new(EVERYWHERE, port);
-        let mut settings = Settings::alone(&self.name, &self.id, SocketAddr::new(ip, HTTP), seed);
+        let everywhere = |port| SocketAddr::new(WILDCARD_IP, port);
+        let mut settings = Settings::single_server(&self.name, &self.id, SocketAddr::new(ip, HTTP), seed);
         (settings.identity.bootstrap, settings.identity.server) = (false, self.is_server);
         settings.http = vec![ListenAddress::Tcp(everywhere(HTTP))];
         (settings.rpc_address, settings.rpc_bind) = (SocketAddr::new(ip, RPC), everywhere(RPC));

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::truth::{PRINTER, PRINTER_ADDRESS};
 use crate::agents::net::Net;
-use crate::agents::scene::CLIENTS;
+use crate::agents::scene::CLIENT_IP;
 use crate::agents::sockets::HostNetwork;
 use crate::client::Client;
 use crate::invariants::durability::Durability;
@@ -19,13 +19,13 @@ use crate::outside::SimRandom;
 use crate::trace::Trace;
 
 /// The request timeout.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of writes in a burst.
-const URGENT: usize = 15;
+const BURST_WRITES: usize = 15;
 
 /// The probability that a written key is deleted again, per 1,000.
-const TORN: u64 = 200;
+const DELETE_PER_MILLE: u64 = 200;
 
 /// The state shared by the clients. Cheap to clone.
 #[derive(Clone)]
@@ -41,8 +41,8 @@ pub struct Users {
 }
 
 /// Sends a request with a timeout. Returns the body if the status is 200.
-pub async fn ask(client: &mut Client, method: &str, path: &str, body: String) -> Option<Vec<u8>> {
-    let answer = timeout(PATIENCE, client.request(method, path, body)).await.ok()?.ok()?;
+pub async fn request_ok(client: &mut Client, method: &str, path: &str, body: String) -> Option<Vec<u8>> {
+    let answer = timeout(REQUEST_TIMEOUT, client.request(method, path, body)).await.ok()?.ok()?;
     (answer.status == 200).then(|| answer.body.to_vec())
 }
 
@@ -54,7 +54,7 @@ impl Users {
     /// Creates the clients, with no agent addresses yet.
     pub fn new(net: &Net, trace: &Trace, random: SimRandom) -> Users {
         Users {
-            network: Arc::new(HostNetwork { net: net.clone(), host: CLIENTS.into() }),
+            network: Arc::new(HostNetwork { net: net.clone(), host: CLIENT_IP.into() }),
             trace: trace.clone(),
             random,
             doors: Arc::default(),
@@ -65,7 +65,7 @@ impl Users {
     }
 
     /// Sets the current HTTP addresses of the agents.
-    pub fn find_agents_at(&self, doors: Vec<SocketAddr>) {
+    pub fn set_agent_addresses(&self, doors: Vec<SocketAddr>) {
         *lock(&self.doors) = doors;
     }
 
@@ -93,7 +93,7 @@ impl Users {
             let key = format!("ledger/{page}");
             // Delete only after an acknowledgment, because a write still in flight could apply after the deletion.
             let is_written = self.change(&key, Some("written")).await;
-            if is_written && self.random.happens(TORN) {
+            if is_written && self.random.happens(DELETE_PER_MILLE) {
                 self.change(&key, None).await;
             }
         }
@@ -111,8 +111,8 @@ impl Users {
     }
 
     /// Starts a burst of writes, so that the next event happens in the middle of it.
-    pub fn hurry(&self) {
-        self.urgent.store(URGENT, Ordering::Relaxed);
+    pub fn start_write_burst(&self) {
+        self.urgent.store(BURST_WRITES, Ordering::Relaxed);
     }
 
     /// Writes or deletes a key. Returns whether that was acknowledged.
@@ -121,7 +121,7 @@ impl Users {
         let method = if value.is_some() { "PUT" } else { "DELETE" };
         let path = format!("/v1/kv/{key}");
         let mut client = self.client("user", self.any_agent());
-        let answer = ask(&mut client, method, &path, value.unwrap_or_default().to_owned()).await;
+        let answer = request_ok(&mut client, method, &path, value.unwrap_or_default().to_owned()).await;
         let is_done = answer.is_some_and(|body| body.trim_ascii() == b"true");
         if is_done {
             lock(&self.written).acknowledged(key, value);
@@ -132,7 +132,7 @@ impl Users {
     /// Registers an external node, retrying until it succeeds.
     pub async fn register_printer(self) {
         let node = json!({ "Node": PRINTER, "Address": PRINTER_ADDRESS }).to_string();
-        while ask(&mut self.client("user", self.any_agent()), "PUT", "/v1/catalog/register", node.clone())
+        while request_ok(&mut self.client("user", self.any_agent()), "PUT", "/v1/catalog/register", node.clone())
             .await
             .is_none()
         {
@@ -154,7 +154,7 @@ impl Users {
     ///
     /// # Errors
     /// An acknowledged write or deletion is missing.
-    pub fn find_written(&self, state: &State) -> Result<(), String> {
+    pub fn verify_writes(&self, state: &State) -> Result<(), String> {
         let written = lock(&self.written);
         let found = |key: &str| state.kv.contains_key(key).then_some("written");
         written.below("ledger/").iter().try_for_each(|key| written.read(key, found(key)))

@@ -20,14 +20,14 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
-use self::event::{Event, Fate};
+use self::event::{Event, EventGenerator};
 use self::host::{HTTP, Host, SERVERS};
 use self::ledger::Users;
-use self::truth::WITHIN;
+use self::truth::CONVERGENCE_TIMEOUT;
 use crate::agents::clock::Clock;
-use crate::agents::hosts::Ground;
+use crate::agents::hosts::SharedEnvironment;
 use crate::agents::net::Net;
-use crate::agents::scene::CLIENTS;
+use crate::agents::scene::CLIENT_IP;
 use crate::invariants::leader::Leaders;
 use crate::invariants::prefix::Prefixes;
 use crate::log;
@@ -48,19 +48,19 @@ const HOSTS: usize = 6;
 const SERVICES: [&[&str]; HOSTS] = [&["store"], &["store", "mail"], &["clock"], &["web"], &["web", "mail"], &["web"]];
 
 /// The maximum delay from the start of a write burst to the next event, in milliseconds.
-const MOMENT_MS: u64 = 500;
+const EVENT_DELAY_MAX_MS: u64 = 500;
 
 /// How long the catalog must stay correct at the end.
-const LAST_QUIET: Duration = Duration::from_secs(60);
+const FINAL_STABLE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The polling interval for checks.
-const LOOK_EVERY_MS: u64 = 1_000;
+const POLL_INTERVAL_MS: u64 = 1_000;
 
 /// The state of a simulated week.
 pub struct Week {
-    ground: Ground,
+    ground: SharedEnvironment,
     random: SimRandom,
-    fate: Fate,
+    fate: EventGenerator,
     hosts: Vec<Host>,
     people: Runtime,
     users: Users,
@@ -79,7 +79,7 @@ pub struct Week {
 pub fn run(seed: u64, events: usize) -> Report {
     let mut week = Week::new(seed);
     if week.begin() {
-        week.go_through(events);
+        week.run_events(events);
         week.end();
     }
     week.report()
@@ -90,7 +90,7 @@ pub fn run_after_loss(seed: u64, events: usize) -> Report {
     let mut week = Week::new(seed);
     if week.begin() {
         week.lose_all_servers();
-        week.go_through(events);
+        week.run_events(events);
         week.end();
     }
     week.report()
@@ -102,10 +102,10 @@ impl Week {
         let (clock, random) = (Clock::default(), SimRandom::new(seed));
         let trace = Trace::of_world(&clock);
         let net = Net::new(&clock, &random, &trace);
-        net.boot(CLIENTS);
+        net.boot(CLIENT_IP);
         // About as long as a kernel retransmits unacknowledged data.
-        net.set_patience(900_000_000, 1_000_000_000);
-        let ground = Ground { clock, net, trace };
+        net.set_stall_timeout(900_000_000, 1_000_000_000);
+        let ground = SharedEnvironment { clock, net, trace };
         let host = |number: usize| {
             let ip = IpAddr::from([10, 0, 0, u8::try_from(number + 1).expect("few hosts")]);
             let host = Host::new(number, ip, seed.wrapping_mul(1_000).wrapping_add(number as u64), &ground);
@@ -118,7 +118,7 @@ impl Week {
         Week {
             ground,
             random,
-            fate: Fate::new(SimRandom::new(!seed), HOSTS),
+            fate: EventGenerator::new(SimRandom::new(!seed), HOSTS),
             hosts,
             people,
             users,
@@ -133,24 +133,24 @@ impl Week {
     }
 
     /// Runs events in sequence, stopping at the first violation.
-    fn go_through(&mut self, events: usize) {
+    fn run_events(&mut self, events: usize) {
         for _ in 0..events {
             if !self.broken.is_empty() {
                 return;
             }
             let event = self.fate.next();
-            self.go_on_with(&event);
+            self.run_event(&event);
         }
     }
 
     /// Executes an event during a write burst, waits for convergence, and checks that the catalog stays correct.
-    fn go_on_with(&mut self, event: &Event) {
-        self.users.hurry();
-        self.run_for(Duration::from_millis(self.random.below(MOMENT_MS)));
+    fn run_event(&mut self, event: &Event) {
+        self.users.start_write_burst();
+        self.run_for(Duration::from_millis(self.random.below(EVENT_DELAY_MAX_MS)));
         self.ground.trace.note(format_args!("{event:?}"));
-        self.happen(event);
-        if self.come_true() {
-            self.stay_true(self.fate.time(2, 60));
+        self.execute_event(event);
+        if self.wait_for_convergence() {
+            self.verify_stable(self.fate.time(2, 60));
         }
     }
 
@@ -160,10 +160,10 @@ impl Week {
         self.ground.trace.note(format_args!("event: {event:?}"));
         // The new servers' terms and states are not comparable with the old ones.
         (self.leaders, self.prefixes) = Default::default();
-        self.happen(&event);
+        self.execute_event(&event);
         self.users.forget_written();
         drop(self.people.spawn(self.users.clone().register_printer()));
-        self.come_true();
+        self.wait_for_convergence();
     }
 
     /// Advances the simulation by one step.
@@ -182,19 +182,19 @@ impl Week {
                 host.boot(&self.ground, self.lives);
             }
             if let Some(life) = &mut host.life {
-                log::speaks(&host.name, now);
+                log::set_log_prefix(&host.name, now);
                 life.run_for_ms(step_ms);
             }
         }
         self.people.block_on(async { tokio::time::sleep(Duration::from_millis(step_ms)).await });
-        if now.is_multiple_of(LOOK_EVERY_MS * 1_000) {
-            self.look();
+        if now.is_multiple_of(POLL_INTERVAL_MS * 1_000) {
+            self.supervise_and_check();
         }
     }
 
     /// Schedules restarts of exited agents, as a supervisor would, updates the clients' agent addresses, and checks
     /// that no term has two leaders.
-    fn look(&mut self) {
+    fn supervise_and_check(&mut self) {
         for host in &mut self.hosts {
             if let Some(why) = host.life.as_ref().and_then(|life| life.failure()) {
                 self.ground.trace.note(format_args!("{} {why}", host.name));
@@ -203,7 +203,7 @@ impl Week {
             }
         }
         let doors = self.hosts.iter().map(|host| SocketAddr::new(host.ip(), HTTP)).collect();
-        self.users.find_agents_at(doors);
+        self.users.set_agent_addresses(doors);
         let mut verdicts = Vec::new();
         for host in &self.hosts {
             let leadership =
@@ -212,16 +212,16 @@ impl Week {
                 verdicts.push(self.leaders.saw(leadership.term, &host.id));
             }
         }
-        verdicts.into_iter().for_each(|verdict| self.judge(verdict));
+        verdicts.into_iter().for_each(|verdict| self.record_violation(verdict));
     }
 
-    /// Runs until `is_done`, which is polled every `LOOK_EVERY_MS`, or until `limit` elapses. Returns whether it is
+    /// Runs until `is_done`, which is polled every `POLL_INTERVAL_MS`, or until `limit` elapses. Returns whether it is
     /// done.
     fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut Week) -> bool) -> bool {
         let ends = self.ground.clock.after(limit);
         while self.ground.clock.us() < ends {
             self.step();
-            if self.ground.clock.us().is_multiple_of(LOOK_EVERY_MS * 1_000) && is_done(self) {
+            if self.ground.clock.us().is_multiple_of(POLL_INTERVAL_MS * 1_000) && is_done(self) {
                 return true;
             }
         }
@@ -236,7 +236,7 @@ impl Week {
         self.hosts.iter().filter(|host| host.is_server)
     }
 
-    fn judge(&mut self, verdict: Result<(), String>) {
+    fn record_violation(&mut self, verdict: Result<(), String>) {
         if let Err(what) = verdict {
             self.ground.trace.note(format_args!("BROKEN {what}"));
             self.broken.push(what);
@@ -245,13 +245,13 @@ impl Week {
 
     /// Starts all agents and the writer. Returns whether the cluster converged.
     fn begin(&mut self) -> bool {
-        self.look();
+        self.supervise_and_check();
         for host in &mut self.hosts {
             host.boots_at = Some(self.ground.clock.after(Duration::from_millis(self.random.below(5_000))));
         }
         let printer = self.people.spawn(self.users.clone().register_printer());
         let writes = self.users.clone().write();
-        let is_there = self.run_until(WITHIN, |_| printer.is_finished()) && self.come_true();
+        let is_there = self.run_until(CONVERGENCE_TIMEOUT, |_| printer.is_finished()) && self.wait_for_convergence();
         drop(self.people.spawn(writes));
         is_there
     }
@@ -260,11 +260,11 @@ impl Week {
     fn end(&mut self) {
         self.users.stop_writing();
         let until_due = Duration::from_micros(self.due.saturating_sub(self.ground.clock.us()));
-        self.stay_true(until_due + LAST_QUIET);
+        self.verify_stable(until_due + FINAL_STABLE_PERIOD);
         let stores: Vec<_> = self.servers().filter_map(|host| host.life.as_ref()?.store()).collect();
         for store in stores {
             let state = store.snapshot();
-            self.judge(self.users.find_written(&state));
+            self.record_violation(self.users.verify_writes(&state));
         }
     }
 

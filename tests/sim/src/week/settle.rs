@@ -6,20 +6,20 @@
 use std::time::Duration;
 
 use super::Week;
-use super::truth::WITHIN;
+use super::truth::CONVERGENCE_TIMEOUT;
 use crate::invariants::prefix::digest;
 
 impl Week {
     /// Waits until the catalog and all agents' responses are correct. Returns whether there were no violations.
-    pub(super) fn come_true(&mut self) -> bool {
+    pub(super) fn wait_for_convergence(&mut self) -> bool {
         let began = self.ground.clock.us();
-        self.due = self.ground.clock.after(WITHIN);
+        self.due = self.ground.clock.after(CONVERGENCE_TIMEOUT);
         let mut why = String::new();
         let is_true = loop {
-            if !self.run_until_right(&mut why) {
+            if !self.run_until_correct(&mut why) {
                 break false;
             }
-            match self.ask_everybody() {
+            match self.verify_all_agents() {
                 Ok(()) => break true,
                 Err(wrong) => why = wrong,
             }
@@ -30,18 +30,18 @@ impl Week {
             self.slowest = (took, why.clone());
         }
         if !is_true {
-            self.judge(Err(format!("catalog: two minutes later {why}")));
+            self.record_violation(Err(format!("catalog: two minutes later {why}")));
         }
-        self.find_written();
+        self.verify_writes();
         self.compare_states();
         self.broken.is_empty()
     }
 
     /// Runs until every server's catalog is correct or the deadline passes. Returns whether it is correct, and stores
     /// the last discrepancy in `why`.
-    fn run_until_right(&mut self, why: &mut String) -> bool {
+    fn run_until_correct(&mut self, why: &mut String) -> bool {
         let left = Duration::from_micros(self.due.saturating_sub(self.ground.clock.us()));
-        self.run_until(left, |week| match week.untruth() {
+        self.run_until(left, |week| match week.find_discrepancy() {
             None => true,
             Some(wrong) => {
                 *why = wrong;
@@ -51,32 +51,32 @@ impl Week {
     }
 
     /// Runs for `time` without events, and checks that the catalog stays correct.
-    pub(super) fn stay_true(&mut self, time: Duration) {
+    pub(super) fn verify_stable(&mut self, time: Duration) {
         let ends = self.ground.clock.after(time);
         loop {
             let left = Duration::from_micros(ends.saturating_sub(self.ground.clock.us()));
             let mut why = String::new();
             let is_wrong = self.run_until(left, |week| {
-                why = week.untruth().unwrap_or_default();
+                why = week.find_discrepancy().unwrap_or_default();
                 !why.is_empty()
             });
             if !is_wrong {
                 return;
             }
             self.ground.trace.note(format_args!("wrong again: {why}"));
-            if !self.run_until_right(&mut why) {
-                return self.judge(Err(format!("catalog: long after anything happened {why}")));
+            if !self.run_until_correct(&mut why) {
+                return self.record_violation(Err(format!("catalog: long after anything happened {why}")));
             }
         }
     }
 
     /// Checks that the leader has every acknowledged write.
-    fn find_written(&mut self) {
-        let leading = self.hosts.iter().filter(|host| host.is_there()).filter_map(|host| host.life.as_ref());
+    fn verify_writes(&mut self) {
+        let leading = self.hosts.iter().filter(|host| host.is_reachable()).filter_map(|host| host.life.as_ref());
         let leading = leading.filter(|life| life.consensus().is_some_and(|consensus| consensus.leadership().is_self));
         let verdicts: Vec<_> =
-            leading.filter_map(|life| life.store()).map(|store| self.users.find_written(&store.snapshot())).collect();
-        verdicts.into_iter().for_each(|verdict| self.judge(verdict));
+            leading.filter_map(|life| life.store()).map(|store| self.users.verify_writes(&store.snapshot())).collect();
+        verdicts.into_iter().for_each(|verdict| self.record_violation(verdict));
     }
 
     /// Checks that servers that have applied the same entries have the same state.
@@ -88,6 +88,6 @@ impl Week {
             verdicts.push(self.prefixes.saw(&host.name, state.index, digest(&state)));
             verdicts.push(agent_core::state::invariants::check(&state));
         }
-        verdicts.into_iter().for_each(|verdict| self.judge(verdict));
+        verdicts.into_iter().for_each(|verdict| self.record_violation(verdict));
     }
 }

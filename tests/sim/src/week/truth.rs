@@ -14,7 +14,7 @@ use super::host::Host;
 use super::services::port;
 
 /// The timeout for the catalog to become correct.
-pub const WITHIN: Duration = Duration::from_secs(120);
+pub const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The name of an external node, which is registered through the API and has no agent.
 pub const PRINTER: &str = "printer";
@@ -23,21 +23,21 @@ pub const PRINTER: &str = "printer";
 pub const PRINTER_ADDRESS: &str = "10.0.0.200";
 
 /// A node's catalog entry: its ID, its address, its services with their ports, and its checks.
-type Shown = (String, String, BTreeMap<String, u16>, BTreeMap<String, Status>);
+type NodeEntry = (String, String, BTreeMap<String, u16>, BTreeMap<String, Status>);
 
 impl Week {
     /// Describes a discrepancy between a server's view and the actual state, if any. While a host is down, the Raft
     /// membership is not checked, and absent nodes may be listed as failed.
-    pub(super) fn untruth(&self) -> Option<String> {
-        let all_there = self.hosts.iter().all(Host::is_there);
+    pub(super) fn find_discrepancy(&self) -> Option<String> {
+        let all_there = self.hosts.iter().all(Host::is_reachable);
         let mut leader = None;
-        for server in self.servers().filter(|host| host.is_there()) {
+        for server in self.servers().filter(|host| host.is_reachable()) {
             let name = &server.name;
             let Some((consensus, store)) = server.life.as_ref().and_then(|life| life.consensus().zip(life.store()))
             else {
                 return Some(format!("{name} has not started"));
             };
-            if all_there && let Some(what) = self.wrong_servers(consensus.servers()) {
+            if all_there && let Some(what) = self.membership_discrepancy(consensus.servers()) {
                 return Some(format!("Raft on {name}: {what}"));
             }
             let Some(known) = consensus.known_leader() else { return Some(format!("{name} knows no leader")) };
@@ -45,7 +45,7 @@ impl Week {
             if leader.id != known.id {
                 return Some(format!("{name} takes {} for the leader, another server {}", known.node, leader.node));
             }
-            if let Some(what) = self.wrong_catalog(&store.snapshot(), all_there) {
+            if let Some(what) = self.catalog_discrepancy(&store.snapshot(), all_there) {
                 return Some(format!("the catalog of {name}: {what}"));
             }
         }
@@ -53,7 +53,7 @@ impl Week {
     }
 
     /// Checks that the Raft members are exactly the site's servers, all as voters, so that any one may be lost next.
-    fn wrong_servers(&self, mut members: Vec<Server>) -> Option<String> {
+    fn membership_discrepancy(&self, mut members: Vec<Server>) -> Option<String> {
         let mut servers: Vec<Server> = self.servers().map(Host::server).collect();
         members.sort_by(|a, b| a.id.cmp(&b.id));
         servers.sort_by(|a, b| a.id.cmp(&b.id));
@@ -61,11 +61,11 @@ impl Week {
     }
 
     /// Describes a wrong or missing catalog entry, if any.
-    fn wrong_catalog(&self, state: &State, all_there: bool) -> Option<String> {
+    fn catalog_discrepancy(&self, state: &State, all_there: bool) -> Option<String> {
         for node in state.nodes.values().filter(|node| node.name != PRINTER) {
-            let host = self.hosts.iter().find(|host| host.name == node.name && host.is_there());
-            let shown = shown(state, node);
-            match host.map(truth) {
+            let host = self.hosts.iter().find(|host| host.name == node.name && host.is_reachable());
+            let shown = catalog_entry(state, node);
+            match host.map(expected_entry) {
                 Some(truth) if truth == shown => {}
                 Some(truth) => return Some(format!("{} is\n    {shown:?}, but should be\n    {truth:?}", node.name)),
                 // An absent host may stay listed because it may return, but it must be marked critical.
@@ -74,12 +74,12 @@ impl Week {
             }
         }
         let is_listed = |name: &str| state.nodes.values().any(|node| node.name == name);
-        let missing = self.hosts.iter().filter(|host| host.is_there()).map(|host| &*host.name).chain([PRINTER]);
+        let missing = self.hosts.iter().filter(|host| host.is_reachable()).map(|host| &*host.name).chain([PRINTER]);
         missing.into_iter().find(|name| !is_listed(name)).map(|name| format!("{name} is missing"))
     }
 }
 
-fn shown(state: &State, node: &Node) -> Shown {
+fn catalog_entry(state: &State, node: &Node) -> NodeEntry {
     (
         node.id.clone(),
         node.address.clone(),
@@ -88,7 +88,7 @@ fn shown(state: &State, node: &Node) -> Shown {
     )
 }
 
-fn truth(host: &Host) -> Shown {
+fn expected_entry(host: &Host) -> NodeEntry {
     let served = host.services.all();
     let mut services: BTreeMap<_, _> = served.iter().map(|(name, _)| ((*name).to_owned(), port(name))).collect();
     if host.is_server {

@@ -48,7 +48,7 @@ impl ServerHealth {
     }
 
     /// Publishes autopilot's health assessment.
-    pub fn note(&self, health: &BTreeMap<String, Health>) {
+    pub fn publish_health(&self, health: &BTreeMap<String, Health>) {
         let mut noted = self.health.lock();
         if *noted != *health {
             noted.clone_from(health);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use agent_core::leader::autopilot::{Candidate, too_old};
+use agent_core::leader::autopilot::{Candidate, outdated_servers};
 use agent_core::level::{View, release};
 
 use super::Deps;
@@ -10,15 +10,15 @@ use crate::gossip::{Roster, roster};
 use crate::leader::propose;
 
 /// Updates the view of the agents that block a requested level. On the leader, raises the level once none does.
-pub(super) async fn follow(deps: &Deps, roster: &Roster, leads: bool) {
-    let wish = deps.levels.wish();
+pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bool) {
+    let wish = deps.levels.pending_level();
     if wish == 0 && !roster::wants_level(roster) {
         return;
     }
     let now = deps.levels.now();
     let servers = deps.consensus.servers().into_iter().map(|server| (server.id, server.node)).collect();
     let view = View { agents: roster::levels(roster, &deps.identity.datacenter), servers };
-    if let Some(level) = view.due(now).filter(|_| leads) {
+    if let Some(level) = view.next_level(now).filter(|_| leads) {
         tracing::info!(
             level,
             "all agents run lictor {} or later, so the features of that version are now enabled in this \
@@ -32,13 +32,13 @@ pub(super) async fn follow(deps: &Deps, roster: &Roster, leads: bool) {
             );
         }
     }
-    deps.levels.saw(view);
+    deps.levels.set_view(view);
 }
 
 /// Warns once for each server that is too old to be added.
-pub(super) fn warn_of_old(deps: &Deps, candidates: &[Candidate], warned: &mut BTreeSet<String>) {
+pub(super) fn warn_about_outdated_servers(deps: &Deps, candidates: &[Candidate], warned: &mut BTreeSet<String>) {
     let level = deps.levels.now();
-    for server in too_old(deps.consensus.cluster(), level, candidates) {
+    for server in outdated_servers(deps.consensus.cluster(), level, candidates) {
         if warned.insert(server.id.clone()) {
             tracing::warn!(
                 node = %server.name,

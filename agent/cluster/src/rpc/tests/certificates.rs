@@ -28,7 +28,7 @@ fn agent(tls: &Arc<AgentTls>) -> PeerIdentity {
 }
 
 async fn ask(pool: &Pool, server: std::net::SocketAddr) -> Result<Bytes, CallError> {
-    pool.ask(server, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await
+    pool.call_unary(server, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await
 }
 
 #[tokio::test]
@@ -53,7 +53,7 @@ async fn agents_without_a_certificate_are_served_until_verify_incoming_is_set() 
 #[tokio::test]
 async fn clients_verify_server_certificates() {
     let (files, others) = (Files::new(), Files::new());
-    files.keep("server", &files.issue("server.dc1.consul"));
+    files.write_certificate("server", &files.issue("server.dc1.consul"));
     let by_name = AgentTlsSettings { verify_server_name: true, ..settings(&files, "leaf") };
     let cases = [
         (settings(&files, "leaf"), settings(&files, "leaf"), None),
@@ -91,7 +91,7 @@ async fn the_ca_is_rotated_without_interrupting_requests() {
 
     let both = format!("{}{}", old.ca.certificate, new.ca.certificate);
     let steps: [&dyn Fn(); 3] =
-        [&|| old.write("ca.pem", &both), &|| old.keep("leaf", &new.issue("localhost")), &|| {
+        [&|| old.write("ca.pem", &both), &|| old.write_certificate("leaf", &new.issue("localhost")), &|| {
             old.write("ca.pem", &new.ca.certificate)
         }];
     for step in steps {
@@ -118,7 +118,7 @@ async fn a_server_that_waits_for_the_built_in_ca_uses_no_plain_connections() {
 #[tokio::test]
 async fn a_client_certificate_cannot_act_as_a_server_without_verify_server_hostname() {
     let files = Files::new();
-    files.keep("client", &files.issue("spiffe://consul/agent/client/dc/dc1/id/n"));
+    files.write_certificate("client", &files.issue("spiffe://consul/agent/client/dc/dc1/id/n"));
     let server = agent(&tls(&AgentTlsSettings { verify_incoming: true, ..settings(&files, "leaf") }).await);
     let client = agent(&tls(&settings(&files, "client")).await);
     for (from, to, reason) in
@@ -133,7 +133,7 @@ async fn a_client_certificate_cannot_act_as_a_server_without_verify_server_hostn
 #[tokio::test]
 async fn reloading_invalid_files_keeps_the_current_certificates() {
     let files = Files::new();
-    files.keep("old", &files.issue_until("localhost", 1000));
+    files.write_certificate("old", &files.issue_until("localhost", 1000));
     let good = settings(&files, "leaf");
     let server = tls(&good).await;
     let (address, _) = start_as(agent(&server)).await;

@@ -16,11 +16,11 @@ async fn other_datacenters_and_clusters_are_rejected_at_the_handshake() {
 
     for (identity, why) in cases {
         let pool = Pool::new(Env::real(), identity);
-        let refused = pool.ask(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await;
+        let refused = pool.call_unary(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await;
         assert_eq!(refused, Err(CallError::NotSent(why.to_owned())));
     }
     let ours = Pool::new(Env::real(), identity("DC1", Some(7)));
-    assert!(ours.ask(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await.is_ok());
+    assert!(ours.call_unary(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await.is_ok());
     assert_eq!((counts.served.load(Ordering::Relaxed), counts.refused.load(Ordering::Relaxed)), (1, 2));
 }
 
@@ -37,7 +37,7 @@ async fn malformed_requests_are_rejected_without_closing_the_connection() {
             "RPC message cannot be decoded: ",
         ),
     ];
-    let mut raw = Raw::known(address).await;
+    let mut raw = RawConnection::identified(address).await;
 
     for (body, why) in &cases {
         raw.send(Kind::Whole, 2, body).await;
@@ -67,7 +67,7 @@ async fn invalid_frames_close_the_connection() {
     ];
 
     for (case, frames) in cases.into_iter().enumerate() {
-        let mut raw = Raw::known(address).await;
+        let mut raw = RawConnection::identified(address).await;
         for (kind, body) in frames {
             raw.send(*kind, 2, body).await;
         }
@@ -99,7 +99,7 @@ async fn no_request_is_sent_to_a_server_with_another_protocol_version() {
         std::future::pending::<()>().await;
     });
 
-    let refused = pool().ask(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await;
+    let refused = pool().call_unary(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await;
 
     let why = "the peer uses RPC protocol version 3, but this agent uses version 2: upgrade the older agent";
     assert!(matches!(&refused, Err(CallError::NotSent(text)) if text.ends_with(why)), "{refused:?}");
@@ -120,7 +120,7 @@ async fn garbage_ends_the_connection() {
     while counts.refused.load(Ordering::Relaxed) < 2 {
         tokio::task::yield_now().await;
     }
-    assert!(pool().ask(address, Lane::Bulk, &Head::Raft(Rpc::Append), Bytes::new()).await.is_ok());
+    assert!(pool().call_unary(address, Lane::Bulk, &Head::Raft(Rpc::Append), Bytes::new()).await.is_ok());
     assert_eq!(counts.refused.load(Ordering::Relaxed), 2);
 }
 
@@ -129,7 +129,7 @@ async fn a_request_that_is_too_large_is_not_sent() {
     let (address, counts) = start(Echo::default()).await;
     let large = Bytes::from(vec![0; PAYLOAD_BYTES_MAX + 1]);
 
-    let refused = pool().ask(address, Lane::Bulk, &Head::Raft(Rpc::Append), large).await;
+    let refused = pool().call_unary(address, Lane::Bulk, &Head::Raft(Rpc::Append), large).await;
 
     assert!(matches!(refused, Err(CallError::NotSent(_))));
     assert_eq!(counts.served.load(Ordering::Relaxed), 0);
@@ -140,7 +140,7 @@ async fn a_refused_connection_fails_immediately_and_backs_off() {
     // A port that the OS never assigns.
     let closed = "127.0.0.1:1".parse().unwrap();
     let pool = pool();
-    let ask = || pool.ask(closed, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new());
+    let ask = || pool.call_unary(closed, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new());
 
     let (first, second) = (ask().await, ask().await);
 
@@ -162,7 +162,7 @@ async fn a_peer_that_accepts_but_never_responds_times_out() {
     let began = tokio::time::Instant::now();
     tokio::time::pause();
 
-    let answer = pool.ask(address, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new()).await;
+    let answer = pool.call_unary(address, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new()).await;
 
     assert!(matches!(answer, Err(CallError::NotSent(_))), "{answer:?}");
     assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
@@ -186,7 +186,7 @@ async fn a_peer_that_goes_silent_after_the_handshake_times_out() {
         std::future::pending::<()>().await;
     });
     let pool = pool();
-    let ask = || pool.ask(between, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new());
+    let ask = || pool.call_unary(between, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new());
     assert!(ask().await.is_ok());
     silence.send(true).unwrap();
     tokio::time::pause();
@@ -206,12 +206,12 @@ async fn only_a_small_handshake_is_accepted_from_an_unidentified_peer() {
         [(Kind::Whole, vec![9; 100]), (Kind::Whole, encode(&Head::Raft(Rpc::Append))), (Kind::Begin, vec![0; 9])];
 
     for (kind, body) in cases {
-        let mut raw = Raw::open(address).await;
+        let mut raw = RawConnection::open(address).await;
         raw.send(kind, 1, &body).await;
         assert_eq!(raw.answer().await, Err(ANONYMOUS.to_owned()));
         assert_eq!(raw.next().await, None);
     }
-    let mut raw = Raw::open(address).await;
+    let mut raw = RawConnection::open(address).await;
     raw.send(Kind::Whole, 1, &hello(&"n".repeat(5000))).await;
     assert_eq!(raw.next().await, None);
     assert_eq!(counts.refused.load(Ordering::Relaxed), 4);

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 
 use agent_core::wan::cache::CacheImage;
-use agent_runtime::durable_file::{checksum, named, read_bounded, replace_secret};
+use agent_runtime::durable_file::{checksum, read_bounded, replace_secret, with_file_name};
 use tokio::task::spawn_blocking;
 
 const NAME: &str = "wan/cache";
@@ -19,7 +19,7 @@ pub(super) async fn load(data_dir: &Path) -> io::Result<CacheImage> {
     let path = data_dir.join(NAME);
     spawn_blocking(move || match read_bounded(&path).and_then(|bytes| decode(&bytes)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(CacheImage::default()),
-        result => result.map_err(|error| named(&path, &error)),
+        result => result.map_err(|error| with_file_name(&path, &error)),
     })
     .await?
 }
@@ -27,7 +27,8 @@ pub(super) async fn load(data_dir: &Path) -> io::Result<CacheImage> {
 /// Replaces the file atomically.
 pub(super) async fn store(data_dir: &Path, image: CacheImage) -> io::Result<()> {
     let path = data_dir.join(NAME);
-    spawn_blocking(move || replace_secret(&path, &encode(&image)?).map_err(|error| named(&path, &error))).await?
+    spawn_blocking(move || replace_secret(&path, &encode(&image)?).map_err(|error| with_file_name(&path, &error)))
+        .await?
 }
 
 fn encode(image: &CacheImage) -> io::Result<Vec<u8>> {

@@ -20,7 +20,7 @@ use super::connections::presence;
 use super::inbound::{self, Remote};
 use super::siblings::Challenge;
 use crate::ServerError;
-use crate::wan::exchange::{read_up_to, taken, write};
+use crate::wan::exchange::{read_up_to, split_message, write};
 use crate::wan::links::Links;
 use crate::wan::trust::verify_pinned;
 
@@ -57,7 +57,7 @@ pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanT
     let receiving = async {
         let mut stream = uplink.next().await?;
         let message = read_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
-        Ok::<_, String>((taken::<Hello>(&message)?.0, stream))
+        Ok::<_, String>((split_message::<Hello>(&message)?.0, stream))
     };
     let received = timeout(HELLO_TIMEOUT, receiving).await;
     let (hello, mut stream) = received.map_err(|_| "timed out waiting for the site's handshake")??;

@@ -24,7 +24,7 @@ use super::connections::presence;
 use super::inbound::{self, Remote};
 use crate::ServerError;
 use crate::wan::FailureView;
-use crate::wan::exchange::{read_up_to, taken, write};
+use crate::wan::exchange::{read_up_to, split_message, write};
 use crate::wan::links::Links;
 use crate::wan::trust::verify_pinned;
 
@@ -229,7 +229,7 @@ async fn exchange(uplink: &Uplink, hello: &Hello) -> Result<Verdict, AttemptErro
     let mut stream = uplink.open().await.map_err(failed)?;
     write(&mut stream, hello, &[]).await.map_err(failed)?;
     let message = read_up_to(&mut stream, VERDICT_BYTES_MAX).await.map_err(failed)?;
-    Ok(taken(&message).map_err(failed)?.0)
+    Ok(split_message(&message).map_err(failed)?.0)
 }
 
 impl Fleet {

@@ -25,9 +25,9 @@ use super::reply::{BODY_BYTES_MAX, NO_PATH, Reply, ReplyStart, write_response};
 use super::reports::StreamEnd;
 use crate::rpc::HttpHead;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress};
-use crate::wan::exchange::{read_exactly, taken, write};
+use crate::wan::exchange::{read_exactly, split_message, write};
 use crate::wan::links::Links;
-use crate::wan::serving::ended;
+use crate::wan::serving::until_closed;
 
 /// The concurrent requests of a hub at one site.
 const HUB_STREAMS_MAX: u32 = 4_096;
@@ -148,7 +148,7 @@ impl Connection {
         }
         let Some(_reserved) = self.reserve(length) else { return Ok(self.respond(stream, too_busy()).await?) };
         let message = transfer(length, read_exactly(&mut stream, length)).await?;
-        match taken(&message).map_err(ServeError::Malformed)? {
+        match split_message(&message).map_err(ServeError::Malformed)? {
             (SiteRequest::Ping, _) => write(&mut stream, &(), &[]).await?,
             (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
             (SiteRequest::Reports, body) if body.is_empty() => Box::pin(self.serve_reports(stream)).await?,
@@ -198,7 +198,7 @@ impl Connection {
             let grant = limited.caller.limits.last().cloned();
             tokio::select! {
                 biased;
-                () = ended(&mut stream), if is_read => return Ok(()),
+                () = until_closed(&mut stream), if is_read => return Ok(()),
                 () = self.grant_changed(&call.to, grant.as_ref()), if is_read => {}
                 reply = Box::pin(self.execute(limited, body)) => break reply,
             }

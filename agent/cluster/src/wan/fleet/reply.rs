@@ -17,9 +17,9 @@ use tokio::time::timeout;
 
 use super::quota::transfer;
 use crate::rpc::forward::header_map;
-use crate::wan::exchange::{read_exactly, taken, write, write_stream_head};
+use crate::wan::exchange::{read_exactly, split_message, write, write_stream_head};
 use crate::wan::remote::body_of;
-use crate::wan::serving::ended;
+use crate::wan::serving::until_closed;
 
 /// The status for a datacenter that does not exist, or that the site may not know about.
 pub(super) const NO_PATH: StatusCode = StatusCode::MISDIRECTED_REQUEST;
@@ -81,7 +81,7 @@ pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Respo
         Content::Stream(mut chunks) => {
             transfer(0, write(stream, &head(None), &[])).await?;
             while let Some(chunk) =
-                tokio::select! { biased; () = ended(stream) => None, chunk = chunks.recv() => chunk }
+                tokio::select! { biased; () = until_closed(stream) => None, chunk = chunks.recv() => chunk }
             {
                 transfer(chunk.len(), stream.write_all(&chunk)).await?;
             }
@@ -99,7 +99,7 @@ impl Reply {
         is_from_site: bool,
     ) -> io::Result<Reply> {
         let uri = if let Operation::Http { uri, .. } = &call.operation { Some(uri) } else { None };
-        let (status, headers, length) = match taken(message).map_err(io::Error::other)?.0 {
+        let (status, headers, length) = match split_message(message).map_err(io::Error::other)?.0 {
             ReplyStart::Http { status: status @ 200..600, headers, length } => (status, headers, length),
             ReplyStart::Tunnel if uri.is_none() => return Ok(Reply::Tunnel(stream)),
             _ => return Err(io::Error::other("the remote datacenter's response is malformed")),

@@ -26,7 +26,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::Fleet;
 use crate::gossip::Roster;
-use crate::wan::exchange::{read_up_to, taken, write};
+use crate::wan::exchange::{read_up_to, split_message, write};
 use crate::wan::links::Links;
 
 /// How long the leader holds a node's request. The node then sends its status again.
@@ -181,7 +181,7 @@ async fn stream_reports(links: &Links, hub: &str, uplink: &Uplink) -> io::Result
 
 async fn receive_requests(from_hub: &mut (impl AsyncRead + Unpin), tx: watch::Sender<u64>) -> io::Result<Infallible> {
     loop {
-        tx.send_replace(taken(&read_up_to(from_hub, 16).await?).map_err(io::Error::other)?.0);
+        tx.send_replace(split_message(&read_up_to(from_hub, 16).await?).map_err(io::Error::other)?.0);
     }
 }
 

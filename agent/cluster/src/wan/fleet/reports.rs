@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use super::Fleet;
 use super::connections::Subscription;
 use super::siblings::{SiblingRequest, request};
-use crate::wan::exchange::{read_exactly, read_up_to, taken, write};
+use crate::wan::exchange::{read_exactly, read_up_to, split_message, write};
 use crate::wan::links::Name;
 
 /// How fast the hub reads the reports of one site, apart from those that it requests. An honest site sends fewer.
@@ -133,7 +133,7 @@ impl Fleet {
             }
             let mut stream = request(&route.uplink, SiblingRequest::RefreshReport(site.to_owned())).await.ok()?;
             let message = read_up_to(&mut stream, SHARED_BYTES_MAX).await.ok()?;
-            let stored = taken::<Option<StoredReport>>(&message).ok()?.0?;
+            let stored = split_message::<Option<StoredReport>>(&message).ok()?.0?;
             self.store_shared(site.into(), stored.clone());
             Some(stored)
         };
@@ -193,7 +193,8 @@ impl Fleet {
             if length > UPDATE_BYTES_MAX {
                 return Err(StreamEnd::Malformed(format!("the site's report is too large ({length} bytes)")));
             }
-            let update: ReportUpdate = taken(&read_exactly(from_site, length).await?).map_err(StreamEnd::Malformed)?.0;
+            let update: ReportUpdate =
+                split_message(&read_exactly(from_site, length).await?).map_err(StreamEnd::Malformed)?.0;
             let answered = update.request.min(*requests.sent.borrow());
             while answered <= *requests.answered.borrow() && !bucket.lock().try_take(RATE, self.env.now()) {
                 sleep(Duration::from_secs(1)).await;
@@ -265,7 +266,8 @@ impl Fleet {
         self.until_hub().await;
         let mut stream = request(sibling, SiblingRequest::Reports).await?;
         loop {
-            let (name, stored) = taken(&read_up_to(&mut stream, SHARED_BYTES_MAX).await?).map_err(io::Error::other)?.0;
+            let (name, stored) =
+                split_message(&read_up_to(&mut stream, SHARED_BYTES_MAX).await?).map_err(io::Error::other)?.0;
             self.store_shared(name, stored);
         }
     }

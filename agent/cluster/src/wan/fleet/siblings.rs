@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::Fleet;
 use super::connections::Route;
-use crate::wan::exchange::{Envelope, WanRequest, read_up_to, taken, write};
+use crate::wan::exchange::{Envelope, WanRequest, read_up_to, split_message, write};
 use crate::wan::links::Name;
 
 /// How long a connected site may take to show that it is alive.
@@ -67,7 +67,7 @@ pub(super) async fn request(sibling: &Uplink, request: SiblingRequest) -> io::Re
 }
 
 async fn receive<T: serde::de::DeserializeOwned>(stream: &mut Box<dyn Stream>) -> io::Result<T> {
-    Ok(taken(&read_up_to(stream, MESSAGE_BYTES_MAX).await?).map_err(io::Error::other)?.0)
+    Ok(split_message(&read_up_to(stream, MESSAGE_BYTES_MAX).await?).map_err(io::Error::other)?.0)
 }
 
 impl Route {

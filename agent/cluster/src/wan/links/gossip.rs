@@ -10,7 +10,7 @@ use tokio::time::{sleep_until, timeout};
 
 use super::{Links, Name, Path};
 use crate::rpc::frame::ReplyHead;
-use crate::wan::exchange::{WanRequest, read, taken};
+use crate::wan::exchange::{WanRequest, read, split_message};
 
 /// The limit on gossip messages in flight. A batch has one for each neighbor.
 pub(super) const MESSAGES_MAX: u32 = 4_096;
@@ -143,7 +143,7 @@ impl Links {
         let path = self.direct_path(name).ok_or("the connection is closed")?;
         let mut stream = path.open(WanRequest::Exchange, &offer.encode(Some(self.view().digest()))).await?;
         let response = read(&mut stream).await.map_err(|error| error.to_string())?;
-        let (ReplyHead::Done, payload) = taken::<ReplyHead<'_>>(&response)? else {
+        let (ReplyHead::Done, payload) = split_message::<ReplyHead<'_>>(&response)? else {
             return Err("the server rejected the request".to_owned());
         };
         let (view, _) = Exchange::decode(&payload).map_err(|error| error.to_string())?;

@@ -6,7 +6,7 @@ use super::TokenError::*;
 use super::*;
 use crate::acl::record::MANAGEMENT_ID;
 use crate::state::Command;
-use crate::state::trial::{Trial, id};
+use crate::state::trial::{StateHarness, id};
 
 const NOW_MS: UnixMs = 1_000_000;
 const EXPIRES_MS: UnixMs = NOW_MS + 3_600_000;
@@ -24,7 +24,7 @@ fn ids_from(first: char) -> impl FnMut() -> String {
 
 /// A state with one token: accessor `a`, secret `b`, valid until [`EXPIRES_MS`].
 fn state_with(fields: &[(&str, &str)]) -> State {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let mut token = create(&trial.state, &request(|new| new.ttl_ns = HOUR), NOW_MS, ids_from('a')).unwrap();
     fields.iter().for_each(|(name, value)| token.set(name, (*value).into()));
     trial.apply(Command::Documents(vec![token.put()]));

@@ -112,7 +112,7 @@ fn authorization_matches_the_permission_table() {
         (server("dc2", Some("n1")), [false; 4]),
     ];
     for (who, expected) in table {
-        assert_eq!(asks.map(|asks| may(&who, asks, "dc1")), expected, "{who:?}: {asks:?}");
+        assert_eq!(asks.map(|asks| is_rpc_authorized(&who, asks, "dc1")), expected, "{who:?}: {asks:?}");
     }
 }
 

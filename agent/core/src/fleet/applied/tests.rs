@@ -14,7 +14,7 @@ use crate::fleet::hub;
 use crate::plugin::digest::Digest;
 use crate::plugin::signature::SigningKey;
 use crate::state::tables::Collection;
-use crate::state::trial::Trial;
+use crate::state::trial::StateHarness;
 use crate::state::{Command, Reply};
 
 use ItemKind::{Key, PluginFile, Policy, Prefix};
@@ -41,29 +41,29 @@ fn limits(hub_policy: Option<&str>) -> SiteLimits {
     }
 }
 
-fn site() -> Trial {
-    let mut site = Trial::new();
+fn site() -> StateHarness {
+    let mut site = StateHarness::new();
     join(&mut site, "hub");
     site
 }
 
-fn join(site: &mut Trial, name: &str) {
+fn join(site: &mut StateHarness, name: &str) {
     let joined = hub::update(&site.state, name, |hub| hub.ticket = "ticket".to_owned());
     site.apply(Command::Documents(joined.into_iter().collect()));
 }
 
-fn store(site: &mut Trial, revision: u64, contents: &Contents<'_>) -> Bundle {
+fn store(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
     for (_, _, content) in contents {
         site.apply(Command::Documents(blob::put_small(content, 1)));
     }
     bundle(revision, contents)
 }
 
-fn command(site: &Trial, bundle: &Bundle) -> Option<Command> {
+fn command(site: &StateHarness, bundle: &Bundle) -> Option<Command> {
     plan::apply(&site.state, "hub", bundle, &HubPermissions::default()).unwrap()
 }
 
-fn apply(site: &mut Trial, revision: u64, contents: &Contents<'_>) -> Bundle {
+fn apply(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
     let bundle = store(site, revision, contents);
     limits(None).check(&site.state, &bundle).unwrap();
     assert_eq!(site.apply(command(site, &bundle).unwrap()), Reply::Bool(true));
@@ -74,12 +74,12 @@ fn apply(site: &mut Trial, revision: u64, contents: &Contents<'_>) -> Bundle {
     bundle
 }
 
-fn keys(site: &Trial) -> Vec<String> {
+fn keys(site: &StateHarness) -> Vec<String> {
     let entries = site.state.kv_list("").value.into_iter().filter(|entry| !entry.key.starts_with("lictor/"));
     entries.map(|entry| format!("{}={}", entry.key, String::from_utf8_lossy(&entry.value))).collect()
 }
 
-fn policy(site: &Trial, name: &str) -> Option<Record> {
+fn policy(site: &StateHarness, name: &str) -> Option<Record> {
     Record::named(&site.state, Collection::AclPolicy, name)
 }
 
@@ -225,7 +225,7 @@ fn a_permission_for_all_names_has_no_exception() {
 fn one_hub_provides_the_desired_state_until_the_site_leaves_it() {
     let mut site = site();
     join(&mut site, "backup");
-    let provider = |site: &Trial, configured| site.state.desired_state_hub(configured);
+    let provider = |site: &StateHarness, configured| site.state.desired_state_hub(configured);
     assert_eq!(provider(&site, None).as_deref(), Some("hub"));
     assert_eq!((provider(&site, Some("backup")).as_deref(), provider(&site, Some("other"))), (Some("backup"), None));
     apply(&mut site, 1, &[(Key, "a", b"1"), (Policy, "till", READER), (ItemKind::Check, "c", br#"{"Body": {}}"#)]);

@@ -14,18 +14,18 @@ use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::Check;
 use crate::state::tables::Status::{self, Critical, Passing, Warning};
-use crate::state::trial::{Trial, check, node, registration, service};
+use crate::state::trial::{StateHarness, check, node, registration, service};
 
 fn at(seconds: u64) -> Instant {
     Instant::from_start(Duration::from_secs(seconds))
 }
 
-fn add(trial: &mut Trial, on: &str, name: &str, status: Status) {
+fn add(trial: &mut StateHarness, on: &str, name: &str, status: Status) {
     let result = Check { output: "x".repeat(4000), ..check(name, name, status) };
     trial.add(registration(node(on), Some(service(name, name)), vec![result]));
 }
 
-fn add_check(trial: &mut Trial, on: &str, id: &str, service: &str) {
+fn add_check(trial: &mut StateHarness, on: &str, id: &str, service: &str) {
     trial.add(registration(node(on), None, vec![check(id, service, Critical)]));
 }
 
@@ -37,7 +37,7 @@ fn silent(seconds: u64) -> NodeState {
     NodeState::Silent(Duration::from_secs(seconds))
 }
 
-fn built(trial: &Trial, applied: u64, nodes: &[NodeState], hub_policy: Option<&Permissions>) -> Report {
+fn built(trial: &StateHarness, applied: u64, nodes: &[NodeState], hub_policy: Option<&Permissions>) -> Report {
     let nodes = (1..).zip(nodes).map(|(number, node)| (format!("n{number}"), node.clone())).collect();
     build(
         &trial.state,
@@ -92,7 +92,7 @@ fn a_site_converges_only_when_every_live_node_has_settled() {
         (0, NodeState::TooOld, true, 0),
         (7, NodeState::Failed, true, 1),
     ] {
-        let report = built(&Trial::new(), applied, &[reported(applied, true), other.clone()], None);
+        let report = built(&StateHarness::new(), applied, &[reported(applied, true), other.clone()], None);
         assert_eq!((report.converged, report.problem_count), (converged, problems), "{applied} {other:?}");
     }
 }
@@ -118,7 +118,7 @@ fn a_status_lasts_while_its_request_is_open_and_is_not_replaced_by_an_older_one(
 
 #[test]
 fn maintenance_is_no_problem_and_a_failed_node_is_one() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     for (on, name, status) in [("n1", "till", Critical), ("n1", "scale", Warning), ("n1", "door", Critical)] {
         add(&mut trial, on, name, status);
     }
@@ -139,7 +139,7 @@ fn maintenance_is_no_problem_and_a_failed_node_is_one() {
 
 #[test]
 fn truncation_keeps_the_counts_and_every_cause() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     (0..60).for_each(|number| add(&mut trial, &format!("a{number}"), "till", Critical));
     (0..200).for_each(|number| add(&mut trial, "n1", &format!("a-long-service-name-{number}"), Passing));
     add(&mut trial, "z", "scale", Critical);
@@ -157,7 +157,7 @@ fn truncation_keeps_the_counts_and_every_cause() {
 
 #[test]
 fn the_hub_policy_hides_names_and_errors_but_not_counts() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     ["till", "secret"].into_iter().for_each(|name| add(&mut trial, "n1", name, Critical));
     let template = Problem { kind: ProblemKind::Template, ..problem("", "password") };
     let nodes = [NodeState::Reported(NodeStatus::new("n1", NodeProgress::default(), vec![template]))];
@@ -311,7 +311,7 @@ fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
 
 #[test]
 fn a_check_without_a_result_is_no_problem_until_its_node_has_settled() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     add(&mut trial, "n1", "till", Critical);
     add_check(&mut trial, "n1", "new", "");
     let [starting, settled] = [false, true].map(|settled| built(&trial, 7, &[reported(7, settled)], None));

@@ -122,7 +122,7 @@ fn an_indirect_ping_for_an_unknown_member_is_not_relayed() {
 }
 
 /// Mutates a valid message by truncating it, changing bytes and appending bytes.
-fn nearly(bytes: Vec<u8>, cut: usize, changes: &[(usize, u8)], tail: &[u8]) -> Vec<u8> {
+fn mutate(bytes: Vec<u8>, cut: usize, changes: &[(usize, u8)], tail: &[u8]) -> Vec<u8> {
     let mut bytes = bytes;
     bytes.truncate(bytes.len().saturating_sub(cut));
     for (at, byte) in changes {
@@ -135,7 +135,7 @@ fn nearly(bytes: Vec<u8>, cut: usize, changes: &[(usize, u8)], tail: &[u8]) -> V
 }
 
 /// Asserts the invariants that must hold after any input.
-fn is_sound(pool: &mut Pool) {
+fn assert_invariants(pool: &mut Pool) {
     pool.run(3);
     for member in &pool.members {
         assert_eq!(member.me().status, Status::Alive);
@@ -152,30 +152,30 @@ proptest! {
         let mut pool = Pool::joined(2);
         let packet = if is_enveloped { enveloped(&body) } else { body };
         pool.inject(0, address(1), &packet);
-        is_sound(&mut pool);
+        assert_invariants(&mut pool);
     }
 
     #[test]
     fn mutated_messages_preserve_the_invariants(which in 0usize..12, cut in 0usize..4, changes in prop::collection::vec((0usize..80, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::joined(2);
-        let message = nearly(messages()[which].encode(), cut, &changes, &tail);
+        let message = mutate(messages()[which].encode(), cut, &changes, &tail);
         let mut body = Vec::new();
         wire::append(&mut body, &message);
         pool.inject(0, address(1), &enveloped(&body));
-        is_sound(&mut pool);
+        assert_invariants(&mut pool);
     }
 
     #[test]
     fn a_mutated_request_gets_exactly_one_reply_or_close(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::joined(2);
-        let body = nearly(wire::Request::Exchange(snapshot()).encode(), cut, &changes, &tail);
+        let body = mutate(wire::Request::Exchange(snapshot()).encode(), cut, &changes, &tail);
         let input = Input::StreamRequest { request: RequestId(1), from: address(1), bytes: enveloped(&body) };
         let outputs = pool.members[0].step(pool.now, input);
         let answers = outputs.iter().filter(|output| matches!(output, Output::Reply { .. } | Output::Close { .. }));
         prop_assert_eq!(answers.count(), 1);
-        is_sound(&mut pool);
+        assert_invariants(&mut pool);
     }
 
     #[test]

@@ -13,10 +13,10 @@ fn failed(event: &Event) -> bool {
 fn a_dead_member_fails_within_the_published_time() {
     let mut pool = Pool::joined(5);
     pool.dead.insert(4);
-    let took = pool.run_until(60, |pool| pool.everybody_says(4, Status::Failed)).unwrap();
+    let took = pool.run_until(60, |pool| pool.all_report_status(4, Status::Failed)).unwrap();
     // The member is probed within one round, then suspected for at least the minimum timeout.
     assert!((4..15).contains(&took.as_secs()), "{took:?}");
-    assert_eq!((0..4).map(|at| pool.saw(at, failed)).sum::<usize>(), 4);
+    assert_eq!((0..4).map(|at| pool.count_events(at, failed)).sum::<usize>(), 4);
 }
 
 #[test]
@@ -24,9 +24,9 @@ fn a_recovered_member_is_reconnected_without_a_join() {
     let mut pool = Pool::joined(4);
     pool.dead.insert(3);
     pool.run(30);
-    assert!(pool.everybody_says(3, Status::Failed));
+    assert!(pool.all_report_status(3, Status::Failed));
     pool.dead.remove(&3);
-    let took = pool.run_until(300, |pool| pool.everybody_says(3, Status::Alive)).unwrap();
+    let took = pool.run_until(300, |pool| pool.all_report_status(3, Status::Alive)).unwrap();
     assert!(took < Duration::from_secs(120), "{took:?}");
 }
 
@@ -40,10 +40,10 @@ fn a_failed_member_is_reaped_after_the_reconnect_timeout() {
     pool.run(5);
     pool.dead.insert(2);
     pool.run(590);
-    assert!(pool.everybody_says(2, Status::Failed));
+    assert!(pool.all_report_status(2, Status::Failed));
     pool.run(60);
     assert_eq!((pool.status(2, 0), pool.status(2, 1)), (None, None));
-    assert_eq!(pool.saw(0, |event| matches!(event, Event::MemberReaped(_))), 1);
+    assert_eq!(pool.count_events(0, |event| matches!(event, Event::MemberReaped(_))), 1);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_newcomer_reaps_a_failed_member_when_the_others_do() {
     assert_eq!(pool.status(2, 3), Some(Status::Failed));
     pool.run(150);
     assert_eq!([0, 1, 3].map(|at| pool.status(2, at)), [None; 3]);
-    assert_eq!(pool.saw(3, |event| matches!(event, Event::MemberReaped(_))), 1);
+    assert_eq!(pool.count_events(3, |event| matches!(event, Event::MemberReaped(_))), 1);
 }
 
 #[test]
@@ -69,8 +69,8 @@ fn a_member_whose_datagrams_are_blocked_stays_alive() {
     let mut pool = Pool::joined(5);
     pool.blocked.insert(2);
     pool.run(300);
-    assert!((0..5).all(|of| pool.everybody_says(of, Status::Alive)));
-    assert_eq!((0..5).map(|at| pool.saw(at, failed)).sum::<usize>(), 0);
+    assert!((0..5).all(|of| pool.all_report_status(of, Status::Alive)));
+    assert_eq!((0..5).map(|at| pool.count_events(at, failed)).sum::<usize>(), 0);
     let blocked = Note::DatagramsBlocked { name: "m2".to_owned(), address: address(2) };
     let said = pool.notes.iter().filter(|(at, note)| *at == 0 && *note == blocked).count();
     assert_eq!(said, 1);
@@ -81,7 +81,7 @@ fn broadcasts_reach_a_member_whose_datagrams_are_blocked() {
     let mut pool = Pool::joined(5);
     pool.blocked.insert(2);
     pool.dead.insert(4);
-    let took = pool.run_until(120, |pool| pool.everybody_says(4, Status::Failed)).unwrap();
+    let took = pool.run_until(120, |pool| pool.all_report_status(4, Status::Failed)).unwrap();
     assert!(took < Duration::from_secs(45), "{took:?}");
 }
 
@@ -97,7 +97,7 @@ fn a_suspicion_with_an_implausibly_high_incarnation_is_ignored() {
         pool.inject_message(at, 1, &accusation(u64::MAX));
     }
     pool.run(60);
-    assert!(pool.everybody_says(0, Status::Alive));
+    assert!(pool.all_report_status(0, Status::Alive));
     assert_eq!(pool.members[0].counters().refutations, 0);
 }
 
@@ -107,10 +107,10 @@ fn a_suspected_member_is_notified_and_refutes() {
     pool.inject_message(2, 1, &accusation(1));
     assert!(pool.notes.iter().any(|(at, note)| *at == 2 && *note == Note::Suspected { name: "m0".to_owned() }));
     pool.run(5);
-    assert!(pool.everybody_says(0, Status::Alive));
+    assert!(pool.all_report_status(0, Status::Alive));
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
     assert_eq!(pool.members[0].counters().refutations, 1);
-    assert_eq!(pool.saw(2, failed), 0);
+    assert_eq!(pool.count_events(2, failed), 0);
 }
 
 #[test]
@@ -149,8 +149,8 @@ fn a_stalled_member_marks_no_other_member_as_failed() {
     pool.run(40);
     pool.dead.remove(&0);
     pool.run(60);
-    assert_eq!(pool.saw(0, failed), 0);
-    assert!((0..4).all(|of| pool.everybody_says(of, Status::Alive)));
+    assert_eq!(pool.count_events(0, failed), 0);
+    assert!((0..4).all(|of| pool.all_report_status(of, Status::Alive)));
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn every_member_discovers_all_others() {
     for at in 0..5 {
         let names: Vec<String> = pool.members[at].members().map(|member| member.profile.name.to_string()).collect();
         assert_eq!(names, ["m0", "m1", "m2", "m3", "m4"]);
-        assert_eq!(pool.saw(at, |event| matches!(event, Event::MemberUp(_))), 4);
+        assert_eq!(pool.count_events(at, |event| matches!(event, Event::MemberUp(_))), 4);
     }
 }
 
@@ -31,7 +31,7 @@ fn a_join_reports_contacted_and_failed_addresses() {
         contacted: 2,
         failures: vec![(address(9), "connection refused".to_owned())],
     };
-    assert_eq!(pool.saw(1, |event| *event == joined), 1);
+    assert_eq!(pool.count_events(1, |event| *event == joined), 1);
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn joining_itself_at_another_address_succeeds_without_a_conflict() {
     pool.join_at(0, &[address(7)]);
     pool.run(1);
     let joined = Event::Joined { ticket: Ticket(1), contacted: 1, failures: Vec::new() };
-    assert_eq!(pool.saw(0, |event| *event == joined), 1);
+    assert_eq!(pool.count_events(0, |event| *event == joined), 1);
     assert_eq!((pool.members[0].members().count(), pool.notes.len()), (1, 0));
 }
 
@@ -60,7 +60,7 @@ fn one_join_merges_two_pools() {
     assert_eq!(pool.status(5, 1), None);
     pool.join(3, 0);
     pool.run(5);
-    assert!((0..6).all(|of| pool.everybody_says(of, Status::Alive)));
+    assert!((0..6).all(|of| pool.all_report_status(of, Status::Alive)));
 }
 
 #[test]
@@ -73,8 +73,8 @@ fn a_restarted_member_updates_its_tags_without_failing() {
     pool.run(5);
     for at in [0, 1] {
         assert_eq!(pool.members[at].member("m2").unwrap().profile.tags, tags);
-        assert_eq!(pool.saw(at, |event| matches!(event, Event::MemberFailed(_))), 0);
-        assert_eq!(pool.saw(at, |event| matches!(event, Event::MemberChanged(_))), 1);
+        assert_eq!(pool.count_events(at, |event| matches!(event, Event::MemberFailed(_))), 0);
+        assert_eq!(pool.count_events(at, |event| matches!(event, Event::MemberChanged(_))), 1);
     }
 }
 
@@ -146,7 +146,7 @@ fn new_tags_reach_all_members() {
     pool.run(3);
     for at in 0..5 {
         assert_eq!(pool.members[at].member("m1").unwrap().profile.tags, tags);
-        assert_eq!(pool.saw(at, |event| matches!(event, Event::MemberChanged(_))), 1);
+        assert_eq!(pool.count_events(at, |event| matches!(event, Event::MemberChanged(_))), 1);
     }
 }
 

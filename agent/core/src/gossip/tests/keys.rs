@@ -43,7 +43,7 @@ fn a_key_is_rotated_without_disrupting_the_pool() {
     let report = ask(&mut pool, KeyOperation::List);
     assert_eq!((report.keys, report.primary_keys), ([(key(2), 5)].into(), [(key(2), 5)].into()));
     pool.run(60);
-    assert!((0..5).all(|of| pool.everybody_says(of, Status::Alive)));
+    assert!((0..5).all(|of| pool.all_report_status(of, Status::Alive)));
     assert_eq!(pool.members.iter().map(|member| member.counters().refused_key).sum::<u64>(), 0);
 }
 
@@ -51,7 +51,7 @@ fn a_key_is_rotated_without_disrupting_the_pool() {
 fn a_keyring_change_emits_an_event() {
     let mut pool = encrypted(2);
     ask(&mut pool, KeyOperation::Install(key(2)));
-    assert_eq!(pool.saw(1, |event| *event == Event::KeysChanged(ring(&[1, 2]))), 1);
+    assert_eq!(pool.count_events(1, |event| *event == Event::KeysChanged(ring(&[1, 2]))), 1);
 }
 
 #[test]
@@ -98,7 +98,8 @@ fn a_member_with_the_wrong_key_is_rejected_with_a_reason() {
     let reason = "No installed keys could decrypt the message".to_owned();
     let failures = vec![(address(0), reason)];
     assert_eq!(
-        pool.saw(2, |event| *event == Event::Joined { ticket: Ticket(1), contacted: 0, failures: failures.clone() }),
+        pool.count_events(2, |event| *event
+            == Event::Joined { ticket: Ticket(1), contacted: 0, failures: failures.clone() }),
         1
     );
     assert_eq!(pool.members[0].counters().refused_key, 1);

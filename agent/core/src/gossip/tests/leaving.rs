@@ -18,10 +18,10 @@ fn a_member_that_leaves_is_marked_as_left_not_failed() {
     pool.run(10);
     pool.dead.insert(2);
     pool.run(60);
-    assert!(pool.everybody_says(2, Status::Left));
-    assert_eq!(pool.saw(2, |event| *event == Event::LeftPool), 1);
-    assert_eq!(pool.saw(0, left), 1);
-    assert_eq!(pool.saw(0, |event| matches!(event, Event::MemberFailed(_))), 0);
+    assert!(pool.all_report_status(2, Status::Left));
+    assert_eq!(pool.count_events(2, |event| *event == Event::LeftPool), 1);
+    assert_eq!(pool.count_events(0, left), 1);
+    assert_eq!(pool.count_events(0, |event| matches!(event, Event::MemberFailed(_))), 0);
     assert_eq!(pool.members[2].deadline(), None);
 }
 
@@ -29,7 +29,7 @@ fn a_member_that_leaves_is_marked_as_left_not_failed() {
 fn leaving_takes_about_a_second() {
     let mut pool = Pool::joined(4);
     pool.step(2, Input::Leave);
-    let took = pool.run_until(10, |pool| pool.saw(2, |event| *event == Event::LeftPool) == 1).unwrap();
+    let took = pool.run_until(10, |pool| pool.count_events(2, |event| *event == Event::LeftPool) == 1).unwrap();
     assert!(took.as_millis() < 1500, "{took:?}");
 }
 
@@ -37,7 +37,7 @@ fn leaving_takes_about_a_second() {
 fn a_lone_member_leaves_at_once() {
     let mut pool = Pool::joined(1);
     pool.step(0, Input::Leave);
-    assert_eq!(pool.saw(0, |event| *event == Event::LeftPool), 1);
+    assert_eq!(pool.count_events(0, |event| *event == Event::LeftPool), 1);
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn a_member_whose_datagrams_are_blocked_can_leave() {
     pool.blocked.insert(2);
     pool.step(2, Input::Leave);
     pool.run(10);
-    assert!(pool.everybody_says(2, Status::Left));
+    assert!(pool.all_report_status(2, Status::Left));
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn force_leave_of_a_failed_member_reaches_all_members() {
     pool.run(30);
     pool.step(1, force("m3", false));
     pool.run(5);
-    assert!(pool.everybody_says(3, Status::Left));
-    assert_eq!((0..3).map(|at| pool.saw(at, left)).sum::<usize>(), 3);
+    assert!(pool.all_report_status(3, Status::Left));
+    assert_eq!((0..3).map(|at| pool.count_events(at, left)).sum::<usize>(), 3);
 }
 
 #[test]
@@ -87,5 +87,5 @@ fn a_live_member_refutes_a_force_leave() {
     let mut pool = Pool::joined(4);
     pool.step(1, force("m3", true));
     pool.run(10);
-    assert!(pool.everybody_says(3, Status::Alive));
+    assert!(pool.all_report_status(3, Status::Alive));
 }

@@ -117,7 +117,7 @@ impl Pool {
     }
 
     /// Whether all other running members see member `of` with this status.
-    pub(super) fn everybody_says(&self, of: usize, status: Status) -> bool {
+    pub(super) fn all_report_status(&self, of: usize, status: Status) -> bool {
         let others = (0..self.members.len()).filter(|at| *at != of && !self.dead.contains(at));
         others.into_iter().all(|at| self.status(of, at) == Some(status))
     }
@@ -134,7 +134,7 @@ impl Pool {
         self.inject(to, address(from), &packet);
     }
 
-    pub(super) fn saw(&self, number: usize, wanted: impl Fn(&Event) -> bool) -> usize {
+    pub(super) fn count_events(&self, number: usize, wanted: impl Fn(&Event) -> bool) -> usize {
         self.events.iter().filter(|(at, event)| *at == number && wanted(event)).count()
     }
 

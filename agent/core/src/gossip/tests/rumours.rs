@@ -17,7 +17,7 @@ fn every_member_receives_an_event_once() {
     let mut pool = Pool::joined(8);
     pool.step(3, Input::Fire(fired(1, 500)));
     pool.run(100);
-    assert!((0..8).all(|at| pool.saw(at, heard) == 1));
+    assert!((0..8).all(|at| pool.count_events(at, heard) == 1));
 }
 
 #[test]
@@ -28,10 +28,10 @@ fn a_new_member_does_not_receive_earlier_events() {
     pool.add(config(3));
     pool.join(3, 0);
     pool.run(100);
-    assert_eq!(pool.saw(3, heard), 0);
+    assert_eq!(pool.count_events(3, heard), 0);
     pool.step(1, Input::Fire(fired(2, 10)));
     pool.run(5);
-    assert_eq!(pool.saw(3, heard), 1);
+    assert_eq!(pool.count_events(3, heard), 1);
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn an_oversized_event_is_dropped() {
     let mut pool = Pool::joined(2);
     pool.step(0, Input::Fire(fired(1, 507)));
     pool.run(2);
-    assert_eq!((pool.saw(0, heard), pool.saw(1, heard)), (0, 0));
+    assert_eq!((pool.count_events(0, heard), pool.count_events(1, heard)), (0, 0));
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn a_missed_event_arrives_with_the_next_state_sync() {
     pool.blocked.insert(2);
     pool.step(0, Input::Fire(fired(1, 10)));
     pool.run(120);
-    assert_eq!(pool.saw(2, heard), 1);
+    assert_eq!(pool.count_events(2, heard), 1);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::super::*;
 use super::pool::{Pool, address, config};
 
 /// Creates a pool of 3 whose second member dies, immediately restarts with this configuration, and joins the first.
-fn come_back(config: Config) -> Pool {
+fn restart_member(config: Config) -> Pool {
     let mut pool = Pool::joined(3);
     pool.dead.insert(1);
     pool.add(config);
@@ -22,9 +22,9 @@ fn is_known(pool: &Pool, number: usize) -> bool {
 }
 
 /// Asserts that the member joined on its first attempt, caused no conflict, and stays alive.
-fn assert_is_at_home(mut pool: Pool) -> Pool {
+fn assert_rejoined_cleanly(mut pool: Pool) -> Pool {
     let joined = |event: &Event| matches!(event, Event::Joined { contacted: 1, .. });
-    assert_eq!(pool.saw(3, joined), 1, "{:?}", pool.events);
+    assert_eq!(pool.count_events(3, joined), 1, "{:?}", pool.events);
     assert!(!pool.notes.iter().any(|(_, note)| matches!(note, Note::NameConflict { .. } | Note::IdConflict { .. })));
     pool.run(120);
     assert!(is_known(&pool, 3), "{:?}", pool.members[0].members().collect::<Vec<_>>());
@@ -34,9 +34,9 @@ fn assert_is_at_home(mut pool: Pool) -> Pool {
 
 #[test]
 fn a_member_that_lost_its_disk_regains_its_name_immediately() {
-    let mut pool = come_back(Config { id: NodeId(7), incarnation: 9, ..config(1) });
+    let mut pool = restart_member(Config { id: NodeId(7), incarnation: 9, ..config(1) });
     assert!(pool.run_until(1, |pool| is_known(pool, 3)).is_some());
-    assert_is_at_home(pool);
+    assert_rejoined_cleanly(pool);
 }
 
 /// This happens on a host without a real-time clock that starts before its time is synchronized.
@@ -50,21 +50,21 @@ fn a_member_that_lost_its_disk_regains_its_name_despite_an_earlier_clock() {
     pool.add(Config { id: NodeId(7), incarnation: 9, ..config(1) });
     pool.join(3, 0);
     assert!(pool.run_until(2, |pool| is_known(pool, 3)).is_some());
-    assert_is_at_home(pool);
+    assert_rejoined_cleanly(pool);
 }
 
 #[test]
 fn a_moved_member_is_known_at_its_new_address() {
-    let mut pool = come_back(Config { address: address(9), incarnation: 9, ..config(1) });
+    let mut pool = restart_member(Config { address: address(9), incarnation: 9, ..config(1) });
     assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
-    assert_is_at_home(pool);
+    assert_rejoined_cleanly(pool);
 }
 
 #[test]
 fn a_new_host_takes_over_a_name_if_the_old_host_does_not_respond() {
-    let mut pool = come_back(Config { name: "m1".into(), incarnation: 9, ..config(9) });
+    let mut pool = restart_member(Config { name: "m1".into(), incarnation: 9, ..config(9) });
     assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
-    assert_is_at_home(pool);
+    assert_rejoined_cleanly(pool);
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_new_host_with_a_lower_incarnation_takes_over_a_name() {
     pool.add(Config { name: "m1".into(), incarnation: 9, ..config(9) });
     pool.join(3, 0);
     assert!(pool.run_until(4, |pool| is_known(pool, 3)).is_some());
-    assert_is_at_home(pool);
+    assert_rejoined_cleanly(pool);
 }
 
 /// A member that was offline during the move receives the refutation before it learns the new address.
@@ -110,15 +110,15 @@ fn a_member_can_move_while_still_reachable_at_its_old_address() {
     pool.add(Config { address: address(9), incarnation: 9, ..config(1) });
     pool.join(3, 0);
     assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
-    assert_is_at_home(pool);
+    assert_rejoined_cleanly(pool);
 }
 
 #[test]
 fn the_old_name_of_a_renamed_member_is_marked_as_left() {
     for address in [address(1), address(9)] {
-        let mut pool = come_back(Config { name: "new".into(), address, incarnation: 9, ..config(1) });
+        let mut pool = restart_member(Config { name: "new".into(), address, incarnation: 9, ..config(1) });
         assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
-        let pool = assert_is_at_home(pool);
+        let pool = assert_rejoined_cleanly(pool);
         assert_eq!([0, 2].map(|at| pool.status(1, at)), [Some(Status::Left); 2]);
     }
 }
@@ -138,9 +138,9 @@ fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
 
 #[test]
 fn leaving_closes_streams_that_wait_for_a_claim() {
-    let mut pool = come_back(Config { address: address(9), incarnation: 9, ..config(1) });
+    let mut pool = restart_member(Config { address: address(9), incarnation: 9, ..config(1) });
     pool.run_for(std::time::Duration::from_millis(5));
     pool.step(0, Input::Leave);
     pool.run(20);
-    assert_eq!(pool.saw(3, |event| matches!(event, Event::Joined { .. })), 1);
+    assert_eq!(pool.count_events(3, |event| matches!(event, Event::Joined { .. })), 1);
 }

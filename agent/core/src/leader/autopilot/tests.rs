@@ -25,7 +25,7 @@ fn at(seconds: u64) -> Instant {
 
 /// Runs one evaluation with server 1 as the leader.
 fn look(autopilot: &mut Autopilot, now: Instant, known: &[GossipServer], peers: &[Peer]) -> Option<Step> {
-    autopilot.look(now, &Settings::default(), View { own_id: "id-1", known, peers })
+    autopilot.evaluate(now, &Settings::default(), View { own_id: "id-1", known, peers })
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn settings_can_prevent_dead_server_cleanup() {
     ];
     for settings in keeping {
         let view = View { own_id: "id-1", known: &pool, peers: &peers };
-        assert_eq!(Autopilot::default().look(at(0), &settings, view), None);
+        assert_eq!(Autopilot::default().evaluate(at(0), &settings, view), None);
     }
 }
 
@@ -180,21 +180,21 @@ fn candidate(number: u8, expect: usize) -> Candidate {
 #[test]
 fn a_cluster_is_bootstrapped_once_the_expected_servers_are_alive() {
     let three = [candidate(1, 3), candidate(2, 3), candidate(3, 3)];
-    assert_eq!(founders(3, &three[..2]), Ok(None));
+    assert_eq!(bootstrap_servers(3, &three[..2]), Ok(None));
     let names = |founders: Vec<GossipServer>| founders.into_iter().map(|known| known.name).collect::<Vec<_>>();
     assert_eq!(
-        founders(3, &three).map(|found| found.map(names)),
+        bootstrap_servers(3, &three).map(|found| found.map(names)),
         Ok(Some(vec!["s1".into(), "s2".into(), "s3".into()]))
     );
     let dead = Candidate { server: known(3, Presence::Failed), ..candidate(3, 3) };
-    assert_eq!(founders(3, &[candidate(1, 3), candidate(2, 3), dead]), Ok(None));
+    assert_eq!(bootstrap_servers(3, &[candidate(1, 3), candidate(2, 3), dead]), Ok(None));
 }
 
 #[test]
 fn no_cluster_is_bootstrapped_if_one_already_exists() {
     let member = Candidate { cluster: Some(7), ..candidate(4, 3) };
     let candidates = [candidate(1, 3), candidate(2, 3), candidate(3, 3), member];
-    assert_eq!(founders(3, &candidates), Ok(None));
+    assert_eq!(bootstrap_servers(3, &candidates), Ok(None));
 }
 
 #[test]
@@ -204,15 +204,17 @@ fn a_leader_ignores_servers_of_another_cluster() {
         candidate(2, 0),
         Candidate { cluster: Some(8), ..candidate(3, 0) },
     ];
-    let names: Vec<_> = of_cluster(Some(7), 1, &candidates).into_iter().map(|known| known.name).collect();
+    let names: Vec<_> = managed_servers(Some(7), 1, &candidates).into_iter().map(|known| known.name).collect();
     assert_eq!(names, ["s1", "s2"]);
 }
 
 #[test]
 fn conflicting_bootstrap_settings_are_an_error() {
-    assert!(founders(3, &[candidate(1, 3), candidate(2, 5)]).unwrap_err().contains("s2 has a conflicting expect"));
+    assert!(
+        bootstrap_servers(3, &[candidate(1, 3), candidate(2, 5)]).unwrap_err().contains("s2 has a conflicting expect")
+    );
     let alone = Candidate { bootstrap: true, ..candidate(2, 0) };
-    assert!(founders(3, &[candidate(1, 3), alone]).unwrap_err().contains("s2 has bootstrap mode"));
+    assert!(bootstrap_servers(3, &[candidate(1, 3), alone]).unwrap_err().contains("s2 has bootstrap mode"));
 }
 
 #[test]

@@ -7,29 +7,29 @@ fn each_synced_change_is_logged_once() {
     let mut world = World::new();
     world.step(Input::ServersChanged);
     world.pass(120 * SECOND);
-    assert_eq!(world.told(), ["Info Synced node info"]);
+    assert_eq!(world.take_log(), ["Info Synced node info"]);
     world.add_service("web", vec![ttl("service:web", 10)]);
-    assert_eq!(world.told(), ["Info Synced service: service=web"]);
+    assert_eq!(world.take_log(), ["Info Synced service: service=web"]);
     world.ttl("service:web", Passing, "fine");
-    assert_eq!(world.told(), ["Info Synced check: check=service:web"]);
+    assert_eq!(world.take_log(), ["Info Synced check: check=service:web"]);
     world.step(Input::ServiceMaintenance { id: "web".into(), enable: true, reason: String::new() });
     let expected =
         ["Info Service entered maintenance mode: service=web", "Info Synced check: check=_service_maintenance:web"];
-    assert_eq!(world.told(), expected);
+    assert_eq!(world.take_log(), expected);
     world.step(Input::RemoveService { id: "web".into() });
-    assert_eq!(world.told(), ["Info Deregistered service: service=web"]);
+    assert_eq!(world.take_log(), ["Info Deregistered service: service=web"]);
 }
 
 #[test]
 fn a_probe_is_logged_only_when_its_status_changes() {
     let mut world = World::new();
     world.add_check(tcp("db"));
-    world.told();
+    world.take_log();
     let mut lines = Vec::new();
     for status in [Critical, Critical, Passing, Critical, Warning] {
         world.pass(10 * SECOND);
         world.finish_run(status, "");
-        lines.extend(world.told().into_iter().filter(|line| line.starts_with("Warn")));
+        lines.extend(world.take_log().into_iter().filter(|line| line.starts_with("Warn")));
     }
     let critical = "Warn Check is now critical: check=db";
     assert_eq!(lines, [critical, critical, "Warn Check is now warning: check=db"]);
@@ -39,14 +39,14 @@ fn a_probe_is_logged_only_when_its_status_changes() {
 fn an_expired_ttl_check_is_logged() {
     let mut world = World::new();
     world.add_check(ttl("beat", 10));
-    world.told();
+    world.take_log();
     world.pass(11 * SECOND);
-    assert_eq!(world.told()[0], "Warn Check missed TTL, is now critical: check=beat");
+    assert_eq!(world.take_log()[0], "Warn Check missed TTL, is now critical: check=beat");
 }
 
 impl World {
     /// Returns the lines logged since the last call, excluding debug lines.
-    fn told(&mut self) -> Vec<String> {
+    fn take_log(&mut self) -> Vec<String> {
         std::mem::take(&mut self.log)
     }
 }

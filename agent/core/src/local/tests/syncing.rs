@@ -174,14 +174,14 @@ fn a_change_during_a_write_is_synced_afterward() {
 
 impl World {
     /// Changes the catalog externally and notifies the agent.
-    fn meddle(&mut self, command: Command) {
+    fn change_externally(&mut self, command: Command) {
         self.apply(command);
         let remote = Box::new(Remote::of(&self.catalog, "n1"));
         self.step(Input::RemoteChanged(remote));
     }
 }
 
-fn without_node() -> Command {
+fn deregister_node_command() -> Command {
     Command::Deregister { node: "n1".into(), service_id: None, check_id: None }
 }
 
@@ -190,7 +190,7 @@ fn records_reported_missing_are_restored_within_three_seconds() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 10_000)]);
     assert_eq!(world.introductions, 0);
-    world.meddle(without_node());
+    world.change_externally(deregister_node_command());
     world.pass(3 * SECOND);
     assert_eq!(world.catalog_services(), ["web"]);
     assert_eq!(world.in_catalog("w"), Some((Critical, String::new())));
@@ -201,7 +201,7 @@ fn records_reported_missing_are_restored_within_three_seconds() {
 fn sync_is_retried_quickly_while_new_servers_have_no_leader() {
     let mut world = World::new();
     world.add_service("web", vec![]);
-    world.meddle(without_node());
+    world.change_externally(deregister_node_command());
     world.is_reachable = false;
     world.pass(4 * SECOND);
     world.is_reachable = true;
@@ -228,7 +228,7 @@ fn a_catalog_change_during_a_read_triggers_another_sync() {
     world.now = at;
     assert_eq!(world.local.step(at, Input::Tick), [Output::ReadRemote]);
     let read_before = world.read();
-    world.meddle(without_node());
+    world.change_externally(deregister_node_command());
     world.step(Input::RemoteView(read_before));
     world.pass(3 * SECOND);
     assert_eq!(world.catalog_services(), ["web"]);
@@ -256,7 +256,7 @@ fn repairs_back_off_when_the_records_keep_being_changed() {
     let before = world.writes.len();
     for _ in 0..600 {
         if world.catalog_services() == ["web"] {
-            world.meddle(without_node());
+            world.change_externally(deregister_node_command());
         }
         world.pass(SECOND);
     }

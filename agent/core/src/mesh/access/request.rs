@@ -14,25 +14,25 @@ use crate::mesh::normalization::{decoded, lenient_reading};
 use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch, TextMatch};
 use crate::mesh::shape::FieldVisibility::IfSet;
 use crate::mesh::shape::Shape::{List, Object, Text};
-use crate::mesh::shape::{self, Member, Shape};
+use crate::mesh::shape::{self, FieldShape, Shape};
 use crate::state::tables::UnixMs;
 
-const CLAIM: Shape = Object(&[Member("Path", TEXTS, IfSet), Member("Value", Text, IfSet)]);
+const CLAIM: Shape = Object(&[FieldShape("Path", TEXTS, IfSet), FieldShape("Value", Text, IfSet)]);
 
-const PROVIDER: Shape = Object(&[Member("Name", Text, IfSet), Member("VerifyClaims", List(&CLAIM), IfSet)]);
+const PROVIDER: Shape = Object(&[FieldShape("Name", Text, IfSet), FieldShape("VerifyClaims", List(&CLAIM), IfSet)]);
 
-const JWT: &[Member] = &[Member("Providers", List(&PROVIDER), IfSet)];
+const JWT: &[FieldShape] = &[FieldShape("Providers", List(&PROVIDER), IfSet)];
 
 const HTTP: Shape = Object(&[
-    Member("PathExact", Text, IfSet),
-    Member("PathPrefix", Text, IfSet),
-    Member("PathRegex", Text, IfSet),
-    Member("Header", List(&HEADER_MATCH), IfSet),
-    Member("Methods", TEXTS, IfSet),
+    FieldShape("PathExact", Text, IfSet),
+    FieldShape("PathPrefix", Text, IfSet),
+    FieldShape("PathRegex", Text, IfSet),
+    FieldShape("Header", List(&HEADER_MATCH), IfSet),
+    FieldShape("Methods", TEXTS, IfSet),
 ]);
 
-const PERMISSION: &[Member] =
-    &[Member("Action", Text, IfSet), Member("HTTP", HTTP, IfSet), Member("JWT", Object(JWT), IfSet)];
+const PERMISSION: &[FieldShape] =
+    &[FieldShape("Action", Text, IfSet), FieldShape("HTTP", HTTP, IfSet), FieldShape("JWT", Object(JWT), IfSet)];
 
 /// Why a request is not forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]

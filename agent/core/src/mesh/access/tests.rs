@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::*;
 use crate::mesh::routing::{HeaderChanges, RequestHead};
-use crate::state::trial::Trial;
+use crate::state::trial::StateHarness;
 use crate::state::{Command, State};
 
 const NOW_S: u64 = 1_800_000_000;
@@ -37,7 +37,7 @@ impl RequestHead for Request<'_> {
 
 /// A state with entries that were stored without validation, as by an earlier version.
 fn stored(entries: &[Value]) -> State {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let put = |entry| Entry::read(entry).expect("a well-formed entry").put(None);
     trial.apply(Command::Documents(entries.iter().map(put).collect()));
     trial.state

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::mesh::shape::short;
+use crate::mesh::shape::compact_number;
 
 /// The routing graph of one service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -178,5 +178,5 @@ pub struct Subset {
 
 /// Go prints whole numbers without a fraction.
 fn go_float<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> {
-    short(*number).serialize(serializer)
+    compact_number(*number).serialize(serializer)
 }

@@ -17,14 +17,14 @@ use crate::mesh::routing::host_name;
 use crate::mesh::routing::{RoutePolicy, UpstreamSettings};
 use crate::mesh::shape::FieldVisibility::IfSet;
 use crate::mesh::shape::Shape::{Any, Flag, Text};
-use crate::mesh::shape::{self, Member, select};
+use crate::mesh::shape::{self, FieldShape, select};
 
-const TLS: &[Member] = &[
-    Member("Enabled", Flag, IfSet),
-    Member("TLSMinVersion", Text, IfSet),
-    Member("TLSMaxVersion", Text, IfSet),
-    Member("CipherSuites", TEXTS, IfSet),
-    Member("SDS", Any, IfSet),
+const TLS: &[FieldShape] = &[
+    FieldShape("Enabled", Flag, IfSet),
+    FieldShape("TLSMinVersion", Text, IfSet),
+    FieldShape("TLSMaxVersion", Text, IfSet),
+    FieldShape("CipherSuites", TEXTS, IfSet),
+    FieldShape("SDS", Any, IfSet),
 ];
 
 const NO_SDS: &str = "TLS.SDS is not supported: use an api-gateway entry with your own certificate";

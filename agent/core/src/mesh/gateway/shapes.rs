@@ -3,37 +3,37 @@
 use crate::mesh::kinds::TEXTS;
 use crate::mesh::shape::FieldVisibility::{Always, IfSet};
 use crate::mesh::shape::Shape::{Any, Duration, Flag, Integer, List, Map, Object, Text};
-use crate::mesh::shape::{Member, Shape};
+use crate::mesh::shape::{FieldShape, Shape};
 
 const REFERENCES: Shape = List(&Object(&[
-    Member("Kind", Text, Always),
-    Member("Name", Text, Always),
-    Member("SectionName", Text, IfSet),
-    Member("Namespace", Text, IfSet),
-    Member("Partition", Text, IfSet),
+    FieldShape("Kind", Text, Always),
+    FieldShape("Name", Text, Always),
+    FieldShape("SectionName", Text, IfSet),
+    FieldShape("Namespace", Text, IfSet),
+    FieldShape("Partition", Text, IfSet),
 ]));
 
 /// Clients send it back with an entry that they have read. It is not stored.
-const STATUS: Member = Member("Status", Any, IfSet);
+const STATUS: FieldShape = FieldShape("Status", Any, IfSet);
 
 const LISTENER_TLS: Shape = Object(&[
-    Member("Certificates", REFERENCES, IfSet),
-    Member("MaxVersion", Text, IfSet),
-    Member("MinVersion", Text, IfSet),
-    Member("CipherSuites", TEXTS, IfSet),
+    FieldShape("Certificates", REFERENCES, IfSet),
+    FieldShape("MaxVersion", Text, IfSet),
+    FieldShape("MinVersion", Text, IfSet),
+    FieldShape("CipherSuites", TEXTS, IfSet),
 ]);
 
-pub const API_GATEWAY: &[Member] = &[
-    Member(
+pub const API_GATEWAY: &[FieldShape] = &[
+    FieldShape(
         "Listeners",
         List(&Object(&[
-            Member("Name", Text, Always),
-            Member("Hostname", Text, IfSet),
-            Member("Port", Integer, Always),
-            Member("Protocol", Text, Always),
-            Member("TLS", LISTENER_TLS, IfSet),
-            Member("Override", Any, IfSet),
-            Member("Default", Any, IfSet),
+            FieldShape("Name", Text, Always),
+            FieldShape("Hostname", Text, IfSet),
+            FieldShape("Port", Integer, Always),
+            FieldShape("Protocol", Text, Always),
+            FieldShape("TLS", LISTENER_TLS, IfSet),
+            FieldShape("Override", Any, IfSet),
+            FieldShape("Default", Any, IfSet),
         ])),
         Always,
     ),
@@ -41,82 +41,86 @@ pub const API_GATEWAY: &[Member] = &[
 ];
 
 const HEADER_FILTERS: Shape = List(&Object(&[
-    Member("Add", Map(&Text), IfSet),
-    Member("Remove", TEXTS, IfSet),
-    Member("Set", Map(&Text), IfSet),
+    FieldShape("Add", Map(&Text), IfSet),
+    FieldShape("Remove", TEXTS, IfSet),
+    FieldShape("Set", Map(&Text), IfSet),
 ]));
 
 const FILTERS: Shape = Object(&[
-    Member("Headers", HEADER_FILTERS, IfSet),
-    Member("URLRewrite", Object(&[Member("Path", Text, IfSet)]), IfSet),
-    Member(
+    FieldShape("Headers", HEADER_FILTERS, IfSet),
+    FieldShape("URLRewrite", Object(&[FieldShape("Path", Text, IfSet)]), IfSet),
+    FieldShape(
         "RetryFilter",
         Object(&[
-            Member("NumRetries", Integer, IfSet),
-            Member("RetryOn", TEXTS, IfSet),
-            Member("RetryOnStatusCodes", List(&Integer), IfSet),
-            Member("RetryOnConnectFailure", Flag, IfSet),
-            Member("RetryOnConnectionFailure", Flag, IfSet),
+            FieldShape("NumRetries", Integer, IfSet),
+            FieldShape("RetryOn", TEXTS, IfSet),
+            FieldShape("RetryOnStatusCodes", List(&Integer), IfSet),
+            FieldShape("RetryOnConnectFailure", Flag, IfSet),
+            FieldShape("RetryOnConnectionFailure", Flag, IfSet),
         ]),
         IfSet,
     ),
-    Member(
+    FieldShape(
         "TimeoutFilter",
-        Object(&[Member("RequestTimeout", Duration, IfSet), Member("IdleTimeout", Duration, IfSet)]),
+        Object(&[FieldShape("RequestTimeout", Duration, IfSet), FieldShape("IdleTimeout", Duration, IfSet)]),
         IfSet,
     ),
-    Member("JWT", Any, IfSet),
+    FieldShape("JWT", Any, IfSet),
 ]);
 
-const RESPONSE_FILTERS: Shape = Object(&[Member("Headers", HEADER_FILTERS, IfSet)]);
+const RESPONSE_FILTERS: Shape = Object(&[FieldShape("Headers", HEADER_FILTERS, IfSet)]);
 
-const CONDITIONS: Shape =
-    List(&Object(&[Member("Match", Text, Always), Member("Name", Text, Always), Member("Value", Text, IfSet)]));
+const CONDITIONS: Shape = List(&Object(&[
+    FieldShape("Match", Text, Always),
+    FieldShape("Name", Text, Always),
+    FieldShape("Value", Text, IfSet),
+]));
 
 const MATCH: Shape = Object(&[
-    Member("Headers", CONDITIONS, IfSet),
-    Member("Method", Text, IfSet),
-    Member("Path", Object(&[Member("Match", Text, IfSet), Member("Value", Text, IfSet)]), IfSet),
-    Member("Query", CONDITIONS, IfSet),
+    FieldShape("Headers", CONDITIONS, IfSet),
+    FieldShape("Method", Text, IfSet),
+    FieldShape("Path", Object(&[FieldShape("Match", Text, IfSet), FieldShape("Value", Text, IfSet)]), IfSet),
+    FieldShape("Query", CONDITIONS, IfSet),
 ]);
 
 const HTTP_SERVICE: Shape = Object(&[
-    Member("Name", Text, Always),
-    Member("Weight", Integer, IfSet),
-    Member("Filters", FILTERS, IfSet),
-    Member("ResponseFilters", RESPONSE_FILTERS, IfSet),
-    Member("Namespace", Text, IfSet),
-    Member("Partition", Text, IfSet),
+    FieldShape("Name", Text, Always),
+    FieldShape("Weight", Integer, IfSet),
+    FieldShape("Filters", FILTERS, IfSet),
+    FieldShape("ResponseFilters", RESPONSE_FILTERS, IfSet),
+    FieldShape("Namespace", Text, IfSet),
+    FieldShape("Partition", Text, IfSet),
 ]);
 
-pub const HTTP_ROUTE: &[Member] = &[
-    Member("Parents", REFERENCES, Always),
-    Member(
+pub const HTTP_ROUTE: &[FieldShape] = &[
+    FieldShape("Parents", REFERENCES, Always),
+    FieldShape(
         "Rules",
         List(&Object(&[
-            Member("Filters", FILTERS, IfSet),
-            Member("ResponseFilters", RESPONSE_FILTERS, IfSet),
-            Member("Matches", List(&MATCH), IfSet),
-            Member("Services", List(&HTTP_SERVICE), Always),
+            FieldShape("Filters", FILTERS, IfSet),
+            FieldShape("ResponseFilters", RESPONSE_FILTERS, IfSet),
+            FieldShape("Matches", List(&MATCH), IfSet),
+            FieldShape("Services", List(&HTTP_SERVICE), Always),
         ])),
         Always,
     ),
-    Member("Hostnames", TEXTS, IfSet),
+    FieldShape("Hostnames", TEXTS, IfSet),
     STATUS,
 ];
 
-pub const TCP_ROUTE: &[Member] = &[
-    Member("Parents", REFERENCES, Always),
-    Member(
+pub const TCP_ROUTE: &[FieldShape] = &[
+    FieldShape("Parents", REFERENCES, Always),
+    FieldShape(
         "Services",
         List(&Object(&[
-            Member("Name", Text, Always),
-            Member("Namespace", Text, IfSet),
-            Member("Partition", Text, IfSet),
+            FieldShape("Name", Text, Always),
+            FieldShape("Namespace", Text, IfSet),
+            FieldShape("Partition", Text, IfSet),
         ])),
         Always,
     ),
     STATUS,
 ];
 
-pub const CERTIFICATE: &[Member] = &[Member("Certificate", Text, Always), Member("PrivateKey", Text, Always)];
+pub const CERTIFICATE: &[FieldShape] =
+    &[FieldShape("Certificate", Text, Always), FieldShape("PrivateKey", Text, Always)];

@@ -5,8 +5,8 @@ use serde_json::json;
 use super::*;
 use crate::mesh::access::tests::Request;
 use crate::mesh::report;
-use crate::replication::records::{ENTRIES, news, plan};
-use crate::state::trial::Trial;
+use crate::replication::records::{ENTRIES, plan, record_changes_since};
+use crate::state::trial::StateHarness;
 use crate::state::{Command, State};
 
 const CHAIN: &str = "-----BEGIN CERTIFICATE-----";
@@ -17,7 +17,7 @@ fn checked(written: &Value) -> Result<Entry, String> {
 }
 
 fn state(entries: &[Value]) -> State {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     for entry in entries {
         trial.apply(Command::Documents(vec![checked(entry).expect("a valid entry").put(None)]));
     }
@@ -169,8 +169,8 @@ fn a_private_key_reaches_only_the_gateway_that_names_it() {
     assert_eq!([has_key("gw"), has_key("other")], [true, false]);
     assert!(!checked(&certificate).unwrap().redacted_view().to_string().contains(KEY));
 
-    let mut secondary = Trial::new();
-    for command in plan(news(&state, ENTRIES, 0).value, ENTRIES, "dc1", &secondary.state).0 {
+    let mut secondary = StateHarness::new();
+    for command in plan(record_changes_since(&state, ENTRIES, 0).value, ENTRIES, "dc1", &secondary.state).0 {
         secondary.apply(command);
     }
     assert_eq!(Entry::list(&secondary.state, None).iter().map(|entry| entry.kind).collect::<Vec<_>>(), [API]);

@@ -3,12 +3,12 @@
 use serde_json::{Map, Value, json};
 
 use crate::mesh::shape::FieldVisibility::IfSet;
-use crate::mesh::shape::{self, Member, Shape};
+use crate::mesh::shape::{self, FieldShape, Shape};
 
-const MODIFIERS: &[Member] = &[
-    Member("Add", Shape::Map(&Shape::Text), IfSet),
-    Member("Set", Shape::Map(&Shape::Text), IfSet),
-    Member("Remove", Shape::List(&Shape::Text), IfSet),
+const MODIFIERS: &[FieldShape] = &[
+    FieldShape("Add", Shape::Map(&Shape::Text), IfSet),
+    FieldShape("Set", Shape::Map(&Shape::Text), IfSet),
+    FieldShape("Remove", Shape::List(&Shape::Text), IfSet),
 ];
 
 /// Headers that delimit messages or describe one connection. Only the proxy sets them.

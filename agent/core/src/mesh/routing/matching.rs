@@ -8,31 +8,31 @@ use serde_json::Value;
 use crate::mesh::entry::{items, text_in};
 use crate::mesh::shape::FieldVisibility::IfSet;
 use crate::mesh::shape::Shape::{Flag, List, Object, Text};
-use crate::mesh::shape::{self, Member};
+use crate::mesh::shape::{self, FieldShape};
 
 /// The most memory for one compiled regular expression.
 const REGEX_BYTES_MAX: usize = 1 << 20;
 
-const CONDITION: &[Member] = &[
-    Member("Name", Text, IfSet),
-    Member("Present", Flag, IfSet),
-    Member("Exact", Text, IfSet),
-    Member("Prefix", Text, IfSet),
-    Member("Suffix", Text, IfSet),
-    Member("Contains", Text, IfSet),
-    Member("Regex", Text, IfSet),
-    Member("IgnoreCase", Flag, IfSet),
-    Member("Invert", Flag, IfSet),
+const CONDITION: &[FieldShape] = &[
+    FieldShape("Name", Text, IfSet),
+    FieldShape("Present", Flag, IfSet),
+    FieldShape("Exact", Text, IfSet),
+    FieldShape("Prefix", Text, IfSet),
+    FieldShape("Suffix", Text, IfSet),
+    FieldShape("Contains", Text, IfSet),
+    FieldShape("Regex", Text, IfSet),
+    FieldShape("IgnoreCase", Flag, IfSet),
+    FieldShape("Invert", Flag, IfSet),
 ];
 
-const HTTP: &[Member] = &[
-    Member("PathExact", Text, IfSet),
-    Member("PathPrefix", Text, IfSet),
-    Member("PathRegex", Text, IfSet),
-    Member("CaseInsensitive", Flag, IfSet),
-    Member("Header", List(&Object(CONDITION)), IfSet),
-    Member("QueryParam", List(&Object(CONDITION)), IfSet),
-    Member("Methods", List(&Text), IfSet),
+const HTTP: &[FieldShape] = &[
+    FieldShape("PathExact", Text, IfSet),
+    FieldShape("PathPrefix", Text, IfSet),
+    FieldShape("PathRegex", Text, IfSet),
+    FieldShape("CaseInsensitive", Flag, IfSet),
+    FieldShape("Header", List(&Object(CONDITION)), IfSet),
+    FieldShape("QueryParam", List(&Object(CONDITION)), IfSet),
+    FieldShape("Methods", List(&Text), IfSet),
 ];
 
 /// A request without its body.

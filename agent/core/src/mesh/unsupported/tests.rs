@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::*;
 use crate::mesh::kinds::KINDS;
-use crate::mesh::shape::{Member, Shape};
+use crate::mesh::shape::{FieldShape, Shape};
 
 /// Fields that take effect.
 const IMPLEMENTED: &str = "Action Consumers Datacenter Datacenters DefaultSubset Failover Filter MaxInboundConnections
@@ -84,7 +84,7 @@ fn entry(kind: &str, field: &str, value: &Value) -> Entry {
 fn collect(shape: &Shape, fields: &mut BTreeSet<&'static str>) {
     match shape {
         Shape::Object(members) => {
-            for Member(name, shape, _) in *members {
+            for FieldShape(name, shape, _) in *members {
                 fields.insert(name);
                 collect(shape, fields);
             }

@@ -1,6 +1,6 @@
 //! Validates a value against a schema and describes each violation.
 
-use super::{Bound, MESSAGES_MAX, Rule, Type, below};
+use super::{Bound, MESSAGES_MAX, Rule, Type, child_pointer};
 use serde_json::{Map, Number, Value};
 use std::cmp::Ordering;
 
@@ -13,7 +13,7 @@ pub(super) fn check(root: &Rule, value: &Value) -> Result<(), Vec<String>> {
     if messages.is_empty() { Ok(()) } else { Err(messages) }
 }
 
-fn say(messages: &mut Vec<String>, at: &str, what: String) {
+fn push_violation(messages: &mut Vec<String>, at: &str, what: String) {
     if messages.len() < MESSAGES_MAX {
         let at = if at.is_empty() { "the config" } else { at };
         messages.push(format!("{at}: {what}"));
@@ -25,14 +25,14 @@ fn rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
         return;
     }
     if rule.never {
-        return say(messages, at, "is not allowed here".to_owned());
+        return push_violation(messages, at, "is not allowed here".to_owned());
     }
     if let Some(types) = &rule.types {
         let is = Type::of(value);
         let fits = types.contains(&is) || (is == Type::Integer && types.contains(&Type::Number));
         if !fits {
             let allowed: Vec<&str> = types.iter().map(|t| t.phrase()).collect();
-            return say(messages, at, format!("must be {}, not {}", allowed.join(" or "), is.phrase()));
+            return push_violation(messages, at, format!("must be {}, not {}", allowed.join(" or "), is.phrase()));
         }
     }
     if let Some(values) = &rule.one_of_values
@@ -40,10 +40,10 @@ fn rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
     {
         let allowed: Vec<String> = values.iter().map(Value::to_string).collect();
         let allowed = match allowed.as_slice() {
-            [one] => shown(one),
-            many => format!("one of {}", shown(&many.join(", "))),
+            [one] => truncate_for_message(one),
+            many => format!("one of {}", truncate_for_message(&many.join(", "))),
         };
-        say(messages, at, format!("must be {allowed}, not {}", shown(&value.to_string())));
+        push_violation(messages, at, format!("must be {allowed}, not {}", truncate_for_message(&value.to_string())));
     }
     match value {
         Value::Number(n) => number(rule, at, n, messages),
@@ -66,7 +66,7 @@ fn number(rule: &Rule, at: &str, n: &Number, messages: &mut Vec<String>) {
         if let Some(bound) = bound
             && !allowed.contains(&compare(n, bound))
         {
-            say(messages, at, format!("must be {words} {bound}, not {n}"));
+            push_violation(messages, at, format!("must be {words} {bound}, not {n}"));
         }
     }
 }
@@ -76,17 +76,17 @@ fn string(rule: &Rule, at: &str, s: &str, messages: &mut Vec<String>) {
     if let Some(min) = rule.min_length
         && length < min
     {
-        say(messages, at, format!("must have at least {min} characters, not {length}"));
+        push_violation(messages, at, format!("must have at least {min} characters, not {length}"));
     }
     if let Some(max) = rule.max_length
         && length > max
     {
-        say(messages, at, format!("must have at most {max} characters, not {length}"));
+        push_violation(messages, at, format!("must have at most {max} characters, not {length}"));
     }
     if let Some(pattern) = &rule.pattern
         && !pattern.is_match(s)
     {
-        say(messages, at, format!("must match the pattern {}", pattern.as_str()));
+        push_violation(messages, at, format!("must match the pattern {}", pattern.as_str()));
     }
 }
 
@@ -95,16 +95,16 @@ fn list(rule_: &Rule, at: &str, items: &[Value], messages: &mut Vec<String>) {
     if let Some(min) = rule_.min_items
         && count < min
     {
-        say(messages, at, format!("must have at least {min} items, not {count}"));
+        push_violation(messages, at, format!("must have at least {min} items, not {count}"));
     }
     if let Some(max) = rule_.max_items
         && count > max
     {
-        say(messages, at, format!("must have at most {max} items, not {count}"));
+        push_violation(messages, at, format!("must have at most {max} items, not {count}"));
     }
     if let Some(item) = &rule_.items {
         for (i, value) in items.iter().enumerate() {
-            rule(item, &below(at, &i.to_string()), value, messages);
+            rule(item, &child_pointer(at, &i.to_string()), value, messages);
         }
     }
 }
@@ -112,17 +112,18 @@ fn list(rule_: &Rule, at: &str, items: &[Value], messages: &mut Vec<String>) {
 fn object(rule_: &Rule, at: &str, fields: &Map<String, Value>, messages: &mut Vec<String>) {
     for name in &rule_.required {
         if !fields.contains_key(name) {
-            say(messages, &below(at, name), "is missing".to_owned());
+            push_violation(messages, &child_pointer(at, name), "is missing".to_owned());
         }
     }
     for (name, value) in fields {
-        let at = below(at, name);
+        let at = child_pointer(at, name);
         match (rule_.properties.get(name), &rule_.additional) {
             (Some(property), _) => rule(property, &at, value, messages),
             (None, Some(additional)) if additional.never => {
                 let known: Vec<&str> = rule_.properties.keys().map(String::as_str).collect();
-                let known = if known.is_empty() { "nothing".to_owned() } else { shown(&known.join(", ")) };
-                say(messages, &at, format!("is an unknown field; allowed fields: {known}"));
+                let known =
+                    if known.is_empty() { "nothing".to_owned() } else { truncate_for_message(&known.join(", ")) };
+                push_violation(messages, &at, format!("is an unknown field; allowed fields: {known}"));
             }
             (None, Some(additional)) => rule(additional, &at, value, messages),
             (None, None) => {}
@@ -142,7 +143,7 @@ fn any_of(rule_: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
     }
     if !why.is_empty() {
         why.truncate(4);
-        say(messages, at, format!("matches none of the allowed forms ({})", why.join("; or ")));
+        push_violation(messages, at, format!("matches none of the allowed forms ({})", why.join("; or ")));
     }
 }
 
@@ -166,7 +167,7 @@ fn compare(a: &Number, b: &Number) -> Ordering {
     }
 }
 
-fn shown(text: &str) -> String {
+fn truncate_for_message(text: &str) -> String {
     match text.char_indices().nth(SHOWN_MAX) {
         None => text.to_owned(),
         Some((end, _)) => format!("{}...", &text[..end]),

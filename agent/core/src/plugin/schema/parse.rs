@@ -6,7 +6,7 @@ use agent_compat::go;
 use regex::Regex;
 use serde_json::{Map, Value};
 
-use super::{Bound, DEPTH_MAX, Rule, SchemaError, TEXT_BYTES_MAX, Type, WEIGHT_MAX, below};
+use super::{Bound, DEPTH_MAX, Rule, SchemaError, TEXT_BYTES_MAX, Type, WEIGHT_MAX, child_pointer};
 
 /// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256 << 10;
@@ -67,7 +67,7 @@ impl Parser {
     fn keywords(&mut self, at: &str, keywords: &Map<String, Value>, depth: usize) -> Result<Rule, SchemaError> {
         let mut rule = Rule::default();
         for (keyword, value) in keywords {
-            let at = &below(at, keyword);
+            let at = &child_pointer(at, keyword);
             match keyword.as_str() {
                 "title" | "description" | "default" | "examples" | "$schema" => {}
                 "type" => rule.types = Some(types(at, value)?),
@@ -104,13 +104,13 @@ impl Parser {
         };
         properties
             .iter()
-            .map(|(name, value)| Ok((name.clone(), self.rule(&below(at, name), value, depth + 1)?)))
+            .map(|(name, value)| Ok((name.clone(), self.rule(&child_pointer(at, name), value, depth + 1)?)))
             .collect::<Result<_, _>>()
     }
 
     fn any_of(&mut self, at: &str, value: &Value, depth: usize) -> Result<Vec<Rule>, SchemaError> {
         let schemas = list(at, value)?.iter().enumerate();
-        schemas.map(|(i, value)| self.rule(&below(at, &i.to_string()), value, depth + 1)).collect()
+        schemas.map(|(i, value)| self.rule(&child_pointer(at, &i.to_string()), value, depth + 1)).collect()
     }
 
     fn values(&mut self, at: &str, value: &Value) -> Result<Vec<Value>, SchemaError> {

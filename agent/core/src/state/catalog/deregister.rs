@@ -60,7 +60,7 @@ impl Write<'_> {
     pub fn check_remove(&mut self, node: &NodeName, id: &str) {
         let Some(record) = self.state.drop_check(node, id) else { return };
         self.mark_check(node, &record);
-        self.note_turn(node, id, Some(record.status), None);
+        self.record_transition(node, id, Some(record.status), None);
         self.end_sessions_of_check(node, &record.id);
     }
 }

@@ -159,7 +159,7 @@ impl Write<'_> {
     }
 
     /// Records a check's status transition for the history.
-    fn note_turn(&mut self, node: &NodeName, check: &str, before: Option<Status>, after: Option<Status>) {
+    fn record_transition(&mut self, node: &NodeName, check: &str, before: Option<Status>, after: Option<Status>) {
         if before != after {
             self.turns.push(Transition { node: node.clone(), check: check.to_owned(), before, after });
         }

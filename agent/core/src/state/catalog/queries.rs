@@ -66,7 +66,7 @@ impl State {
 
     /// Lists the nodes whose metadata includes `meta`, sorted by name. Topic: `Nodes`.
     pub fn node_list(&self, meta: &BTreeMap<String, String>) -> QueryResult<Vec<Arc<Node>>> {
-        let value = self.nodes.values().filter(|node| carries(node, meta)).cloned().collect();
+        let value = self.nodes.values().filter(|node| has_node_meta(node, meta)).cloned().collect();
         QueryResult { index: self.node_list_index(), value }
     }
 
@@ -84,7 +84,7 @@ impl State {
                 self.service_tags.values().map(|one| (one.name.clone(), one.tags().map(str::to_owned).collect())),
             );
         } else {
-            let nodes = self.nodes.values().filter(|node| carries(node, meta));
+            let nodes = self.nodes.values().filter(|node| has_node_meta(node, meta));
             for service in nodes.flat_map(|node| self.services.on(&node.name)) {
                 value.entry(service.name.clone()).or_default().extend(service.tags.iter().cloned());
             }
@@ -214,7 +214,7 @@ impl State {
     }
 }
 
-fn carries(node: &Node, meta: &BTreeMap<String, String>) -> bool {
+fn has_node_meta(node: &Node, meta: &BTreeMap<String, String>) -> bool {
     meta.iter().all(|(key, value)| node.meta.get(key) == Some(value))
 }
 

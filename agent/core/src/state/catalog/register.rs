@@ -13,7 +13,7 @@ use crate::watch::Topic;
 impl Write<'_> {
     /// Applies [`crate::state::Command::Register`] atomically.
     pub fn register_whole(&mut self, register: &Register) -> Result<(), Refusal> {
-        if self.is_sure(register) {
+        if self.cannot_fail(register) {
             let done = self.register(register);
             debug_assert!(done.is_ok(), "a validated registration was rejected: {done:?}");
             return done;
@@ -23,7 +23,7 @@ impl Write<'_> {
 
     /// Whether a registration cannot fail, and so needs no draft. A draft shares its tables with the state, so each
     /// write to it copies the affected parts, even if the same batch has already copied them.
-    fn is_sure(&self, register: &Register) -> bool {
+    fn cannot_fail(&self, register: &Register) -> bool {
         let Register { node, skip_node_update: _, service, checks } = register;
         let name = fold_name(&node.name);
         let keeps_its_id = match self.state.nodes.get(&name) {
@@ -79,11 +79,11 @@ impl Write<'_> {
         let name = fold_name(&node.name);
         let mut create_index = None;
         if let Some(old_name) = self.renamed_from(node) {
-            self.refuse_living(node, &format!("{:?} ({})", node.id, node.address), true)?;
+            self.reject_if_name_is_live(node, &format!("{:?} ({})", node.id, node.address), true)?;
             create_index = self.state.nodes.get(&old_name).map(|old| old.create_index);
             self.node_remove(&old_name);
         } else if !node.id.is_empty() && !self.state.node_ids.contains_key(&fold_name(&node.id)) {
-            self.refuse_living(node, &format!("{:?}", node.id), false)?;
+            self.reject_if_name_is_live(node, &format!("{:?}", node.id), false)?;
         }
         let existing = self.state.nodes.get(&name).cloned();
         create_index = create_index.or(existing.as_ref().map(|existing| existing.create_index));
@@ -121,7 +121,7 @@ impl Write<'_> {
     }
 
     /// Fails if the name belongs to a live node, which is one with a non-critical `serfHealth` check.
-    fn refuse_living(&self, node: &Node, who: &str, even_without_id: bool) -> Result<(), Refusal> {
+    fn reject_if_name_is_live(&self, node: &Node, who: &str, even_without_id: bool) -> Result<(), Refusal> {
         let name = fold_name(&node.name);
         let Some(holder) = self.state.nodes.get(&name) else { return Ok(()) };
         let alive = self
@@ -225,7 +225,7 @@ impl Write<'_> {
         record.modify_index = self.index;
         let (id, status) = (record.id.clone(), record.status);
         self.mark_check(&node, &record);
-        self.note_turn(&node, &id, existing.map(|existing| existing.status), Some(status));
+        self.record_transition(&node, &id, existing.map(|existing| existing.status), Some(status));
         self.state.store_check(Arc::new(record));
         if status == Status::Critical {
             self.end_sessions_of_check(&node, &id);

@@ -6,7 +6,7 @@ use super::CheckState;
 use crate::state::command::{Register, Reply};
 use crate::state::tables::Status::{Critical, Passing};
 use crate::state::tables::{Check, Node, Service};
-use crate::state::trial::{Trial, check, id, node, node_with_id, registration, service};
+use crate::state::trial::{StateHarness, check, id, node, node_with_id, registration, service};
 use crate::watch::Topic;
 
 fn none() -> BTreeMap<String, String> {
@@ -18,8 +18,8 @@ fn tagged(id: &str, name: &str, tags: &[&str]) -> Service {
 }
 
 /// Node `n1` (index 10) with `w1` of `web`, its check `wc` and the node's check `serfHealth`; node `n2` (11) with `d1` of `db`.
-fn world() -> Trial {
-    let mut trial = Trial::new();
+fn world() -> StateHarness {
+    let mut trial = StateHarness::new();
     let checks = vec![check("wc", "w1", Passing), check("serfHealth", "", Passing)];
     trial.add(registration(node("n1"), Some(tagged("w1", "web", &["A", "b"])), checks));
     trial.add(registration(node("n2"), Some(service("d1", "db")), vec![]));
@@ -77,8 +77,8 @@ fn a_rejected_registration_changes_nothing() {
 }
 
 /// Returns a state with a live node (ID `a`), a failed node (ID `b`), and a live node without an ID.
-fn identified() -> Trial {
-    let mut trial = Trial::new();
+fn nodes_with_ids() -> StateHarness {
+    let mut trial = StateHarness::new();
     trial.add(registration(
         node_with_id("alive", 'a'),
         Some(service("w", "web")),
@@ -102,7 +102,7 @@ fn another_id_cannot_take_a_live_nodes_name() {
         ),
     ];
     for (name, letter, expected) in cases {
-        let reply = identified().register(registration(node_with_id(name, letter), None, vec![]));
+        let reply = nodes_with_ids().register(registration(node_with_id(name, letter), None, vec![]));
         assert_eq!(refusal(reply), format!("failed inserting node: Error while renaming Node {expected}"));
     }
 }
@@ -110,7 +110,7 @@ fn another_id_cannot_take_a_live_nodes_name() {
 #[test]
 fn names_of_dead_nodes_and_of_nodes_without_id_are_free() {
     for (name, letter) in [("dead", 'c'), ("plain", 'c'), ("ALIVE", 'a')] {
-        let mut trial = identified();
+        let mut trial = nodes_with_ids();
         trial.add(registration(node_with_id(name, letter), None, vec![]));
         assert_eq!(trial.state.node(&id(letter)).value.unwrap().name, name);
     }
@@ -118,7 +118,7 @@ fn names_of_dead_nodes_and_of_nodes_without_id_are_free() {
 
 #[test]
 fn a_rename_removes_the_records_of_the_old_name() {
-    let mut trial = identified();
+    let mut trial = nodes_with_ids();
     trial.add(registration(node_with_id("renamed", 'a'), None, vec![]));
     assert_eq!(trial.state.node("alive").value, None);
     assert_eq!(trial.state.service_instances("web", &[]).value, []);
@@ -129,7 +129,7 @@ fn a_rename_removes_the_records_of_the_old_name() {
 #[test]
 fn a_service_check_carries_its_services_name_and_tags() {
     let mut trial = world();
-    let wc = |trial: &Trial| trial.state.checks.find("n1", "wc").unwrap().clone();
+    let wc = |trial: &StateHarness| trial.state.checks.find("n1", "wc").unwrap().clone();
     assert_eq!(
         (wc(&trial).service_name.as_str(), &wc(&trial).service_tags[..]),
         ("web", &["A".into(), "b".into()][..])
@@ -173,8 +173,8 @@ fn health_lists_node_checks_before_service_checks() {
 
 #[test]
 fn a_query_index_advances_only_when_its_result_may_change() {
-    type Act = fn(&mut Trial);
-    type Ask = fn(&Trial) -> u64;
+    type Act = fn(&mut StateHarness);
+    type Ask = fn(&StateHarness) -> u64;
     let web: Ask = |t| t.state.health_instances("web", &[]).index;
     let db: Ask = |t| t.state.health_instances("db", &[]).index;
     let names: Ask = |t| t.state.service_list(&none()).index;
@@ -216,7 +216,7 @@ fn check_changes_do_not_wake_a_node_services_query() {
     assert!(trial.touched(&Topic::node("n1")) && !trial.touched(&Topic::node_services("n1")));
     assert_eq!(trial.state.node_services("n1").index, before);
 
-    let acts: [fn(&mut Trial); 4] = [
+    let acts: [fn(&mut StateHarness); 4] = [
         |trial| trial.add(registration(node("n1"), Some(service("new", "new")), vec![])),
         |trial| trial.deregister("n1", Some("new"), None),
         |trial| trial.add(registration(Node { address: "1.1.1.1".into(), ..node("n1") }, None, vec![])),
@@ -254,7 +254,7 @@ fn nodes_and_instances_are_found_by_address() {
 
 #[test]
 fn queries_on_an_empty_state_return_index_1() {
-    let trial = Trial::new();
+    let trial = StateHarness::new();
     let state = &trial.state;
     let indexes = [
         state.node("n").index,
@@ -272,7 +272,7 @@ fn queries_on_an_empty_state_return_index_1() {
 
 #[test]
 fn equal_tags_and_metadata_are_shared_even_after_a_restart() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     for name in ["n2", "n1", "n3"] {
         let (tags, meta) = (vec!["v1".to_owned()].into(), [("a".to_owned(), "b".to_owned())].into_iter().collect());
         let web = Service { tags, meta, ..service("web", "web") };

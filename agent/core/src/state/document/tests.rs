@@ -3,8 +3,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::properties::{self, Query, damage, index, no_change_is_missed, one_of, read_damaged, seen};
-use crate::state::trial::Trial;
+use crate::state::properties::{self, Query, damage, index, no_change_is_missed, observe_result, one_of, read_damaged};
+use crate::state::trial::StateHarness;
 use crate::state::{Command, snapshot};
 
 const SETTING: Collection = Collection::Setting;
@@ -26,7 +26,7 @@ fn expect(id: &str, index: Index) -> DocumentOp {
     DocumentOp::Expect { collection: SETTING, id: id.to_string(), index }
 }
 
-impl Trial {
+impl StateHarness {
     fn documents(&mut self, ops: &[DocumentOp]) -> Reply {
         self.apply(Command::Documents(ops.to_vec()))
     }
@@ -40,7 +40,7 @@ impl Trial {
 
 #[test]
 fn an_update_keeps_the_create_index() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     assert_eq!(trial.documents(&[put(document("a", &[], "1"), None)]), Reply::Bool(true));
     assert_eq!(trial.documents(&[put(document("a", &[], "2"), None)]), Reply::Bool(true));
     assert_eq!(trial.text("a"), Some(("2".to_string(), 10, 11)));
@@ -48,7 +48,7 @@ fn an_update_keeps_the_create_index() {
 
 #[test]
 fn an_identical_write_changes_nothing() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.documents(&[put(document("a", &["x"], "1"), None)]);
     assert_eq!(trial.documents(&[put(document("a", &["x"], "1"), None)]), Reply::Bool(true));
     assert_eq!((trial.text("a"), trial.changes.len()), (Some(("1".to_string(), 10, 10)), 0));
@@ -56,7 +56,7 @@ fn an_identical_write_changes_nothing() {
 
 #[test]
 fn operations_are_applied_atomically() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let first = [expect("a", 0), put(document("a", &[], "1"), Some(0)), put(document("b", &[], "1"), None)];
     assert_eq!(trial.documents(&first), Reply::Bool(true));
     assert_eq!(trial.documents(&first), Reply::Bool(false));
@@ -70,8 +70,9 @@ fn operations_are_applied_atomically() {
 
 #[test]
 fn a_name_belongs_to_one_document() {
-    let mut trial = Trial::new();
-    let found = |trial: &Trial, name: &str| trial.state.document_named(SETTING, name).value.map(|one| one.id.clone());
+    let mut trial = StateHarness::new();
+    let found =
+        |trial: &StateHarness, name: &str| trial.state.document_named(SETTING, name).value.map(|one| one.id.clone());
     trial.documents(&[put(document("a", &["x", "y"], "1"), None)]);
     let taken = trial.documents(&[put(document("b", &["x"], "1"), None)]);
     assert_eq!(
@@ -91,7 +92,7 @@ fn a_name_belongs_to_one_document() {
 
 #[test]
 fn commands_that_exceed_a_limit_are_rejected() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let (long, many) = ("n".repeat(NAME_BYTES_MAX + 1), vec!["n"; NAMES_MAX + 1]);
     let half = "t".repeat(TEXT_BYTES_MAX / 2 + 1);
     let too_large = [
@@ -144,12 +145,12 @@ fn queries(state: &State) -> Vec<Query> {
     for of in [Collection::Setting, Collection::Authority, Collection::Invitation] {
         let mut ask = |what: String, topic: Topic, seen| all.push(Query { what, topics: vec![topic], seen });
         for id in ["a", "b"] {
-            ask(format!("document {of:?} {id}"), Topic::document(of, id), seen(state.document(of, id)));
+            ask(format!("document {of:?} {id}"), Topic::document(of, id), observe_result(state.document(of, id)));
         }
         for name in ["x", "y", "z"] {
-            ask(format!("named {of:?} {name}"), Topic::documents(of), seen(state.document_named(of, name)));
+            ask(format!("named {of:?} {name}"), Topic::documents(of), observe_result(state.document_named(of, name)));
         }
-        ask(format!("list {of:?}"), Topic::documents(of), seen(state.document_list(of)));
+        ask(format!("list {of:?}"), Topic::documents(of), observe_result(state.document_list(of)));
     }
     all
 }
@@ -169,7 +170,7 @@ proptest! {
 
     #[test]
     fn corrupt_document_snapshots_never_panic(commands in prop::collection::vec(command(), 1..8), damage in damage()) {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         commands.into_iter().for_each(|command| drop(trial.apply(command)));
         let mut bytes = snapshot::encode(&trial.state);
         for (at, byte) in damage {

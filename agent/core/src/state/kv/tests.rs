@@ -6,16 +6,16 @@ use proptest::prelude::*;
 
 use crate::state::command::{KvOp, KvWrite, Refusal, Reply};
 use crate::state::tables::{KvEntry, SessionBehavior};
-use crate::state::trial::{Trial, node, registration, session, write};
+use crate::state::trial::{StateHarness, node, registration, session, write};
 use crate::watch::Topic;
 
-fn entry(trial: &Trial, key: &str) -> Arc<KvEntry> {
+fn entry(trial: &StateHarness, key: &str) -> Arc<KvEntry> {
     trial.state.kv_get(key).value.unwrap()
 }
 
 /// A node with the sessions `s1` and `s2`; the next command has index 13.
-fn with_sessions() -> Trial {
-    let mut trial = Trial::new();
+fn with_sessions() -> StateHarness {
+    let mut trial = StateHarness::new();
     trial.add(registration(node("n1"), None, vec![]));
     for id in ["s1", "s2"] {
         assert_eq!(trial.session(session(id, "n1", &[])), Reply::Done);
@@ -25,7 +25,7 @@ fn with_sessions() -> Trial {
 
 #[test]
 fn a_new_key_has_equal_create_and_modify_indexes() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.set("a", "1");
     let found = entry(&trial, "a");
     assert_eq!((found.create_index, found.modify_index, found.lock_index), (10, 10, 0));
@@ -33,7 +33,7 @@ fn a_new_key_has_equal_create_and_modify_indexes() {
 
 #[test]
 fn an_unchanged_write_keeps_the_index_and_touches_nothing() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.set("a", "1");
     trial.set("a", "1");
     assert_eq!((entry(&trial, "a").modify_index, &trial.changes[..]), (10, &[][..]));
@@ -41,7 +41,7 @@ fn an_unchanged_write_keeps_the_index_and_touches_nothing() {
 
 #[test]
 fn changing_only_the_flags_advances_the_modify_index() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.set("a", "1");
     trial.kv(KvOp::Set(KvWrite { flags: 3, ..write("a", "1") }));
     assert_eq!((entry(&trial, "a").create_index, entry(&trial, "a").modify_index), (10, 11));
@@ -57,7 +57,7 @@ fn cas_writes_only_if_the_index_matches() {
         ("present", 10, true),
     ];
     for (key, index, expected) in cases {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         trial.set("present", "1");
         let reply = trial.kv(KvOp::Cas { write: write(key, "2"), index });
         assert_eq!(reply, Reply::Bool(expected), "{key} {index}");
@@ -69,7 +69,7 @@ fn cas_writes_only_if_the_index_matches() {
 #[test]
 fn delete_cas_deletes_only_if_the_index_matches() {
     for (key, index, expected) in [("absent", 5, true), ("present", 5, false), ("present", 10, true)] {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         trial.set("present", "1");
         let reply = trial.kv(KvOp::DeleteCas { key: key.to_string(), index });
         assert_eq!(reply, Reply::Bool(expected), "{key} {index}");
@@ -78,7 +78,7 @@ fn delete_cas_deletes_only_if_the_index_matches() {
 
 #[test]
 fn a_deleted_key_returns_the_index_of_its_deletion() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     assert_eq!(trial.state.kv_get("a").index, 1);
     trial.set("a", "1");
     trial.kv(KvOp::Delete { key: "a".to_string() });
@@ -88,14 +88,14 @@ fn a_deleted_key_returns_the_index_of_its_deletion() {
 
 #[test]
 fn deleting_a_missing_key_changes_nothing() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     assert_eq!(trial.kv(KvOp::Delete { key: "a".to_string() }), Reply::Done);
     assert_eq!((trial.changes.len(), trial.state.kv_get("a").index), (0, 1));
 }
 
 #[test]
 fn a_prefix_index_advances_only_with_keys_under_the_prefix() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.set("p/1", "1");
     trial.set("p/2", "1");
     trial.set("q", "1");
@@ -107,7 +107,7 @@ fn a_prefix_index_advances_only_with_keys_under_the_prefix() {
 
 #[test]
 fn a_deleted_subtree_touches_one_topic() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.set("p/1", "1");
     trial.set("p/2", "1");
     trial.set("q", "1");
@@ -119,7 +119,7 @@ fn a_deleted_subtree_touches_one_topic() {
 
 #[test]
 fn listed_keys_are_truncated_after_the_separator() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     for key in ["p", "p/1", "p/d/3", "p/d/4", "p/é/1", "pq"] {
         trial.set(key, "1");
     }
@@ -138,7 +138,7 @@ fn listed_keys_are_truncated_after_the_separator() {
 
 #[test]
 fn an_index_does_not_go_back_when_tombstones_are_reaped() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.set("p/1", "1");
     trial.set("p/2", "1");
     trial.kv(KvOp::Delete { key: "p/2".to_string() });
@@ -261,7 +261,7 @@ proptest! {
     fn applying_incremental_changes_reproduces_the_full_listing(
         steps in prop::collection::vec((0..5_usize, prop::option::of(0..3_u8), any::<bool>(), 0..8_u8), 1..40),
     ) {
-        let mut trial = Trial::new();
+        let mut trial = StateHarness::new();
         let (mut known, mut since) = (std::collections::BTreeMap::new(), 0);
         for (place, value, looks, reaps) in steps {
             let key = ["a", "a/b", "a/c", "ab", "b"][place];

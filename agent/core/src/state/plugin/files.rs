@@ -34,12 +34,12 @@ impl PluginFile {
 
 impl State {
     /// Returns the files that plugin records refer to.
-    fn plugin_files_named(&self) -> BTreeSet<Digest> {
+    fn referenced_plugin_files(&self) -> BTreeSet<Digest> {
         self.plugins.values().flat_map(|plugin| &plugin.versions).map(|version| version.digest).collect()
     }
 
     /// Returns the files that are never evicted: each plugin's selected and newest versions.
-    fn plugin_files_kept(&self) -> BTreeSet<Digest> {
+    fn pinned_plugin_files(&self) -> BTreeSet<Digest> {
         let kept = |plugin: &Arc<Plugin>| {
             let newest = plugin.versions.first().map(|version| version.digest);
             let wanted = self.plugin_found(plugin).version().map(|version| version.digest);
@@ -129,7 +129,7 @@ impl Write<'_> {
     fn plugin_make_room(&mut self, digest: &Digest, size: u64) -> Result<(), Refusal> {
         // Restart an upload that declared a different size.
         self.state.plugin_files.remove(digest);
-        let kept = self.state.plugin_files_kept();
+        let kept = self.state.pinned_plugin_files();
         let kept_bytes = self.state.plugin_bytes(|digest| kept.contains(digest));
         if kept_bytes + size > STORE_BYTES_MAX {
             return Err(Refusal::Other(format!(
@@ -137,7 +137,7 @@ impl Write<'_> {
                  this {size}-byte file: remove a plugin first"
             )));
         }
-        let named = self.state.plugin_files_named();
+        let named = self.state.referenced_plugin_files();
         let mut uploads: Vec<(Index, Digest)> = Vec::new();
         for (digest, file) in self.state.plugin_files.iter().filter(|(digest, _)| !named.contains(digest)) {
             uploads.push((file.create_index, *digest));
@@ -145,7 +145,7 @@ impl Write<'_> {
         uploads.sort();
         for (place, (_, digest)) in uploads.iter().enumerate() {
             let too_many = uploads.len() - place >= UPLOADS_MAX;
-            if too_many || self.plugin_lacks(size) {
+            if too_many || self.plugin_store_lacks_space(size) {
                 self.state.plugin_files.remove(digest);
             }
         }
@@ -157,19 +157,19 @@ impl Write<'_> {
         }
         old.sort();
         for (_, digest) in old {
-            if self.plugin_lacks(size) {
-                self.plugin_forget(&digest);
+            if self.plugin_store_lacks_space(size) {
+                self.evict_plugin_file(&digest);
             }
         }
         Ok(())
     }
 
-    fn plugin_lacks(&self, size: u64) -> bool {
+    fn plugin_store_lacks_space(&self, size: u64) -> bool {
         self.state.plugin_bytes(|_| true) + size > STORE_BYTES_MAX
     }
 
     /// Removes a file and all references to it. The file must not be any plugin's newest version.
-    fn plugin_forget(&mut self, digest: &Digest) {
+    fn evict_plugin_file(&mut self, digest: &Digest) {
         self.state.plugin_files.remove(digest);
         let naming = |plugin: &&Arc<Plugin>| plugin.versions.iter().any(|version| version.digest == *digest);
         let plugins: Vec<Arc<Plugin>> = self.state.plugins.values().filter(naming).cloned().collect();
@@ -184,7 +184,7 @@ impl Write<'_> {
 
     /// Removes the files in `dropped` that no plugin refers to anymore.
     pub(super) fn plugin_sweep(&mut self, dropped: &[PluginVersion]) {
-        let named = self.state.plugin_files_named();
+        let named = self.state.referenced_plugin_files();
         for version in dropped.iter().filter(|version| !named.contains(&version.digest)) {
             self.state.plugin_files.remove(&version.digest);
         }

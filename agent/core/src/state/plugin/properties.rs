@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use crate::plugin::digest::Digest;
 use crate::state::command::{Command, KvOp, KvWrite};
 use crate::state::plugin;
-use crate::state::properties::{self, Query, damage, index, no_change_is_missed, one_of, read_damaged, seen};
+use crate::state::properties::{self, Query, damage, index, no_change_is_missed, observe_result, one_of, read_damaged};
 use crate::state::tables::{Index, PluginVersion, State};
 use crate::watch::Topic;
 
@@ -44,10 +44,10 @@ fn queries(state: &State) -> Vec<Query> {
     let one = |name: &str| Query {
         what: format!("plugin {name}"),
         topics: vec![Topic::plugin(name), Topic::KvKey(plugin::key(name))],
-        seen: seen(state.plugin(name)),
+        seen: observe_result(state.plugin(name)),
     };
     let topics = vec![Topic::PLUGINS, Topic::KvPrefix(plugin::KEY_PREFIX.to_string())];
-    let list = Query { what: "plugin_list".to_string(), topics, seen: seen(state.plugin_list()) };
+    let list = Query { what: "plugin_list".to_string(), topics, seen: observe_result(state.plugin_list()) };
     PLUGINS.map(one).into_iter().chain([list]).collect()
 }
 

@@ -1,7 +1,7 @@
 //! Tests for uploading, publishing and evicting plugin files.
 
 use super::*;
-use crate::state::trial::Trial;
+use crate::state::trial::StateHarness;
 use crate::state::{Command, Reply, snapshot};
 
 /// Returns a file of `size` bytes that starts with `letter`.
@@ -20,7 +20,7 @@ fn version(digest: Digest) -> PluginVersion {
     PluginVersion { digest, version, summary, size: 0, signature: None, publish_index: 0 }
 }
 
-impl Trial {
+impl StateHarness {
     /// Uploads chunks, starting at chunk `from`, until one is rejected. Returns the last reply.
     fn upload_from(&mut self, bytes: &[u8], from: usize) -> Reply {
         let (digest, size) = (Digest::of(bytes), bytes.len() as u64);
@@ -72,7 +72,7 @@ fn refused(reply: Reply) -> String {
 
 #[test]
 fn chunks_must_arrive_in_order_and_duplicates_are_ignored() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let bytes = file(b'a', 2 * CHUNK_BYTES + 5);
     let (digest, size) = (Digest::of(&bytes), bytes.len() as u64);
     let piece = |at: usize| &bytes[at..bytes.len().min(at + CHUNK_BYTES as usize)];
@@ -97,7 +97,7 @@ fn chunks_must_arrive_in_order_and_duplicates_are_ignored() {
 
 #[test]
 fn an_upload_with_the_wrong_digest_is_discarded() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let digest = Digest::of(b"good");
     let reply = trial.apply(chunk(digest, 3, 0, b"bad"));
     let expected = format!(
@@ -111,7 +111,7 @@ fn an_upload_with_the_wrong_digest_is_discarded() {
 
 #[test]
 fn sizes_are_bounded() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let first = file(b'a', CHUNK_BYTES);
     for (size, expected) in [
         (0, "the plugin file is empty"),
@@ -125,7 +125,7 @@ fn sizes_are_bounded() {
 
 #[test]
 fn a_fifth_upload_drops_the_oldest() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let published = trial.push("p", b"published");
     for letter in b'a'..=b'e' {
         trial.upload(&[letter]);
@@ -137,7 +137,7 @@ fn a_fifth_upload_drops_the_oldest() {
 
 #[test]
 fn eviction_removes_uploads_then_old_versions_but_never_files_in_use() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let big = |letter: u8| file(letter, FILE_BYTES_MAX);
     let old = trial.push("p", &big(b'a'));
     let new = trial.push("p", &big(b'b'));
@@ -165,7 +165,7 @@ fn eviction_removes_uploads_then_old_versions_but_never_files_in_use() {
 
 #[test]
 fn publishing_writes_the_kv_key_and_changing_the_key_rolls_back() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let one = trial.push("p", b"one");
     let two = trial.push("p", b"two");
     assert_eq!(*trial.state.kv.get("lictor/plugins/p").unwrap().value, *two.to_string().as_bytes());
@@ -181,7 +181,7 @@ fn publishing_writes_the_kv_key_and_changing_the_key_rolls_back() {
 
 #[test]
 fn three_versions_are_retained_including_the_selected_one() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let good = trial.push("p", b"good");
     let bad = trial.push("p", b"bad");
     let worse = trial.push("p", b"worse");
@@ -195,7 +195,7 @@ fn three_versions_are_retained_including_the_selected_one() {
 
 #[test]
 fn republishing_a_version_changes_only_the_kv_key() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let one = trial.push("p", b"one");
     let before = trial.state.plugin("p");
     assert_eq!(trial.push("p", b"one"), one);
@@ -207,7 +207,7 @@ fn republishing_a_version_changes_only_the_kv_key() {
 
 #[test]
 fn check_and_set_compares_the_modify_index() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let digest = trial.push("p", b"one");
     let index = trial.state.plugins["p"].modify_index;
     let mut set = |name: &str, cas| {
@@ -221,7 +221,7 @@ fn check_and_set_compares_the_modify_index() {
 
 #[test]
 fn removing_a_plugin_deletes_only_unshared_files() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let (alone, shared) = (trial.push("p", b"alone"), trial.push("p", b"shared"));
     assert_eq!(trial.publish_as("q", shared), Reply::Done);
 
@@ -235,7 +235,7 @@ fn removing_a_plugin_deletes_only_unshared_files() {
 
 #[test]
 fn errors_for_invalid_names_and_summaries_state_the_rule() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     let digest = trial.push("a-1", b"one");
     for name in ["", "A", "a/b", "a b", "..", &"a".repeat(65)] {
         let reason = refused(trial.publish_as(name, digest));
@@ -250,7 +250,7 @@ fn errors_for_invalid_names_and_summaries_state_the_rule() {
 
 #[test]
 fn the_number_of_plugins_is_limited() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.upload(b"one");
     for number in 0..PLUGINS_MAX {
         assert_eq!(trial.publish_as(&format!("p{number}"), Digest::of(b"one")), Reply::Done);
@@ -262,7 +262,7 @@ fn the_number_of_plugins_is_limited() {
 
 #[test]
 fn files_and_partial_uploads_survive_a_snapshot_round_trip() {
-    let mut trial = Trial::new();
+    let mut trial = StateHarness::new();
     trial.push("p", &file(b'a', CHUNK_BYTES + 1));
     let upload = file(b'b', 3 * CHUNK_BYTES);
     trial.apply(chunk(Digest::of(&upload), upload.len() as u64, 0, &upload[..CHUNK_BYTES as usize]));

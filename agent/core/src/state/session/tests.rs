@@ -2,12 +2,12 @@
 
 use crate::state::command::{Refusal, Reply};
 use crate::state::tables::Status::{Critical, Passing, Warning};
-use crate::state::trial::{Trial, check, node, registration, service, session};
+use crate::state::trial::{StateHarness, check, node, registration, service, session};
 use crate::watch::Topic;
 
 /// A node with a passing node check, a warning service check and a critical check.
-fn world() -> Trial {
-    let mut trial = Trial::new();
+fn world() -> StateHarness {
+    let mut trial = StateHarness::new();
     let checks = vec![check("alive", "", Passing), check("web", "w", Warning), check("bad", "", Critical)];
     trial.add(registration(node("N1"), Some(service("w", "web")), checks));
     trial
@@ -50,7 +50,7 @@ fn creating_a_session_twice_changes_nothing() {
 
 #[test]
 fn a_session_is_invalidated_with_its_node_or_checks() {
-    type Act = fn(&mut Trial);
+    type Act = fn(&mut StateHarness);
     let cases: [(&str, &str, Act, bool); 8] = [
         (
             "its check turns critical",

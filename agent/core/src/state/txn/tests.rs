@@ -4,13 +4,13 @@ use crate::state::command::CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
 use crate::state::command::{KvOp, Reply, TxnFailure, TxnOp, TxnResult};
 use crate::state::tables::Status::Passing;
 use crate::state::tables::{Check, Node, Service};
-use crate::state::trial::{Trial, check, id, node, node_with_id, registration, service, session, write};
+use crate::state::trial::{StateHarness, check, id, node, node_with_id, registration, service, session, write};
 
 const UNKNOWN: &str = "11111111-1111-1111-1111-111111111111";
 
 /// Node `tn` (index 10) with service `web1`, check `c1`, session `s` (11), key `b` (12), key `held` by `s` (13).
-fn world() -> Trial {
-    let mut trial = Trial::new();
+fn world() -> StateHarness {
+    let mut trial = StateHarness::new();
     let checks = vec![check("c1", "web1", Passing), check("serfHealth", "", Passing)];
     trial.add(registration(node_with_id("tn", 'a'), Some(service("web1", "web")), checks));
     trial.session(session("s", "tn", &[]));
@@ -36,7 +36,7 @@ fn check_on(node: &str, record: Check) -> Check {
 }
 
 /// Formats a transaction's results: KV entries as `key=value`, other records by name.
-fn told(reply: Reply) -> Vec<String> {
+fn result_summaries(reply: Reply) -> Vec<String> {
     let Reply::Txn(results) = reply else { panic!("{reply:?}") };
     let tell = |result: &TxnResult| match result {
         TxnResult::Kv(entry) => format!("{}={}", entry.key, String::from_utf8_lossy(&entry.value)),
@@ -63,7 +63,7 @@ fn writes_return_entries_without_values_and_deletions_return_nothing() {
         TxnOp::Kv(KvOp::Cas { write: write("n", "new"), index: 0 }),
         TxnOp::Kv(KvOp::DeleteTree { prefix: key("n") }),
     ]);
-    assert_eq!(told(reply), ["a=", "a=1", "a=1", "a=", "b=", "held=", "n="]);
+    assert_eq!(result_summaries(reply), ["a=", "a=1", "a=1", "a=", "b=", "held=", "n="]);
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn catalog_records_are_read_written_and_removed() {
         TxnOp::Node { verb: Delete, node: node("TN") },
         TxnOp::Node { verb: Delete, node: node("nope") },
     ]);
-    assert_eq!(told(reply), ["tn", "new", "wobble", "wobble", "web1"]);
+    assert_eq!(result_summaries(reply), ["tn", "new", "wobble", "wobble", "web1"]);
     assert_eq!(trial.state.nodes.keys().collect::<Vec<_>>(), ["new"]);
     assert!(trial.state.sessions.is_empty());
 }

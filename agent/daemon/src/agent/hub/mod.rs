@@ -58,7 +58,7 @@ impl Restored {
         (settings.local.hub, settings.local.policy) = (Arc::clone(&plan.definitions), Arc::clone(&plan.policy));
         if let Some(plugins) = plugins.filter(|_| plan.plugins != config.plugins) {
             plugins.declare(plan.plugins.clone());
-            settings.local.plugins = plugins.known();
+            settings.local.plugins = plugins.config_schemas();
         }
         Restored { config, received, plan, data_dir: settings.data_dir.clone() }
     }
@@ -141,7 +141,7 @@ impl HubDefinitions {
         if let Some((plugins, _)) = plugins {
             inputs.plugin_loops.shutdown().await;
             plugins.declare(new.plugins.clone());
-            let _ = self.api.local.send(Input::Plugins(plugins.known())).await;
+            let _ = self.api.local.send(Input::Plugins(plugins.config_schemas())).await;
         }
         if old.definitions != new.definitions {
             let _ = self.api.local.send(Input::Hub(Arc::clone(&new.definitions))).await;

@@ -17,7 +17,7 @@ use agent_local::plugin::settings::{Origin, PluginSettings};
 use agent_template::settings::TemplateSettings;
 
 use super::decode::{Block, decode};
-use crate::agent::give_token;
+use crate::agent::assign_registration_token;
 use crate::config::FleetLimits;
 
 const HUB: Author<'static> = Author { origin: origin::Origin::Hub, service: "" };
@@ -53,7 +53,7 @@ pub(super) struct Plan {
 impl Plan {
     pub fn new(config: &NodeConfig, received: &NodeDefinitions, access: &AccessControl) -> Plan {
         let mut plan = Plan::without_tokens(config, received);
-        give_token(access, Arc::make_mut(&mut plan.definitions));
+        assign_registration_token(access, Arc::make_mut(&mut plan.definitions));
         plan
     }
 

@@ -1,7 +1,7 @@
 //! A server that verifies every connection, and callers that speak its wire protocols.
 
 use agent_cluster::rpc::frame::ReplyHead;
-use agent_cluster::wan::exchange::{Envelope, Handshake, WanInvitation, WanRequest, read, taken, write};
+use agent_cluster::wan::exchange::{Envelope, Handshake, WanInvitation, WanRequest, read, split_message, write};
 use agent_core::wan::{Exchange, Server};
 use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
@@ -24,9 +24,9 @@ pub struct Secured {
 
 impl Secured {
     pub async fn start(agent_tls: AgentTlsSettings, adjust: impl FnOnce(&mut Settings)) -> Secured {
-        let host = real::address::own_address();
+        let host = real::address::unique_address();
         let (rpc, wan) = (SocketAddr::from((host, 8300)), SocketAddr::from((host, 8302)));
-        let mut settings = Settings::alone("one", NODE_ID, SocketAddr::from((host, 0)), 1);
+        let mut settings = Settings::single_server("one", NODE_ID, SocketAddr::from((host, 0)), 1);
         (settings.rpc_bind, settings.rpc_address) = (rpc, rpc);
         (settings.wan.bind, settings.wan.advertise, settings.wan.is_open) = (wan, wan, true);
         settings.agent_tls = AgentTlsSettings { is_server: true, verify_incoming: true, ..agent_tls };
@@ -68,7 +68,7 @@ pub fn built_in() -> AgentTlsSettings {
 
 /// The same with a new certificate for `name`.
 pub fn certified(files: &Files, name: &str) -> AgentTlsSettings {
-    files.keep(name, &files.issue(name));
+    files.write_certificate(name, &files.issue(name));
     let (cert_file, key_file) = (files.path(&format!("{name}.pem")), files.path(&format!("{name}.key")));
     AgentTlsSettings { cert_file, key_file, ca_file: files.path("ca.pem"), ..built_in() }
 }
@@ -121,7 +121,7 @@ impl WanCaller {
             }
             Err(_) => return Err("disconnected".to_owned()),
         };
-        match taken(&response).unwrap().0 {
+        match split_message(&response).unwrap().0 {
             ReplyHead::Refused(why) => Err(why.into_owned()),
             _ => Ok(()),
         }

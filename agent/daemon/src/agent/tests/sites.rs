@@ -6,7 +6,7 @@ mod reports;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use agent_cluster::wan::exchange::{read, taken, write};
+use agent_cluster::wan::exchange::{read, split_message, write};
 use agent_core::ca::invitation::Invitation;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::blob::BlobRef;
@@ -72,7 +72,7 @@ impl RawSite {
         };
         let mut stream = uplink.open().await.unwrap();
         write(&mut stream, &hello, &[]).await.unwrap();
-        let verdict = taken(&read(&mut stream).await.unwrap()).unwrap().0;
+        let verdict = split_message(&read(&mut stream).await.unwrap()).unwrap().0;
         RawSite { uplink, verdict, _endpoint: endpoint }
     }
 
@@ -106,7 +106,7 @@ impl RawSite {
 
 /// Reads the start of an HTTP reply.
 async fn status(stream: &mut Box<dyn agent_runtime::env::Stream>) -> u16 {
-    let (_, status, ..): ReplyStart = taken(&read(stream).await.unwrap()).unwrap().0;
+    let (_, status, ..): ReplyStart = split_message(&read(stream).await.unwrap()).unwrap().0;
     status
 }
 
@@ -301,7 +301,7 @@ async fn a_site_gets_only_the_content_of_its_own_bundle() {
         read(&mut stream).await.unwrap()
     };
     let mut bundle = Bundle::default();
-    let update: Update = taken(&exchange(SiteRequest::Follow(Position::of(&bundle))).await).unwrap().0;
+    let update: Update = split_message(&exchange(SiteRequest::Follow(Position::of(&bundle))).await).unwrap().0;
     update.apply_to(&mut bundle).unwrap();
     assert_eq!(bundle, revision.bundle("shop", &Default::default()));
     let chunk = |digest| ChunkId { digest, number: 0 };
@@ -311,7 +311,7 @@ async fn a_site_gets_only_the_content_of_its_own_bundle() {
         (vec![chunk(manifest.digest)], (FetchReply::Denied, Default::default())),
         (vec![chunk(Digest::of(&own)); 31], (FetchReply::Denied, Default::default())),
     ] {
-        assert_eq!(taken(&exchange(SiteRequest::Fetch(chunks)).await).unwrap(), expected);
+        assert_eq!(split_message(&exchange(SiteRequest::Fetch(chunks)).await).unwrap(), expected);
     }
 }
 

@@ -79,7 +79,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::config::effect_tests::{values, with};
+    use crate::config::effect_tests::{load_with_key, values};
     use crate::config::reloadable_diff;
 
     /// Each key with its kind, default and reloadability.
@@ -106,16 +106,16 @@ mod tests {
                 Kind::Text | Kind::Size => Value::from(literal),
                 _ => serde_json::from_str(literal).unwrap(),
             };
-            let unset = with(Some((name, &Value::Null))).unwrap();
-            assert!(with(Some((name, &value))) == Some(unset), "the default of {name} is not {literal}");
+            let unset = load_with_key(Some((name, &Value::Null))).unwrap();
+            assert!(load_with_key(Some((name, &value))) == Some(unset), "the default of {name} is not {literal}");
         }
     }
 
     #[test]
     fn a_reload_applies_exactly_the_reloadable_settings() {
-        let old = with(None).unwrap().0;
+        let old = load_with_key(None).unwrap().0;
         for (name, kind, _, reloadable) in settings() {
-            let mut changed = values(kind).into_iter().filter_map(|value| with(Some((name, &value))));
+            let mut changed = values(kind).into_iter().filter_map(|value| load_with_key(Some((name, &value))));
             let needs_restart = changed.any(|(new, ..)| !reloadable_diff(&old, &new).ignored.is_empty());
             assert_eq!(reloadable, if needs_restart { "no" } else { "yes" }, "{name}");
         }

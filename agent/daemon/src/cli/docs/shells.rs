@@ -5,7 +5,7 @@ use agent_cli::command::Command;
 use crate::cli::help;
 
 /// Returns the subcommands of `group`, or the top-level commands if it is empty.
-fn below<'a>(commands: &'a [&Command], group: &str) -> Vec<(&'a str, &'a str)> {
+fn subcommands_of<'a>(commands: &'a [&Command], group: &str) -> Vec<(&'a str, &'a str)> {
     let prefix = if group.is_empty() { String::new() } else { format!("{group} ") };
     commands
         .iter()
@@ -21,7 +21,7 @@ fn names<'a>(commands: &[&'a Command]) -> impl Iterator<Item = &'a str> {
 
 /// Returns a command's completions on one line: its subcommands, then its flags.
 fn candidates(commands: &[&Command], name: &str) -> String {
-    let words = below(commands, name).into_iter().map(|(word, _)| word.to_owned());
+    let words = subcommands_of(commands, name).into_iter().map(|(word, _)| word.to_owned());
     let command = commands.iter().find(|command| command.name == name);
     let flags = command.map(|command| help::flags(command)).unwrap_or_default();
     words.chain(flags.iter().map(|flag| format!("-{}", flag.name))).collect::<Vec<_>>().join(" ")
@@ -104,7 +104,7 @@ pub fn fish(commands: &[&Command]) -> String {
         ));
     };
     for name in names(commands) {
-        for (word, synopsis) in below(commands, name) {
+        for (word, synopsis) in subcommands_of(commands, name) {
             line(name, &format!("-f -a {word}"), synopsis);
         }
         let command = commands.iter().find(|command| command.name == name);

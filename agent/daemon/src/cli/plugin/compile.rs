@@ -5,8 +5,8 @@ use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_wasm::{COMPONENT_BYTES_MAX, Host};
 
-use super::only_word;
 use super::package::parse_target;
+use super::single_argument;
 
 /// The flags of `plugin compile`.
 pub const FLAGS: &[FlagSpec] = &[
@@ -20,7 +20,7 @@ pub const FLAGS: &[FlagSpec] = &[
 
 /// Runs `plugin compile`.
 pub fn compile(run: &mut Invocation) -> Result<(), Failure> {
-    let path = only_word(run, "FILE")?;
+    let path = single_argument(run, "FILE")?;
     let wanted =
         run.flags.last("target").ok_or_else(|| Failure::new("-target is missing: use aarch64, x86_64 or portable"))?;
     let target = parse_target(wanted)?;

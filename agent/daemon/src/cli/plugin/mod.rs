@@ -36,7 +36,7 @@ pub use rows::COMMANDS;
 use crate::plugin_updates::bundled;
 
 /// Returns the command's only positional argument. `what` names it in errors.
-fn only_word(run: &Invocation, what: &str) -> Result<String, Failure> {
+fn single_argument(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [] => Err(Failure::new(format!("Missing {what} argument"))),
         [word] => Ok(word.clone()),
@@ -105,7 +105,7 @@ async fn load(component: Vec<u8>) -> Result<Plugin, String> {
         cache: None,
         memory_bytes_max: MEMORY_BYTES_MAX,
         http_tls: TlsConnector::default().client_config().await?,
-        log: Arc::new(StandardError),
+        log: Arc::new(StderrPluginLog),
         lookup: Arc::new(SystemLookup),
     };
     let host = Host::new(settings).map_err(|error| error.to_string())?;
@@ -113,9 +113,9 @@ async fn load(component: Vec<u8>) -> Result<Plugin, String> {
 }
 
 /// Prints a plugin's log lines to stderr.
-struct StandardError;
+struct StderrPluginLog;
 
-impl PluginLog for StandardError {
+impl PluginLog for StderrPluginLog {
     fn line(&self, line: &LogLine<'_>) {
         eprintln!("{:?}: {}", line.level, agent_cli::terminal::text(line.message));
     }

@@ -14,7 +14,7 @@ use agent_core::state::plugin::check_name;
 use flate2::read::DeflateDecoder;
 
 use super::files::{ALL, EXAMPLES, File, JS, PYTHON, RUST, RUST_SDK, WIT};
-use super::only_word;
+use super::single_argument;
 
 /// The flags of `plugin new`.
 pub const FLAGS: &[FlagSpec] = &[
@@ -65,11 +65,11 @@ const KINDS: [Kind; 4] = [
 ];
 
 /// The contents of the files in [`ALL`], in order, concatenated and compressed by `build.rs`.
-const TEXTS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin.deflate"));
+const TEMPLATE_ARCHIVE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin.deflate"));
 
 /// Runs `plugin new`.
 pub fn new(run: &mut Invocation) -> Result<(), Failure> {
-    let name = only_word(run, "NAME")?;
+    let name = single_argument(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
     let (language, kind) = (run.flags.last("lang").unwrap_or("rust"), run.flags.last("kind").unwrap_or("check"));
     let (sdk, parts): (&str, &[&[File]]) = match language {
@@ -95,7 +95,9 @@ pub fn new(run: &mut Invocation) -> Result<(), Failure> {
     let failed =
         |path: &Path, error| Failure::new(format!("could not write {}: {}", path.display(), go::io_error(&error)));
     let mut texts = String::new();
-    DeflateDecoder::new(TEXTS).read_to_string(&mut texts).expect("build.rs produces a valid compressed archive");
+    DeflateDecoder::new(TEMPLATE_ARCHIVE)
+        .read_to_string(&mut texts)
+        .expect("build.rs produces a valid compressed archive");
     let texts: Vec<(&File, &str)> = ALL.iter().copied().flatten().zip(texts.split('\0')).collect();
     // Fails if the directory exists, so that no existing work is overwritten.
     fs::create_dir(folder).map_err(|error| failed(folder, error))?;

@@ -14,7 +14,7 @@ use agent_wasm::Host;
 
 use super::package::{self, KEY_FLAG, Package, SIG_FLAG, SignedFile, TARGET_FLAG};
 use super::upload::{Uploader, publication};
-use super::{only_word, read_plugin};
+use super::{read_plugin, single_argument};
 
 /// The flags of `plugin push`.
 pub const FLAGS: &[FlagSpec] = &[
@@ -36,7 +36,7 @@ pub const FLAGS: &[FlagSpec] = &[
 
 /// `plugin push`.
 pub fn push(run: &mut Invocation) -> Result<(), Failure> {
-    let path = only_word(run, "FILE")?;
+    let path = single_argument(run, "FILE")?;
     let bytes = read_plugin(&path)?;
     run.flags.last("name").map(check_name).transpose().map_err(Failure::new)?;
     let (package, key) = Package::prepare(run, &path, bytes)?;

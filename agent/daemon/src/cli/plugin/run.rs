@@ -18,7 +18,7 @@ use agent_local::plugin::settings::{self, PluginSettings};
 use agent_wasm::{MetricKind, Plugin, RenderRequest, RunReport, Usage, World};
 use serde_json::{Map, Value, json};
 
-use super::only_word;
+use super::single_argument;
 
 /// The flags of `plugin run`.
 pub const FLAGS: &[FlagSpec] = &[
@@ -62,7 +62,7 @@ const TEXT_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs `plugin run`.
 pub fn run(call: &mut Invocation) -> Result<(), Failure> {
-    let path = only_word(call, "FILE")?;
+    let path = single_argument(call, "FILE")?;
     let settings = settings(call)?;
     let config = config(call)?;
     let component = super::read_file_or_bundled(call, &path)?;
@@ -84,7 +84,7 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
             )));
         }
     };
-    wishes(call, &plugin, &settings);
+    warn_about_missing_grants(call, &plugin, &settings);
     match world {
         World::Notifier => notify(call, &client, &plugin, &settings, &config),
         World::Discoverer => discover(call, &client, &plugin, &settings, &config),
@@ -101,7 +101,7 @@ fn check(
     config: &str,
 ) -> Result<(), Failure> {
     let ran = client.wait_for(plugin.check(&settings.grants, &settings.limits, "run", config));
-    remarks(call, &ran);
+    print_run_report(call, &ran);
     let found = ran.result.map_err(|failure| Failure { message: failure.to_string(), code: 2 })?;
     call.line(found.status.as_str());
     if !found.output.is_empty() {
@@ -132,7 +132,7 @@ fn notify(
     let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     let sample = Notification::sample("dc1", "example-node", u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
     let ran = client.wait_for(plugin.notify(&settings.grants, &settings.limits, "run", config, &sample));
-    remarks(call, &ran);
+    print_run_report(call, &ran);
     ran.result.map_err(|failure| Failure::new(failure.to_string()))?;
     call.line("Delivered a test notification.");
     Ok(())
@@ -147,7 +147,7 @@ fn discover(
     config: &str,
 ) -> Result<(), Failure> {
     let ran = client.wait_for(plugin.discover(&settings.grants, &settings.limits, "run", config));
-    remarks(call, &ran);
+    print_run_report(call, &ran);
     let services = ran.result.map_err(|failure| Failure::new(failure.to_string()))?;
     if services.is_empty() {
         call.eprint_line("The plugin found no services.");
@@ -183,7 +183,7 @@ fn render(
         let catalog = Arc::new(AgentCatalog::new(client.api().clone()));
         plugin.render(&settings.grants, &settings.limits, "run", request, catalog).await
     });
-    remarks(call, &ran);
+    print_run_report(call, &ran);
     for read in &ran.reads {
         call.eprint_line(&format!("read {read:?}"));
     }
@@ -213,7 +213,7 @@ fn write(folder: &Path, path: &str, content: &[u8]) -> Result<(), Failure> {
 }
 
 /// Warns on stderr about each kind of access that the plugin requests but has no grant for.
-fn wishes(call: &mut Invocation, plugin: &Plugin, settings: &PluginSettings) {
+fn warn_about_missing_grants(call: &mut Invocation, plugin: &Plugin, settings: &PluginSettings) {
     let (wants, grants) = (&plugin.description().wants, &settings.grants);
     let kinds = [
         ("network", &wants.network, grants.network.is_empty()),
@@ -230,7 +230,7 @@ fn wishes(call: &mut Invocation, plugin: &Plugin, settings: &PluginSettings) {
 }
 
 /// Prints a run's resource usage and denied operations to stderr.
-fn remarks<T>(call: &mut Invocation, ran: &RunReport<T>) {
+fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<T>) {
     let Usage { cpu, wall, memory_bytes_peak, .. } = ran.usage;
     let (cpu, wall) = (cpu.as_secs_f64() * 1e3, wall.as_secs_f64() * 1e3);
     call.eprint_line(&format!(

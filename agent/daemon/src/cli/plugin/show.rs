@@ -13,7 +13,7 @@ use agent_endpoints::plugin::fetch::{self, PublishedPlugin};
 use agent_endpoints::plugin::view::{NodeView, NodesView, PluginView, VersionView};
 use serde::de::DeserializeOwned;
 
-use super::only_word;
+use super::single_argument;
 
 /// The number of digest digits shown in tables.
 const SHORT_DIGITS: usize = 12;
@@ -164,7 +164,7 @@ fn row(version: &VersionView, wanted: &str, variants: String) -> Vec<String> {
 }
 
 pub(super) fn name(run: &Invocation) -> Result<String, Failure> {
-    let name = only_word(run, "NAME")?;
+    let name = single_argument(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
     Ok(name)
 }

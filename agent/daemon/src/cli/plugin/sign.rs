@@ -9,14 +9,14 @@ use agent_compat::go;
 use agent_core::plugin::digest::Digest;
 use agent_core::plugin::release::Release;
 use agent_core::plugin::signature::{self, SignatureError, SigningKey};
-use agent_local::plugin::trust::{distrust_text, key_text, parse_key, sig_file};
+use agent_local::plugin::trust::{key_text, parse_key, sig_file, signature_error_message};
 use agent_wasm::Host;
 use rand::Rng;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::package::{SignedFile, compile_release, encode, release_path};
-use super::{only_word, read, read_plugin, read_signature};
+use super::{read, read_plugin, read_signature, single_argument};
 
 /// The default output file of `keygen`.
 const KEY_FILE: &str = "plugin.key";
@@ -45,7 +45,7 @@ pub fn keygen(run: &mut Invocation) -> Result<(), Failure> {
 
 /// Runs `plugin sign`.
 pub fn sign(run: &mut Invocation) -> Result<(), Failure> {
-    let path = only_word(run, "FILE")?;
+    let path = single_argument(run, "FILE")?;
     let key_file =
         run.flags.last("key").ok_or_else(|| Failure::new("-key is missing: specify the private key file"))?;
     let key = read_key(key_file)?;
@@ -79,7 +79,7 @@ fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &Si
 
 /// Runs `plugin verify`.
 pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
-    let path = only_word(run, "FILE")?;
+    let path = single_argument(run, "FILE")?;
     let keys: Result<Vec<_>, String> = run.flags.all("key").iter().map(|key| parse_key(key)).collect();
     let keys = keys.map_err(Failure::new)?;
     if keys.is_empty() {
@@ -93,7 +93,7 @@ pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
             SignatureError::Unknown(key) => {
                 format!("the plugin is signed by {}, which is not one of the keys given", key_text(key))
             }
-            other => distrust_text(other),
+            other => signature_error_message(other),
         };
         Failure::new(format!("{path}: {reason}"))
     };

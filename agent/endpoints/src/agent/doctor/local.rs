@@ -95,7 +95,7 @@ fn acl(api: &Api) -> AclState {
     // Without a leader, this server may not have received the bootstrap record yet.
     if let Api::Server(server) = api
         && server.consensus.known_leader().is_some()
-        && (!api.access.holds(&server.store)
+        && (!api.access.enforces_acls(&server.store)
             || settings.primary.is_empty() && server.store.read(bootstrap_closed_at).is_none())
     {
         return AclState::NotBootstrapped;

@@ -18,7 +18,7 @@ const HEAD_BYTES_MAX: u64 = 1 << 20;
 const BODY_BYTES_MAX: u64 = 1 << 20;
 
 /// The maximum number of characters of a malformed line to quote in an error.
-const SHOWN_MAX: usize = 80;
+const QUOTED_CHARS_MAX: usize = 80;
 
 /// The limit on informational (1xx) responses.
 const INTERIM_MAX: usize = 5;
@@ -64,7 +64,7 @@ async fn read_one(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Stri
     if bytes.is_empty() {
         return Err("EOF".to_owned());
     }
-    let (version, code, status) = read_status(&String::from_utf8_lossy(&bytes)).map_err(broken)?;
+    let (version, code, status) = read_status(&String::from_utf8_lossy(&bytes)).map_err(transport_error)?;
     let headers_at = bytes.len();
     loop {
         let line_at = bytes.len();
@@ -73,7 +73,7 @@ async fn read_one(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Stri
             b"\n" | b"\r\n" => break,
             [.., b'\n'] => {}
             _ if stream.limit() == 0 => return Err(format!("the response headers exceed {HEAD_BYTES_MAX} bytes")),
-            _ => return Err(broken("unexpected EOF".to_owned())),
+            _ => return Err(transport_error("unexpected EOF".to_owned())),
         }
     }
     let headers = read_headers(&bytes[headers_at..]);
@@ -89,7 +89,7 @@ async fn read_one(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Stri
         Some(length) => Body::Length(length),
         None => Body::UntilClosed,
     };
-    let location = value("location").map(in_ascii).filter(|location| !location.is_empty());
+    let location = value("location").map(escape_non_ascii).filter(|location| !location.is_empty());
     Ok(Head { code, status, location, body })
 }
 
@@ -101,14 +101,14 @@ async fn read_line(stream: &mut (impl AsyncBufRead + Unpin), bytes: &mut Vec<u8>
     }
 }
 
-fn broken(why: String) -> String {
+fn transport_error(why: String) -> String {
     format!("net/http: HTTP/1.x transport connection broken: {why}")
 }
 
 /// Parses a status line into the version, the code, and the code with its reason phrase.
 fn read_status(line: &str) -> Result<((u8, u8), u16, String), String> {
     let line = line.trim_end_matches(['\r', '\n']);
-    let shown = |text: &str| text.chars().take(SHOWN_MAX).collect::<String>();
+    let shown = |text: &str| text.chars().take(QUOTED_CHARS_MAX).collect::<String>();
     let (protocol, status) =
         line.split_once(' ').ok_or_else(|| format!("malformed HTTP response {:?}", shown(line)))?;
     let status = status.trim_start_matches(' ');
@@ -139,7 +139,7 @@ fn read_headers(bytes: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
 }
 
 /// Percent-encodes the non-ASCII bytes of a URL, whatever their encoding.
-fn in_ascii(bytes: &[u8]) -> String {
+fn escape_non_ascii(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for byte in bytes {
         match byte.is_ascii() {
@@ -155,8 +155,8 @@ fn in_ascii(bytes: &[u8]) -> String {
 pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &Head, tail: &mut Tail) {
     let mut stream = stream.take(BODY_BYTES_MAX);
     match head.body {
-        Body::Length(length) => pass_on(&mut stream, length, tail).await,
-        Body::UntilClosed => pass_on(&mut stream, u64::MAX, tail).await,
+        Body::Length(length) => copy_to_tail(&mut stream, length, tail).await,
+        Body::UntilClosed => copy_to_tail(&mut stream, u64::MAX, tail).await,
         Body::Chunks => loop {
             let mut line = Vec::new();
             if read_line(&mut stream, &mut line).await.is_err() {
@@ -166,7 +166,7 @@ pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &H
             let size = String::from_utf8_lossy(&line);
             let size = size.split(';').next().unwrap_or_default().trim();
             match u64::from_str_radix(size, 16) {
-                Ok(size @ 1..) => pass_on(&mut stream, size, tail).await,
+                Ok(size @ 1..) => copy_to_tail(&mut stream, size, tail).await,
                 _ if size.is_empty() && !line.is_empty() => {}
                 _ => return,
             }
@@ -174,7 +174,7 @@ pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &H
     }
 }
 
-async fn pass_on(stream: &mut (impl AsyncBufRead + Unpin), length: u64, tail: &mut Tail) {
+async fn copy_to_tail(stream: &mut (impl AsyncBufRead + Unpin), length: u64, tail: &mut Tail) {
     let mut stream = stream.take(length);
     while let Ok(bytes @ [_, ..]) = stream.fill_buf().await {
         tail.push(bytes);
@@ -226,7 +226,7 @@ mod tests {
             ("", Err("malformed HTTP response \"\"")),
         ] {
             let found = read(format!("{line}\n\n").as_bytes()).await.map(|(status, ..)| status);
-            assert_eq!(found, expected.map(str::to_owned).map_err(|why| broken(why.to_owned())), "{line}");
+            assert_eq!(found, expected.map(str::to_owned).map_err(|why| transport_error(why.to_owned())), "{line}");
         }
     }
 
@@ -234,8 +234,8 @@ mod tests {
     async fn a_truncated_or_oversized_response_head_is_an_error() {
         for (answer, error) in [
             ("", "EOF"),
-            ("HTTP/1.1 200 OK\r\nServer: x\r\n", &broken("unexpected EOF".to_owned())),
-            ("<html>", &broken("malformed HTTP response \"<html>\"".to_owned())),
+            ("HTTP/1.1 200 OK\r\nServer: x\r\n", &transport_error("unexpected EOF".to_owned())),
+            ("<html>", &transport_error("malformed HTTP response \"<html>\"".to_owned())),
             (&("HTTP/1.1 100 Continue\r\n\r\n".repeat(9)), "net/http: too many 1xx informational responses"),
         ] {
             assert_eq!(read(answer.as_bytes()).await, Err(error.to_owned()), "{answer}");

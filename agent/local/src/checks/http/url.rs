@@ -63,9 +63,9 @@ impl Url {
         let (folder, _) = path.rsplit_once('/').unwrap_or_default();
         let target = match location.as_bytes().first() {
             None => self.target.clone(),
-            Some(b'/') => target(&without_dots(location)),
+            Some(b'/') => target(&remove_dot_segments(location)),
             Some(b'?') => target(&format!("{path}{location}")),
-            Some(_) => target(&without_dots(&format!("{folder}/{location}"))),
+            Some(_) => target(&remove_dot_segments(&format!("{folder}/{location}"))),
         };
         Ok(Url { target, ..self.clone() })
     }
@@ -136,7 +136,7 @@ pub(super) fn escaped(bytes: &[u8]) -> String {
 }
 
 /// Removes dot segments from the path (RFC 3986, section 5.2.4). The query is unchanged.
-fn without_dots(path: &str) -> String {
+fn remove_dot_segments(path: &str) -> String {
     let (path, query) = path.split_at(path.find('?').unwrap_or(path.len()));
     let mut kept: Vec<&str> = Vec::new();
     let segments: Vec<&str> = path.split('/').skip(1).collect();

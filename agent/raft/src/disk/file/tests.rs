@@ -80,7 +80,7 @@ async fn workload(files: &FileSystem) -> u64 {
 
 /// Opens the files left by a power cut, and checks that they hold a prefix of the writes that includes all acknowledged
 /// ones.
-async fn check_survivor(images: &FileSystem, acknowledged: u64, context: &str) {
+async fn check_recovery(images: &FileSystem, acknowledged: u64, context: &str) {
     let (consensus, store) = start(images).await.expect(context);
     let state = store.snapshot();
     let found = state.kv.len() as u64;
@@ -102,7 +102,7 @@ async fn a_power_cut_at_any_write_loses_nothing_that_was_acknowledged() {
         let acknowledged = workload(&files).await;
         for seed in 0..3 {
             let images = files.after_power_cut(&mut SmallRng::seed_from_u64(cut * 3 + seed));
-            check_survivor(&images, acknowledged, &format!("cut after {cut} operations, seed {seed}")).await;
+            check_recovery(&images, acknowledged, &format!("cut after {cut} operations, seed {seed}")).await;
         }
         if !files.is_cut() {
             break;
@@ -130,7 +130,7 @@ async fn new_data_is_rejected_while_there_is_space_to_delete_it() {
     assert!(acknowledged > 40, "{acknowledged}");
     consensus.disk_shortage().wait_for(Option::is_some).await.unwrap();
     consensus.write(put(0, 10)).await.unwrap();
-    check_survivor(&FileSystem::from_files(files.files()), acknowledged, "while the disk is full").await;
+    check_recovery(&FileSystem::from_files(files.files()), acknowledged, "while the disk is full").await;
     let written = files.written_bytes();
     consensus.write(Command::Kv(KvOp::Delete { key: "absent".to_owned() })).await.unwrap();
     assert!(consensus.write(put(acknowledged + 1, 500_000)).await.is_err());

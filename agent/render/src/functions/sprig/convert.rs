@@ -8,12 +8,12 @@ use ring::digest;
 use super::super::encode::hexadecimal;
 use super::super::{ANY, Function, function, variadic};
 use super::base32;
-use crate::language::{Refusal, Value, shown};
+use crate::language::{FunctionError, Value, format_value};
 use crate::notation::json;
 
 pub const FUNCTIONS: &[Function] = &[
-    variadic("add", 0, ANY, |_, given| Ok(Value::Int(given.0.iter().map(whole).fold(0, i64::wrapping_add)))),
-    function("add1", 1, |_, given| Ok(Value::Int(whole(given.value(0)).wrapping_add(1)))),
+    variadic("add", 0, ANY, |_, given| Ok(Value::Int(given.0.iter().map(to_integer).fold(0, i64::wrapping_add)))),
+    function("add1", 1, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_add(1)))),
     function("add1f", 1, |_, given| Ok(Value::Float(float(given.value(0)) + 1.0))),
     variadic("addf", 0, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).sum()))),
     function("adler32sum", 1, |_, given| Ok(Value::from(adler32(given.bytes(0)?.bytes()).to_string()))),
@@ -43,7 +43,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("div", 2, |_, given| divided(given.value(0), given.value(1), i64::wrapping_div)),
     variadic("divf", 1, ANY, |_, given| {
         let divided = |number: f64, by: &Value| match float(by) {
-            0.0 => Err(Refusal::from("division by zero")),
+            0.0 => Err(FunctionError::from("division by zero")),
             by => Ok(number / by),
         };
         Ok(Value::Float(given.0[1..].iter().try_fold(float(given.value(0)), divided)?))
@@ -58,22 +58,22 @@ pub const FUNCTIONS: &[Function] = &[
     function("float64", 1, |_, given| Ok(Value::Float(float(given.value(0))))),
     function("floor", 1, |_, given| Ok(Value::Float(float(given.value(0)).floor()))),
     function("fromJson", 1, |_, given| Ok(json::read(&given.text(0)?).unwrap_or(Value::Nil))),
-    function("int", 1, |_, given| Ok(Value::Int(whole(given.value(0))))),
-    function("int64", 1, |_, given| Ok(Value::Int(whole(given.value(0))))),
+    function("int", 1, |_, given| Ok(Value::Int(to_integer(given.value(0))))),
+    function("int64", 1, |_, given| Ok(Value::Int(to_integer(given.value(0))))),
     function("isAbs", 1, |_, given| Ok(Value::Bool(given.text(0)?.starts_with('/')))),
     function("kindIs", 2, |_, given| Ok(Value::Bool(kind(given.value(1)) == given.text(0)?))),
     function("kindOf", 1, |_, given| Ok(Value::from(kind(given.value(0))))),
-    variadic("max", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(whole).max().unwrap_or(0)))),
+    variadic("max", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(to_integer).max().unwrap_or(0)))),
     variadic("maxf", 1, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).fold(f64::NEG_INFINITY, f64::max)))),
-    variadic("min", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(whole).min().unwrap_or(0)))),
+    variadic("min", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(to_integer).min().unwrap_or(0)))),
     variadic("minf", 1, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).fold(f64::INFINITY, f64::min)))),
     function("mod", 2, |_, given| divided(given.value(0), given.value(1), i64::wrapping_rem)),
-    variadic("mul", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(whole).fold(1, i64::wrapping_mul)))),
+    variadic("mul", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(to_integer).fold(1, i64::wrapping_mul)))),
     variadic("mulf", 1, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).product()))),
     function("mustFromJson", 1, |_, given| Ok(json::read(&given.text(0)?)?)),
-    function("mustToJson", 1, |_, given| written(given.value(0), json::Style::COMPACT)),
-    function("mustToPrettyJson", 1, |_, given| written(given.value(0), json::Style::PRETTY)),
-    function("mustToRawJson", 1, |_, given| written(given.value(0), json::Style::default())),
+    function("mustToJson", 1, |_, given| to_json_value(given.value(0), json::Style::COMPACT)),
+    function("mustToPrettyJson", 1, |_, given| to_json_value(given.value(0), json::Style::PRETTY)),
+    function("mustToRawJson", 1, |_, given| to_json_value(given.value(0), json::Style::default())),
     variadic("round", 2, 3, |_, given| {
         let scale = 10_f64.powi(i32::try_from(given.integer(1)?).unwrap_or(0));
         Ok(Value::Float((float(given.value(0)) * scale).round() / scale))
@@ -81,16 +81,18 @@ pub const FUNCTIONS: &[Function] = &[
     function("sha1sum", 1, |_, given| Ok(digested(&digest::SHA1_FOR_LEGACY_USE_ONLY, given.bytes(0)?.bytes()))),
     function("sha256sum", 1, |_, given| Ok(digested(&digest::SHA256, given.bytes(0)?.bytes()))),
     function("sha512sum", 1, |_, given| Ok(digested(&digest::SHA512, given.bytes(0)?.bytes()))),
-    function("sub", 2, |_, given| Ok(Value::Int(whole(given.value(0)).wrapping_sub(whole(given.value(1)))))),
+    function("sub", 2, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_sub(to_integer(given.value(1)))))),
     variadic("subf", 1, ANY, |_, given| {
         Ok(Value::Float(given.0[1..].iter().map(float).fold(float(given.value(0)), |number, less| number - less)))
     }),
     function("ternary", 3, |_, given| Ok(given.value(if given.value(2).is_true() { 0 } else { 1 }).clone())),
-    function("toDecimal", 1, |_, given| Ok(Value::Int(i64::from_str_radix(&shown(given.value(0)), 8).unwrap_or(0)))),
-    function("toJson", 1, |_, given| written_or_empty(given.value(0), json::Style::COMPACT)),
-    function("toPrettyJson", 1, |_, given| written_or_empty(given.value(0), json::Style::PRETTY)),
-    function("toRawJson", 1, |_, given| written_or_empty(given.value(0), json::Style::default())),
-    function("toString", 1, |_, given| Ok(Value::from(shown(given.value(0))))),
+    function("toDecimal", 1, |_, given| {
+        Ok(Value::Int(i64::from_str_radix(&format_value(given.value(0)), 8).unwrap_or(0)))
+    }),
+    function("toJson", 1, |_, given| to_json_or_empty(given.value(0), json::Style::COMPACT)),
+    function("toPrettyJson", 1, |_, given| to_json_or_empty(given.value(0), json::Style::PRETTY)),
+    function("toRawJson", 1, |_, given| to_json_or_empty(given.value(0), json::Style::default())),
+    function("toString", 1, |_, given| Ok(Value::from(format_value(given.value(0))))),
     function("typeIs", 2, |_, given| Ok(Value::Bool(given.value(1).type_name() == given.text(0)?))),
     function("typeIsLike", 2, |_, given| {
         let (wanted, found) = (given.text(0)?, given.value(1).type_name());
@@ -103,13 +105,13 @@ fn digested(algorithm: &'static digest::Algorithm, bytes: &[u8]) -> Value {
     hexadecimal(digest::digest(algorithm, bytes).as_ref())
 }
 
-fn written(value: &Value, style: json::Style) -> Result<Value, Refusal> {
+fn to_json_value(value: &Value, style: json::Style) -> Result<Value, FunctionError> {
     Ok(Value::from(json::write(value, style)?))
 }
 
 /// Returns an empty string if the value cannot be encoded, as in Sprig. The `must` variants fail instead.
-fn written_or_empty(value: &Value, style: json::Style) -> Result<Value, Refusal> {
-    Ok(written(value, style).unwrap_or_else(|_| Value::from("")))
+fn to_json_or_empty(value: &Value, style: json::Style) -> Result<Value, FunctionError> {
+    Ok(to_json_value(value, style).unwrap_or_else(|_| Value::from("")))
 }
 
 /// The Adler-32 checksum (RFC 1950).
@@ -121,15 +123,15 @@ fn adler32(bytes: &[u8]) -> u32 {
     sums << 16 | sum
 }
 
-fn divided(one: &Value, other: &Value, divide: fn(i64, i64) -> i64) -> Result<Value, Refusal> {
-    match whole(other) {
+fn divided(one: &Value, other: &Value, divide: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {
+    match to_integer(other) {
         0 => Err("runtime error: integer divide by zero".into()),
-        other => Ok(Value::Int(divide(whole(one), other))),
+        other => Ok(Value::Int(divide(to_integer(one), other))),
     }
 }
 
 /// Converts a value to an integer, or to 0 if it is not convertible.
-pub fn whole(value: &Value) -> i64 {
+pub fn to_integer(value: &Value) -> i64 {
     match value {
         Value::Int(number) => *number,
         Value::Uint(number) => i64::try_from(*number).unwrap_or(i64::MAX),
@@ -144,7 +146,7 @@ fn float(value: &Value) -> f64 {
     match value {
         Value::Float(number) => *number,
         Value::Text(text) => text.chars().parse().unwrap_or(0.0),
-        other => whole(other) as f64,
+        other => to_integer(other) as f64,
     }
 }
 

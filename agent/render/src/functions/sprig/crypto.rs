@@ -7,7 +7,7 @@ use agent_compat::go;
 use super::super::arguments::{Arguments, wrong_type};
 use super::super::{ANY, Function, Scope, function, variadic};
 use crate::answer::field_text;
-use crate::language::{Refusal, Shape, Value};
+use crate::language::{FunctionError, Shape, Value};
 
 static CERTIFICATE: Shape = Shape { name: "sprig.certificate", fields: &["Cert", "Key"] };
 
@@ -54,7 +54,7 @@ pub enum Issuer {
 
 pub const FUNCTIONS: &[Function] = &[
     function("buildCustomCert", 2, |scope, given| {
-        let decoded = |place, what: &str| -> Result<String, Refusal> {
+        let decoded = |place, what: &str| -> Result<String, FunctionError> {
             let bytes = go::base64::decode(given.bytes(place)?.bytes()).ok();
             let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
             text.ok_or_else(|| format!("the {what} is not base64-encoded PEM").into())
@@ -84,12 +84,12 @@ pub const FUNCTIONS: &[Function] = &[
     variadic("htpasswd", 0, ANY, |_, _| unsupported("bcrypt")),
 ];
 
-fn unsupported(algorithm: &str) -> Result<Value, Refusal> {
+fn unsupported(algorithm: &str) -> Result<Value, FunctionError> {
     Err(format!("{algorithm} is not supported: run an external command with the plugin function").into())
 }
 
 /// `NAME DAYS [KEY]`.
-fn authority(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Refusal> {
+fn authority(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     let request = CertificateRequest {
         common_name: given.text(0)?.into_owned(),
         addresses: Vec::new(),
@@ -102,12 +102,12 @@ fn authority(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Refu
 }
 
 /// `NAME ADDRESSES DNS_NAMES DAYS [KEY]`.
-fn self_signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Refusal> {
+fn self_signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     issue(scope, leaf(given, key(scope, given, 4)?, Issuer::Subject { is_ca: false })?)
 }
 
 /// `NAME ADDRESSES DNS_NAMES DAYS CA [KEY]`.
-fn signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Refusal> {
+fn signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     let ca = given.value(4);
     if ca.type_name() != CERTIFICATE.name {
         return Err(wrong_type(CERTIFICATE.name, ca));
@@ -116,7 +116,7 @@ fn signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Refusal
     issue(scope, leaf(given, key(scope, given, 5)?, issuer)?)
 }
 
-fn leaf(given: &Arguments<'_>, key: String, issuer: Issuer) -> Result<CertificateRequest, Refusal> {
+fn leaf(given: &Arguments<'_>, key: String, issuer: Issuer) -> Result<CertificateRequest, FunctionError> {
     let strings = |place| Arguments(given.list(place)?).strings_from(0);
     let address = |text: &String| text.parse().map_err(|_| format!("{} is not an IP address", go::quote(text)));
     let addresses = strings(1)?.iter().map(address).collect::<Result<_, String>>()?;
@@ -124,16 +124,16 @@ fn leaf(given: &Arguments<'_>, key: String, issuer: Issuer) -> Result<Certificat
     Ok(CertificateRequest { common_name, addresses, dns_names: strings(2)?, days: days(given, 3)?, key, issuer })
 }
 
-fn days(given: &Arguments<'_>, place: usize) -> Result<u32, Refusal> {
+fn days(given: &Arguments<'_>, place: usize) -> Result<u32, FunctionError> {
     u32::try_from(given.integer(place)?).map_err(|_| "the number of days is out of range".into())
 }
 
 /// The key in an argument, or else a new one. Sprig would generate an RSA key.
-fn key(scope: &Scope<'_>, given: &Arguments<'_>, place: usize) -> Result<String, Refusal> {
+fn key(scope: &Scope<'_>, given: &Arguments<'_>, place: usize) -> Result<String, FunctionError> {
     Ok(if place < given.count() { given.text(place)?.into_owned() } else { scope.host.generate_key(KeyType::Ecdsa)? })
 }
 
-fn issue(scope: &Scope<'_>, request: CertificateRequest) -> Result<Value, Refusal> {
+fn issue(scope: &Scope<'_>, request: CertificateRequest) -> Result<Value, FunctionError> {
     let certificate = scope.host.issue_certificate(&request)?;
     Ok(Value::record(&CERTIFICATE, vec![Value::from(certificate), Value::from(request.key)]))
 }

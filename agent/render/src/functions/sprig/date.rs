@@ -5,8 +5,8 @@ use agent_compat::go;
 
 use super::super::arguments::wrong_type;
 use super::super::{Function, Scope, function};
-use super::convert::whole;
-use crate::language::{Refusal, Value};
+use super::convert::to_integer;
+use crate::language::{FunctionError, Value};
 
 /// Go's zero time, the start of the year 1, in milliseconds since 1970.
 const ZERO: i64 = -62_135_596_800_000;
@@ -17,13 +17,13 @@ const UNITS: &[(i64, &str)] =
 
 pub const FUNCTIONS: &[Function] = &[
     function("ago", 1, |scope, given| {
-        let elapsed = since(scope, moment(given.value(0))?);
+        let elapsed = since(scope, to_unix_ms(given.value(0))?);
         Ok(Value::from(duration::format(elapsed / SECOND * SECOND)))
     }),
     function("duration", 1, |_, given| {
         let seconds = match given.value(0) {
             Value::Text(text) => go::atoi(&text.chars()).unwrap_or(0),
-            other => whole(other),
+            other => to_integer(other),
         };
         Ok(Value::from(duration::format(seconds.saturating_mul(SECOND))))
     }),
@@ -31,25 +31,27 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(rounded(match given.value(0) {
             Value::Text(text) => duration::parse(&text.chars()).unwrap_or(0),
             Value::Time(at) => since(scope, *at),
-            other => whole(other),
+            other => to_integer(other),
         })))
     }),
     function("mustDateModify", 2, |_, given| {
         let change = duration::parse(&given.text(0)?).map_err(|error| error.to_string())?;
-        Ok(Value::Time(moment(given.value(1))?.saturating_add(change / MILLISECOND)))
+        Ok(Value::Time(to_unix_ms(given.value(1))?.saturating_add(change / MILLISECOND)))
     }),
-    function("mustToDate", 2, |_, given| Ok(Value::Time(go::parse_time_by(&given.text(0)?, &given.text(1)?)?))),
+    function("mustToDate", 2, |_, given| {
+        Ok(Value::Time(go::parse_time_with_layout(&given.text(0)?, &given.text(1)?)?))
+    }),
     function("toDate", 2, |_, given| {
-        Ok(Value::Time(go::parse_time_by(&given.text(0)?, &given.text(1)?).unwrap_or(ZERO)))
+        Ok(Value::Time(go::parse_time_with_layout(&given.text(0)?, &given.text(1)?).unwrap_or(ZERO)))
     }),
-    function("unixEpoch", 1, |_, given| Ok(Value::from(moment(given.value(0))?.div_euclid(1_000).to_string()))),
+    function("unixEpoch", 1, |_, given| Ok(Value::from(to_unix_ms(given.value(0))?.div_euclid(1_000).to_string()))),
 ];
 
 /// Converts a value to milliseconds since the Unix epoch. A number is interpreted as seconds.
-fn moment(value: &Value) -> Result<i64, Refusal> {
+fn to_unix_ms(value: &Value) -> Result<i64, FunctionError> {
     match value {
         Value::Time(at) => Ok(*at),
-        Value::Int(_) | Value::Uint(_) => Ok(whole(value).saturating_mul(1_000)),
+        Value::Int(_) | Value::Uint(_) => Ok(to_integer(value).saturating_mul(1_000)),
         other => Err(wrong_type("time.Time", other)),
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::super::group::{map, merged};
 use super::super::{ANY, Function, function, variadic};
-use crate::language::{Key, Value, shown};
+use crate::language::{Key, Value, format_value};
 
 /// The functions that modify their first argument.
 pub const MODIFIERS: &[&str] = &["merge", "mergeOverwrite", "mustMerge", "mustMergeOverwrite", "set", "unset"];
@@ -17,7 +17,7 @@ pub const FUNCTIONS: &[Function] = &[
         let pairs = given
             .0
             .chunks(2)
-            .map(|pair| (Key::from(shown(&pair[0])), pair.get(1).cloned().unwrap_or_else(|| Value::from(""))));
+            .map(|pair| (Key::from(format_value(&pair[0])), pair.get(1).cloned().unwrap_or_else(|| Value::from(""))));
         Ok(Value::map(pairs.collect()))
     }),
     variadic("dig", 3, ANY, |_, given| {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::super::text::{PART_BYTES, joined};
 use super::super::{ANY, Function, function, variadic};
-use crate::language::{Key, Refusal, Value, memory, shown};
+use crate::language::{FunctionError, Key, Value, format_value, memory};
 
 /// The maximum length of a generated list.
 const ITEMS_MAX: i64 = 1 << 20;
@@ -29,7 +29,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::list(given.list(0)?.split_last().map_or(&[][..], |(_, rest)| rest).iter().cloned()))
     }),
     function("join", 2, |_, given| {
-        let items: Vec<Value> = given.list(1)?.iter().map(|item| Value::from(shown(item))).collect();
+        let items: Vec<Value> = given.list(1)?.iter().map(|item| Value::from(format_value(item))).collect();
         Ok(Value::from(joined(&items, given.text(0)?.as_bytes())?))
     }),
     function("last", 1, |_, given| Ok(given.list(0)?.last().cloned().unwrap_or(Value::Nil))),
@@ -46,19 +46,19 @@ pub const FUNCTIONS: &[Function] = &[
             _ => (number(0)?, number(2)?, number(1)?),
         };
         let end = if step < 0 { end.saturating_sub(1) } else { end.saturating_add(1) };
-        Ok(Value::from(steps(start, end, step)?.iter().map(shown).collect::<Vec<_>>().join(" ")))
+        Ok(Value::from(steps(start, end, step)?.iter().map(format_value).collect::<Vec<_>>().join(" ")))
     }),
     variadic("slice", 1, 3, |_, given| {
         let items = given.list(0)?;
         let bound = |place: usize, otherwise: usize| match place < given.count() {
-            true => Ok::<usize, Refusal>(usize::try_from(given.integer(place)?).unwrap_or(0).min(items.len())),
+            true => Ok::<usize, FunctionError>(usize::try_from(given.integer(place)?).unwrap_or(0).min(items.len())),
             false => Ok(otherwise),
         };
         let (start, end) = (bound(1, 0)?, bound(2, items.len())?);
         Ok(Value::list(items.get(start..end).unwrap_or_default().iter().cloned()))
     }),
     function("sortAlpha", 1, |_, given| {
-        let mut items: Vec<String> = given.list(0)?.iter().map(shown).collect();
+        let mut items: Vec<String> = given.list(0)?.iter().map(format_value).collect();
         items.sort();
         Ok(Value::texts(items))
     }),
@@ -71,7 +71,7 @@ pub const FUNCTIONS: &[Function] = &[
         let (separator, most, text) = (given.text(0)?, given.integer(1)?, given.text(2)?);
         numbered(parts(&text, &separator, usize::try_from(most).unwrap_or(usize::MAX)))
     }),
-    function("toStrings", 1, |_, given| Ok(Value::texts(given.list(0)?.iter().map(shown)))),
+    function("toStrings", 1, |_, given| Ok(Value::texts(given.list(0)?.iter().map(format_value)))),
     variadic("tuple", 0, ANY, |_, given| Ok(Value::list(given.0.iter().cloned()))),
     function("uniq", 1, |_, given| {
         let mut found: Vec<Value> = Vec::new();
@@ -104,7 +104,7 @@ fn parts<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Iterator<It
 }
 
 /// Builds a map of the parts with the keys `_0`, `_1` and so on.
-fn numbered<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, Refusal> {
+fn numbered<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, FunctionError> {
     let mut named = BTreeMap::new();
     for (place, part) in parts.enumerate().take_while(|(place, _)| memory::admits(place * PART_BYTES)) {
         if place as i64 >= ITEMS_MAX {
@@ -119,7 +119,7 @@ fn numbered<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, Refusal> 
 ///
 /// # Errors
 /// The list would be too long.
-pub fn steps(start: i64, end: i64, step: i64) -> Result<Vec<Value>, Refusal> {
+pub fn steps(start: i64, end: i64, step: i64) -> Result<Vec<Value>, FunctionError> {
     if step == 0 || (end > start) != (step > 0) {
         return Ok(Vec::new());
     }

@@ -4,10 +4,10 @@ use agent_compat::go;
 
 use super::super::arguments::Arguments;
 use super::super::pattern::quote_meta;
-use super::super::text::{PART_BYTES, expression, replaced, replaced_by_pattern};
+use super::super::text::{PART_BYTES, compile_regex, replaced, replaced_by_pattern};
 use super::super::{ANY, Function, function, variadic};
 use crate::language::memory::{self, text_bytes_max};
-use crate::language::{Refusal, Value, shown};
+use crate::language::{FunctionError, Value, format_value};
 
 pub const FUNCTIONS: &[Function] = &[
     function("hello", 0, |_, _| Ok(Value::from("Hello!"))),
@@ -29,7 +29,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(words(&given.text(0)?).into_iter().filter_map(word).collect::<String>()))
     }),
     variadic("cat", 0, ANY, |_, given| {
-        let shown = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent)).map(shown);
+        let shown = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent)).map(format_value);
         Ok(Value::from(shown.collect::<Vec<_>>().join(" ")))
     }),
     function("contains", 2, |_, given| Ok(Value::Bool(given.text(1)?.contains(&*given.text(0)?)))),
@@ -50,15 +50,15 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     variadic("quote", 0, ANY, |_, given| Ok(Value::from(quoted(given, go::quote)))),
     function("regexFind", 2, |_, given| {
-        let (pattern, text) = (expression(&given.text(0)?)?, given.text(1)?);
+        let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
         Ok(Value::from(pattern.find(&text).map_or("", |found| found.as_str())))
     }),
     function("regexFindAll", 3, |_, given| {
-        let (pattern, text) = (expression(&given.text(0)?)?, given.text(1)?);
+        let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
         let most = usize::try_from(given.integer(2)?).unwrap_or(usize::MAX);
         Ok(Value::texts(pattern.find_iter(&text).take(most).map(|found| found.as_str())))
     }),
-    function("regexMatch", 2, |_, given| Ok(Value::Bool(expression(&given.text(0)?)?.is_match(&given.text(1)?)))),
+    function("regexMatch", 2, |_, given| Ok(Value::Bool(compile_regex(&given.text(0)?)?.is_match(&given.text(1)?)))),
     function("regexQuoteMeta", 1, |_, given| Ok(Value::from(quote_meta(&given.text(0)?)))),
     function("regexReplaceAll", 3, |_, given| {
         Ok(Value::from(replaced_by_pattern(&given.text(0)?, &given.text(1)?, &given.text(2)?)?))
@@ -68,7 +68,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(replaced_by_pattern(&given.text(0)?, &given.text(1)?, &new)?))
     }),
     function("regexSplit", 3, |_, given| {
-        let (pattern, text) = (expression(&given.text(0)?)?, given.text(1)?);
+        let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
         let most = usize::try_from(given.integer(2)?).unwrap_or(usize::MAX);
         Ok(Value::texts(pattern.splitn(&text, most)))
     }),
@@ -149,18 +149,18 @@ fn abbreviated(text: &str, offset: usize, width: usize) -> String {
 }
 
 /// Returns an integer argument, with negative values clamped to 0.
-fn size(given: &Arguments<'_>, place: usize) -> Result<usize, Refusal> {
+fn size(given: &Arguments<'_>, place: usize) -> Result<usize, FunctionError> {
     Ok(usize::try_from(given.integer(place)?).unwrap_or(0))
 }
 
 /// Quotes each value and joins them with spaces. Nil values are skipped.
 fn quoted(given: &Arguments<'_>, quote: fn(&str) -> String) -> String {
     let values = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent));
-    values.map(|value| quote(&shown(value))).collect::<Vec<_>>().join(" ")
+    values.map(|value| quote(&format_value(value))).collect::<Vec<_>>().join(" ")
 }
 
 /// Indents every line, including empty ones.
-fn indented(given: &Arguments<'_>) -> Result<String, Refusal> {
+fn indented(given: &Arguments<'_>) -> Result<String, FunctionError> {
     let (spaces, text) = (size(given, 0)?, given.text(1)?);
     if spaces.saturating_mul(text.matches('\n').count() + 1) > text_bytes_max() {
         return Err("the indented text is too long".into());
@@ -198,7 +198,7 @@ fn words(name: &str) -> Vec<String> {
 }
 
 /// Wraps lines at spaces, to `width` characters.
-fn wrapped(text: &str, width: usize, end: &str) -> Result<String, Refusal> {
+fn wrapped(text: &str, width: usize, end: &str) -> Result<String, FunctionError> {
     let mut out = String::new();
     let mut column = 0;
     for word in text.split(' ') {

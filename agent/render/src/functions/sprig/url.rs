@@ -8,7 +8,7 @@ use agent_compat::go;
 use super::super::arguments::wrong_type;
 use super::super::group::map;
 use super::super::{Function, function};
-use crate::language::{Key, Refusal, Value};
+use crate::language::{FunctionError, Key, Value};
 
 pub const FUNCTIONS: &[Function] = &[
     function("urlJoin", 1, |_, given| Ok(Value::from(joined(&map(given, 0)?.entries)?))),
@@ -83,7 +83,7 @@ fn checked_userinfo(userinfo: &str) -> Result<&str, &'static str> {
 }
 
 /// Builds a URL from its parts. The host may also be given as `hostname` and `port`.
-fn joined(parts: &BTreeMap<Key, Value>) -> Result<String, Refusal> {
+fn joined(parts: &BTreeMap<Key, Value>) -> Result<String, FunctionError> {
     let part = |name: &str| match parts.get(&Key::from(name)) {
         None | Some(Value::Nil | Value::Absent) => Ok(Cow::Borrowed("")),
         Some(Value::Text(text)) => Ok(text.chars()),

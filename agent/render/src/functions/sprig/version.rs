@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::fmt;
 
 use super::super::{Function, function};
-use crate::language::{Refusal, Shape, Value};
+use crate::language::{FunctionError, Shape, Value};
 
 static VERSION: Shape = Shape {
     name: "*semver.Version",
@@ -51,7 +51,7 @@ impl fmt::Display for Version<'_> {
     }
 }
 
-fn version(text: &str) -> Result<Version<'_>, Refusal> {
+fn version(text: &str) -> Result<Version<'_>, FunctionError> {
     Version::read(text, false).ok_or_else(|| "invalid semantic version".into())
 }
 

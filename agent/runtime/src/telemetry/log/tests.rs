@@ -2,9 +2,9 @@
 
 use super::*;
 
-struct Fixed;
+struct FixedClock;
 
-impl Clock for Fixed {
+impl Clock for FixedClock {
     fn wall_ms(&self) -> u64 {
         1_767_366_245_007
     }
@@ -30,7 +30,7 @@ impl io::Write for Console {
 fn logged(options: &LogOptions, emit: impl FnOnce(&LogStream)) -> String {
     let console = Console::default();
     let (stream, layer) =
-        LogStream::build(options, Arc::new(Fixed), Box::new(console.clone())).expect("no file to open");
+        LogStream::build(options, Arc::new(FixedClock), Box::new(console.clone())).expect("no file to open");
     tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || emit(&stream));
     stream.flush();
     let bytes = console.0.lock().clone();
@@ -84,7 +84,7 @@ fn a_message_cannot_forge_a_second_line() {
 fn a_subscriber_can_use_a_more_verbose_level_than_the_console() {
     let mut seen = None;
     let text = logged(&options(Level::Info, false), |stream| {
-        let mut lines = stream.follow(Level::Debug, false);
+        let mut lines = stream.subscribe_to_lines(Level::Debug, false);
         tracing::debug!(target: "agent_endpoints::kv", "request");
         seen = lines.try_recv().ok();
     });
@@ -95,7 +95,7 @@ fn a_subscriber_can_use_a_more_verbose_level_than_the_console() {
 #[test]
 fn a_subscribers_level_is_disabled_after_it_is_dropped() {
     logged(&options(Level::Info, false), |stream| {
-        let lines = stream.follow(Level::Debug, false);
+        let lines = stream.subscribe_to_lines(Level::Debug, false);
         assert!(stream.shared.wants(Level::Debug, "agent_endpoints"));
         drop(lines);
         tracing::debug!(target: "agent_endpoints", "the first that finds nobody");
@@ -107,15 +107,15 @@ fn a_subscribers_level_is_disabled_after_it_is_dropped() {
 fn a_stalled_subscriber_does_not_block_logging() {
     let mut seen = 0;
     let text = logged(&options(Level::Info, false), |stream| {
-        let mut lines = stream.follow(Level::Info, false);
-        for _ in 0..FOLLOWER_LINES + 10 {
+        let mut lines = stream.subscribe_to_lines(Level::Info, false);
+        for _ in 0..SUBSCRIBER_LINES + 10 {
             tracing::info!(target: "agent_daemon", "again");
         }
         while lines.try_recv().is_ok() {
             seen += 1;
         }
     });
-    assert_eq!((seen, text.lines().count()), (FOLLOWER_LINES, FOLLOWER_LINES + 10));
+    assert_eq!((seen, text.lines().count()), (SUBSCRIBER_LINES, SUBSCRIBER_LINES + 10));
 }
 
 #[test]
@@ -129,8 +129,9 @@ fn absent_fields_are_omitted() {
 
 #[test]
 fn a_log_level_that_is_compiled_out_causes_a_warning() {
-    let (stream, _) = LogStream::build(&options(Level::Info, false), Arc::new(Fixed), Box::new(io::sink())).unwrap();
-    let left_out = |wanted, most| stream.shared.left_out(wanted, most);
+    let (stream, _) =
+        LogStream::build(&options(Level::Info, false), Arc::new(FixedClock), Box::new(io::sink())).unwrap();
+    let left_out = |wanted, most| stream.shared.compiled_out_warning(wanted, most);
 
     let said = left_out(Level::Trace, LevelFilter::INFO).unwrap();
 

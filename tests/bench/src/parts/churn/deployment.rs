@@ -12,9 +12,9 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{LOADERS, address_of, start_client};
-use crate::caller::PATIENCE;
+use crate::caller::AGENT_TIMEOUT;
 use crate::histogram::Histogram;
-use crate::http::each;
+use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::CpuTimer;
 use crate::report::{CPU, Figure, P50, P99};
@@ -36,7 +36,7 @@ type Responses = Rc<RefCell<Vec<(u64, Instant)>>>;
 /// The latency of every change at every watcher, and the server's CPU time per change.
 pub fn deployment(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let (server, instances) = (Subject::ready(options, kind, Mode::Quick)?, options.nodes / 10);
-    each(&server, LOADERS, instances, |number, request| register(number, "1", request))?;
+    send_each_once(&server, LOADERS, instances, |number, request| register(number, "1", request))?;
     let mut clients = (0..options.agents).map(|_| start_client(options, &server)).collect::<io::Result<Vec<_>>>()?;
     clients.iter_mut().try_for_each(Subject::wait_for_leadership)?;
     server.settle()?;
@@ -114,7 +114,7 @@ async fn watch(client: SocketAddr, responses: Responses) -> io::Result<()> {
 }
 
 async fn wait_for_index(index: u64, responses: &[Responses], watchers: &mut JoinSet<io::Result<()>>) -> io::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + AGENT_TIMEOUT;
     while responses.iter().any(|responses| responses.borrow().last().is_none_or(|(seen, _)| *seen < index)) {
         if let Some(ended) = watchers.try_join_next() {
             ended??;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{Resolver, Writer, load_catalog};
 use crate::histogram::Histogram;
 use crate::options::{Kind, Options};
-use crate::report::{Figure, Metric, P50, P99, WORST};
+use crate::report::{Figure, Metric, P50, P99, WORST_LATENCY};
 use crate::subject::{Mode, Subject};
 
 /// The line of the DNS queries.
@@ -46,7 +46,7 @@ pub fn edge(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(vec![
         figure(P50, latencies.quantile(0.5).as_secs_f64() * 1e6),
         figure(P99, latencies.quantile(0.99).as_secs_f64() * 1e6),
-        figure(WORST, latencies.longest().as_secs_f64() * 1e3),
+        figure(WORST_LATENCY, latencies.longest().as_secs_f64() * 1e3),
         figure(LISTINGS, f64::from(listings) / start.elapsed().as_secs_f64()),
     ])
 }

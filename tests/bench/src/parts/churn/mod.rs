@@ -10,11 +10,11 @@ pub mod reads;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
-use real::address::own_address;
+use real::address::unique_address;
 use serde_json::{Value, json};
 
-use crate::caller::{Caller, PATIENCE};
-use crate::http::each;
+use crate::caller::{AGENT_TIMEOUT, Caller};
+use crate::http::send_each_once;
 use crate::options::Options;
 use crate::subject::{Mode, Role, Subject};
 use crate::{dns, wire};
@@ -28,7 +28,7 @@ const NODES_PER_TRANSACTION: u64 = 3;
 const LOADERS: usize = 8;
 
 fn load_catalog(server: &Subject, nodes: u64) -> io::Result<()> {
-    each(server, LOADERS, nodes.div_ceil(NODES_PER_TRANSACTION), move |number, request| {
+    send_each_once(server, LOADERS, nodes.div_ceil(NODES_PER_TRANSACTION), move |number, request| {
         let numbers = (number * NODES_PER_TRANSACTION..nodes).take(NODES_PER_TRANSACTION as usize);
         let operations: Value = numbers.flat_map(|node| node_operations(node, nodes)).collect();
         wire::put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());
@@ -61,7 +61,7 @@ fn address_of(node: u64) -> String {
 
 /// Starts a client agent and does not wait for it.
 fn start_client(options: &Options, server: &Subject) -> io::Result<Subject> {
-    Subject::start_at(own_address(), Role::Client(vec![server.address]), &[], options, server.kind, Mode::Quick)
+    Subject::start_at(unique_address(), Role::Client(vec![server.address]), &[], options, server.kind, Mode::Quick)
 }
 
 /// Makes writes that each change something.
@@ -111,7 +111,7 @@ impl Resolver {
     fn new(agent: SocketAddr) -> io::Result<Resolver> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
         socket.connect(agent)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(AGENT_TIMEOUT))?;
         Ok(Resolver { socket, query: dns::query("big.service.consul", dns::A) })
     }
 

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::{LOADERS, Resolver, Writer, load_catalog, start_client};
 use crate::caller::Caller;
-use crate::crowd::{Crowd, Way};
-use crate::http::each;
+use crate::crowd::{WatchMethod, WatcherPool};
+use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::CpuTimer;
 use crate::report::{ANONYMOUS, CPU, Figure, Metric, mib};
@@ -131,12 +131,12 @@ fn through_client(options: &Options, server: &Subject, writer: &mut Writer) -> i
         (CACHED_WATCHERS, |_| "/v1/health/service/big?stale&cached".to_owned()),
     ];
     for (line, path) in paths {
-        let mut watchers = Crowd::gather(client.api(), Way::Queries, WATCHER_COUNT, path)?;
+        let mut watchers = WatcherPool::start_watchers(client.api(), WatchMethod::Queries, WATCHER_COUNT, path)?;
         server.settle()?;
         let (timer, sent_before) = (CpuTimer::start(server.id())?, rpc_bytes_sent(server)?);
         for _ in 0..WATCHED_CHANGES {
             writer.flip_check()?;
-            watchers.all_awake()?;
+            watchers.wait_for_all_responses()?;
             // The watchers need time to send their next query.
             server.pause(Duration::from_millis(100));
         }
@@ -163,7 +163,7 @@ fn rpc_bytes_sent(server: &Subject) -> io::Result<u64> {
 
 /// Writes keys in 10 directories.
 fn load_keys(server: &Subject, count: u64) -> io::Result<()> {
-    each(server, LOADERS, count.div_ceil(KEYS_PER_TRANSACTION), |number, request| {
+    send_each_once(server, LOADERS, count.div_ceil(KEYS_PER_TRANSACTION), |number, request| {
         let set = |key| json!({"KV": {"Verb": "set", "Key": format!("tree/{}/{number}/{key}", number % 10)}});
         let operations: Value = (0..KEYS_PER_TRANSACTION).map(set).collect();
         wire::put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());

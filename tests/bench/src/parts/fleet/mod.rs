@@ -16,7 +16,7 @@ use self::sites::{Connection, Sites};
 use crate::cluster::Cluster;
 use crate::options::{Kind, Options};
 use crate::process::peak_resident;
-use crate::report::{COUNT, EACH, Figure, Metric, RESIDENT, SHARE, TIME, WORST, mib};
+use crate::report::{COUNT, CPU_PERCENT, Figure, MEMORY_PER_ITEM, Metric, RESIDENT, TIME, WORST_LATENCY, mib};
 use crate::subject::{Mode, Subject, Target};
 
 /// One server with all sites connected.
@@ -74,8 +74,8 @@ fn one_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         (DROPPED, (options.sites - count(&sites, |connection| connection.since <= enrolled)) as f64),
         (OVER_TCP, count(&sites, |connection| connection.transport == Transport::Tcp) as f64),
         (RESIDENT, mib(after.resident)),
-        (EACH, after.anonymous.saturating_sub(empty.anonymous) as f64 / 1024.0 / options.sites as f64),
-        (SHARE, 100.0 * (after.cpu - before.cpu).div_duration_f64(IDLE_PERIOD)),
+        (MEMORY_PER_ITEM, after.anonymous.saturating_sub(empty.anonymous) as f64 / 1024.0 / options.sites as f64),
+        (CPU_PERCENT, 100.0 * (after.cpu - before.cpu).div_duration_f64(IDLE_PERIOD)),
     ];
     let (change, queries) = (operate::change(options, &mut hub, &sites)?, operate::queries(options, &mut hub, &sites)?);
     Ok([figures(IDLE, &idle), change, queries, restart(options, &mut hub, &sites)?].concat())
@@ -96,7 +96,7 @@ fn restart(options: &Options, hub: &mut Subject, sites: &Sites) -> io::Result<Ve
     let values = [
         (TIME, killed.elapsed().as_secs_f64() * 1e3),
         (FAILED, failed.into()),
-        (WORST, worst.as_secs_f64() * 1e3),
+        (WORST_LATENCY, worst.as_secs_f64() * 1e3),
         (OVER_TCP, count(sites, |connection| connection.transport == Transport::Tcp) as f64),
         (PEAK, mib(peak_resident(hub.id())?)),
     ];

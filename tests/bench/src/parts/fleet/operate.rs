@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::sites::Sites;
 use super::{POLL_INTERVAL, figures};
 use crate::options::Options;
-use crate::report::{Figure, Metric, TIME, WORST, median};
+use crate::report::{Figure, Metric, TIME, WORST_LATENCY, median};
 use crate::subject::{Subject, Target};
 
 /// From the start of `fleet apply` until 99% of the sites have the new value.
@@ -109,7 +109,7 @@ pub(super) fn queries(options: &Options, hub: &mut Subject, sites: &Sites) -> io
         let status = sites.status();
         let values = [
             (TIME, median(&times)),
-            (WORST, times.iter().copied().fold(0.0, f64::max)),
+            (WORST_LATENCY, times.iter().copied().fold(0.0, f64::max)),
             (MESSAGES, (status.messages - messages) as f64),
             (WAN_BYTES, status.wan_bytes().saturating_sub(bytes) as f64 / options.sites as f64),
         ];

@@ -14,7 +14,7 @@ use agent_core::fleet::wire::{Credential, Hello, ServerInfo, Verdict};
 use agent_core::plugin::digest::Digest;
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
-use agent_tls::issue::{Names, SigningCa, Validity, authority};
+use agent_tls::issue::{Names, SigningCa, Validity, create_ca};
 use agent_uplink::{Counts, Dialer, HubDialOptions, Quic, Transport, Uplink, reset_key};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, timeout};
@@ -116,7 +116,7 @@ fn spawn_sites(count: usize, invitation: &Invitation, status: &Arc<Mutex<Status>
 
 fn certificate(site: &str, now_ms: u64) -> Result<WanTls, String> {
     let validity = Validity { from_ms: now_ms, until_ms: now_ms + 86_400_000 };
-    let (ca, name) = (authority(site, &[], validity)?, format!("server.{site}.consul"));
+    let (ca, name) = (create_ca(site, &[], validity)?, format!("server.{site}.consul"));
     let names = Names { common_name: name.clone(), dns_names: vec![name], ..Names::default() };
     let leaf = SigningCa::read(ca.certificate.as_bytes(), ca.key.as_bytes())?.issue(&names, validity)?;
     WanTls::from_pem(&leaf.certificate, &leaf.key, &ca.certificate)

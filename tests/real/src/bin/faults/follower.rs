@@ -25,27 +25,27 @@ use crate::record::Record;
 const PREFIXES: [&str; 3] = ["", "record/", "linear/"];
 
 /// The timeout for connecting to an agent.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for the last change to arrive. A stream sends a heartbeat every 25 seconds, or is considered dead.
-const TOLD_MAX: Duration = Duration::from_secs(30);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of events between replica checks. A missed change is detectable only until its key changes again.
-const EVENTS_UNSEEN: u64 = 10;
+const EVENTS_PER_CHECK: u64 = 10;
 
 /// The maximum number of events that a disconnecting subscriber reads from one stream.
 const EVENTS_MAX: u64 = 200;
 
 /// A subscriber's replica of the keys under a prefix.
-pub struct Copy {
+pub struct KvReplica {
     prefix: &'static str,
     place: usize,
-    told: Mutex<Told>,
+    told: Mutex<ReplicaState>,
     is_newer: Condvar,
 }
 
 #[derive(Default)]
-struct Told {
+struct ReplicaState {
     /// The index of the last event.
     index: u64,
     entries: BTreeMap<String, Value>,
@@ -56,21 +56,22 @@ struct Told {
     compared: u64,
 }
 
-struct Follower {
+struct KvSubscriber {
     record: Arc<Record>,
-    copy: Arc<Copy>,
+    copy: Arc<KvReplica>,
     agents: Vec<Ipv4Addr>,
     random: StdRng,
 }
 
 /// Starts a subscriber on every host, connected to the local agent at first. Subscribers run until the process exits.
-pub fn start(record: &Arc<Record>, hosts: &[Host]) -> Vec<Arc<Copy>> {
+pub fn start(record: &Arc<Record>, hosts: &[Host]) -> Vec<Arc<KvReplica>> {
     let agents: Vec<Ipv4Addr> = hosts.iter().map(|host| host.address).collect();
     let start = |(place, host): (usize, &Host)| {
         let prefix = PREFIXES[place % PREFIXES.len()];
-        let copy = Arc::new(Copy { prefix, place, told: Mutex::default(), is_newer: Condvar::new() });
+        let copy = Arc::new(KvReplica { prefix, place, told: Mutex::default(), is_newer: Condvar::new() });
         let random = StdRng::seed_from_u64(place as u64);
-        let follower = Follower { record: Arc::clone(record), copy: Arc::clone(&copy), agents: agents.clone(), random };
+        let follower =
+            KvSubscriber { record: Arc::clone(record), copy: Arc::clone(&copy), agents: agents.clone(), random };
         let host = host.clone();
         drop(thread::spawn(move || {
             host.enter();
@@ -81,7 +82,7 @@ pub fn start(record: &Arc<Record>, hosts: &[Host]) -> Vec<Arc<Copy>> {
     hosts.iter().enumerate().map(start).collect()
 }
 
-impl Follower {
+impl KvSubscriber {
     fn below(&mut self, bound: u64) -> u64 {
         self.random.next_u64() % bound
     }
@@ -102,20 +103,20 @@ impl Follower {
 
     /// Subscribes to `agent` from the replica's index, until `events_max` events have arrived or the stream ends.
     fn follow_at(&self, agent: Ipv4Addr, events_max: u64) -> io::Result<()> {
-        let Copy { prefix, .. } = *self.copy;
-        let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_PATIENCE)?;
-        let mut connection = Connection::over(stream)?.with_patience(TOLD_MAX)?;
-        let last = self.copy.told().index;
+        let KvReplica { prefix, .. } = *self.copy;
+        let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_TIMEOUT)?;
+        let mut connection = Connection::over(stream)?.with_read_timeout(DELIVERY_TIMEOUT)?;
+        let last = self.copy.lock_state().index;
         let request =
             format!("GET /v1/kv/{prefix}?recurse&stream HTTP/1.1\r\nHost: agent\r\nLast-Event-ID: {last}\r\n\r\n");
         connection.send(request.as_bytes())?;
         let status = connection.head()?.status;
         if status != 200 {
             let refused = (status < 500).then(|| format!("{} was refused with {status}", self.copy));
-            self.record.judge(refused.map_or(Ok(()), Err));
+            self.record.record_violation(refused.map_or(Ok(()), Err));
             return Err(io::Error::other(format!("status {status}")));
         }
-        self.copy.told().streams += 1;
+        self.copy.lock_state().streams += 1;
         let (mut text, mut events) = (Vec::new(), 0);
         while events < events_max {
             match connection.chunk()? {
@@ -125,11 +126,11 @@ impl Follower {
             while let Some(end) = text.windows(2).position(|pair| pair == b"\n\n") {
                 let event: Vec<u8> = text.drain(..end + 2).collect();
                 if event[0] != b':' {
-                    self.record.judge(self.copy.apply(&String::from_utf8_lossy(&event)));
+                    self.record.record_violation(self.copy.apply(&String::from_utf8_lossy(&event)));
                     events += 1;
-                    if events % EVENTS_UNSEEN == 0 {
+                    if events % EVENTS_PER_CHECK == 0 {
                         // If the agent does not respond now, a later check covers it.
-                        let _ = self.look(agent);
+                        let _ = self.compare_with_read(agent);
                     }
                 }
             }
@@ -138,26 +139,27 @@ impl Follower {
     }
 
     /// Compares the replica with a read from `agent`, unless the read is newer.
-    fn look(&self, agent: Ipv4Addr) -> io::Result<()> {
-        let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_PATIENCE)?;
+    fn compare_with_read(&self, agent: Ipv4Addr) -> io::Result<()> {
+        let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_TIMEOUT)?;
         let path = format!("/v1/kv/{}?recurse", self.copy.prefix);
-        let answer = Connection::over(stream)?.with_patience(CONNECT_PATIENCE)?.request("GET", &path, b"")?;
+        let answer = Connection::over(stream)?.with_read_timeout(CONNECT_TIMEOUT)?.request("GET", &path, b"")?;
         if let Some((index, entries)) = entries(&answer) {
-            let mut told = self.copy.told();
+            let mut told = self.copy.lock_state();
             // The replica includes the last change under the prefix.
             if told.index >= index {
                 told.compared += 1;
                 let differences = told.differences(&entries);
                 drop(told);
-                self.record
-                    .judge(differences.map_err(|what| format!("{}, differs after index {index}:{what}", self.copy)));
+                self.record.record_violation(
+                    differences.map_err(|what| format!("{}, differs after index {index}:{what}", self.copy)),
+                );
             }
         }
         Ok(())
     }
 }
 
-impl Told {
+impl ReplicaState {
     /// Returns an error that lists the keys that differ from `should`.
     fn differences(&self, should: &BTreeMap<String, Value>) -> Result<(), String> {
         let names: BTreeSet<&String> = self.entries.keys().chain(should.keys()).collect();
@@ -170,8 +172,8 @@ impl Told {
     }
 }
 
-impl Copy {
-    fn told(&self) -> MutexGuard<'_, Told> {
+impl KvReplica {
+    fn lock_state(&self) -> MutexGuard<'_, ReplicaState> {
         self.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -185,7 +187,7 @@ impl Copy {
         };
         let list = |name: &str| news[name].as_array().cloned().ok_or_else(|| format!("{self} was told {event:?}"));
         let (deleted, changed) = (list("Deleted")?, list("Changed")?);
-        let mut told = self.told();
+        let mut told = self.lock_state();
         if index < told.index {
             return Err(format!("the events of follower {} went from {} back to {index}", self.place + 1, told.index));
         }
@@ -198,7 +200,7 @@ impl Copy {
         for key in deleted {
             told.entries.remove(key.as_str().unwrap_or_default());
         }
-        told.entries.extend(changed.into_iter().map(named));
+        told.entries.extend(changed.into_iter().map(keyed_entry));
         self.is_newer.notify_all();
         Ok(())
     }
@@ -210,8 +212,8 @@ impl Copy {
     pub fn check(&self, pool: &Pool) -> Result<(), String> {
         loop {
             let (index, entries) = read(pool, self.prefix);
-            let is_older = |told: &mut Told| told.index < index;
-            let told = self.is_newer.wait_timeout_while(self.told(), TOLD_MAX, is_older);
+            let is_older = |told: &mut ReplicaState| told.index < index;
+            let told = self.is_newer.wait_timeout_while(self.lock_state(), DELIVERY_TIMEOUT, is_older);
             let told = told.unwrap_or_else(PoisonError::into_inner).0;
             let (at, differences) = (told.index, told.differences(&entries));
             drop(told);
@@ -228,10 +230,10 @@ impl Copy {
     }
 }
 
-impl fmt::Display for Copy {
+impl fmt::Display for KvReplica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Copy { prefix, place, .. } = self;
-        let Told { entries, events, streams, resets, compared, .. } = &*self.told();
+        let KvReplica { prefix, place, .. } = self;
+        let ReplicaState { entries, events, streams, resets, compared, .. } = &*self.lock_state();
         let (keys, number) = (entries.len(), place + 1);
         write!(f, "follower {number} of {prefix:?}: {keys} keys, {events} events, {streams} streams, ")?;
         write!(f, "{resets} resets, {compared} times compared")
@@ -240,7 +242,7 @@ impl fmt::Display for Copy {
 
 /// Returns the index and the keys under a prefix, using the default consistency mode.
 fn read(pool: &Pool, prefix: &str) -> (u64, BTreeMap<String, Value>) {
-    until(TOLD_MAX, "answer to a default read", || {
+    until(DELIVERY_TIMEOUT, "answer to a default read", || {
         entries(&pool.request(0, "GET", &format!("/v1/kv/{prefix}?recurse"), b"").ok()?)
     })
 }
@@ -252,10 +254,10 @@ fn entries(answer: &Response) -> Option<(u64, BTreeMap<String, Value>)> {
         404 => Vec::new(),
         _ => return None,
     };
-    Some((answer.header("x-consul-index")?.parse().ok()?, entries.into_iter().map(named).collect()))
+    Some((answer.header("x-consul-index")?.parse().ok()?, entries.into_iter().map(keyed_entry).collect()))
 }
 
 /// Pairs an entry with its key.
-fn named(entry: Value) -> (String, Value) {
+fn keyed_entry(entry: Value) -> (String, Value) {
     (entry["Key"].as_str().unwrap_or_default().to_owned(), entry)
 }

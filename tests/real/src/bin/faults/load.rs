@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use linear::{Answered, Asked, Key};
+use linear::{Key, KeyOperation, KeyResponse};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use real::http::{Connection, Response};
@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use crate::record::Record;
 
 /// The client request timeout.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The shared keys of each epoch.
 const KEYS: [&str; 3] = ["x", "y", "z"];
@@ -43,7 +43,7 @@ pub fn sessions(pool: &Pool) -> Vec<String> {
         let created: Value = serde_json::from_slice(&answer.body).ok()?;
         Some(created["ID"].as_str()?.to_owned())
     };
-    (0..SESSIONS).map(|_| until(PATIENCE, "session", create)).collect()
+    (0..SESSIONS).map(|_| until(REQUEST_TIMEOUT, "session", create)).collect()
 }
 
 /// Starts the clients of one agent. The returned threads exit when the run ends; the watcher runs until the process
@@ -60,8 +60,8 @@ pub fn start(record: &Arc<Record>, place: usize, host: &Host) -> Vec<JoinHandle<
     drop(thread::spawn(move || watcher.watch()));
     vec![
         thread::spawn(move || keys.use_keys()),
-        thread::spawn(move || keys_of_own.keep(Kind::Key)),
-        thread::spawn(move || services.keep(Kind::Service)),
+        thread::spawn(move || keys_of_own.write_records(Kind::Key)),
+        thread::spawn(move || services.write_records(Kind::Service)),
     ]
 }
 
@@ -91,13 +91,13 @@ impl User {
         sleep(Duration::from_millis(pause));
     }
 
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.record.is_over.load(Ordering::Relaxed)
     }
 
     fn request(&mut self, method: &str, path: &str, body: &[u8], patience: Duration) -> io::Result<Response> {
         let answer = self.connection().and_then(|connection| {
-            let mut connection = connection.with_patience(patience)?;
+            let mut connection = connection.with_read_timeout(patience)?;
             let answer = connection.request(method, path, body)?;
             Ok((connection, answer))
         });
@@ -124,7 +124,7 @@ impl User {
     fn use_keys(mut self) {
         self.host.enter();
         let mut seen = (0, [(None, 0_u64); KEYS.len()]);
-        while self.goes_on() {
+        while self.is_running() {
             self.pause();
             let epoch = self.record.epoch();
             if seen.0 != epoch {
@@ -145,30 +145,30 @@ impl User {
         let session = self.record.sessions[usize::try_from(number).expect("a small number")].clone();
         let session_number = u8::try_from(number).expect("a small number");
         let (asked, parameters) = match self.below(100) {
-            0..30 => (Asked::Get, String::new()),
-            30..45 => (Asked::Get, "?consistent".to_owned()),
-            45..68 => (Asked::Put(value), String::new()),
-            68..82 => (Asked::Cas(seen.0, value), format!("?cas={}", seen.1)),
-            82..90 => (Asked::Lock(session_number, value), format!("?acquire={session}")),
-            90..97 => (Asked::Unlock(session_number, value), format!("?release={session}")),
-            _ => (Asked::Delete, String::new()),
+            0..30 => (KeyOperation::Get, String::new()),
+            30..45 => (KeyOperation::Get, "?consistent".to_owned()),
+            45..68 => (KeyOperation::Put(value), String::new()),
+            68..82 => (KeyOperation::Cas(seen.0, value), format!("?cas={}", seen.1)),
+            82..90 => (KeyOperation::Lock(session_number, value), format!("?acquire={session}")),
+            90..97 => (KeyOperation::Unlock(session_number, value), format!("?release={session}")),
+            _ => (KeyOperation::Delete, String::new()),
         };
         let method = match asked {
-            Asked::Get => "GET",
-            Asked::Delete => "DELETE",
-            Asked::Put(_) | Asked::Cas(..) | Asked::Lock(..) | Asked::Unlock(..) => "PUT",
+            KeyOperation::Get => "GET",
+            KeyOperation::Delete => "DELETE",
+            KeyOperation::Put(_) | KeyOperation::Cas(..) | KeyOperation::Lock(..) | KeyOperation::Unlock(..) => "PUT",
         };
         let open = self.record.called(epoch, key, asked);
         let body = if method == "PUT" { value.to_string() } else { String::new() };
-        let answer = self.request(method, &format!("{path}{parameters}"), body.as_bytes(), PATIENCE);
+        let answer = self.request(method, &format!("{path}{parameters}"), body.as_bytes(), REQUEST_TIMEOUT);
         match answer {
-            Ok(answer) if asked == Asked::Get && matches!(answer.status, 200 | 404) => {
-                let (now, index) = self.look(&answer);
-                self.record.answered(&open, Answered::Read(now));
+            Ok(answer) if asked == KeyOperation::Get && matches!(answer.status, 200 | 404) => {
+                let (now, index) = self.parse_key_state(&answer);
+                self.record.answered(&open, KeyResponse::Read(now));
                 return Some((now.value, index));
             }
             Ok(answer) if answer.status == 200 => {
-                self.record.answered(&open, Answered::Done(answer.text().trim() == "true"));
+                self.record.answered(&open, KeyResponse::Done(answer.text().trim() == "true"));
             }
             // This error guarantees that nothing was proposed.
             Ok(answer) if answer.text().contains("No cluster leader") => self.record.refused(&open),
@@ -177,7 +177,7 @@ impl User {
         None
     }
 
-    fn look(&self, answer: &Response) -> (Key, u64) {
+    fn parse_key_state(&self, answer: &Response) -> (Key, u64) {
         let entry = serde_json::from_slice::<Value>(&answer.body).map_or(Value::Null, |list| list[0].clone());
         let session = entry["Session"].as_str();
         let holder = session.and_then(|session| self.record.sessions.iter().position(|ours| ours == session));
@@ -186,11 +186,11 @@ impl User {
     }
 
     /// Puts and removes this client's own records.
-    fn keep(mut self, kind: Kind) {
+    fn write_records(mut self, kind: Kind) {
         self.host.enter();
         let mut names: Vec<u64> = (0..RECORDS).collect();
         let mut next_name = RECORDS;
-        while self.goes_on() {
+        while self.is_running() {
             self.pause();
             let place = usize::try_from(self.below(RECORDS)).expect("a small number");
             let value = (self.below(10) < 8).then(|| 1 + self.record.next_value() % 60_000);
@@ -217,8 +217,8 @@ impl User {
                 ("PUT", "/v1/catalog/deregister".to_owned(), body.to_string())
             }
         };
-        self.record.began(&record, value);
-        let answer = self.request(method, &path, body.as_bytes(), PATIENCE);
+        self.record.record_write_started(&record, value);
+        let answer = self.request(method, &path, body.as_bytes(), REQUEST_TIMEOUT);
         match answer {
             Ok(answer) if answer.status == 200 && answer.text().trim() == "true" => {
                 self.record.acknowledged(&record, value);
@@ -237,25 +237,25 @@ impl User {
         let mut index = 0;
         loop {
             let path = format!("/v1/kv/bell?index={index}&wait=10s");
-            match self.request("GET", &path, b"", 2 * PATIENCE) {
+            match self.request("GET", &path, b"", 2 * REQUEST_TIMEOUT) {
                 Ok(answer) if matches!(answer.status, 200 | 404) => {
                     let now = answer.header("x-consul-index").and_then(|text| text.parse().ok()).unwrap_or(0);
                     if now < index {
                         let what = format!("the index of the bell went from {index} back to {now}");
-                        self.record.judge(Err(format!("agent {}: {what}", self.place + 1)));
+                        self.record.record_violation(Err(format!("agent {}: {what}", self.place + 1)));
                     }
                     index = now;
                     let entry =
                         serde_json::from_slice::<Value>(&answer.body).map_or(Value::Null, |list| list[0].clone());
-                    self.record.heard(self.place, number_in(&entry).unwrap_or(0).to_string());
+                    self.record.record_watched_value(self.place, number_in(&entry).unwrap_or(0).to_string());
                 }
                 Ok(_) | Err(_) => self.record.unanswered(),
             }
-            if self.goes_on() && self.below(5) == 0 {
+            if self.is_running() && self.below(5) == 0 {
                 sleep(Duration::from_millis(200));
                 let value = self.record.next_value().to_string();
                 // Only the final write to this key has to succeed.
-                let _ = self.request("PUT", "/v1/kv/bell", value.as_bytes(), PATIENCE);
+                let _ = self.request("PUT", "/v1/kv/bell", value.as_bytes(), REQUEST_TIMEOUT);
             }
         }
     }
@@ -276,7 +276,7 @@ fn number_in(entry: &Value) -> Option<u64> {
 
 /// Reads all records through one agent, using the default consistency mode.
 pub fn ledger_seen_by(pool: &Pool, place: usize) -> BTreeMap<String, u64> {
-    let get = |path: &str| until(PATIENCE, "answer to a default read", || pool.get(place, path));
+    let get = |path: &str| until(REQUEST_TIMEOUT, "answer to a default read", || pool.get(place, path));
     let keys = get("/v1/kv/record/?recurse");
     let services = get("/v1/catalog/node/records");
     let keys = keys.as_array().into_iter().flatten();

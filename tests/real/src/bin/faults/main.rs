@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use memory::Memory;
 use real::pool::{Plan, Pool, until};
 use record::Record;
-use trouble::Trouble;
+use trouble::FaultInjector;
 
 /// The interval between faults.
 const ROUND: Duration = Duration::from_secs(20);
@@ -55,19 +55,19 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
     let record = Arc::new(Record::new(load::sessions(&pool)));
     let users: Vec<_> = hosts.iter().enumerate().flat_map(|(place, host)| load::start(&record, place, host)).collect();
     let copies = follower::start(&record, &hosts);
-    let mut trouble = Trouble::new(seed);
+    let mut trouble = FaultInjector::new(seed);
     let mut memory = Memory::new(SERVERS, clients);
     let began = Instant::now();
     let mut round = 0;
-    while began.elapsed() < length && record.broken().is_empty() {
+    while began.elapsed() < length && record.violations().is_empty() {
         round += 1;
         let ends = began + round * ROUND;
         let what = trouble.begin(&mut pool);
         let mut is_healed = false;
-        while Instant::now() < ends && record.broken().is_empty() {
-            memory.look(&mut pool);
-            is_healed = is_healed || trouble.heal_when_over(&mut pool);
-            note_ends(&mut pool, &record);
+        while Instant::now() < ends && record.violations().is_empty() {
+            memory.sample_agents(&mut pool);
+            is_healed = is_healed || trouble.heal_if_expired(&mut pool);
+            record_unexpected_exits(&mut pool, &record);
             thread::sleep(Duration::from_millis(200));
         }
         trouble.heal(&mut pool);
@@ -80,27 +80,27 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
         user.join().expect("a user does not panic");
     }
     settle(&pool);
-    record.check_in_the_end(&pool);
+    record.check_final_state(&pool);
     for copy in &copies {
-        record.judge(copy.check(&pool));
+        record.record_violation(copy.check(&pool));
         println!("{copy}");
     }
     let logs = std::env::temp_dir().join("lictor-faults-logs");
     println!("{}\nlogs in {}", record.summary(), logs.display());
     pool.write_logs(&logs);
     print!("{}", memory.report());
-    let mut broken = record.broken();
+    let mut broken = record.violations();
     broken.extend(memory.over_budget());
     broken
 }
 
 /// Records a violation for each agent that exited unexpectedly.
-fn note_ends(pool: &mut Pool, record: &Record) {
+fn record_unexpected_exits(pool: &mut Pool, record: &Record) {
     for place in pool.servers().chain(pool.clients()) {
-        if pool.is_up(place) && pool.agent(place).has_ended() {
-            let said = pool.agent(place).said();
+        if pool.is_up(place) && pool.agent(place).has_exited() {
+            let said = pool.agent(place).output_lines();
             let last = said[said.len().saturating_sub(20)..].join("\n");
-            record.judge(Err(format!("{} ended by itself; its last words:\n{last}", pool.name(place))));
+            record.record_violation(Err(format!("{} ended by itself; its last words:\n{last}", pool.name(place))));
         }
     }
 }

@@ -16,12 +16,12 @@ const CLIENT_MAX: u64 = 7 * 1024;
 /// The peak memory of each agent.
 pub struct Memory {
     servers: usize,
-    most: Vec<Figures>,
+    most: Vec<MemoryUsage>,
 }
 
 /// Memory usage in KiB.
 #[derive(Clone, Copy, Debug, Default)]
-struct Figures {
+struct MemoryUsage {
     resident: u64,
     anonymous: u64,
 }
@@ -29,11 +29,11 @@ struct Figures {
 impl Memory {
     /// Creates a tracker with no samples.
     pub fn new(servers: usize, clients: usize) -> Memory {
-        Memory { servers, most: vec![Figures::default(); servers + clients] }
+        Memory { servers, most: vec![MemoryUsage::default(); servers + clients] }
     }
 
     /// Samples all running agents.
-    pub fn look(&mut self, pool: &mut Pool) {
+    pub fn sample_agents(&mut self, pool: &mut Pool) {
         for (place, most) in self.most.iter_mut().enumerate() {
             if !pool.is_up(place) {
                 continue;
@@ -42,8 +42,8 @@ impl Memory {
             let status = fs::read_to_string(format!("/proc/{}/status", pool.agent(place).id())).unwrap_or_default();
             // The process is `ip` until it execs lictor.
             if status.starts_with("Name:\tlictor") {
-                most.resident = most.resident.max(figure(&status, "VmHWM:"));
-                most.anonymous = most.anonymous.max(figure(&status, "RssAnon:"));
+                most.resident = most.resident.max(status_kib(&status, "VmHWM:"));
+                most.anonymous = most.anonymous.max(status_kib(&status, "RssAnon:"));
             }
         }
     }
@@ -58,7 +58,7 @@ impl Memory {
 
     /// Returns a message for each agent that exceeded its budget.
     pub fn over_budget(&self) -> Vec<String> {
-        let over = |(place, most): (usize, &Figures)| {
+        let over = |(place, most): (usize, &MemoryUsage)| {
             let (most, budget) = (most.anonymous, self.budget(place));
             (most > budget).then(|| format!("{} had {most} KiB of its own, and {budget} are allowed", self.name(place)))
         };
@@ -67,9 +67,9 @@ impl Memory {
 
     /// Returns a report with one line per agent.
     pub fn report(&self) -> String {
-        let line = |(place, most): (usize, &Figures)| {
+        let line = |(place, most): (usize, &MemoryUsage)| {
             let (name, budget) = (self.name(place), self.budget(place));
-            let Figures { resident, anonymous } = most;
+            let MemoryUsage { resident, anonymous } = most;
             format!("{name}: at most {resident} KiB resident, {anonymous} KiB of that its own, of {budget}\n")
         };
         self.most.iter().enumerate().map(line).collect()
@@ -84,7 +84,7 @@ impl fmt::Display for Memory {
     }
 }
 
-fn figure(status: &str, name: &str) -> u64 {
+fn status_kib(status: &str, name: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|line| line.trim().trim_end_matches(" kB").parse().ok()).unwrap_or(0)
 }

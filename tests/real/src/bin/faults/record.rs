@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use linear::{Answered, Asked, Call, Histories};
+use linear::{Call, Histories, KeyOperation, KeyResponse};
 use real::pool::{Pool, until};
 
 /// The timeout for responses to become correct after healing.
@@ -44,7 +44,7 @@ struct Counts {
 }
 
 /// An in-flight operation on a key whose history is recorded.
-pub struct Open {
+pub struct PendingOperation {
     epoch: u64,
     call: Call,
     is_write: bool,
@@ -96,18 +96,18 @@ impl Record {
     }
 
     fn check(&self, histories: &Histories) {
-        self.judge(histories.check());
+        self.record_violation(histories.check());
         self.inner().checked += histories.count();
     }
 
     /// Records the start of an operation on a key of this epoch.
-    pub fn called(&self, epoch: u64, key: &str, asked: Asked) -> Open {
+    pub fn called(&self, epoch: u64, key: &str, asked: KeyOperation) -> PendingOperation {
         let call = self.inner().histories.entry(epoch).or_default().called(key, asked);
-        Open { epoch, call, is_write: asked != Asked::Get }
+        PendingOperation { epoch, call, is_write: asked != KeyOperation::Get }
     }
 
     /// Records the response to an operation.
-    pub fn answered(&self, open: &Open, answered: Answered) {
+    pub fn answered(&self, open: &PendingOperation, answered: KeyResponse) {
         let mut inner = self.inner();
         if let Some(histories) = inner.histories.get_mut(&open.epoch) {
             histories.answered(&open.call, answered);
@@ -116,7 +116,7 @@ impl Record {
     }
 
     /// Records that an operation was rejected and definitely not applied.
-    pub fn refused(&self, open: &Open) {
+    pub fn refused(&self, open: &PendingOperation) {
         let mut inner = self.inner();
         inner.counts[0].unanswered += 1;
         if let Some(histories) = inner.histories.get_mut(&open.epoch) {
@@ -130,7 +130,7 @@ impl Record {
     }
 
     /// Records that a write of `value` has started. `None` is a deletion.
-    pub fn began(&self, record: &str, value: Option<u64>) {
+    pub fn record_write_started(&self, record: &str, value: Option<u64>) {
         self.inner().ledger.entry(record.to_owned()).or_insert_with(|| vec![None]).push(value);
     }
 
@@ -142,21 +142,21 @@ impl Record {
     }
 
     /// Records the value that a watcher received after a change or a timeout.
-    pub fn heard(&self, place: usize, value: String) {
+    pub fn record_watched_value(&self, place: usize, value: String) {
         let mut inner = self.inner();
         inner.counts[0].wakes += 1;
         inner.heard.insert(place, value);
     }
 
     /// Records a violation if `verdict` is an error.
-    pub fn judge(&self, verdict: Result<(), String>) {
+    pub fn record_violation(&self, verdict: Result<(), String>) {
         if let Err(what) = verdict {
             self.inner().broken.push(what);
         }
     }
 
     /// Returns the violations so far.
-    pub fn broken(&self) -> Vec<String> {
+    pub fn violations(&self) -> Vec<String> {
         self.inner().broken.clone()
     }
 
@@ -182,7 +182,7 @@ impl Record {
 
     /// Compares the final state with the acknowledged writes. Call this after the clients have stopped and all faults
     /// are healed.
-    pub fn check_in_the_end(&self, pool: &Pool) {
+    pub fn check_final_state(&self, pool: &Pool) {
         let histories = std::mem::take(&mut self.inner().histories);
         histories.values().for_each(|histories| self.check(histories));
         for place in pool.servers().chain(pool.clients()) {
@@ -190,7 +190,7 @@ impl Record {
         }
         let last = self.next_value().to_string();
         let is_rung = pool.put(0, "bell", &last);
-        self.judge(is_rung.then_some(()).ok_or_else(|| "a healed cluster takes no writes".to_owned()));
+        self.record_violation(is_rung.then_some(()).ok_or_else(|| "a healed cluster takes no writes".to_owned()));
         let everybody = pool.servers().chain(pool.clients()).collect::<Vec<_>>();
         until(SETTLING_MAX, "watcher of every agent that wakes for the last change", || {
             let inner = self.inner();
@@ -205,7 +205,7 @@ impl Record {
             let is = found.get(record).copied();
             if !possible.contains(&is) {
                 let name = pool.name(place);
-                self.judge(Err(format!("{name}: {record} is {is:?}, and only {possible:?} can be")));
+                self.record_violation(Err(format!("{name}: {record} is {is:?}, and only {possible:?} can be")));
             }
         }
     }

@@ -8,7 +8,7 @@ use real::pool::Pool;
 use rustix::process::Signal;
 
 /// The range of fault durations, in milliseconds.
-const LASTS_MS: std::ops::Range<u64> = 2_000..12_000;
+const FAULT_DURATION_MS: std::ops::Range<u64> = 2_000..12_000;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,15 +27,15 @@ const FAULTS: [Fault; 8] =
     [Fault::Kill, Fault::Pause, Fault::CutOff, Fault::Mute, Fault::Deaf, Fault::NoUdp, Fault::Loss, Fault::Restart];
 
 /// Injects and heals faults.
-pub struct Trouble {
+pub struct FaultInjector {
     random: StdRng,
     now: Option<(Fault, usize, Instant)>,
 }
 
-impl Trouble {
+impl FaultInjector {
     /// Creates an injector with no active fault.
-    pub fn new(seed: u64) -> Trouble {
-        Trouble { random: StdRng::seed_from_u64(seed), now: None }
+    pub fn new(seed: u64) -> FaultInjector {
+        FaultInjector { random: StdRng::seed_from_u64(seed), now: None }
     }
 
     fn below(&mut self, bound: u64) -> u64 {
@@ -47,7 +47,9 @@ impl Trouble {
         // Draw the same numbers regardless of the leader, so that a seed always produces the same faults.
         let fault = FAULTS[usize::try_from(self.below(FAULTS.len() as u64)).expect("a small number")];
         let (hits_leader, any) = (self.below(2) == 0, self.below(pool.clients().end as u64));
-        let lasts = Duration::from_millis(LASTS_MS.start + self.below(LASTS_MS.end - LASTS_MS.start));
+        let lasts = Duration::from_millis(
+            FAULT_DURATION_MS.start + self.below(FAULT_DURATION_MS.end - FAULT_DURATION_MS.start),
+        );
         let leader = pool.servers().find_map(|place| pool.leader_seen_by(place));
         let any = usize::try_from(any).expect("a small number");
         let victim = leader.filter(|_| hits_leader).unwrap_or(any);
@@ -58,10 +60,10 @@ impl Trouble {
             Fault::Mute => pool.network().mute(&[victim]),
             Fault::Deaf => pool.network().deafen(&[victim]),
             Fault::NoUdp => pool.network().block_udp(&[victim]),
-            Fault::Loss => pool.network().lose(),
+            Fault::Loss => pool.network().enable_packet_loss(),
             Fault::Restart => {
                 pool.terminate(victim);
-                pool.begin(victim);
+                pool.start_agent(victim);
             }
         }
         self.now = Some((fault, victim, Instant::now() + lasts));
@@ -74,7 +76,7 @@ impl Trouble {
     }
 
     /// Heals the fault if its duration has elapsed. Returns whether no fault is active.
-    pub fn heal_when_over(&mut self, pool: &mut Pool) -> bool {
+    pub fn heal_if_expired(&mut self, pool: &mut Pool) -> bool {
         let is_over = self.now.is_none_or(|(_, _, ends)| Instant::now() >= ends);
         if is_over {
             self.heal(pool);
@@ -85,7 +87,7 @@ impl Trouble {
     /// Heals the active fault.
     pub fn heal(&mut self, pool: &mut Pool) {
         match self.now.take() {
-            Some((Fault::Kill, victim, _)) => pool.begin(victim),
+            Some((Fault::Kill, victim, _)) => pool.start_agent(victim),
             Some((Fault::Pause, victim, _)) => pool.signal(victim, Signal::CONT),
             Some((Fault::CutOff | Fault::Mute | Fault::Deaf | Fault::NoUdp | Fault::Loss, ..)) => pool.network().heal(),
             Some((Fault::Restart, ..)) | None => {}

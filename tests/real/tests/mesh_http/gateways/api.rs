@@ -66,7 +66,7 @@ fn a_listener_selects_its_certificate_by_name_and_closes_without_one() {
     for _ in 0..2 {
         hosts.iter().for_each(|host| mesh.config(&inline(directory.path(), host)));
         for host in hosts {
-            until(PATIENCE, host, || mesh.curl(host, &directory.path().join(format!("{host}.pem")), &[]));
+            until(AGENT_TIMEOUT, host, || mesh.curl(host, &directory.path().join(format!("{host}.pem")), &[]));
         }
     }
     let mut mismatched = inline(directory.path(), "c.test");
@@ -92,7 +92,7 @@ fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
     let (chain, link) = (other.path().join("a.test.pem"), allowed.path().join("link.key"));
     std::os::unix::fs::symlink(other.path().join("a.test.key"), &link).unwrap();
     mesh.config(&files(&chain, &link));
-    until(PATIENCE, "the listener", || mesh.open(TLS).ok());
+    until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS).ok());
     assert_eq!(mesh.curl("a.test", &chain, &[]), None);
     mesh.agent.wait_for_line("is not inside connect.gateway_key_dir");
 
@@ -100,7 +100,7 @@ fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
     mesh.config(&files(&chain, &allowed.path().join("a.test.key")));
     for _ in 0..2 {
         self_signed(allowed.path(), "a.test");
-        until(PATIENCE, "the current certificate", || mesh.curl("a.test", &chain, &[]));
+        until(AGENT_TIMEOUT, "the current certificate", || mesh.curl("a.test", &chain, &[]));
     }
 }
 
@@ -141,10 +141,10 @@ fn a_private_key_needs_mesh_write_or_the_token_of_its_gateway() {
 
     let service = json!({"Kind": "api-gateway", "Name": "gw", "Address": address.to_string()});
     mesh.write("PUT", &format!("/v1/agent/service/register?token={}", text(&gateway["SecretID"])), &service);
-    until(PATIENCE, "the listener", || mesh.open(TLS).ok());
+    until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS).ok());
     mesh.write("DELETE", &format!("/v1/acl/token/{}", text(&gateway["AccessorID"])), &Value::Null);
     mesh.until_closed(TLS);
-    assert!(mesh.agent.said().iter().all(|line| !line.contains(key)));
+    assert!(mesh.agent.output_lines().iter().all(|line| !line.contains(key)));
 }
 
 #[test]
@@ -185,13 +185,13 @@ fn the_log_shows_when_a_listener_opens_and_why_a_misspelled_kind_closes_it() {
     mesh.gateway("api-gateway", 0);
     mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}])));
     mesh.agent.wait_for_line("could not open a proxy listener");
-    assert!(mesh.agent.said().iter().all(|line| !line.contains("Gateway is listening")));
+    assert!(mesh.agent.output_lines().iter().all(|line| !line.contains("Gateway is listening")));
     drop(occupied);
     mesh.agent.wait_for_line("Gateway is listening");
 
     mesh.gateway("api-gatway", 0);
     for text in ["is unknown, so no proxy or gateway runs", "Closing a proxy or gateway listener"] {
-        until(PATIENCE, text, || mesh.agent.said().iter().any(|line| line.contains(text)).then_some(()));
+        until(AGENT_TIMEOUT, text, || mesh.agent.output_lines().iter().any(|line| line.contains(text)).then_some(()));
     }
     let folder = tempfile::tempdir().unwrap();
     let config = r#"data_dir = "data" bind_addr = "127.0.0.1" service { name = "gw" kind = "api-gatway" }"#;

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use real::namespaces::Network;
-use real::routed::ask;
-use real::tools::succeeded;
+use real::routed::request_on_host;
+use real::tools::expect_success;
 use rustix::process::Signal;
 
 use super::super::clients::{Services, python};
@@ -36,7 +36,7 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
     assert_eq!(edge.get_host(HTTP, "consul.ingress.consul", "/").unwrap().status, 404);
 
     assert_eq!(mesh.gateway_services(), ["api:8080", "api:8081", "shop:8080"]);
-    until(PATIENCE, "the gateway in DNS", || {
+    until(AGENT_TIMEOUT, "the gateway in DNS", || {
         (edge.dig("shop.ingress.consul") == edge.agent.address.to_string()).then_some(())
     });
     assert_eq!(get(mesh.agent.address, "/v1/health/ingress/api")[0]["Service"]["Service"], "gw");
@@ -66,7 +66,7 @@ fn a_listener_enforces_its_connection_limit() {
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
 
     mesh.config(&json!({"Kind": "service-defaults", "Name": "gw", "MaxInboundConnections": 1}));
-    until(PATIENCE, "a rejected connection", || mesh.get_host(HTTP, "any", "/").err());
+    until(AGENT_TIMEOUT, "a rejected connection", || mesh.get_host(HTTP, "any", "/").err());
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
     drop(held);
     mesh.until_status(HTTP, "any", "/", 200);
@@ -83,7 +83,7 @@ fn the_certificate_from_the_mesh_ca_is_valid_for_the_current_hosts() {
         mesh.config(&ingress(
             json!([{"Port": TLS, "Protocol": "http", "TLS": tls, "Services": {"Name": "api", "Hosts": hosts}}]),
         ));
-        let echo = until(PATIENCE, host, || mesh.curl(host, &ca, &["--http2"]));
+        let echo = until(AGENT_TIMEOUT, host, || mesh.curl(host, &ca, &["--http2"]));
         assert!(echo.to_lowercase().contains("x-forwarded-proto: https\r\n"), "{echo}");
     }
     assert_eq!(mesh.curl("api.test", &ca, &["--tls-max", "1.2"]), None);
@@ -103,16 +103,16 @@ fn grpcio_and_a_websocket_client_work_through_a_gateway() {
     for (name, _, local, port) in cases {
         mesh.register(name, name, local, json!({}));
         // A service that does not understand the probe causes a 502, which also shows that it was reached.
-        until(PATIENCE, name, || mesh.get_host(port, "any", "/").ok().filter(|response| response.status != 503));
-        succeeded(python(&[name, &format!("{host}:{port}")]).output().unwrap());
+        until(AGENT_TIMEOUT, name, || mesh.get_host(port, "any", "/").ok().filter(|response| response.status != 503));
+        expect_success(python(&[name, &format!("{host}:{port}")]).output().unwrap());
     }
 }
 
 #[test]
 fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
     let network = Network::of(2);
-    network.let_nobody_in(1);
-    network.appear_as(1, 201);
+    network.block_inbound(1);
+    network.set_nat_address(1, 201);
     let start = |place: usize, more: &[String]| {
         let arguments = ["-dev", "-hcl=connect { sidecars = true gateways = true }"].map(str::to_owned);
         let mut agent = Agent::start_on(network.host(place), &[], &[&arguments[..], more].concat());
@@ -120,11 +120,11 @@ fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
         agent
     };
     let put = |place: usize, path: &str, body: Value| {
-        let response = ask(&network, place, "PUT", path, body.to_string().as_bytes());
+        let response = request_on_host(&network, place, "PUT", path, body.to_string().as_bytes());
         assert!(["", "true"].contains(&response.trim()), "{body}: {response}");
     };
     let _hub = start(0, &["-datacenter=hub".to_owned()]);
-    let invitation = succeeded(
+    let invitation = expect_success(
         network
             .host(0)
             .command(&Binary::Lictor.path())
@@ -157,8 +157,8 @@ fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
     put(0, "/v1/agent/service/register", json!({"Kind": "ingress-gateway", "Name": "gw"}));
 
     let until_status = |status: u16| {
-        let send = || Connection::over(network.host(0).reach(HTTP)?)?.request("GET", "/", b"");
-        until(PATIENCE, &format!("status {status}"), || send().ok().filter(|response| response.status == status))
+        let send = || Connection::over(network.host(0).connect_to_port(HTTP)?)?.request("GET", "/", b"");
+        until(AGENT_TIMEOUT, &format!("status {status}"), || send().ok().filter(|response| response.status == status))
     };
     let response = until_status(200);
     assert!(instance(&response) == "camera" && response.text().contains("/dc/hub/svc/gw"), "{}", response.text());
@@ -179,7 +179,9 @@ fn a_request_in_flight_finishes_when_the_agent_stops() {
     mesh.until_status(HTTP, "any", "/", 200);
     let mut open = mesh.open(HTTP).unwrap();
     open.send(b"POST /count HTTP/1.1\r\nHost: any\r\nContent-Length: 4\r\n\r\nab").unwrap();
-    until(PATIENCE, "the start of the request", || backend.state.is_counting.load(Ordering::Relaxed).then_some(()));
+    until(AGENT_TIMEOUT, "the start of the request", || {
+        backend.state.is_counting.load(Ordering::Relaxed).then_some(())
+    });
 
     mesh.agent.signal(Signal::TERM);
     mesh.until_closed(HTTP);

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use real::address::own_address;
+use real::address::unique_address;
 use real::http::get;
 use real::tools::installed;
 use tempfile::TempDir;
@@ -30,14 +30,17 @@ impl Mesh {
     /// As [`Mesh::with_gateways`], for an agent that `command` starts.
     fn with_gateways_through(command: std::process::Command, hcl: &str) -> Mesh {
         let (usual, hcl) = ("-hcl=connect { sidecars = true gateways = true }", format!("-hcl={hcl}"));
-        let mut agent =
-            Agent::spawn(command, real::address::own_address(), &["-dev", "-node=n1", "-log-level=info", usual, &hcl]);
+        let mut agent = Agent::spawn(
+            command,
+            real::address::unique_address(),
+            &["-dev", "-node=n1", "-log-level=info", usual, &hcl],
+        );
         agent.wait_for_leadership();
         let mesh = Mesh { agent };
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}).to_string();
         // With ACLs, the first requests may precede the management token.
         let is_written = || request(mesh.agent.address, "PUT", "/v1/config", defaults.as_bytes()).status == 200;
-        until(PATIENCE, "proxy-defaults", || is_written().then_some(()));
+        until(AGENT_TIMEOUT, "proxy-defaults", || is_written().then_some(()));
         mesh
     }
 
@@ -57,11 +60,11 @@ impl Mesh {
     /// Repeats a request until it gets a status.
     fn until_status(&self, port: u16, host: &str, path: &str, status: u16) -> Response {
         let send = || self.get_host(port, host, path).ok().filter(|response| response.status == status);
-        until(PATIENCE, &format!("status {status} from {host}:{port}{path}"), send)
+        until(AGENT_TIMEOUT, &format!("status {status} from {host}:{port}{path}"), send)
     }
 
     fn until_closed(&self, port: u16) {
-        until(PATIENCE, "a closed port", || self.open(port).is_err().then_some(()));
+        until(AGENT_TIMEOUT, "a closed port", || self.open(port).is_err().then_some(()));
     }
 
     /// The body of a successful HTTPS request that trusts only `ca`.
@@ -84,7 +87,7 @@ impl Mesh {
     fn client(&self) -> (Mesh, TempDir) {
         let data = tempfile::tempdir().expect("a temporary directory");
         let settings = ["-hcl=connect { gateways = true }"];
-        let mut agent = Agent::start_member(data.path(), "c1", own_address(), &[self.agent.address], &settings);
+        let mut agent = Agent::start_member(data.path(), "c1", unique_address(), &[self.agent.address], &settings);
         agent.wait_for_line("Adding server");
         (Mesh { agent }, data)
     }

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use real::tools::{installed, succeeded};
+use real::tools::{expect_success, installed};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::ingress::ingress;
@@ -57,7 +57,7 @@ fn clients_cannot_use_up_the_file_descriptors_of_the_agent() {
     let (mut mesh, backend) = start(Some(256), "");
     let clients = flood(&mesh, 400, "GET /hang HTTP/1.1\r\nHost: any\r\n\r\n");
     mesh.agent.wait_for_line("gateways are rejecting clients");
-    until(PATIENCE, "the admitted requests", || (backend.count("GET /hang") >= 31).then_some(()));
+    until(AGENT_TIMEOUT, "the admitted requests", || (backend.count("GET /hang") >= 31).then_some(()));
     assert_eq!(request(mesh.agent.address, "PUT", "/v1/kv/key", b"value").status, 200);
     assert!(backend.count("GET /hang") <= 32);
 
@@ -72,9 +72,9 @@ fn connections_to_clients_and_services_have_tcp_keepalive() {
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
     for (end, port) in [("src", HTTP), ("dst", backend.port)] {
         let filter = format!("{end} {}:{port}", mesh.agent.address);
-        until(PATIENCE, &format!("a keepalive timer at {filter}"), || {
+        until(AGENT_TIMEOUT, &format!("a keepalive timer at {filter}"), || {
             let listed = installed("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
-            succeeded(listed).contains("timer:(keepalive").then_some(())
+            expect_success(listed).contains("timer:(keepalive").then_some(())
         });
     }
 }

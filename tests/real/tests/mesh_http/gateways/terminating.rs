@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use real::servers::ours;
+use real::servers::mock_server;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -38,7 +38,7 @@ fn linked_services_are_reached_under_their_own_intentions() {
     client.gateway("terminating-gateway", TLS);
     mesh.caller(&[mesh.upstream("billing", HTTP), mesh.upstream("mail", TCP)]);
     let until_listed =
-        |name: &str, expected: &str| until(PATIENCE, name, || (client.dig(name) == expected).then_some(()));
+        |name: &str, expected: &str| until(AGENT_TIMEOUT, name, || (client.dig(name) == expected).then_some(()));
     until_listed("billing.connect.consul", "");
 
     mesh.config(&terminating(json!([{"Name": "billing"}, {"Name": "*"}])));
@@ -46,12 +46,12 @@ fn linked_services_are_reached_under_their_own_intentions() {
     assert_eq!(instance(&mesh.until_status(HTTP, "any", "/", 200)), "billing");
     assert_eq!(instance(&mesh.until_status(TCP, "any", "/", 200)), "mail");
     // The wildcard also covers `api` until its sidecar is in the catalog.
-    until(PATIENCE, "the linked services", || (mesh.gateway_services() == ["billing:0", "mail:0"]).then_some(()));
+    until(AGENT_TIMEOUT, "the linked services", || (mesh.gateway_services() == ["billing:0", "mail:0"]).then_some(()));
     assert_eq!(get(address, "/v1/health/connect/mail")[0]["Service"]["Service"], "gw");
     until_listed("billing.connect.consul", &client.agent.address.to_string());
 
     register_external(&mesh, "billing", (address, backends[2].port).into());
-    until(PATIENCE, "the new instance", || {
+    until(AGENT_TIMEOUT, "the new instance", || {
         mesh.get_host(HTTP, "any", "/").ok().filter(|one| instance(one) == "billing-2")
     });
     mesh.config(
@@ -75,7 +75,7 @@ fn mutual_tls_service([chain, key]: &[String; 2], client: &str) -> SocketAddr {
     let config =
         ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(vec![certificate(chain)], key);
     let config = Arc::new(config.expect("the key belongs to the certificate"));
-    ours(move |stream| {
+    mock_server(move |stream| {
         let connection = ServerConnection::new(Arc::clone(&config)).expect("a valid configuration");
         let mut stream = StreamOwned::new(connection, stream);
         if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
@@ -102,9 +102,9 @@ fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
         mesh.config(&link("bank.test.pem", "bank.test"));
         mesh.until_status(HTTP, "any", "/", 200);
         mesh.config(&link(ca, sni));
-        until(PATIENCE, error, || {
+        until(AGENT_TIMEOUT, error, || {
             let status = mesh.get_host(HTTP, "any", "/").ok()?.status;
-            (status == 503 && mesh.agent.said().iter().any(|line| line.contains(error))).then_some(())
+            (status == 503 && mesh.agent.output_lines().iter().any(|line| line.contains(error))).then_some(())
         });
     }
 }
@@ -138,8 +138,8 @@ fn a_linked_service_cannot_be_the_api_of_the_gateways_agent() {
     mesh.config(&terminating(json!([{"Name": "billing"}])));
     mesh.caller(&[mesh.upstream("billing", HTTP)]);
 
-    until(PATIENCE, "a denied connection", || {
+    until(AGENT_TIMEOUT, "a denied connection", || {
         assert!(!mesh.get_host(HTTP, "any", "/v1/agent/self").is_ok_and(|response| response.status == 200));
-        mesh.agent.said().iter().any(|line| line.contains("belongs to the agent's API")).then_some(())
+        mesh.agent.output_lines().iter().any(|line| line.contains("belongs to the agent's API")).then_some(())
     });
 }

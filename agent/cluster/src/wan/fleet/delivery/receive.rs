@@ -17,7 +17,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::wan::exchange::{read_up_to, taken, write};
+use crate::wan::exchange::{read_up_to, split_message, write};
 use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::transfer;
 
@@ -43,7 +43,7 @@ impl Offer {
             write(&mut stream, &SiteRequest::Fetch(batch.chunks()), &[]).await?;
             read_up_to(&mut stream, batch.size() + 16).await
         };
-        match taken(&transfer(batch.size(), exchange).await?).map_err(io::Error::other)? {
+        match split_message(&transfer(batch.size(), exchange).await?).map_err(io::Error::other)? {
             (FetchReply::Chunks, data) => Ok(data),
             (FetchReply::Denied, _) => Err(io::Error::other("the hub no longer assigns this content to the site")),
             (FetchReply::Busy, _) => Err(io::Error::other("the hub is busy with other transfers")),
@@ -101,7 +101,7 @@ impl Fleet {
         write(&mut stream, &SiteRequest::Follow(Position::of(&bundle)), &[]).await?;
         loop {
             let message = read_up_to(&mut stream, UPDATE_BYTES_MAX).await?;
-            let (update, _) = taken::<Update>(&message).map_err(io::Error::other)?;
+            let (update, _) = split_message::<Update>(&message).map_err(io::Error::other)?;
             let inline = update.apply_to(&mut bundle).map_err(io::Error::other)?;
             let offer = Offer { hub: hub.to_owned(), bundle: bundle.clone(), inline, uplink: uplink.clone() };
             self.delivery.offer.send_replace(Some(Arc::new(offer)));

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::bundles::{BundleSource, SiteBundle};
 use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::transfer;
-use crate::wan::serving::ended;
+use crate::wan::serving::until_closed;
 
 /// The wait for a leader, or for buffer space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ impl Fleet {
             Box::pin(self.send_update(site, from, &mut sent, &mut stream)).await?;
             tokio::select! {
                 biased;
-                () = ended(&mut stream) => return Ok(()),
+                () = until_closed(&mut stream) => return Ok(()),
                 () = &mut changed => {}
             }
         }

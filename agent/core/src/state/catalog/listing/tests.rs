@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use crate::filter::Family;
-use crate::state::trial::{Trial, check, node, registration, service};
+use crate::state::trial::{StateHarness, check, node, registration, service};
 
 /// Hides one resource and records denials, like the authorizer of a request.
 struct Hiding {
@@ -33,8 +33,8 @@ fn rack(name: &str) -> BTreeMap<String, String> {
 }
 
 /// `web` passes on node `a` and warns on node `b`. Each node's name is also its rack and its instance's tag.
-fn catalog() -> Trial {
-    let mut trial = Trial::new();
+fn catalog() -> StateHarness {
+    let mut trial = StateHarness::new();
     for (name, status) in [("a", Status::Passing), ("b", Status::Warning)] {
         let web = Service { tags: vec![name.to_owned()].into(), ..service("web", "web") };
         let checks = vec![check("disk", "", Status::Passing), check("http", "web", status)];

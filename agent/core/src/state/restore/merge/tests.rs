@@ -2,16 +2,16 @@
 
 use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_ID, is_left_open};
-use crate::ca::enrollment::{found, readmit, revoke, trust_datacenter};
+use crate::ca::enrollment::{readmit, revoke, store_initial_ca, trust_datacenter};
 use crate::level::{RECOVERY, raise};
 use crate::state::tables::{DocumentOp, RestoreChunk};
-use crate::state::trial::Trial;
+use crate::state::trial::StateHarness;
 use crate::state::{Command, Reply, snapshot};
 
 #[test]
 fn a_replacement_adopts_the_ca_and_keeps_all_revocations() {
-    let lost = cluster(vec![found(ca("lost")), revoke("a"), site("dc2")]);
-    let mut new = cluster(vec![found(ca("new")), revoke("b"), site("dc3")]);
+    let lost = cluster(vec![store_initial_ca(ca("lost")), revoke("a"), site("dc2")]);
+    let mut new = cluster(vec![store_initial_ca(ca("new")), revoke("b"), site("dc3")]);
     for _ in 0..2 {
         restore(&mut new, &lost.state);
         assert!(new.state.authority() == Some(ca("lost")) && new.state.former_cas() == [ca("new")]);
@@ -22,7 +22,7 @@ fn a_replacement_adopts_the_ca_and_keeps_all_revocations() {
 
 #[test]
 fn a_cluster_keeps_its_own_newer_membership() {
-    for authority in [vec![found(ca("own"))], Vec::new()] {
+    for authority in [vec![store_initial_ca(ca("own"))], Vec::new()] {
         let mut own = cluster([authority, vec![revoke("a"), site("dc2")]].concat());
         let backup = own.state.clone();
         write(&mut own, vec![readmit("a"), revoke("b"), remove_site("dc2")]);
@@ -33,11 +33,11 @@ fn a_cluster_keeps_its_own_newer_membership() {
 
 #[test]
 fn the_newest_backup_of_the_lost_cluster_decides_in_any_order() {
-    let mut lost = cluster(vec![found(ca("lost")), site("dc2")]);
+    let mut lost = cluster(vec![store_initial_ca(ca("lost")), site("dc2")]);
     let older = lost.state.clone();
     write(&mut lost, vec![revoke("a"), remove_site("dc2"), site("dc3")]);
     for backups in [[&older, &lost.state], [&lost.state, &older]] {
-        let mut new = cluster(vec![found(ca("new")), revoke("b")]);
+        let mut new = cluster(vec![store_initial_ca(ca("new")), revoke("b")]);
         backups.into_iter().for_each(|backup| restore(&mut new, backup));
         assert!(new.state.is_revoked("a") && new.state.is_revoked("b"));
         assert_eq!(sites(&new), ["dc3"]);
@@ -77,18 +77,18 @@ fn a_backup_of_an_open_cluster_does_not_open_another() {
     assert!(is_left_open(&open.state) && !is_left_open(&new.state));
 }
 
-fn cluster(ops: Vec<DocumentOp>) -> Trial {
-    let mut trial = Trial::new();
+fn cluster(ops: Vec<DocumentOp>) -> StateHarness {
+    let mut trial = StateHarness::new();
     trial.apply(raise(&trial.state, RECOVERY));
     write(&mut trial, ops);
     trial
 }
 
-fn write(trial: &mut Trial, ops: Vec<DocumentOp>) {
+fn write(trial: &mut StateHarness, ops: Vec<DocumentOp>) {
     assert_eq!(trial.apply(Command::Documents(ops)), Reply::Bool(true));
 }
 
-fn restore(trial: &mut Trial, backup: &State) {
+fn restore(trial: &mut StateHarness, backup: &State) {
     let bytes = snapshot::encode(backup);
     let chunk = RestoreChunk { id: trial.index.into(), size: bytes.len() as u64, offset: 0, bytes: bytes.into() };
     assert_eq!(trial.apply(Command::Recover(chunk)), Reply::Done);
@@ -110,6 +110,6 @@ fn remove_site(name: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Authority, id: format!("site/{name}"), cas: None }
 }
 
-fn sites(trial: &Trial) -> Vec<String> {
+fn sites(trial: &StateHarness) -> Vec<String> {
     trial.state.datacenter_cas().into_keys().collect()
 }

@@ -37,7 +37,7 @@ async fn reports_are_cleaned_throttled_and_limited() {
     assert_eq!(*fleet.report("shop").unwrap().report, expected);
 
     let respond = async {
-        let request = taken(&read(&mut stream).await.unwrap()).unwrap().0;
+        let request = split_message(&read(&mut stream).await.unwrap()).unwrap().0;
         send(&mut stream, request, &expected, &empty).await;
     };
     assert_eq!(tokio::join!(fleet.refresh_report("shop"), respond).0, Ok(Arc::new(empty.clone())));

@@ -13,7 +13,7 @@ use agent_core::plugin::oci::Reference;
 use agent_wasm::COMPONENT_BYTES_MAX;
 
 use super::package::{KEY_FLAG, Package, SIG_FLAG, TARGET_FLAG};
-use super::{block_on, only_word, read};
+use super::{block_on, read, single_argument};
 use registry::{Credentials, Options, Registry};
 
 const CA_FILE_FLAG: FlagSpec =
@@ -70,7 +70,7 @@ pub fn publish(run: &mut Invocation) -> Result<(), Failure> {
 
 /// `plugin pull`.
 pub fn pull(run: &mut Invocation) -> Result<(), Failure> {
-    let reference = Reference::parse(&only_word(run, "REFERENCE")?).map_err(Failure::new)?;
+    let reference = Reference::parse(&single_argument(run, "REFERENCE")?).map_err(Failure::new)?;
     let options = options(run, "pull")?;
     let package = block_on(async {
         let mut registry = Registry::new(&reference, options).await?;
