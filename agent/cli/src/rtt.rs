@@ -1,7 +1,7 @@
 //! `rtt`: estimates the round-trip time between two members.
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::coordinate::{Coordinate, DIMENSIONS};
+use agent_gossip::coordinate::{Coordinate, DIMENSIONS};
 use serde_json::Value;
 
 use super::client::Call;

@@ -11,7 +11,7 @@
 //! | Queries | [`filter`], [`query`], [`dns`], [`overview`], [`history`] |
 //! | Local agent | [`local`], [`health`], [`container`], [`discovery`], [`plugin`] |
 //! | Small hosts | [`pressure`], [`disk_space`], [`shortage`], [`crash_guard`] |
-//! | Cluster | [`gossip`], [`coordinate`], [`leader`], [`client`], [`level`], [`alert`] |
+//! | Cluster | [`leader`], [`client`], [`level`], [`alert`] |
 //! | Security | [`acl`], [`ca`], [`origin`], [`secret`] |
 //! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`] |
 //! | Migration | [`consul_snapshot`] |
@@ -38,7 +38,7 @@
 //!   host, waking the process costs several times as much as a short check.
 //! - Servers compute the web UI's summaries ([`overview`]), because they have the check history. For 300 nodes, each update
 //!   is 49 KB instead of 0.8 MB.
-//! - LAN gossip has its own SWIM implementation; [`gossip`] gives the reasons.
+//! - LAN gossip has its own SWIM implementation: [`agent_gossip`] gives the reasons.
 
 pub mod acl;
 pub mod alert;
@@ -48,7 +48,6 @@ pub mod ca;
 pub mod client;
 pub mod consul_snapshot;
 pub mod container;
-pub mod coordinate;
 pub mod crash_guard;
 pub mod discovery;
 pub mod disk_space;
@@ -56,7 +55,6 @@ pub mod dns;
 pub mod doctor;
 pub mod filter;
 pub mod fleet;
-pub mod gossip;
 pub mod health;
 pub mod history;
 pub mod host_address;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_api::definition::{Fields, Source};
-use agent_core::coordinate::{Coordinate, DIMENSIONS};
-use agent_core::gossip::Gossip;
 use agent_core::state::tables::fold;
+use agent_gossip::Gossip;
+use agent_gossip::coordinate::{Coordinate, DIMENSIONS};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::request_body;
 use agent_http::message::response::names;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use agent_cluster::gossip::ReceivedEvents;
 use agent_compat::go::{self, error_list};
-use agent_core::gossip::config::EVENT_BYTES_DEFAULT;
-use agent_core::gossip::user_event::index_of;
-use agent_core::gossip::{BoundedEvent, UserEvent};
+use agent_gossip::config::EVENT_BYTES_DEFAULT;
+use agent_gossip::user_event::index_of;
+use agent_gossip::{BoundedEvent, UserEvent};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use agent_cluster::wan::{Fleet, LinkView};
 use agent_core::fleet::report::SiteState;
-use agent_core::gossip::{Counters, Stats};
 use agent_core::leader::autopilot::Report;
 use agent_core::state::State;
 use agent_core::state::tables::UnixMs;
+use agent_gossip::{Counters, Stats};
 use agent_local::plugin::{PluginMetric, Plugins};
 use agent_raft::consensus;
 use agent_runtime::telemetry::exposition::{Gauge, Labels};

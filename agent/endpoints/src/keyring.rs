@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use agent_cluster::gossip::{decode_key, encode_key};
 use agent_compat::go;
-use agent_core::gossip::{Key, KeyOperation, KeyReport};
+use agent_gossip::{Key, KeyOperation, KeyReport};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::first_value;
 use agent_http::message::{ApiError, Request, Response};

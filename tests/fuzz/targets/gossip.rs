@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::gossip::{Config, DATAGRAM_BYTES_MAX, Gossip, Input, NodeId, Output, RequestId, Status, Ticket};
+use agent_gossip::{Config, DATAGRAM_BYTES_MAX, Gossip, Input, NodeId, Output, RequestId, Status, Ticket};
 use libfuzzer_sys::fuzz_target;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::gossip::{Config, Counters, Event, Gossip, Input, Key, KeyOperation, KeyRing, Status, Ticket, Timing};
+use agent_gossip::{Config, Counters, Event, Gossip, Input, Key, KeyOperation, KeyRing, Status, Ticket, Timing};
 use sim::gossip::world::{address, config, tagged};
 use sim::gossip::{NetworkConditions, World};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_compat::go::escape_path;
-use agent_core::gossip::user_event::index_of;
+use agent_gossip::user_event::index_of;
 use serde_json::Value;
 
 use super::Fields;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::go;
-use agent_core::gossip::{Key, KeyRing};
+use agent_gossip::{Key, KeyRing};
 use agent_runtime::mirrored;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use agent_compat::go::error_list;
-use agent_core::gossip::{BoundedEvent, Gossip, KeyOperation, KeyReport, Member, Tags};
+use agent_gossip::{BoundedEvent, Gossip, KeyOperation, KeyReport, Member, Tags};
 use agent_http::message::ApiError;
 use agent_runtime::env::Network;
 use tokio::sync::{mpsc, oneshot};

@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use agent_compat::go;
-use agent_core::gossip::user_event::RECENT_MAX;
-use agent_core::gossip::{BoundedEvent, UserEvent};
 use agent_core::local::LocalView;
+use agent_gossip::user_event::RECENT_MAX;
+use agent_gossip::{BoundedEvent, UserEvent};
 
 /// The latest user events that apply to this agent.
 #[derive(Clone, Debug, Default)]
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn the_event_index_matches_consuls() {
         let id = uuid::Uuid::parse_str("20df50c3-4fcd-471d-5fe5-55ea84af4abb").expect("a UUID");
-        assert_eq!(agent_core::gossip::user_event::index_of(id.as_u128()), 9_167_645_668_530_064_806);
+        assert_eq!(agent_gossip::user_event::index_of(id.as_u128()), 9_167_645_668_530_064_806);
     }
 
     #[test]
@@ -105,10 +105,7 @@ mod tests {
     #[test]
     fn only_the_latest_events_are_retained() {
         let event = |id| {
-            Arc::new(UserEvent {
-                time: agent_core::gossip::LamportTime(1),
-                fired: BoundedEvent { id, ..fired("", "") },
-            })
+            Arc::new(UserEvent { time: agent_gossip::LamportTime(1), fired: BoundedEvent { id, ..fired("", "") } })
         };
         let heard = (0..300).fold(ReceivedEvents::default(), |heard, id| heard.with(event(id)));
         assert_eq!((heard.version, heard.events.len(), heard.events[0].fired.id), (300, RECENT_MAX, 44));

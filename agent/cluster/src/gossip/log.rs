@@ -2,7 +2,7 @@
 //!
 //! Membership changes use Consul's wording, which operators search for. Rejected input is logged as a warning.
 
-use agent_core::gossip::{Event, Member, Note};
+use agent_gossip::{Event, Member, Note};
 
 /// Logs an event.
 pub(super) fn event(event: &Event) {

@@ -7,7 +7,7 @@
 //!  time ──────────────────┘            └─> the log (log.rs)
 //! ```
 //!
-//! All protocol rules are in [`agent_core::gossip`]. Network input is bounded in count, size and time.
+//! All protocol rules are in [`agent_gossip`]. Network input is bounded in count, size and time.
 
 mod addresses;
 mod files;
@@ -28,8 +28,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_core::gossip::{Gossip, KeyRing};
 use agent_core::local::LocalView;
+use agent_gossip::{Gossip, KeyRing};
 use agent_runtime::env::{Datagrams, Env, ListenAddress, Listener};
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use agent_core::auto_join::{Provider, provider_name};
 use agent_core::backoff::Backoff;
-use agent_core::gossip::{Member, Status};
 use agent_core::leader::reconcile::Presence;
+use agent_gossip::{Member, Status};
 use agent_runtime::env::BoxFuture;
 
 use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
@@ -165,8 +165,8 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::sync::{Arc, Mutex};
 
-    use agent_core::gossip::{NodeId, Profile, Tags};
     use agent_core::local::LocalView;
+    use agent_gossip::{NodeId, Profile, Tags};
     use tokio::sync::watch;
     use tokio::task::JoinSet;
 

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 
 use agent_core::API_VERSION;
 use agent_core::ca::invitation::{SERVERS_MAX, ServerEndpoint};
-use agent_core::gossip::{Member, Status};
 use agent_core::leader::autopilot::{CLUSTER_TAG, Candidate, GossipServer};
 use agent_core::leader::reconcile::{self, Presence, ServerTags};
 use agent_core::level::{self, LEVEL_TAG, Level, WANTS_TAG};
+use agent_gossip::{Member, Status};
 
 use crate::gossip::Roster;
 
@@ -126,7 +126,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    use agent_core::gossip::{NodeId, Profile, Status, Tags};
+    use agent_gossip::{NodeId, Profile, Status, Tags};
 
     use super::*;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
 use agent_core::API_VERSION;
-use agent_core::gossip::config::RECONNECT_TIMEOUT;
-use agent_core::gossip::{self, Key, KeyRing, NodeId, Tags, Timing};
 use agent_core::leader::autopilot::CLUSTER_TAG;
 use agent_core::level::{LEVEL_TAG, Level, WANTS_TAG};
+use agent_gossip::config::RECONNECT_TIMEOUT;
+use agent_gossip::{self as gossip, Key, KeyRing, NodeId, Tags, Timing};
 
 use super::files::Files;
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use agent_compat::go;
-use agent_core::gossip::{ANSWER_BYTES_MAX, FRAME_HEADER_BYTES, frame_length};
+use agent_gossip::{ANSWER_BYTES_MAX, FRAME_HEADER_BYTES, frame_length};
 use agent_runtime::env::{Env, Listener, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};

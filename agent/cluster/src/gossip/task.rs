@@ -7,9 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use agent_core::gossip::{
-    DATAGRAM_BYTES_MAX, Event, Gossip, Input, KeyReport, KeyRing, Output, RequestId, StreamId, Ticket,
-};
+use agent_gossip::{DATAGRAM_BYTES_MAX, Event, Gossip, Input, KeyReport, KeyRing, Output, RequestId, StreamId, Ticket};
 use agent_runtime::env::{Datagrams, Env};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;

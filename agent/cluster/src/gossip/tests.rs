@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use agent_core::gossip::{Key, KeyOperation, Status};
+use agent_gossip::{Key, KeyOperation, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

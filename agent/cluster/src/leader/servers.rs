@@ -11,10 +11,10 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use agent_core::gossip::Tags;
 use agent_core::leader::autopilot::{self, Autopilot, GossipServer, Step, View};
 use agent_core::state::Command;
 use agent_core::store::Store;
+use agent_gossip::Tags;
 use agent_raft::{Change, Consensus, Server};
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics, Timer};

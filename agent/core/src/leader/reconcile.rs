@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::gossip;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::command::{Command, Register};
 use crate::state::tables::{Check, Node, Service, State, Status, fold};
+use agent_gossip as gossip;
 
 /// The ID and name of the service that every server is registered as.
 pub const SERVER_SERVICE: &str = "consul";

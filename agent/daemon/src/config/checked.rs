@@ -12,11 +12,11 @@ use agent_compat::cidr::Cidr;
 use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::ca::invitation::Invitation;
 use agent_core::dns::DnsConfig;
-use agent_core::gossip::{Key, Timing};
 use agent_core::plugin::signature::PublicKey;
 use agent_core::replication::keys::Rule;
 use agent_core::state::tables::AutopilotConfig;
 use agent_dns::EncryptedAddresses;
+use agent_gossip::{Key, Timing};
 use agent_runtime::env::ListenAddress;
 use serde_json::Value;
 

@@ -9,8 +9,8 @@ use agent_compat::duration;
 use agent_compat::go::error_list;
 use agent_core::auto_join::{Provider, provider_name};
 use agent_core::ca::invitation::{self, Invitation};
-use agent_core::gossip::Timing;
-use agent_core::gossip::config::RECONNECT_TIMEOUT;
+use agent_gossip::Timing;
+use agent_gossip::config::RECONNECT_TIMEOUT;
 use agent_runtime::interfaces::Interface;
 use agent_runtime::sockaddr;
 

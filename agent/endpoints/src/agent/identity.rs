@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use agent_core::API_VERSION;
-use agent_core::gossip::Stats as PoolStats;
 use agent_core::health::spec::CheckKind;
+use agent_gossip::Stats as PoolStats;
 use agent_http::message::authorize::Access;
 use agent_http::message::{ApiError, Request, Response};
 use agent_raft::Consensus;

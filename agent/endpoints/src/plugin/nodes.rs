@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::gossip::{Member, Status};
 use agent_core::level::{self, LEVEL_TAG, Level};
 use agent_core::plugin::report::{Node, NodeState, PluginStatus, Report, Reports};
+use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};

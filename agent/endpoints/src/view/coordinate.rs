@@ -1,6 +1,6 @@
 //! The JSON view of network coordinates.
 
-use agent_core::coordinate::{Coordinate, DIMENSIONS};
+use agent_gossip::coordinate::{Coordinate, DIMENSIONS};
 use serde::Serialize;
 
 /// A coordinate in the format of `/v1/coordinate/nodes`. All numbers are in seconds, except `error`.

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use agent_core::gossip::{self, Member};
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
+use agent_gossip::{self as gossip, Member};
 use serde::Serialize;
 
 /// A member in the format of `/v1/agent/members`.

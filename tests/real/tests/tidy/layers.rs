@@ -32,7 +32,7 @@ fn assert_independent(crates: &[&str], banned: &[&str]) {
 
 #[test]
 fn the_rules_need_no_runtime() {
-    assert_independent(&["compat", "render", "core"], &["tokio", "hyper", "redb", "openraft", "wasmtime"]);
+    assert_independent(&["compat", "render", "gossip", "core"], &["tokio", "hyper", "redb", "openraft", "wasmtime"]);
 }
 
 #[test]

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_core::gossip;
 use agent_core::state::State;
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::Status;
+use agent_gossip as gossip;
 
 use super::World;
 use super::clients::STATUS;

@@ -1,7 +1,7 @@
 //! A discrete-event simulation of a large gossip pool.
 //!
 //! There is no runtime and there are no tasks. One event queue, ordered by virtual time, steps
-//! `agent_core::gossip::Gossip`. [`weather`] models the network and slow hosts, and [`world`] delivers the messages.
+//! `agent_gossip::Gossip`. [`weather`] models the network and slow hosts, and [`world`] delivers the messages.
 //! The same seed gives the same digest.
 
 pub mod weather;

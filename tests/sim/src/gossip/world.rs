@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::gossip::{
+use agent_gossip::{
     ANSWER_BYTES_MAX, Config, Event, FRAME_HEADER_BYTES, Gossip, Input, NodeId, Note, Output, Profile, RequestId,
     Status, StreamId, Tags, frame_length,
 };

@@ -12,12 +12,12 @@ use agent_core::fleet::report::{
     NodeMessage, NodeState, NodeStatuses, Pacer, Report, ReportUpdate, SiteFacts, Step, build,
 };
 use agent_core::fleet::wire::SiteRequest;
-use agent_core::gossip::{Member, Status};
 use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS};
 use agent_core::state::State;
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::{Collection, Status as CheckStatus, fold};
 use agent_core::watch::Topic;
+use agent_gossip::{Member, Status};
 use agent_uplink::Uplink;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::ca::identity::{Name, Principal};
-use crate::gossip::NAME_BYTES_MAX;
+use agent_gossip::NAME_BYTES_MAX;
 
 /// The most alternative names in a certificate.
 const NAMES_MAX: usize = 32;

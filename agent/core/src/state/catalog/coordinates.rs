@@ -6,8 +6,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::Node;
-use crate::coordinate::Coordinate;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, State, UnixMs, fold};
+use agent_gossip::coordinate::Coordinate;
 
 /// The prefix of the document IDs, which end in the folded node name.
 const PREFIX: &str = "coordinate/";

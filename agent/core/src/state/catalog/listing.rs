@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use super::{CheckState, HealthInstance, Instance, tagged};
 use crate::acl::{Access, Authorize, Resource};
-use crate::coordinate::Coordinate;
 use crate::filter::{Filter, HealthRow, InstanceRow, NodeRow};
 use crate::state::QueryResult;
 use crate::state::tables::{Check, Index, Node, Service, State, Status};
+use agent_gossip::coordinate::Coordinate;
 
 /// The selection criteria and permissions of one request.
 pub struct Listing<'a> {

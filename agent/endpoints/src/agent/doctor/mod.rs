@@ -7,7 +7,8 @@ mod local;
 mod servers;
 
 use agent_core::doctor::{Facts, Failure, Federation, Gossip, diagnose};
-use agent_core::{gossip, wan};
+use agent_core::wan;
+use agent_gossip as gossip;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 

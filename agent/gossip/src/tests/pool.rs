@@ -8,7 +8,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::super::*;
-use crate::Instant;
+use agent_compat::time::Instant;
 
 const LATENCY: Duration = Duration::from_millis(1);
 

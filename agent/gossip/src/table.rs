@@ -11,8 +11,8 @@ use rand::{Rng, RngExt};
 use super::lamport::LamportTime;
 use super::member::{Member, NodeId, Profile, Status};
 use super::suspicion::Suspicion;
-use crate::Instant;
 use crate::coordinate::Coordinate;
+use agent_compat::time::Instant;
 
 /// The index of an entry. It is reused after the entry is removed.
 pub(super) type Slot = u32;
@@ -301,7 +301,7 @@ mod tests {
     use rand::rngs::StdRng;
 
     use super::*;
-    use crate::gossip::member::Tags;
+    use crate::member::Tags;
 
     fn entry(number: u128) -> Entry {
         let (name, address) = (format!("m{number}").into(), ([127, 0, 0, 1], 8301).into());

@@ -15,8 +15,8 @@ use super::machine::Gossip;
 use super::table::{Entry, Slot, State};
 use super::timers::Timer;
 use super::wire::{Message, Request};
-use crate::Instant;
 use crate::coordinate::Coordinate;
+use agent_compat::time::Instant;
 
 /// The maximum number of concurrent indirect probes on behalf of other members.
 const RELAYS_MAX: usize = 1024;

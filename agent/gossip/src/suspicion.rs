@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Instant;
+use agent_compat::time::Instant;
 
 /// A suspicion of one member at one incarnation.
 #[derive(Clone, Debug)]

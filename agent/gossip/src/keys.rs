@@ -15,7 +15,7 @@ use super::machine::Gossip;
 use super::queue::Subject;
 use super::timers::Timer;
 use super::wire::{KeyQuery, KeyResponse, Message};
-use crate::Instant;
+use agent_compat::time::Instant;
 
 /// The maximum number of local queries in flight.
 const PENDING_QUERIES_MAX: usize = 16;

@@ -17,7 +17,7 @@ use super::queue::Subject;
 use super::table::{Entry, ME, Slot, State};
 use super::timers::Timer;
 use super::wire::{KnownState, Message, Request};
-use crate::Instant;
+use agent_compat::time::Instant;
 
 /// The maximum number of intents stored for unknown members, and separately for pruned members.
 const INTENTS_MAX: usize = 1024;

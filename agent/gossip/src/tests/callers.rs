@@ -8,7 +8,7 @@ use super::super::wire::{KeyQuery, KeyResponse, Message, Request, Snapshot};
 use super::super::*;
 use super::pool::{Pool, address, config};
 
-const TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
+const TABLE: &str = include_str!("../../../../tests/cases/ports.txt");
 
 /// The pool and the gossip keys of each column: none, client, server, other datacenter, peer.
 const CALLERS: [(&str, &[u8]); 5] =

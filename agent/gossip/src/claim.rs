@@ -15,7 +15,7 @@ use super::membership::Conflict;
 use super::table::{Slot, State};
 use super::timers::Timer;
 use super::wire::{Message, Request, Snapshot};
-use crate::Instant;
+use agent_compat::time::Instant;
 
 /// The maximum number of claims being checked at a time.
 const CLAIMS_MAX: usize = 64;

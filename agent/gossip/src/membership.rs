@@ -15,7 +15,7 @@ use super::suspicion::Suspicion;
 use super::table::{Entry, ME, Slot, State};
 use super::timers::Timer;
 use super::wire::{MEMBERS_MAX, Message};
-use crate::Instant;
+use agent_compat::time::Instant;
 
 /// The maximum amount by which one message may advance an incarnation: about a century in milliseconds. A larger jump
 /// could leave a member no higher number to refute with.

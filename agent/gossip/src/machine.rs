@@ -30,8 +30,8 @@ use super::table::{Entry, Slot, State, Table};
 use super::timers::{Timer, Timers};
 use super::user_event::{BoundedEvent, UserEvent, UserEvents};
 use super::wire::{self, Message, Request, StreamResponse};
-use crate::Instant;
 use crate::coordinate::{Coordinate, CoordinateTracker};
+use agent_compat::time::Instant;
 
 /// The maximum number of notes remembered for deduplication; further ones are dropped. Packet notes have a separate
 /// quota, so that outsiders cannot crowd out notes about members.

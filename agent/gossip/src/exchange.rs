@@ -18,7 +18,7 @@ use super::queue::Subject;
 use super::table::{Entry, ME, State};
 use super::timers::Timer;
 use super::wire::{KnownState, MemberRecord, Message, Request, Snapshot, StreamResponse};
-use crate::Instant;
+use agent_compat::time::Instant;
 
 /// The maximum number of addresses tried by one join.
 const JOIN_ADDRESSES_MAX: usize = 64;

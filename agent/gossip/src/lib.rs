@@ -30,13 +30,14 @@
 //!
 //! # Why not the foca crate
 //!
-//! foca runs the WAN pool ([`crate::wan`]), where each message has its own stream. LAN gossip uses datagrams. At 20%
+//! foca runs the WAN pool (`agent_core::wan`), where each message has its own stream. LAN gossip uses datagrams. At 20%
 //! packet loss, foca marked a live member as failed within a minute in 56 of 200 three-member pools; this
 //! implementation did so in none. foca's suspicions do not name the accuser, so it cannot count independent
 //! confirmations. Its probes have no nacks, which tell a member that it is slow itself. It also scans the whole member
 //! list for every packet.
 
 pub mod config;
+pub mod coordinate;
 pub mod counters;
 pub mod envelope;
 pub mod input;

@@ -157,7 +157,7 @@ mod tests {
     use rand::rngs::StdRng;
 
     use super::*;
-    use crate::gossip::keyring::Key;
+    use crate::keyring::Key;
 
     fn rng() -> StdRng {
         StdRng::seed_from_u64(1)
