@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent_core::digest::Digest;
 use agent_core::peering::{Admission, AdmissionError, PEERING_DISABLED, Peer, PeerHandshake, PeerInfo, Token, put};
-use agent_core::plugin::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::document::Content;
 use agent_core::state::tables::Index;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 
 /// How many crashes a subject must be involved in. One can be a coincidence.
 const CRASHES_MIN: u32 = 2;

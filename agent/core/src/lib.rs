@@ -8,13 +8,14 @@
 //!
 //! | Area | Modules |
 //! |---|---|
-//! | Queries | [`filter`], [`query`], [`dns`], [`overview`], [`history`] |
+//! | Queries | [`filter`], [`query`], [`dns`], [`overview`], [`history`], [`subscription`] |
 //! | Local agent | [`local`], [`health`], [`container`], [`discovery`], [`plugin`] |
 //! | Small hosts | [`pressure`], [`disk_space`], [`shortage`], [`crash_guard`] |
-//! | Cluster | [`leader`], [`client`], [`level`], [`alert`] |
+//! | Cluster | [`leader`], [`client`], [`level`], [`alert`], [`auto_join`], [`doctor`] |
 //! | Security | [`acl`], [`ca`], [`origin`], [`secret`] |
-//! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`] |
+//! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`], [`fleet`] |
 //! | Migration | [`consul_snapshot`] |
+//! | Shared utilities | [`backoff`], [`digest`], [`token_bucket`], [`split_mix`], [`interpolation`], [`host_address`] |
 //!
 //! # Invariants
 //!
@@ -49,6 +50,7 @@ pub mod client;
 pub mod consul_snapshot;
 pub mod container;
 pub mod crash_guard;
+pub mod digest;
 pub mod discovery;
 pub mod disk_space;
 pub mod dns;

@@ -13,9 +13,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use agent_core::digest::Digest;
 use agent_core::dns::trim::SizeLimit;
 use agent_core::dns::{Answer, Code, Data, DnsConfig, Share, Shares, Unshared, View, shares};
-use agent_core::plugin::digest::Digest;
 use agent_core::split_mix::SplitMix64;
 use agent_core::state::State;
 use agent_core::state::tables::{Index, ServiceName};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use agent_cluster::acl::{AccessControl, TokenUse};
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError, RemoteQueryResult, Wan};
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::query::Query;
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 
 use agent_cluster::acl::{DENIED, TokenPermissions, UnknownToken};
 use agent_core::acl::resolve::topics;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::telemetry::Timer;

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use agent_core::crash_guard::{Record, Subject};
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;

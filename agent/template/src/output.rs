@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::telemetry::Level;
 use tokio::task::{JoinSet, spawn_blocking};

@@ -1,6 +1,6 @@
 //! Keeps templates that have crashed the agent from running; see [`agent_runtime::crash_guard`].
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_runtime::crash_guard::{self, Quarantine, Running};
 use tokio::time::Instant;
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use tokio::sync::watch;
 
 use super::product::RenderedOutput;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use agent_core::digest::Digest;
 use agent_core::health::spec::TlsOptions;
-use agent_core::plugin::digest::Digest;
 use agent_runtime::env::{Clock, Stream};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring};

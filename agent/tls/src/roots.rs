@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use agent_compat::go;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::state::tables::UnixMs;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::PemObject;

@@ -14,7 +14,7 @@
 #![allow(unsafe_code)]
 
 use crate::log::LogLevel;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use parking_lot::{Mutex, MutexGuard};
 #[cfg(feature = "compiler")]
 use ring::digest;

@@ -11,7 +11,7 @@ use crate::lookup::Lookup;
 use crate::plugin::Plugin;
 use crate::run::BACKOFF;
 use crate::state::{self, RunState};
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_runtime::crash_guard;
 use std::fmt;
 use std::path::PathBuf;

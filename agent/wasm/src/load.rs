@@ -8,7 +8,7 @@ use crate::host::{Host, Shared};
 use crate::run::{Run, RunParams, not_started, until_not_starved};
 use crate::state::RunState;
 use crate::{Failure, Grants, Limits, RunReport};
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use std::sync::Arc;
 use std::time::Duration;
 use wasmtime::Engine;

@@ -10,7 +10,7 @@ use crate::run::{Interruption, Run, RunParams, not_started, until_not_starved};
 use crate::{
     CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
 };
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::discovery::DiscoveredService;
 use agent_core::plugin::notification::Notification;
 use std::fmt;

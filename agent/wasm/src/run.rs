@@ -16,7 +16,7 @@ use crate::sockets::{ResolvedNames, SocketCount};
 use crate::state::RunState;
 use crate::{Grants, Limits, RunReport, Usage};
 use agent_core::backoff::Backoff;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_runtime::crash_guard;
 use std::collections::BTreeSet;
 use std::pin::Pin;

@@ -4,7 +4,7 @@
 
 use std::io::{self, BufReader, ErrorKind, Read, Take, Write};
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::state::restore::SIZE_BYTES_MAX;
 use agent_core::state::{State, snapshot};
 use flate2::bufread::MultiGzDecoder;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::invitation::Invitation;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_runtime::env::Env;
 use agent_tls::issue::NewKey;
 use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, PinnedError, connect_with_pinned_ca};

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use agent_api::Call;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::release;
 use agent_core::plugin::signature::{self, Signature};
 use agent_core::replication::keys::Rule;

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::state::tables::{Index, UnixMs};
 use agent_core::subscription::Subject;
 use agent_core::subscription::status::{Decision, Link, Query, Status};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter, trust_inviter};
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::wan::pool::Status;
 use agent_uplink::Uplink;
 use base64::Engine;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use agent_core::ca::enrollment::AdmissionError;
 use agent_core::ca::invitation::Invitation;
+use agent_core::digest::Digest;
 use agent_core::fleet::Exclusion;
-use agent_core::plugin::digest::Digest;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{Outcome, Server};
 use agent_tls::WanTls;

@@ -1,7 +1,7 @@
 //! Verifies a remote server's certificate and extracts its identity.
 
 use agent_core::ca::identity::{Name, Principal};
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_runtime::env::Clock;
 use agent_tls::WanTls;
 use agent_tls::sites::{verify_ignoring_dates, verify_with_ca};

@@ -9,7 +9,7 @@ use super::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
 use super::rights::{Default, Permissions};
 use super::rules::{Grant, Kind, Notation, Rule, parse};
 use super::templated::{NODE, SERVICE, rules_of};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{Collection, Index, UnixMs};
 use crate::watch::Topic;

@@ -17,8 +17,8 @@ pub use datacenters::{
 };
 pub use names::{AlternativeNames, check_node_name};
 
+use crate::digest::Digest;
 use crate::peering::PEER_PREFIX;
-use crate::plugin::digest::Digest;
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 
 /// The prefix of every invitation.
 pub const PREFIX: &str = "lictor-invitation:";

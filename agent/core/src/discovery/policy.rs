@@ -8,9 +8,9 @@ use agent_compat::cidr::Cidr;
 use agent_compat::go;
 
 use super::{CheckTemplate, id_prefix};
+use crate::digest::Digest;
 use crate::health::fields::{META_PAIRS_MAX, decode_meta, tag_own_address};
 use crate::local::ExternalSource;
-use crate::plugin::digest::Digest;
 use crate::plugin::discovery::DiscoveredService;
 use crate::state::tables::{Service, ServiceId};
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::registry::{Device, PendingDevice, Site, load_or_new, save};
 use super::wire::{Credential, Hello};
 use super::{Labels, PinnedCa, invitation};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, UnixMs};
 

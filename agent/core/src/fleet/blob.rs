@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 

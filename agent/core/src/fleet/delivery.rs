@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::blob::BlobRef;
 use super::desired::{Bundle, ItemKind, Items, RevisionId};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 
 /// The largest encoded [`Update`].
 pub const UPDATE_BYTES_MAX: usize = 16 << 20;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Labels, PinnedCa, check_labels, decode, encode, is_name_byte, load, store, unwritten};
 use crate::ca::enrollment::{INVITATION_RETENTION_MS, Record};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
 use crate::watch::Topic;

@@ -12,7 +12,7 @@ use super::{Labels, check_selector, is_name, is_name_byte, load, selects, store,
 use crate::acl::rules::{Grant, Kind, Notation, Rule, parse, validate};
 use crate::acl::{Permissions, ResolvedToken};
 use crate::ca::enrollment::Record;
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::State;
 use crate::state::plugin::KEY_PREFIX;
 use crate::state::tables::{Collection, DocumentOp, Index};

@@ -12,7 +12,7 @@ use super::admission::Rejection;
 use super::delivery::{ChunkId, Position};
 use crate::acl::rules::Rule;
 use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::tables::UnixMs;
 
 /// The server at one end of a connection, as it describes itself.

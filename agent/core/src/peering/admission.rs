@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use super::{Disconnect, Peer, PeerHandshake, PeerInfo, StoredPeering, put};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::DocumentOp;

@@ -1,8 +1,7 @@
-//! Plugin rules that need no WebAssembly runtime: config schemas, digests, signatures and version rollout.
+//! Plugin rules that need no WebAssembly runtime: config schemas, signatures and version rollout.
 //!
 //! `agent-wasm` runs plugins, and [`crate::state::plugin`] stores their files.
 
-pub mod digest;
 pub mod discovery;
 pub mod history;
 pub mod notification;

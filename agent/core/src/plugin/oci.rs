@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::digest::Digest;
+use crate::digest::Digest;
 
 /// The maximum length of a reference, in bytes.
 const REFERENCE_BYTES_MAX: usize = 512;

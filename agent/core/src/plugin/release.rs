@@ -16,8 +16,8 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::digest::Digest;
 use super::signature::{self, PublicKey, Signature, SignatureError, SigningKey};
+use crate::digest::Digest;
 use crate::state::plugin::{FILE_BYTES_MAX, NAME_BYTES_MAX, SUMMARY_BYTES_MAX, VERSION_BYTES_MAX};
 
 /// The first bytes of a release file. Running agents must read the releases of later versions, so this never changes.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::digest::Digest;
+use crate::digest::Digest;
 use crate::state::plugin::{PLUGINS_MAX, check_name};
 use crate::state::tables::UnixMs;
 

@@ -4,9 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::digest::Digest;
 use super::release::{Platform, Variant};
 use super::signature::{self, PublicKey, Signature, SignatureError};
+use crate::digest::Digest;
 
 /// The format version of [`SavedState`].
 const FORMAT: u32 = 1;

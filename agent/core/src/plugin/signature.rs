@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-use super::digest::Digest;
+use crate::digest::Digest;
 
 /// The domain separation prefix of the signed message.
 pub const DOMAIN: &[u8] = b"lictor plugin signature v1\0";

@@ -18,9 +18,9 @@ use super::tables::{
 };
 pub use super::txn::{CatalogVerb, TxnFailure, TxnOp, TxnResult};
 use super::{txn, write::Write};
+use crate::digest::Digest;
 use crate::history::Transition;
 use crate::level::{Level, RECOVERY, ROLLOUTS, SNAPSHOTS, TLS};
-use crate::plugin::digest::Digest;
 use crate::watch::Topic;
 
 /// The version byte in front of every stored command.

@@ -22,7 +22,7 @@ use super::command::{KvOp, KvWrite, Refusal};
 use super::invariants::{ensure, indexes_in_order};
 use super::tables::{Index, State};
 use super::write::Write;
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::plugin::signature::Signature;
 use crate::watch::Topic;
 

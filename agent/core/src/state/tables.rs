@@ -21,7 +21,7 @@ pub use super::plugin::{Plugin, PluginFile, PluginIndexes, PluginVersion};
 pub use super::restore::{RestoreChunk, RestoreDraft};
 pub use super::session::{Session, SessionBehavior, SessionId};
 use super::{autopilot, catalog, document, kv, plugin, session};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 
 /// The Raft log index of a change. Zero means "never", and is never returned by a query.
 pub type Index = u64;

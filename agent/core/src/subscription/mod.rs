@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Check, Index, Node, NodeName, Service, ServiceId, ServiceName, fold};
 

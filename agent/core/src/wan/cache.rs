@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::Instant;
 use crate::ca::renewal::CLOCK_SET_FROM_MS;
 use crate::client::last_seen::StaleCache;
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::tables::UnixMs;
 use schedule::{HOUR, Urgency, WriteSchedule};
 

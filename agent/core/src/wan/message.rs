@@ -11,7 +11,7 @@ use foca::{Header, Member, Message, State};
 use serde::{Deserialize, Serialize};
 
 use super::{Notice, Server};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 
 /// The largest gossip message, in bytes. Each has its own stream, so it need not fit a datagram.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 10;

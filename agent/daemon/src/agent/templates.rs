@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::template_state::TemplateStates;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_endpoints::own_api::OwnApi;
 use agent_runtime::sockaddr::host_addresses;
 use agent_runtime::telemetry::Level;

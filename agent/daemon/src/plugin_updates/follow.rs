@@ -7,8 +7,8 @@ mod start;
 
 use std::sync::Arc;
 
+use agent_core::digest::Digest;
 use agent_core::local;
-use agent_core::plugin::digest::Digest;
 use agent_core::plugin::rollout::{Input, Output, Rollout};
 use agent_core::plugin::saved::{Rejection, SavedState};
 use agent_local::plugin::{LoadFailure, Slot};

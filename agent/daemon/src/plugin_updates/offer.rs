@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::saved::{Artifact, Provenance, Trust, Version};
 use agent_local::plugin::settings::Origin;
 use agent_local::plugin::trust::signature_error_message;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use agent_api::BlockingQuery;
 use agent_core::backoff::Backoff;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::release::{self, MANIFEST_BYTES_MAX, Manifest, Platform, VariantError};
 use agent_core::plugin::saved::{Artifact, Provenance, Version};
 use agent_core::plugin::signature::SignatureError;

@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::saved::SavedState;
 use agent_local::plugin::settings::Origin;
 use agent_runtime::durable_file::{replace_secret, with_file_name};

@@ -6,8 +6,8 @@
 use std::io;
 use std::path::Path;
 
+use agent_core::digest::Digest;
 use agent_core::local::Definitions;
-use agent_core::plugin::digest::Digest;
 use agent_core::plugin::release::Platform;
 use agent_core::plugin::saved::{Provenance, Trust, Version};
 use agent_endpoints::plugin::fetch::PublishedPlugin;

@@ -22,7 +22,7 @@ mod token;
 
 use agent_core::acl::login::is_valid_bind_name;
 use agent_core::acl::record::{ANONYMOUS_ID, MANAGEMENT_ID, READ_ONLY_ID, Record, members};
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::state::tables::{Collection, DocumentOp, Index};
 use agent_core::state::{Command, QueryResult, Reply, State};
 use agent_core::watch::Topic;

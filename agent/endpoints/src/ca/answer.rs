@@ -12,7 +12,7 @@ use agent_cluster::gossip::encode_key;
 use agent_core::acl::{Access, Resource};
 use agent_core::ca::enrollment::{AlternativeNames, Refusal, check_node_name, invite, readmit};
 use agent_core::ca::identity::{Name, Principal};
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::state::document::Content;
 use agent_core::state::{Command, Reply, State};
 use agent_tls::issue::{Names, SigningCa};

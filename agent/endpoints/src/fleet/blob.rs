@@ -1,10 +1,10 @@
 //! Uploads and downloads the content of revisions. The rules are in [`agent_core::fleet::desired::store`].
 
 use agent_api::revision::{UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
+use agent_core::digest::Digest;
 use agent_core::fleet::blob::{BLOB_BYTES_MAX, BlobRef, CHUNK_BYTES, SealError};
 use agent_core::fleet::desired::limits::cost;
 use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
-use agent_core::plugin::digest::Digest;
 use agent_core::state::State;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};

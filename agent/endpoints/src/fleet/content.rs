@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use agent_api::definition::{self, Defaults, Source};
 use agent_core::acl::rules::{self, Notation};
+use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::check::check_nodes;
 use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, PolicyItem, Revision};
 use agent_core::fleet::is_name;
 use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::plugin::digest::Digest;
 use agent_core::plugin::release::{Release, store_name};
 use agent_core::plugin::signature::{self, PublicKey};
 use agent_local::plugin::settings::{self, Origin};

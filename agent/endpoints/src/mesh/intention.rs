@@ -1,11 +1,11 @@
 //! `/v1/connect/intentions`: the rules that allow or deny connections between services.
 
 use agent_api::definition::{Fields, Source};
+use agent_core::digest::Digest;
 use agent_core::filter::{Family, Filter};
 use agent_core::mesh::Entry;
 use agent_core::mesh::intention::{Intention, KIND, decide};
 use agent_core::mesh::namespaced::Namespaced;
-use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use agent_api::{BlockingQuery, Call, Client, Error, Request};
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::signature::{self, PublicKey, SignatureError};
 use agent_core::state::plugin::{CHUNK_BYTES, FILE_BYTES_MAX};
 use agent_core::state::tables::PluginVersion;

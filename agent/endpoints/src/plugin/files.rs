@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::durable_file::with_file_name;

@@ -12,7 +12,7 @@ pub mod view;
 
 use agent_cluster::leader::propose::propose;
 use agent_compat::go::parse_uint;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::signature;
 use agent_core::state::plugin::{self, CHUNK_BYTES};
 use agent_core::state::{Command, Refusal, Reply, State};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::report::{NodeState, PluginStatus};
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{ResolvedPlugin, VersionSelector};

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use agent_cluster::client::CachedResponse;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::state::tables::Index;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::Content;

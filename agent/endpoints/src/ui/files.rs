@@ -124,7 +124,7 @@ fn file(name: &str, bytes: impl Into<bytes::Bytes>) -> Response {
 mod tests {
     use std::fs;
 
-    use agent_core::plugin::digest::Digest;
+    use agent_core::digest::Digest;
     use serde_json::Value;
 
     use super::*;

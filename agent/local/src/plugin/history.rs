@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::history::{History, Measurements, Sample};
 use agent_wasm::{Metric, MetricKind};
 use parking_lot::Mutex;

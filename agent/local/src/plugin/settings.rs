@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use agent_api::definition::{DecodeError, Fields, Source, lacks_unit};
+use agent_core::digest::Digest;
 use agent_core::origin::{PluginAccess, Users};
-use agent_core::plugin::digest::Digest;
 use agent_core::state::plugin::check_name;
 pub use agent_wasm::Grants;
 use agent_wasm::{DirectoryGrant, Hosts, Limits, NetworkGrant, UrlGrant, environment, exact_path, multicast_group};

@@ -6,10 +6,10 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::digest::Digest;
 use agent_core::fleet::applied::plugin_store_name;
 use agent_core::health::spec::Outcome;
 use agent_core::plugin::Schema;
-use agent_core::plugin::digest::Digest;
 use agent_core::plugin::report::PluginStatus;
 use agent_core::secret::Redactor;
 use agent_core::secret::reference::resolve_config;

@@ -78,7 +78,7 @@ pub fn signature_error_message(distrust: &SignatureError) -> String {
 
 #[cfg(test)]
 mod tests {
-    use agent_core::plugin::digest::Digest;
+    use agent_core::digest::Digest;
     use agent_core::plugin::signature::SigningKey;
 
     use super::*;

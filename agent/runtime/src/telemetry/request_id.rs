@@ -13,7 +13,7 @@
 
 use std::fmt;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use tracing::field::Empty;
 use tracing::{Instrument, Level};
 

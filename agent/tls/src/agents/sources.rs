@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use rustls::client::Resumption;
 use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use parking_lot::Mutex;
 
 use super::Reply;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::wan::cache::{CacheKey, CacheValue, Protocol};
 use tokio::time::timeout;
 

@@ -1,7 +1,7 @@
 //! HTTP reads from another datacenter, with the cache as the fallback for `?stale`.
 
 use agent_api::Rejection;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::wan::cache::{CacheKey, CacheValue, Protocol};
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::response::names;

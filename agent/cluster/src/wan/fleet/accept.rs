@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::digest::Digest;
 use agent_core::fleet::admission::{Applicant, Decision, Rejection, decide};
 use agent_core::fleet::report::Presence;
 use agent_core::fleet::wire::{Hello, Verdict, Welcome};
 use agent_core::fleet::{PinnedCa, is_name};
-use agent_core::plugin::digest::Digest;
 use agent_core::wan::pool::Status;
 use agent_tls::WanTls;
 use agent_uplink::Uplink;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use agent_core::backoff::Backoff;
 use agent_core::ca::invitation::{Invitation, check_site_of};
+use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::dial::{HubSchedule, Outcome, other_port};
 use agent_core::fleet::hub::{self, Hub, Stage};
 use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
-use agent_core::plugin::digest::Digest;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_uplink::{HubDialOptions, Transport, Uplink};

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Record, Refusal, SITE_PREFIX, invite, text};
+use crate::digest::Digest;
 use crate::fleet::{Exclusion, registry};
-use crate::plugin::digest::Digest;
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 pub use definitions::{NamedDefinition, NodeDefinitions};
 
 use super::desired::{Bundle, Item, ItemKind, RevisionId};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::plugin::release;
 use crate::state::State;
 use crate::state::tables::{Collection, Index};

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::digest::Digest;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::report::{Problem, ProblemKind, Report};
-use crate::plugin::digest::Digest;
 
 /// A site with more problems is compared only by their number.
 const KNOWN_MAX: usize = 16;

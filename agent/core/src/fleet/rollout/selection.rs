@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::policy::Scope;
+use crate::digest::Digest;
 use crate::fleet::desired::{Revision, RevisionId};
 use crate::fleet::registry::Site;
 use crate::fleet::report::Report;
 use crate::fleet::selects;
-use crate::plugin::digest::Digest;
 
 /// What the hub knows about an admitted site.
 #[derive(Clone, Debug, Default)]

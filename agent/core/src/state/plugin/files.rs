@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{CHUNK_BYTES, FILE_BYTES_MAX, Plugin, PluginIndexes, PluginVersion, STORE_BYTES_MAX, UPLOADS_MAX};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::command::Refusal;
 use crate::state::tables::{Chunk, Index, Record, Restore, State};
 use crate::state::write::Write;

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::command::{Command, KvOp, KvWrite};
 use crate::state::plugin;
 use crate::state::properties::{self, Query, damage, index, no_change_is_missed, observe_result, one_of, read_damaged};

@@ -12,7 +12,7 @@ use crate::acl::enforcement::{UPGRADE_ID, is_bootstrapped};
 use crate::acl::record::ANONYMOUS_ID;
 use crate::alert::declarations::after_restore;
 use crate::ca::enrollment::{AUTHORITY_ID, AgentCa};
-use crate::plugin::digest::Digest;
+use crate::digest::Digest;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State};
 

@@ -10,9 +10,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use agent_api::template_state::TemplateState;
+use agent_core::digest::Digest;
 use agent_core::fleet::report::{NodeProgress, Problem, ProblemKind};
 use agent_core::local::{Input, LocalView, Source};
-use agent_core::plugin::digest::Digest;
 use agent_endpoints::Api;
 use agent_endpoints::fleet::restrictions::COMMAND_TIMEOUT_MAX;
 use agent_endpoints::own_api::OwnApi;

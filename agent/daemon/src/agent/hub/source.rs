@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use agent_api::{Call, Error};
 use agent_compat::go::escape_path;
+use agent_core::digest::Digest;
 use agent_core::fleet::applied::{self, NodeDefinitions};
-use agent_core::plugin::digest::Digest;
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::{Api, ServerApi};
 use agent_runtime::durable_file;

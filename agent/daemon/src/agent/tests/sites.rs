@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read, split_message, write};
 use agent_core::ca::invitation::Invitation;
+use agent_core::digest::Digest;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::delivery::{ChunkId, FetchReply, Position, Update};
 use agent_core::fleet::desired::{Assignment, Bundle, Item, ItemKind, Revision, Tier};
 use agent_core::fleet::wire::{Call, Caller, Credential, Hello, Operation, ServerInfo, SiteRequest, Verdict};
-use agent_core::plugin::digest::Digest;
 use agent_http::message::Request;
 use agent_tls::AgentTlsSettings;
 use agent_tls::test_files::Files;

@@ -7,7 +7,7 @@ use std::path::Path;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::release::{PORTABLE, Release};
 use agent_core::plugin::signature::{Signature, SigningKey};
 use agent_local::plugin::trust::sig_file;

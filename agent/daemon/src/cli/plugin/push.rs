@@ -4,7 +4,7 @@
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::goflag::FlagSpec;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::release::{Release, store_name};
 use agent_core::plugin::signature::SigningKey;
 use agent_core::state::plugin::{VERSIONS_MAX, check_name};

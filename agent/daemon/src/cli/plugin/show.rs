@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use agent_cli::client::{Call, Client};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::table;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::release::{MANIFEST_BYTES_MAX, Manifest, store_name};
 use agent_core::plugin::report::NodeState;
 use agent_core::state::plugin::check_name;

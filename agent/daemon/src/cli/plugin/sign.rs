@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::release::Release;
 use agent_core::plugin::signature::{self, SignatureError, SigningKey};
 use agent_local::plugin::trust::{key_text, parse_key, sig_file, signature_error_message};

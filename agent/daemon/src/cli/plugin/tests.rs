@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 
 /// Runs a command and returns its exit code, stdout and stderr.
 fn run(line: &[&str]) -> (u8, String, String) {

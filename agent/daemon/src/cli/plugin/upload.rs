@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_api::{Error, RawResponse};
 use agent_cli::client::{Call, Client};
 use agent_cli::command::Invocation;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::CHUNK_BYTES;
 use agent_endpoints::plugin::fetch::PublishedPlugin;

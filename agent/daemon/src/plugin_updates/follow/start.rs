@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::rollout::Rollout;
 use agent_core::plugin::saved::{SavedState, Version};
 use agent_local::plugin::Slot;

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::ca::invitation::Invitation;
+use agent_core::digest::Digest;
 use agent_core::fleet::desired::Bundle;
 use agent_core::fleet::dial::{HubSchedule, Outcome};
 use agent_core::fleet::wire::{Credential, Hello, ServerInfo, Verdict};
-use agent_core::plugin::digest::Digest;
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
 use agent_tls::issue::{Names, SigningCa, Validity, create_ca};

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 
+use agent_core::digest::Digest;
 use agent_core::fleet::delivery::{Position, Update};
 use agent_core::fleet::desired::{Bundle, Revision, RevisionId};
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::rollout::Targets;
-use agent_core::plugin::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 use bytes::Bytes;

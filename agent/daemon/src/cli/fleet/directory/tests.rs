@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
+use agent_core::digest::Digest;
 use agent_core::fleet::Labels;
-use agent_core::plugin::digest::Digest;
 use agent_core::plugin::release::Release;
 use agent_core::plugin::signature::SigningKey;
 use agent_endpoints::fleet::content::check_revision;

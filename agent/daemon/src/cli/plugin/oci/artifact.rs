@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::release::Release;
 use agent_local::plugin::trust::{parse_sig_file, sig_file};
 use agent_wasm::COMPONENT_BYTES_MAX;

@@ -8,7 +8,7 @@ mod registry;
 
 use agent_cli::command::{Failure, Invocation, too_many};
 use agent_compat::goflag::FlagSpec;
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::oci::Reference;
 use agent_wasm::COMPONENT_BYTES_MAX;
 

@@ -2,7 +2,7 @@
 //!
 //! Credentials go only to the registry and to the token service that the registry itself names.
 
-use agent_core::plugin::digest::Digest;
+use agent_core::digest::Digest;
 use agent_core::plugin::oci::{Challenge, Reference};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
