@@ -7,8 +7,8 @@ use agent_core::ca::invitation::{Invitation, PREFIX, ServerEndpoint};
 
 use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, text};
-use super::site::{FORMAT, argument, labels_of, print, request, show_labels};
 use super::table::columns;
+use crate::fleet::site::{FORMAT, argument, labels_of, print, request, show_labels};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[

@@ -19,6 +19,7 @@ mod confd;
 mod debug;
 mod doctor;
 mod event;
+pub mod fleet;
 mod force_leave;
 mod import_consul;
 mod info;
@@ -41,11 +42,8 @@ mod ordered;
 mod process_tree;
 mod progress;
 mod reload;
-pub mod rollout;
 mod rtt;
 mod signals;
-mod site;
-mod site_status;
 mod snapshot;
 pub mod table;
 mod template;
@@ -90,10 +88,10 @@ const FAMILIES: &[&[Command]] = &[
     operator::raft::COMMANDS,
     operator::usage::COMMANDS,
     reload::COMMANDS,
-    rollout::COMMANDS,
+    fleet::rollout::COMMANDS,
     rtt::COMMANDS,
-    site::COMMANDS,
-    site_status::COMMANDS,
+    fleet::site::COMMANDS,
+    fleet::site_status::COMMANDS,
     snapshot::COMMANDS,
     template::COMMANDS,
     version::COMMANDS,

@@ -24,7 +24,7 @@ use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::{Counter, RequestId};
 use bytes::Bytes;
 
-use crate::site::node_status;
+use crate::fleet::site::node_status;
 use crate::{ServerApi, respond_to_agent};
 
 /// A server's handlers for RPCs from other agents.

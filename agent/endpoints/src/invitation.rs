@@ -24,8 +24,8 @@ use rustls::pki_types::pem::PemObject;
 use serde::Serialize;
 
 use super::routes::{Reach, Route, route};
-use super::site::update;
 use super::{AgentIdentity, ServerApi};
+use crate::fleet::site::update;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/operator/invitation" => create).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),

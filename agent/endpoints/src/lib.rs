@@ -36,7 +36,6 @@ mod event;
 pub mod fleet;
 pub mod gauges;
 mod health;
-pub mod hub_definitions;
 mod identify;
 mod import_id;
 mod invitation;
@@ -54,7 +53,6 @@ pub mod read;
 pub mod routes;
 pub mod server;
 mod session;
-mod site;
 pub mod snapshot;
 mod status;
 #[cfg(test)]
@@ -85,9 +83,9 @@ use hyper::header::HeaderValue;
 pub use agent::process::gauges_now;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
 pub use encoded::{BodyCache, key as question_of};
+pub use fleet::site::node_status::run as report_node_status;
 pub use limits::{Limits, MeshSwitches};
 pub use lists::ListCache;
-pub use site::node_status::run as report_node_status;
 pub use stream::shared::NextEvents;
 pub use subscription::Subscriptions;
 pub use ui::Ui;
@@ -135,9 +133,9 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
         return Box::pin(std::future::ready(error.last_response()));
     }
     api.shedding.record_input(request.body.len() as u64);
-    if site::pass_through::is_from_hub(&request) {
+    if fleet::site::pass_through::is_from_hub(&request) {
         return Box::pin(async {
-            site::pass_through::at_site(api, request).await.unwrap_or_else(|error| error.response())
+            fleet::site::pass_through::at_site(api, request).await.unwrap_or_else(|error| error.response())
         });
     }
     if api.shedding.is_sheddable(&request) {

@@ -20,7 +20,7 @@ use super::read::{ReadOptions, check_namespace};
 use super::subscription::{self, Via};
 use super::{
     AgentApi, Api, ServerApi, acl, agent, autopilot, catalog, coordinate, event, health, invitation, keyring, kv,
-    notify, operator, plugin, query, session, site, snapshot, status, txn, ui, wan, wan_addresses,
+    notify, operator, plugin, query, session, snapshot, status, txn, ui, wan, wan_addresses,
 };
 
 /// The future that a handler returns.
@@ -191,7 +191,7 @@ const FAMILIES: &[&[Route]] = &[
     super::fleet::revision::ROUTES,
     super::fleet::rollout::ROUTES,
     health::ROUTES,
-    super::hub_definitions::ROUTES,
+    crate::fleet::definitions::ROUTES,
     invitation::ROUTES,
     wan::ROUTES,
     keyring::ROUTES,
@@ -201,7 +201,7 @@ const FAMILIES: &[&[Route]] = &[
     plugin::ROUTES,
     query::ROUTES,
     session::ROUTES,
-    site::ROUTES,
+    crate::fleet::site::ROUTES,
     snapshot::ROUTES,
     status::ROUTES,
     subscription::ROUTES,
@@ -345,7 +345,7 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
     let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
         return other_method(&request.method, endpoint);
     };
-    if let Err(error) = site::scope::check(api, request, route) {
+    if let Err(error) = crate::fleet::site::scope::check(api, request, route) {
         return error.response();
     }
     if let Err(error) = super::admission::forwarded(api, request, route) {

@@ -12,9 +12,9 @@ mod client;
 pub mod command;
 pub mod disks;
 mod error;
+mod fleet;
 mod gateways;
 mod host_addresses;
-mod hub;
 mod reload;
 mod running;
 mod server;
@@ -96,7 +96,7 @@ pub struct Agent {
     discovery: Discovery,
     watches: JoinSet<()>,
     templates: Option<Templates>,
-    hub: Arc<hub::HubDefinitions>,
+    hub: Arc<fleet::HubDefinitions>,
     running: Running,
 }
 
@@ -200,7 +200,7 @@ impl Agent {
         let agent_tls = certificates::for_agents(&settings, &env).await?;
         let access = access_control(&settings, &env).await;
         assign_registration_token(&access, &mut settings.definitions);
-        let restored = hub::Restored::load(&mut settings, parts.plugins.as_deref(), &access).await;
+        let restored = fleet::Restored::load(&mut settings, parts.plugins.as_deref(), &access).await;
         let prepared = Prepared::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
         let views = views(&settings, &env, &metrics);
         let dns = start_dns(&settings, &env, &prepared, (&metrics, &access, &views), &https_tls).await?;

@@ -60,7 +60,7 @@ impl Agent {
         assign_registration_token(&self.api.access, &mut definitions);
         // Declare the plugins first, because checks may use new ones.
         let meta = settings::reloadable_settings(&node_meta, http_conns_per_client_max).meta;
-        let change = |node: &mut super::hub::NodeConfig| {
+        let change = |node: &mut super::fleet::NodeConfig| {
             (node.plugins, node.limits, node.meta) = (plugins, fleet, meta);
             (node.policy.secrets, node.policy.shared_ports) = (shared.secrets, shared.ports);
         };

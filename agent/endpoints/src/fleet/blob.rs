@@ -13,8 +13,8 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 
 use crate::ServerApi;
+use crate::fleet::site::update;
 use crate::routes::{Reach, Route, route};
-use crate::site::update;
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/blob/" => download).needs(Access::Read, Resource::Operator).reaching(Reach::Ours),

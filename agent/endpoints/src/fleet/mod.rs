@@ -1,9 +1,11 @@
-//! `/v1/fleet`: the desired state of a hub's sites, and its rollout.
+//! Fleet management: a hub's sites, their desired state and its rollout.
 
 pub(crate) mod blob;
 pub mod content;
+pub mod definitions;
 pub mod restrictions;
 pub(crate) mod revision;
 #[cfg(test)]
 mod revision_tests;
 pub(crate) mod rollout;
+pub(crate) mod site;

@@ -15,9 +15,9 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
 use crate::ServerApi;
+use crate::fleet::site::update;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Reach, Route, route};
-use crate::site::update;
 
 const FAILED_SITES_MAX: usize = 100;
 

@@ -18,7 +18,7 @@ use super::kv::KvView;
 use super::read::{Consistency, ReadOptions, barrier};
 use super::routes::{Route, route};
 use super::view::{NodeView, ServiceView, TxnCheckView};
-use crate::site::scope;
+use crate::fleet::site::scope;
 use body::{Body, decode_ops};
 
 pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => txn, Txn)];

@@ -6,7 +6,7 @@
 use agent_api::revision::RevisionRequest;
 use agent_api::rollout::{RolloutRequest, RolloutStatus};
 use agent_cli::command::{Failure, Invocation};
-use agent_cli::rollout;
+use agent_cli::fleet::rollout;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::desired::check::Sites;

@@ -10,8 +10,8 @@ mod plan;
 mod show;
 
 use agent_cli::command::{BASE, Command, Failure, GROUP, Invocation, too_many};
+use agent_cli::fleet::rollout;
 use agent_cli::options::Http;
-use agent_cli::rollout;
 use agent_cli::terminal::item as printable;
 use agent_compat::goflag::FlagSpec;
 

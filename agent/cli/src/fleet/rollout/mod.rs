@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation};
-use crate::site::{FORMAT, argument, print, request};
+use crate::fleet::site::{FORMAT, argument, print, request};
 
 const PATH: &str = "/v1/fleet/rollout";
 

@@ -6,8 +6,8 @@ use agent_compat::goflag::FlagSpec;
 
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation};
+use crate::fleet::site::{FORMAT, NAMED, argument, call, labels_of, print, request, show_labels, with_flag};
 use crate::monitor;
-use crate::site::{FORMAT, NAMED, argument, call, labels_of, print, request, show_labels, with_flag};
 use crate::table::{columns, pairs};
 
 /// The rows of the table of commands.

@@ -95,7 +95,7 @@ async fn follow_state(hub: &HubDefinitions, server: &ServerApi) {
             while server.server().barrier().await.is_err() {
                 sleep(RETRY_INTERVAL).await;
             }
-            hub.receive(agent_endpoints::hub_definitions::decode(server.store.snapshot()).await).await;
+            hub.receive(agent_endpoints::fleet::definitions::decode(server.store.snapshot()).await).await;
         }
         (&mut changed).await;
     }

@@ -1,0 +1,5 @@
+//! The commands that manage a hub's sites and rollouts. `lictor fleet` needs wasmtime, so it is in the daemon.
+
+pub mod rollout;
+pub(crate) mod site;
+pub(crate) mod site_status;
