@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::product::{Changes, RenderedOutput, as_file_name, base_directory, check_staged, stage_all};
 use super::program::{Variables, run_line};
 use super::runner::{Report, Runner};
 use super::settings::{Group, TemplateSettings};
+use super::staging::{Changes, RenderedOutput, as_file_name, base_directory, check_staged, stage_all};
 use super::switch::{FileTransaction, ReplacedFile, recover};
 
 /// The interval at which the health check is polled after a reload.

@@ -10,14 +10,14 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
 use super::group::{Groups, Replacement, group_display_name};
-use super::product::{
-    RenderedOutput, check_file, check_staged, describe_template, stage_destination_files, write, write_extra_files,
-};
 use super::program;
 use super::receipts;
 use super::retries::{Retries, is_shortage};
 use super::runner::Runner;
 use super::settings::TemplateSettings;
+use super::staging::{
+    RenderedOutput, check_file, check_staged, describe_template, stage_destination_files, write, write_extra_files,
+};
 
 /// The maximum number of concurrent file writes. Each blocks on the disk.
 const WRITES_MAX: usize = 16;

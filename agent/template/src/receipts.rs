@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use agent_core::digest::Digest;
 use tokio::sync::watch;
 
-use super::product::RenderedOutput;
 use super::settings::TemplateSettings;
+use super::staging::RenderedOutput;
 
 /// The digest of each template's last successful run, by destination. Clones share their content.
 #[derive(Clone, Debug, Default)]

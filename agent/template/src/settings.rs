@@ -16,7 +16,7 @@ use super::consul::consul;
 use super::directory::files_below;
 pub use super::exec::Exec;
 use super::exec::{exec, signal};
-use super::product::base_directory;
+use super::staging::base_directory;
 use super::vault::VaultSettings;
 use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
 

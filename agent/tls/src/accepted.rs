@@ -16,8 +16,8 @@ use tokio::time::Sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use super::begun::PrefixedStream;
 use super::certificate::names;
+use super::prefixed_stream::PrefixedStream;
 
 /// The content type of a TLS handshake record, which is the first byte that every TLS client sends.
 const HANDSHAKE: u8 = 0x16;

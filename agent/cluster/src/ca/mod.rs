@@ -4,15 +4,15 @@
 //! joining.rs  a new agent with an invitation ──┐
 //! renewal.rs  a client that renews ────────────┴─ rpc::enroll ─▶ answer.rs on any server
 //! server.rs   a server issues its own certificate, because the CA is in its state
-//! kept.rs     certificate files
+//! certificate_file.rs     certificate files
 //! creation.rs creates the CA on first use
 //! ```
 //!
 //! The rules are in [`agent_core::ca::enrollment`]. Requests and responses are JSON, so that fields can be added.
 
+pub mod certificate_file;
 pub mod creation;
 pub mod joining;
-pub mod kept;
 pub mod renewal;
 mod timer;
 

@@ -13,8 +13,8 @@ use agent_runtime::env::Env;
 use agent_tls::{AgentTls, IssuedCertificate, PortTls, validity_of};
 
 use super::RenewalTimer;
+use super::certificate_file::CertificateFile;
 use super::joining::{Credentials, Enrollee, OnEarlyClock, accept, renew, request_auto_encrypt};
-use super::kept::CertificateFile;
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
 

@@ -14,9 +14,9 @@ use agent_runtime::env::Network;
 use tokio::sync::{mpsc, oneshot};
 
 use super::addresses;
-use super::heard::ReceivedEvents;
 use super::published::Latest;
 use super::streams::Limits;
+use super::user_events::ReceivedEvents;
 
 /// A snapshot of the gossip members.
 #[derive(Clone, Debug, Default)]

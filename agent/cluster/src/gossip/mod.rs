@@ -12,7 +12,6 @@
 mod addresses;
 mod files;
 mod handle;
-mod heard;
 mod log;
 mod published;
 mod rejoin;
@@ -23,6 +22,7 @@ mod streams;
 mod task;
 #[cfg(test)]
 mod tests;
+mod user_events;
 
 use std::io;
 use std::net::SocketAddr;
@@ -42,8 +42,8 @@ pub use addresses::resolve;
 pub use files::save_keyring;
 pub use files::{decode_key, encode_key};
 pub use handle::{GossipError, GossipHandle, JoinError, Roster};
-pub use heard::{ReceivedEvents, UserEventFilter};
 pub use settings::{MemberIdentity, PoolSettings, RetryJoin};
+pub use user_events::{ReceivedEvents, UserEventFilter};
 
 /// The capacity of the gossip task's request queue. Senders wait when it is full.
 const REQUEST_QUEUE_CAPACITY: usize = 64;

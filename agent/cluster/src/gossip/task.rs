@@ -14,10 +14,10 @@ use tokio::task::JoinSet;
 
 use super::files::{Files, Peers};
 use super::handle::{JoinOutcome, Request, Roster};
-use super::heard::{ReceivedEvents, UserEventFilter};
 use super::log;
 use super::published::Latest as Verbosity;
 use super::streams::{self, Limits, StreamOutcome};
+use super::user_events::{ReceivedEvents, UserEventFilter};
 
 /// The size of the receive buffer. Valid datagrams are shorter, so one that fills it is rejected as truncated.
 const BUFFER_BYTES: usize = DATAGRAM_BYTES_MAX + 1;

@@ -26,7 +26,6 @@ pub mod intention;
 pub mod jwt_provider;
 mod kinds;
 pub mod leaf;
-mod mistakes;
 pub mod namespaced;
 pub mod normalization;
 mod overrides;
@@ -37,6 +36,7 @@ pub mod rotation;
 pub mod routing;
 mod rules;
 mod shape;
+mod unlikely_values;
 pub mod unsupported;
 
 pub use entry::Entry;

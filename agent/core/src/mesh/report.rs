@@ -13,7 +13,7 @@ use super::entry::{Entry, text_in};
 use super::intention::{self, ALL};
 use super::jwt_provider::{self, Provider};
 use super::shape::{is_same, select};
-use super::{gateway, mistakes, rules, unsupported};
+use super::{gateway, rules, unlikely_values, unsupported};
 use crate::state::State;
 
 /// The paths that take effect, by kind. A path covers everything below it. `*` is any field, and `a|b` is either one.
@@ -107,7 +107,7 @@ pub fn of_entry(entry: &Entry) -> Vec<String> {
     let invalid = rules::check_routing(entry).err();
     warnings.extend(invalid.map(|why| format!("requests that reach an invalid route or split fail: {why}")));
     warnings.extend(header_variables(entry));
-    warnings.extend(mistakes::of_fields(&Value::Object(entry.members.clone())));
+    warnings.extend(unlikely_values::of_fields(&Value::Object(entry.members.clone())));
     match entry.kind {
         intention::KIND => warnings.extend(denying_sources(entry)),
         jwt_provider::KIND => warnings.extend(unusable_provider(entry)),
@@ -127,7 +127,7 @@ pub fn warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
 #[must_use]
 pub fn in_state(entry: &Entry, state: &State) -> Vec<String> {
     let mut all = warnings(entry, &|kind, name| Entry::find(state, kind, name));
-    all.extend(mistakes::conflicts(entry, state).iter().map(|warning| one_line(warning)));
+    all.extend(unlikely_values::conflicts(entry, state).iter().map(|warning| one_line(warning)));
     all
 }
 
@@ -145,7 +145,7 @@ pub fn of_deletion(kind: &str, name: &str, state: &State) -> Vec<(Entry, String)
     let after = |kind: &str, name: &str| before(kind, name).filter(|entry| !is_deleted(entry));
     let mut added = Vec::new();
     if let Some(deleted) = before(kind, name).filter(|entry| entry.kind == "service-defaults") {
-        let effects = mistakes::without_defaults(name, state, &after);
+        let effects = unlikely_values::without_defaults(name, state, &after);
         added.extend(effects.iter().map(|warning| (deleted.clone(), one_line(warning))));
     }
     for entry in dependent_kinds.iter().flat_map(|kind| Entry::list(state, Some(kind))) {
@@ -168,8 +168,8 @@ pub fn of_registration(service: &Value) -> Vec<String> {
             }
         }
         let upstreams = json!({"UpstreamConfig": {"Defaults": select(proxy, "Upstreams.Config")}});
-        let of_upstreams = mistakes::of_fields(&upstreams);
-        warnings.extend(mistakes::of_fields(proxy));
+        let of_upstreams = unlikely_values::of_fields(&upstreams);
+        warnings.extend(unlikely_values::of_fields(proxy));
         warnings.extend(of_upstreams.iter().map(|warning| warning.replace("UpstreamConfig.*", "Upstreams.Config")));
     }
     warnings.extend(ineffective.iter().map(|path| format!("{path} has no effect: {UNKNOWN}")));

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use agent_cluster::ca::certificate_file::CertificateFile;
 use agent_cluster::ca::joining::{self, OnEarlyClock};
-use agent_cluster::ca::kept::CertificateFile;
 use agent_cluster::gossip;
 use agent_core::ca::invitation::Invitation;
 use agent_raft::recover::Survivor;

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_cluster::ca::certificate_file::CertificateFile;
 use agent_cluster::ca::creation::agent_ca;
-use agent_cluster::ca::kept::CertificateFile;
 use agent_cluster::ca::{RenewalTimer, names, validity};
 use agent_core::ca::enrollment::{AUTHORITY_ID, AgentCa};
 use agent_core::ca::renewal::jittered_half;

@@ -4,7 +4,7 @@
 //! use [`agent_raft`] with its real log and state; the network, disks, clocks and randomness are simulated.
 
 pub mod clients;
-pub mod gone;
+pub mod crash_signal;
 pub mod servers;
 pub mod wires;
 

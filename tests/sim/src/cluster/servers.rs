@@ -13,7 +13,7 @@ use agent_daemon::agent::disks::Disks;
 use agent_raft::{Config, Consensus, Server, Timing};
 use agent_runtime::env::Random;
 
-use super::gone::CrashSignal;
+use super::crash_signal::CrashSignal;
 use super::wires::{RaftNetwork, SimTransport};
 use crate::disk::{SimDisks, Speed};
 use crate::outside::SimRandom;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use agent_raft::{Consensus, ResponseFuture, Rpc, Server, Transport, TransportError};
 use tokio::time::Instant;
 
-use super::gone::CrashSignal;
+use super::crash_signal::CrashSignal;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
