@@ -1,12 +1,14 @@
 //! Issues and renews agent certificates from the datacenter's built-in CA.
 //!
-//! ```text
-//! joining.rs  a new agent with an invitation ──┐
-//! renewal.rs  a client that renews ────────────┴─ rpc::enroll ─▶ answer.rs on any server
-//! server.rs   a server issues its own certificate, because the CA is in its state
-//! certificate_file.rs     certificate files
-//! creation.rs creates the CA on first use
-//! ```
+//! | Module | Job |
+//! |---|---|
+//! | `joining` | Redeems a new agent's invitation |
+//! | `renewal` | Renews a client agent's certificate |
+//! | `certificate_file` | Stores certificates |
+//! | `creation` | Creates the CA on first use |
+//!
+//! Any server answers these requests, in `agent_endpoints::ca`. A server issues its own certificate there too, because
+//! the CA is in its state.
 //!
 //! The rules are in [`agent_core::ca::enrollment`]. Requests and responses are JSON, so that fields can be added.
 

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use super::files::{Files, Peers};
 use super::handle::{JoinOutcome, Request, Roster};
 use super::log;
-use super::published::Latest as Verbosity;
+use super::published::Latest;
 use super::streams::{self, Limits, StreamOutcome};
 use super::user_events::{ReceivedEvents, UserEventFilter};
 
@@ -36,8 +36,8 @@ pub(super) struct Parts {
 
 /// The task's published outputs, and the filter for user events.
 pub(super) struct Publishers {
-    pub roster: Verbosity<Roster>,
-    pub heard: Verbosity<ReceivedEvents>,
+    pub roster: Latest<Roster>,
+    pub heard: Latest<ReceivedEvents>,
     pub peers: watch::Sender<Arc<Peers>>,
     pub interest: UserEventFilter,
 }

@@ -281,7 +281,7 @@ impl Running {
                     _ => tracing::info!(signal = "hangup", "Caught"),
                 }
                 if let Err(error) = self.reload(agent).await {
-                    tracing::error!(error = %error, "Reload failed; the previous configuration remains in effect");
+                    tracing::error!(error = %error, "Reload failed; fix the error and reload again");
                 }
                 None
             }

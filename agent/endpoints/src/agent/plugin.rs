@@ -21,7 +21,7 @@ pub(crate) const ROUTES: &[Route] = &[
 #[serde(rename_all = "PascalCase")]
 struct PluginView {
     name: String,
-    /// `file`, `digest`, `published` or `bundled`.
+    /// `file`, `digest`, `published`, `bundled` or `hub`.
     origin: &'static str,
     /// The file's path or the digest, if the declaration names one.
     #[serde(skip_serializing_if = "String::is_empty")]
