@@ -1,4 +1,4 @@
-//! What all listeners and upstreams of one service share: its identity and its config entries.
+//! The state that all listeners and upstreams of one service share: its identity and its config entries.
 
 use std::sync::Arc;
 
@@ -17,14 +17,14 @@ use crate::listener::Caller;
 use crate::source::{ProxySource, RemoteDialer, latest, log_failure, next_value};
 use crate::{ProxyMetrics, Upstream};
 
-/// What a process provides to its proxies and gateways. Cheap to clone.
+/// The dependencies that a process provides to its proxies and gateways. Cheap to clone.
 #[derive(Clone)]
 pub struct Host {
     /// The clock, network and source of randomness.
     pub env: Env,
-    /// Certificates, config entries and the catalog.
+    /// The source of certificates, config entries and the catalog.
     pub source: Arc<dyn ProxySource>,
-    /// Without a dialer, proxies connect to remote instances directly.
+    /// The dialer for tunnels to remote instances. Without a dialer, proxies connect to those instances directly.
     pub dialer: Option<Arc<dyn RemoteDialer>>,
     /// Receives the metrics of upstreams.
     pub metrics: Arc<ProxyMetrics>,
@@ -36,7 +36,7 @@ pub(crate) struct Context {
     pub service: String,
     pub identity: Identity,
     pub settings: watch::Receiver<Option<Arc<Settings>>>,
-    /// Whether the servers have rejected the token. An outage does not change this.
+    /// Whether the servers have rejected the proxy's ACL token. An outage does not change this value.
     revoked: watch::Receiver<bool>,
     _tasks: JoinSet<()>,
 }
@@ -65,7 +65,8 @@ impl Context {
         })
     }
 
-    /// Whether the token no longer exists. The cached certificate must then not be used to call other services.
+    /// Whether the proxy's ACL token no longer exists. The cached certificate must then not be used to call other
+    /// services.
     pub fn is_revoked(&self) -> bool {
         *self.revoked.borrow()
     }
@@ -76,24 +77,24 @@ impl Context {
         async move { drop(revoked.wait_for(|is_revoked| *is_revoked).await) }
     }
 
-    /// The current settings. No traffic is forwarded before they are loaded, because they contain restrictions.
+    /// Returns the current settings. No traffic is forwarded before they are loaded, because they contain restrictions.
     pub async fn settings(&self) -> Result<Arc<Settings>, &'static str> {
         latest(&self.settings).await.ok_or("timed out waiting for the config entries of the proxy")
     }
 }
 
 impl Settings {
-    /// The settings for inbound traffic. Those in the registration win.
+    /// Returns the settings for inbound traffic. The registration's settings override those of the config entries.
     pub fn inbound(&self, registered: InboundSettings) -> InboundSettings {
         registered.or(self.service.inbound).or(self.proxy.inbound)
     }
 
-    /// The settings for an upstream. Those in the registration win.
+    /// Returns the settings for an upstream. The registration's settings override those of the config entries.
     pub fn upstream(&self, upstream: &Upstream) -> UpstreamSettings {
         upstream.config.or(self.service.upstream(&upstream.service, &upstream.peer))
     }
 
-    /// The exposed paths, if the registration has none.
+    /// Returns the exposed paths from the config entries, which apply if the registration has none.
     pub fn exposed(&self) -> &[ExposedPath] {
         if self.service.exposed.is_empty() { &self.proxy.exposed } else { &self.service.exposed }
     }
@@ -113,7 +114,7 @@ pub(crate) struct AccessEntry {
 }
 
 impl AccessEntry {
-    /// The query is omitted because it may contain secrets.
+    /// Writes the entry to the access log. The query string is omitted because it may contain secrets.
     pub fn write(&self, from: &str, to: &str, caller: &Caller, status: StatusCode) {
         let client = caller.address.map(|address| address.to_string()).unwrap_or_default();
         let (method, path, status) = (self.method.as_str(), self.uri.path(), status.as_u16());
@@ -122,8 +123,8 @@ impl AccessEntry {
     }
 }
 
-/// The next `mesh` entry. Every token may read it, even under `down_policy = "deny"`, so a denial shows that the token
-/// does not exist.
+/// Returns the next version of the `mesh` config entry, and updates `revoked`. Every token may read that entry, even
+/// under `down_policy = "deny"`, so a denial shows that the token does not exist.
 async fn next_mesh_entry(query: &mut BlockingQuery<ProxySettings>, revoked: &watch::Sender<bool>) -> ProxySettings {
     loop {
         match query.next().await {

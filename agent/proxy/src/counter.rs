@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// Counts something up to a limit. The limit is an argument, because it can change at any time.
+/// A counter of connections or requests. Each call passes the limit, because the limit can change at any time.
 #[derive(Default)]
 pub(crate) struct Counter {
     count: AtomicUsize,
     freed: Notify,
 }
 
-/// One counted connection or request, until it is dropped.
+/// A guard that counts one connection or request until it is dropped.
 pub(crate) struct Slot(Arc<Counter>);
 
 impl Counter {
@@ -24,7 +24,8 @@ impl Counter {
     /// As [`Counter::admit`], but waits for a free slot.
     pub async fn wait(self: &Arc<Self>, limit: Option<usize>) -> Slot {
         loop {
-            // Enabled before the check, so that no release in between is missed.
+            // The notification is enabled before the check, so that no release between the check and the wait is
+            // missed.
             let mut freed = std::pin::pin!(self.freed.notified());
             freed.as_mut().enable();
             if let Some(slot) = self.admit(limit) {

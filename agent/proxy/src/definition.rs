@@ -39,7 +39,7 @@ pub struct Inbound {
     pub exposed: Vec<ExposedPath>,
     /// The author of the registration.
     pub origin: Origin,
-    /// Decides which ports may be exposed.
+    /// The policy that decides which ports may be exposed.
     pub policy: Arc<Policy>,
     /// The reason that forwarding to the local service is denied, if it is.
     pub denial: Option<Denial>,

@@ -17,7 +17,7 @@ pub(crate) struct Exposed {
     /// The host of the local service.
     pub host: String,
     service: String,
-    /// One for each path.
+    /// The local service address for each entry of `paths`.
     targets: Vec<LocalService>,
 }
 

@@ -122,7 +122,8 @@ pub(crate) fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error>
     Ok(entries.filter(|entry| entry.status() != CheckStatus::Critical).map(endpoint).collect())
 }
 
-/// The query has already applied its own health rules.
+/// Decodes the result of a prepared query. No instance is filtered by health, because the query has already applied its
+/// own health rules.
 fn decode_query_result(raw: RawResponse) -> Result<(Destination, Vec<Endpoint>), Error> {
     let Some(QueryBody { service, datacenter, nodes }) = raw.optional()? else {
         tracing::warn!("the prepared query of an upstream does not exist");

@@ -28,12 +28,12 @@ pub(crate) struct Identity {
 /// The verified identity of the other side of a connection.
 pub(crate) struct VerifiedIdentity {
     pub services: Vec<SpiffeId>,
-    /// The peer whose roots verified it; empty for this cluster.
+    /// The peer whose CA roots verified the certificate; empty for this cluster.
     pub peer: String,
 }
 
 impl VerifiedIdentity {
-    /// Whether this is an instance of the destination.
+    /// Whether this identity belongs to an instance of the destination.
     pub fn matches(&self, destination: &Destination) -> bool {
         let matches = |name: &SpiffeId| {
             name.service.eq_ignore_ascii_case(&destination.service)
@@ -55,14 +55,15 @@ impl Identity {
         Identity { tls, remote: Arc::new(RemoteRoots::new(source)), clock }
     }
 
-    /// The current TLS configuration. Waits until the first one is loaded.
+    /// Returns the current TLS configuration. Waits until the first configuration is loaded.
     pub async fn current(&self) -> Tls {
         let mut rx = self.tls.clone();
         let loaded = rx.wait_for(Option::is_some).await.ok().and_then(|tls| tls.clone());
         loaded.ok_or("the proxy is stopping")?
     }
 
-    /// Verifies a certificate against the local roots, or against those of the mesh that it names.
+    /// Verifies a certificate against the local CA roots, or against the roots of the remote mesh that the certificate
+    /// names.
     pub async fn verify(&self, tls: &MeshTls, chain: &[CertificateDer<'_>]) -> Result<VerifiedIdentity, String> {
         let local_error = match tls.names(chain, &*self.clock) {
             Ok(names) => return Ok(VerifiedIdentity { services: services(&names), peer: String::new() }),
@@ -106,7 +107,8 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
             next = next_value(&mut roots_query, "CA roots") => roots = next,
             next = next_value(&mut leaf_query, &leaf_name) => {
                 leaf = next;
-                // Trust in a replaced root ends without a change of the index, so each renewal reloads the roots.
+                // A replaced root stops being trusted without a change of the query index, so each renewal reloads the
+                // roots.
                 roots_query = source.roots();
             }
         }

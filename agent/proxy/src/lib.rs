@@ -14,7 +14,7 @@
 //!   connection. The proxy tries their instances and verifies that the certificate names the expected service. It
 //!   stops when its own token is deleted.
 //! - **Inbound.** The proxy verifies the client certificate and evaluates the service's intentions locally. It checks
-//!   open connections again whenever they change, and closes them if its own token is rejected.
+//!   open connections again whenever the intentions change, and closes the connections if its own token is rejected.
 //! - **Between proxies.** The TLS connection carries the service's own protocol, without negotiation. The other side
 //!   can therefore be a proxy that forwards plain TCP.
 //! - **Gateways.** A [`Gateway`] puts the same upstream clients or inbound proxies behind listeners of its own.
@@ -54,7 +54,7 @@ pub use metrics::{ProxyMetrics, UpstreamStats};
 pub use sidecar::{run, run_sidecar};
 pub use source::{Endpoint, LeafCertificate, ProxySource, RemoteDialer};
 
-/// The buffer for each direction of a connection.
+/// The buffer size for each direction of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// The default time that a service or another proxy may take to accept a connection.
@@ -63,7 +63,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default time that a TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Marks a response of an inbound proxy whose service, which the value names, has not received the request.
+/// The response header with which an inbound proxy reports that its service has not received the request. The value is
+/// the service name.
 const NOT_DELIVERED: HeaderName = HeaderName::from_static("x-lictor-not-delivered");
 
 /// Copies data in both directions until both sides have closed.

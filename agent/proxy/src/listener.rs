@@ -9,7 +9,7 @@ use agent_runtime::env::{Env, ListenAddress, Listener, Stream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The most connections that one listener has open, whatever is configured.
+/// The maximum number of open connections on one listener, regardless of the configuration.
 const CONNECTIONS_MAX: usize = 8192;
 
 /// How long open connections may continue after a shutdown.
@@ -68,7 +68,7 @@ pub(crate) async fn bind(env: &Env, address: &str) -> Result<Box<dyn Listener>, 
     env.network.listen(&ListenAddress::Tcp(parsed)).await.map_err(|error| ListenError::Bind(address.to_owned(), error))
 }
 
-/// As [`serve`], but first binds the address, for as long as that takes, and then calls `opened` with it.
+/// As [`serve`], but first binds the address, retrying until that succeeds, and calls `opened` with the address.
 pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
     env: &Env,
     service: &str,

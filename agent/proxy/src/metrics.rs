@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use crate::counter::Counter;
 
-/// Rates and percentiles cover this many slots, including the current one.
+/// The number of time slots that rates and percentiles cover, including the current slot.
 const SLOTS: usize = 6;
 
 const SLOT_SECONDS: u64 = 10;
 
-/// Latency buckets grow by the square root of 2, from 0.1 ms to about 74 s.
+/// The number of latency buckets. They grow by the square root of 2, from 0.1 ms to about 74 s.
 const BUCKETS: usize = 40;
 
 const FIRST_BUCKET_MS: f64 = 0.1;
@@ -42,7 +42,7 @@ pub struct UpstreamStats {
     pub upstream: String,
     /// The requests since the proxy started.
     pub requests: u64,
-    /// Those that failed or got a 5xx status.
+    /// The number of requests that failed or got a 5xx status.
     pub errors: u64,
     /// Requests per second in the last minute.
     pub rate: f64,
@@ -50,7 +50,7 @@ pub struct UpstreamStats {
     pub error_rate: f64,
     /// The median time until the response headers in the last minute, in milliseconds.
     pub p50_ms: f64,
-    /// The 99th percentile of that time.
+    /// The 99th percentile of the time until the response headers in the last minute, in milliseconds.
     pub p99_ms: f64,
 }
 
@@ -74,7 +74,7 @@ struct Slot {
 }
 
 impl ProxyMetrics {
-    /// Instances of a service that share an agent also share their meters.
+    /// Returns the meter for a service's upstream. Instances of a service that share an agent also share their meters.
     pub(crate) fn meter(&self, service: &str, upstream: &str) -> Arc<Meter> {
         let mut meters = self.meters.lock();
         meters.retain(|_, meter| meter.strong_count() > 0);
@@ -103,7 +103,7 @@ impl ProxyMetrics {
             .collect()
     }
 
-    /// The same values as gauges.
+    /// Returns the current values of all upstreams as gauges.
     pub fn gauges(&self) -> Vec<Gauge> {
         let of_upstream = |stats: UpstreamStats| {
             let labels = vec![("service".into(), stats.service), ("upstream".into(), stats.upstream)];

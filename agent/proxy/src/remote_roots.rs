@@ -12,10 +12,11 @@ use tokio::time::Instant;
 
 use crate::ProxySource;
 
-/// How long roots are reused. A rotation in between is harmless, because the old root cross-signs the new one.
+/// How long cached roots are reused. A CA rotation during that time is harmless, because the old root cross-signs the
+/// new root.
 const ROOTS_TTL: Duration = Duration::from_secs(10);
 
-/// The most cached meshes.
+/// The maximum number of cached meshes.
 const MESHES_MAX: usize = 256;
 
 /// The mesh of another datacenter or a peer.
@@ -37,8 +38,8 @@ impl RemoteRoots {
         RemoteRoots { source, cache: Mutex::default() }
     }
 
-    /// The mesh to which an unverified name claims to belong. During an outage, the cached roots apply,
-    /// but not after the removal of a site.
+    /// Returns the mesh to which an unverified SPIFFE ID claims to belong. During an outage, the cached roots apply,
+    /// unless the mesh's datacenter has been removed.
     pub async fn mesh_of(&self, claimed: &SpiffeId) -> Result<Arc<RemoteMesh>, String> {
         let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
         let cached = self.cache.lock().get(&key).cloned();
@@ -64,7 +65,8 @@ impl RemoteRoots {
         Ok(mesh)
     }
 
-    /// Peers are identified by their trust domains, and datacenters by their names.
+    /// Fetches the roots of the claimed mesh. Peers are identified by their trust domains, and datacenters by their
+    /// names.
     async fn fetch(&self, claimed: &SpiffeId) -> Result<RemoteMesh, Error> {
         let peer = self.source.peer_of(&claimed.trust_domain).await?.unwrap_or_default();
         let roots = self.source.roots_of(crate::target(&claimed.datacenter, &peer)).await?;

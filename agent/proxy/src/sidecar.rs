@@ -50,13 +50,13 @@ enum Role {
     Exposed(Arc<Exposed>),
 }
 
-/// The current role of a listener. Open HTTP connections follow it too.
+/// The current role of a listener. A change of the role also applies to open HTTP connections.
 struct CurrentRole(watch::Receiver<Role>);
 
 struct Sidecar {
     context: Arc<Context>,
     inbound: Option<(Inbound, Arc<InboundProxy>)>,
-    /// By address.
+    /// The running listeners, by address.
     listeners: BTreeMap<String, (watch::Sender<Role>, ShutdownGuard)>,
     /// Listeners that were opened in advance.
     bound: BTreeMap<String, Box<dyn Listener>>,
@@ -145,7 +145,8 @@ impl Sidecar {
         }
     }
 
-    /// Exposed paths listen on the host of the inbound listener.
+    /// Returns the address and role of each listener for exposed paths. These listeners bind to the same host as the
+    /// inbound listener.
     fn exposed(&self, inbound: &Inbound, central_paths: &[ExposedPath]) -> Vec<(String, Role)> {
         let [bind, local] =
             [&inbound.listen, &inbound.local].map(|address| address.rsplit_once(':').unwrap_or_default().0);
@@ -222,7 +223,8 @@ impl CurrentRole {
         match client.protocol().await {
             Ok(Protocol::Tcp) => client.forward(stream, &caller).await,
             Ok(Protocol::Http | Protocol::Http2) => {
-                // Each request uses the current client, so this one may stop when it is replaced.
+                // Each request looks up the current upstream client, so release this client to let it stop once it is
+                // replaced.
                 drop(client);
                 http::serve(stream, caller, self, shutdown).await;
             }

@@ -87,7 +87,7 @@ pub struct Endpoint {
     pub host: String,
     /// The TCP port.
     pub port: u16,
-    /// Its share of the traffic, relative to the other instances.
+    /// The instance's share of the traffic, relative to the other instances.
     pub weight: u32,
 }
 
@@ -101,7 +101,7 @@ pub(crate) async fn next_value<T>(query: &mut BlockingQuery<T>, name: &str) -> T
     }
 }
 
-/// The latest published value; `None` if the first one does not arrive in time.
+/// Returns the latest published value; `None` if no value is published within `LOAD_TIMEOUT`.
 pub(crate) async fn latest<T: Clone>(rx: &watch::Receiver<Option<T>>) -> Option<T> {
     let current = rx.borrow().clone();
     if current.is_some() {

@@ -24,7 +24,7 @@ const INTENTIONS: &str = "/v1/connect/intentions/match";
 const POLICY: &str = "/v1/internal/connect/policy/db";
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The response for each path. A blocking query waits until the index differs.
+/// A scripted agent with one response for each path. A blocking query waits until the response's index differs.
 #[derive(Clone, Default)]
 struct Agent(watch::Sender<BTreeMap<String, RawResponse>>);
 
@@ -74,7 +74,7 @@ async fn allows(authorizer: &Authorizer, client: &MeshClient) -> Result<bool, St
     authorizer.access(client).await.map(|(access, revision)| !is_denied(&access, revision))
 }
 
-/// The authorizer of `db` on an agent that provides no inbound policy, and the client `web`.
+/// Returns an agent that provides no inbound policy, the authorizer of `db` on that agent, and the client `web`.
 async fn without_policy() -> (Agent, Authorizer, MeshClient) {
     let agent = Agent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
@@ -110,7 +110,7 @@ async fn a_deny_while_the_local_service_is_dialed_closes_the_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cached_decisions_survive_an_outage_but_not_a_token_that_was_deleted_during_it() {
+async fn cached_decisions_survive_an_outage_but_not_the_deletion_of_the_token() {
     let (agent, authorizer, web) = without_policy().await;
     agent.decide(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());

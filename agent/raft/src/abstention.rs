@@ -1,29 +1,31 @@
 //! Whether a server that may have lost acknowledged entries takes part in elections.
 //!
-//! Raft counts on every server to remember what it acknowledged. One that has forgotten could elect a leader that lacks
-//! a committed entry. There are three cases:
+//! Raft relies on every server to retain the entries that it acknowledged. A server that has lost some could elect a
+//! leader that lacks a committed entry. There are three cases:
 //!
-//! - **Empty disk.** The server may be back under its configured ID. It abstains until it has the entries that the
-//!   first leader to contact it had.
-//! - **Damaged log.** It abstains until it has caught up with a leader that a quorum confirms.
-//! - **Torn tail.** A power cut can leave one on every server, so waiting for a leader could last forever. Once all
-//!   other voters have reported their last entry, the server supports any candidate that has the newest of them.
+//! - **Empty disk.** The server may be back under its configured ID. It abstains until its log has caught up with the
+//!   log that the leader had at first contact.
+//! - **Damaged log.** The server abstains until it has caught up with a leader that a quorum confirms.
+//! - **Torn tail.** A power cut can leave a torn tail on every server, so waiting for a leader could last forever. Once
+//!   all other voters have reported their last entry, the server supports any candidate that has the newest of those
+//!   entries.
 //!
 //! These are only the rules; [`crate::catch_up`] drives and stores them.
 
 use crate::disk::{Integrity, RoleState};
 use crate::types::LogId;
 
-/// What restricts this server in elections.
+/// The conditions that restrict this server in elections.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Abstention {
-    /// The stored part.
+    /// The conditions that are stored on disk.
     pub standing: RoleState,
     /// Whether the disk was empty and no leader has made contact yet.
     pub awaits_leader: bool,
-    /// Whether a leader has matched its log with this one since the start, and so no longer counts on lost entries.
+    /// Whether a leader has matched its log with this server's log since startup, and so no longer relies on lost
+    /// entries.
     pub is_matched: bool,
-    /// The newest entry of the other voters, once all have reported theirs.
+    /// The newest log entry among the other voters, once all of them have reported their last entry.
     pub newest_elsewhere: Option<Option<LogId>>,
 }
 
@@ -39,7 +41,8 @@ impl Abstention {
 
     /// Whether the server may vote for a candidate, itself included, whose log ends at `candidate`.
     pub fn may_vote(&self, own: Option<LogId>, candidate: Option<LogId>) -> bool {
-        // Only the initial membership and one blank entry exist. The term proves nothing: the first can last for years.
+        // While a cluster forms, only the initial membership and one blank entry exist. The term is no indication,
+        // because the first term can last for years.
         let is_forming = candidate.is_none_or(|id| id.index <= 1);
         let has_tail = self.newest_elsewhere.is_some_and(|newest| candidate >= newest);
         !self.is_incomplete(own)
@@ -62,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_server_votes_when_the_cluster_forms_and_once_it_has_what_the_leader_had() {
+    fn an_empty_server_votes_only_at_bootstrap_or_after_catching_up_with_the_leader() {
         let empty = Abstention::new(RoleState::default(), true);
         assert!(empty.may_vote(None, None) && empty.may_vote(None, at(1, 1)) && !empty.may_vote(None, at(2, 2)));
         assert!(!empty.may_vote(None, at(1, 2)));

@@ -17,13 +17,15 @@ use crate::compaction::CompactionMeter;
 use crate::consensus::{Consensus, Inner, LeaderWait, Server, WriteError};
 use crate::snapshot::off_runtime;
 
-/// The time between two refreshes of a disk that is short.
+/// The interval between refreshes of a disk that is short of space.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A shortage lasts until the last rejected write would fit, or one of this size if that was larger.
+/// The largest write size that is used to test whether a disk shortage has ended. A shortage lasts until the last
+/// rejected write, capped at this size, would fit.
 const PROBE_BYTES_MAX: u64 = 64 << 10;
 
-/// The least time between two leadership transfers for lack of space. The other servers may have no more.
+/// The minimum time between two leadership transfers for lack of disk space. The other servers may be just as short of
+/// space.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(crate) struct Admission {
@@ -35,11 +37,11 @@ pub(crate) struct Admission {
     is_memory_short: AtomicBool,
     last_transfer: Mutex<Option<Instant>>,
     shortage: watch::Sender<Option<String>>,
-    /// Held while the state is measured.
+    /// The lock that is held while the size of the state is measured.
     measuring: tokio::sync::Mutex<()>,
 }
 
-/// The space of an admitted write.
+/// The disk space that is reserved for an admitted write.
 pub(crate) struct Reservation<'a>(&'a AtomicU64, u64);
 
 impl Drop for Reservation<'_> {
@@ -61,7 +63,8 @@ impl Admission {
         added.ok().map(|_| Reservation(&self.in_flight_bytes, bytes))
     }
 
-    /// Whether another program has taken the space, so that another server probably has more.
+    /// Whether to transfer leadership: another process has taken the disk space, so another server probably has more
+    /// free space.
     fn should_transfer(&self) -> bool {
         let (usage, last) = (self.meter.usage(), *self.last_transfer.lock());
         usage.free < usage.required(Growth::Control, 0) / 2 && last.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL)
@@ -85,7 +88,7 @@ impl Admission {
             self.probe_bytes.store(0, Ordering::Relaxed);
             return None;
         }
-        // A snapshot takes space for a moment, which starts no shortage.
+        // A running snapshot takes space only briefly, so it does not start a shortage.
         let is_short = !self.meter.is_compacting() || self.shortage.borrow().is_some();
         is_short.then(|| self.lack_of_space(Growth::Data, bytes))
     }
@@ -97,8 +100,8 @@ impl Consensus {
         self.inner.admission.shortage.subscribe()
     }
 
-    /// The leader, if it is another server and this server's disk accepts no writes. Requests must then go to the
-    /// leader whole, to be authorized there.
+    /// Returns the leader, if the leader is another server and this server's disk accepts no writes. Whole requests
+    /// must then be forwarded to the leader, to be authorized there.
     pub fn substitute(&self) -> Option<Server> {
         self.inner.disk_fault()?;
         let leadership = self.leadership();
@@ -136,7 +139,7 @@ impl Inner {
         {
             return Ok(Some(reservation));
         }
-        // Boxed, so that ordinary writes reserve no space for it.
+        // Boxed, so that the future of an ordinary write reserves no memory for this slow path.
         Box::pin(self.admit_under_shortage(command, bytes)).await
     }
 
@@ -150,7 +153,8 @@ impl Inner {
                 "the server is near its memory limit (limits.memory) and accepts no new data; delete data first".into(),
             ));
         }
-        // Snapshots fail for another reason than space, such as inodes. Updates must leave them the space to succeed.
+        // If snapshots fail for a reason other than space, such as a lack of inodes, updates must leave enough free
+        // space for a later snapshot to succeed.
         let usage = admission.meter.usage();
         let is_stalled = admission.meter.has_failed() && usage.free > usage.snapshot;
         let growth = if growth == Growth::Steady && is_stalled { Growth::Control } else { growth };
@@ -159,7 +163,7 @@ impl Inner {
             if let Some(fault) = self.disk_fault() {
                 return if is_alone { Err(WriteError::Rejected(fault)) } else { Ok(None) };
             }
-            // This is read first, so that the refresh sees the result of a compaction that has just ended.
+            // Read the compaction state first, so that the refresh sees the result of a compaction that has just ended.
             let is_reclaiming = !admission.meter.usage().admits(growth, bytes) && self.reclaim().await;
             self.disk.refresh().await;
             if let Some(reservation) = admission.reserve(growth, bytes) {
@@ -178,7 +182,8 @@ impl Inner {
         Err(WriteError::Rejected(format!("{}; delete data first", admission.lack_of_space(growth, bytes))))
     }
 
-    /// Asks for a snapshot if deletions have made that worth its flash wear. Returns whether space is about to be freed.
+    /// Requests a snapshot if deletions have freed enough space to justify the flash wear. Returns whether space is
+    /// about to be freed.
     async fn reclaim(&self) -> bool {
         let (meter, _one_at_a_time) = (&self.admission.meter, self.admission.measuring.lock().await);
         if !meter.is_due() && meter.take_shrunk() {
@@ -191,7 +196,8 @@ impl Inner {
         meter.is_compacting()
     }
 
-    /// Returns whether the disk needs another refresh.
+    /// Refreshes the disk, publishes any shortage, and gives up leadership if necessary. Returns whether the disk needs
+    /// another refresh.
     async fn monitor_once(self: Arc<Self>) -> bool {
         let admission = &self.admission;
         self.disk.refresh().await;
@@ -204,7 +210,7 @@ impl Inner {
         self.update_candidacy();
         let consensus = Consensus { inner: Arc::clone(&self) };
         if consensus.leadership().is_self && (self.disk_fault().is_some() || admission.should_transfer()) {
-            // If this fails, the server remains the leader and rejects what it cannot store.
+            // If stepping down fails, the server remains the leader and rejects the writes that it cannot store.
             let _ = timeout(4 * self.timing.election_max, consensus.step_down()).await;
             *admission.last_transfer.lock() = Some(Instant::now());
         }
@@ -212,7 +218,7 @@ impl Inner {
     }
 }
 
-/// Runs until the future is dropped or the server is gone.
+/// Monitors the disk until the future is dropped or the server is gone.
 pub(crate) async fn monitor(inner: Weak<Inner>, meter: Arc<CompactionMeter>) {
     while let Some(inner) = inner.upgrade() {
         let is_short = inner.monitor_once().await;

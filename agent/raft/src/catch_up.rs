@@ -1,7 +1,7 @@
 //! Brings a server back to full service after a power cut, a repair or the loss of its disk.
 //!
-//! Owns the stored [`RoleState`] and ends the restrictions of [`crate::abstention`]. The task sleeps while there are
-//! none and the membership does not change.
+//! Owns the stored [`RoleState`] and ends the restrictions of [`crate::abstention`]. The task sleeps while there are no
+//! restrictions and the membership does not change.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -22,12 +22,13 @@ use crate::wire::Rpc;
 /// How often a server reports that it still abstains.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Whether a pre-vote only asks for the receiver's last entry. No election has term 0, so it changes nothing.
+/// Whether a pre-vote is a probe, which only requests the receiver's last entry. A probe has term 0, which no election
+/// has, so it changes nothing.
 pub(crate) fn is_probe(request: &VoteRequest<TypeConfig>) -> bool {
     request.vote.leader_id.term == 0
 }
 
-/// Runs until Raft stops.
+/// Runs the catch-up task until Raft stops.
 pub(crate) async fn run(weak: Weak<Inner>) {
     let watches = weak.upgrade().map(|inner| (inner.raft.server_metrics(), inner.leader_hint.subscribe()));
     let Some((mut metrics, mut hint)) = watches else { return };
@@ -66,7 +67,7 @@ impl Inner {
         self.abstention.lock()
     }
 
-    /// Stores a change after all log writes submitted so far, and only then acts on it.
+    /// Stores a change to the role state after all log writes submitted so far, and only then applies the change.
     async fn update_standing(&self, change: impl FnOnce(&mut RoleState)) -> io::Result<()> {
         let _one_at_a_time = self.storing.lock().await;
         let before = self.abstention().standing;
@@ -79,14 +80,14 @@ impl Inner {
         Ok(())
     }
 
-    /// On a server that started empty, stores how far the first leader's log reaches before accepting any of it.
+    /// On a server that started empty, stores the last index of the first leader's log before any entry is accepted.
     pub(crate) async fn note_first_leader(self: &Arc<Self>, known: Option<LogId>) -> io::Result<()> {
         self.store.advance_readiness(Readiness::Behind);
         if !self.abstention().awaits_leader {
             return Ok(());
         }
         let inner = Arc::clone(self);
-        // In a task, because the leader's request may time out before a slow disk finishes.
+        // Runs as a task, because the leader's request may time out before a slow disk finishes.
         let stored = tokio::spawn(async move {
             let require = |standing: &mut RoleState| {
                 if standing.required_index == 0 {
@@ -134,7 +135,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Stores what a repair needs to know. An incomplete log has an outdated membership.
+    /// Stores the membership facts that a repair needs. Skips an incomplete log, whose membership is outdated.
     async fn record_membership(&self) -> io::Result<()> {
         self.update_standing(|standing| {
             let stored = self.membership();

@@ -1,8 +1,8 @@
 //! Decides when log growth justifies a snapshot.
 //!
 //! A snapshot is due when the log exceeds both 4 MB and the size of the last snapshot. This bounds disk usage and write
-//! amplification to a small multiple of the state. A start that replays a long log also requests one, which speeds up
-//! the next start and frees space. On a small or nearly full disk, snapshots come earlier; see
+//! amplification to a small multiple of the state. A start that replays a long log also requests a snapshot, which
+//! speeds up the next start and frees space. On a small or nearly full disk, snapshots come earlier; see
 //! [`agent_core::disk_space`].
 
 use std::sync::Arc;
@@ -26,7 +26,8 @@ const REPLAY_BYTES_MIN: u64 = 256 << 10;
 /// How long after a snapshot the log is normally purged.
 const PURGE_DELAY: Duration = Duration::from_secs(1);
 
-/// Deletions are tracked only if a write of this size would not fit, in bytes.
+/// The headroom below which the disk counts as nearly full, in bytes. Deletions are tracked only if a write of this
+/// size would not fit.
 const TIGHT_BYTES: u64 = 16 << 20;
 
 /// Tracks log growth since the last snapshot began.
@@ -75,13 +76,14 @@ impl CompactionMeter {
         self.has_shrunk.swap(false, Ordering::Relaxed)
     }
 
-    /// Requests a snapshot that starts after the last deletion. One that is already running does not qualify.
+    /// Requests a snapshot that starts after the last deletion. A snapshot that is already running does not qualify.
     pub fn request_smaller(&self) {
         self.record_deletion();
         self.request();
     }
 
-    /// Whether a snapshot is about to free space. Starts one that has become due because free space has dropped.
+    /// Whether a snapshot is about to free space. Also starts a snapshot that has become due because free space has
+    /// dropped.
     pub fn is_compacting(&self) -> bool {
         if self.is_due() {
             self.due.notify_one();
@@ -93,7 +95,7 @@ impl CompactionMeter {
         self.purge_deadline.lock()
     }
 
-    /// Records a failed snapshot. Returns whether the previous one succeeded.
+    /// Records a failed snapshot. Returns whether the previous snapshot succeeded.
     pub fn failed(&self) -> bool {
         self.is_overdue.store(true, Ordering::Relaxed);
         !self.has_failed.swap(true, Ordering::Relaxed)
@@ -125,7 +127,8 @@ impl CompactionMeter {
         self.due.notify_one();
     }
 
-    /// Defers snapshots while a restore is staged: one would hold the staged chunks in memory and write them again.
+    /// Defers snapshots while a restore is staged, because a snapshot would hold the staged chunks in memory and write
+    /// them again.
     pub fn pause(&self, is_paused: bool) {
         if self.is_paused.swap(is_paused, Ordering::Relaxed) && self.is_due() {
             self.due.notify_one();
@@ -139,7 +142,7 @@ impl CompactionMeter {
         has_grown && !self.is_paused.load(Ordering::Relaxed) || self.is_overdue.load(Ordering::Relaxed)
     }
 
-    /// Waits until a snapshot is due. It may no longer be due when this returns.
+    /// Waits until a snapshot is due. The snapshot may no longer be due when this returns.
     pub async fn due(&self) {
         self.due.notified().await;
     }
@@ -150,7 +153,7 @@ impl CompactionMeter {
         self.grown_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records that the snapshot that started at `begun` is stored.
+    /// Records that a snapshot is stored. `begun` is the value that `snapshot_started` returned.
     pub fn finished(&self, begun: u64, snapshot_bytes: u64) {
         *self.purge_deadline() = Some(Instant::now() + PURGE_DELAY);
         self.has_failed.store(false, Ordering::Relaxed);

@@ -135,7 +135,7 @@ pub(crate) struct Inner {
     /// Reads waiting for the leader's confirmation, by mode.
     pub(crate) lease_reads: Arc<Rounds<Result<(), ReadError>>>,
     pub(crate) quorum_reads: Arc<Rounds<Result<(), ReadError>>>,
-    /// Held while this server, as leader, changes the membership.
+    /// The lock that is held while this server, as leader, changes the membership.
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// The snapshot that another server is sending.
     pub(crate) receiving: Mutex<Option<PartialSnapshot>>,
@@ -143,7 +143,7 @@ pub(crate) struct Inner {
     pub(crate) heard: Mutex<Option<Instant>>,
     /// Whether this server may vote.
     pub(crate) abstention: Mutex<Abstention>,
-    /// Held while the `RoleState` is written.
+    /// The lock that is held while the `RoleState` is written.
     pub(crate) storing: tokio::sync::Mutex<()>,
     pub(crate) log: LogStore,
     pub(crate) admission: Admission,
@@ -154,9 +154,9 @@ pub(crate) struct Inner {
     pub(crate) alone: AtomicBool,
     /// The in-flight proposals of this server as leader.
     pub(crate) proposals: Proposals,
-    /// Set by [`Consensus::resign`]: the log is no longer replicated to this server.
+    /// Whether [`Consensus::resign`] was called, after which the log is no longer replicated to this server.
     pub(crate) resigned: AtomicBool,
-    /// Set by [`Consensus::shutdown`], before anything stops.
+    /// Whether [`Consensus::shutdown`] was called. The flag is set before anything stops.
     pub(crate) shut_down: AtomicBool,
 }
 
@@ -169,11 +169,11 @@ impl fmt::Debug for Consensus {
 impl Consensus {
     /// Waits until a read of the local state is as fresh as `mode` requires.
     ///
-    /// Costs one atomic load while this server is the only voter. That is safe for three reasons. No entry commits
-    /// without this server, so no other can acknowledge a write. Each write is published before it is acknowledged, so
-    /// the store has every write acknowledged before this call. The voters change only through this handle, which
-    /// disables the fast path before it proposes the change. In other cases, concurrent callers share one request to
-    /// the leader.
+    /// Costs one atomic load while this server is the only voter. This fast path is safe for three reasons. No entry
+    /// commits without this server, so no other server can acknowledge a write. Each write is published before it is
+    /// acknowledged, so the store has every write acknowledged before this call. The voters change only through this
+    /// handle, which disables the fast path before it proposes the change. Without the fast path, concurrent callers
+    /// share one request to the leader.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -204,8 +204,8 @@ impl Consensus {
         (candidate.voted_for == self.inner.raft_id).then_some(candidate.term)
     }
 
-    /// The time since the last contact with the leader; `None` if there was none since startup. On the leader it is
-    /// zero, or the time since it lost its quorum.
+    /// The time since the last contact with the leader; `None` if there was no contact since startup. On the leader,
+    /// this is zero, or the time since the leader lost its quorum.
     pub fn last_contact(&self) -> Option<Duration> {
         if self.inner.alone.load(Ordering::Acquire) {
             return Some(Duration::ZERO);
@@ -219,8 +219,8 @@ impl Consensus {
         Some(self.inner.cluster()).filter(|cluster| *cluster != 0)
     }
 
-    /// Whether this server is in contact with a leader, or is a leader in contact with a quorum. Raft itself reports a
-    /// leader until another is elected. Every read calls this, so it does not allocate.
+    /// Whether this server is in contact with a leader, or is a leader in contact with a quorum. Raft itself keeps
+    /// reporting the old leader until a new one is elected. Every read calls this method, so it does not allocate.
     pub fn has_leader(&self) -> bool {
         if self.inner.alone.load(Ordering::Acquire) {
             return true;
@@ -234,7 +234,7 @@ impl Consensus {
         self.inner.silence()
     }
 
-    /// The leader to report to operators, while [`Consensus::has_leader`].
+    /// The leader to report to operators; `None` unless [`Consensus::has_leader`] is true.
     pub fn known_leader(&self) -> Option<Server> {
         self.leadership().leader.filter(|_| self.has_leader())
     }
@@ -362,7 +362,8 @@ impl Inner {
         if in_log == 0 { self.abstention().standing.cluster } else { in_log }
     }
 
-    /// Raft learns of no new leader, not even of this server, until it has stored a vote.
+    /// Returns the Raft ID of the current leader. Raft's metrics are not enough: Raft learns of no new leader, not even
+    /// of this server, until it has stored a vote.
     pub(crate) fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>) -> Option<u64> {
         if self.alone.load(Ordering::Acquire) {
             return Some(self.raft_id);
@@ -410,7 +411,7 @@ impl Inner {
         if self.disk_fault().is_some() { acked.into_iter().chain(heard()).min() } else { acked.or_else(heard) }
     }
 
-    /// The [`Inner::silence`] after which the leader counts as lost. Longer than an election plus a second one after a
+    /// The [`Inner::silence`] after which the leader counts as lost. Longer than two elections, which allows for a
     /// split vote.
     pub(crate) fn contact_timeout(&self) -> Duration {
         4 * self.timing.election_max

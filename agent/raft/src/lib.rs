@@ -8,8 +8,9 @@
 //!                         +-> machine: agent_core::state::apply -> Store::publish -> response
 //! ```
 //!
-//! A follower stamps a write with its ID and time and forwards it to the leader. For a read it gets the leader's read
-//! index, shared by all concurrent reads, and responds from its own state once it has applied that index.
+//! A follower stamps a write with an ID and a time, and forwards the write to the leader. For a read, the follower gets
+//! the leader's read index, shared by all concurrent reads, and responds from its own state once it has applied that
+//! index.
 //!
 //! # Invariants
 //!
@@ -18,18 +19,18 @@
 //! - Members are identified by node ID. The recorded address is used only if gossip has none.
 //! - A server that may have lost acknowledged entries does not vote, even after a restart. A new server therefore
 //!   becomes a voter only once it has the whole log.
-//! - An empty state, or one older than the server had before a restart, is never served; see
+//! - A server never serves an empty state, or a state that is older than its state before a restart; see
 //!   [`agent_core::store::Readiness`].
 //! - No write touches the only copy of acknowledged data, and everything read from disk is verified.
 //! - A [recovered](recover) server belongs to a new cluster and rejects the old members.
-//! - A full, read-only or failing disk suspends writes and never stops Raft. Only damage does.
+//! - A full, read-only or failing disk suspends writes and never stops Raft. Only damage stops Raft.
 //! - An idle server writes nothing, and a single server's Raft does not tick.
 //!
 //! # Storage
 //!
-//! A redb transaction writes 32 KiB for a 100-byte value, so a preallocated journal takes each batch with one block
-//! and redb takes up to 256 batches at once. redb overwrites its header in place, so the header is kept in two
-//! manifests instead. That depends on redb's layout: run `just disk-faults` after upgrading it. See [`disk`].
+//! A redb transaction writes 32 KiB for a 100-byte value, so a preallocated journal stores each batch in one block, and
+//! redb stores up to 256 batches at once. redb overwrites its header in place, so the header is kept in two manifests
+//! instead. That depends on redb's file layout: run `just disk-faults` after upgrading redb. See [`disk`].
 //!
 //! The `histogram` directory replaces a dependency of openraft that allocates 25 MB at startup.
 

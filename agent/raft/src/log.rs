@@ -2,7 +2,7 @@
 //!
 //! Caches the log's bounds, the last saved vote and the newest entries, so that appending, applying and replicating
 //! never wait for a read. Older entries are read from the disk. Also tracks log growth since the last snapshot, to
-//! signal when another is due.
+//! signal when the next snapshot is due.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -35,16 +35,16 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// How long the commit index must be unchanged before it is written on its own.
 const COMMIT_SYNC_DELAY: Duration = Duration::from_secs(1);
 
-/// The entries that are in the log but not applied.
+/// A summary of the entries that are in the log but not applied.
 #[derive(Default)]
 pub(crate) struct Tail {
-    /// The newest membership among them.
+    /// The newest membership among the unapplied entries.
     pub(crate) membership: Option<Membership>,
-    /// Whether any of them changes the state.
+    /// Whether any unapplied entry changes the state.
     pub(crate) has_writes: bool,
 }
 
-/// The log of one server. Clones share it.
+/// The log of one server. Clones share the log.
 #[derive(Clone)]
 pub struct LogStore {
     disk: Arc<dyn Disk>,
@@ -105,8 +105,8 @@ impl LogStore {
         self.log().last
     }
 
-    /// Treats every entry as committed. That is true for the only member of a cluster, which commits them all as soon
-    /// as it can store its vote.
+    /// Treats every entry as committed. That is correct for the only member of a cluster, which commits all its entries
+    /// as soon as it can store its vote.
     pub(crate) fn assume_committed(&self) {
         let mut log = self.log();
         log.committed = log.last;
@@ -227,7 +227,8 @@ impl Log {
     }
 }
 
-/// Writes the commit index once writes have paused. This record also proves that the previous one was complete.
+/// Writes the commit index once writes have paused. The new journal record also proves that the previous record was
+/// complete.
 async fn sync_committed(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>, mut seen: Option<LogId>) {
     loop {
         tokio::time::sleep(COMMIT_SYNC_DELAY).await;
@@ -271,7 +272,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(from, to, usize::MAX).await
     }
 
-    /// Reads one message's worth at a time, because the entries to apply may not fit in memory.
+    /// Streams entries in batches of one replication message's size, because the entries to apply may not fit in
+    /// memory.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -282,7 +284,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 return Ok(None);
             }
             let entries = log.entries(from, to, MESSAGE_BYTES_MAX).await?;
-            // A database page that is damaged while the server runs can hide entries without changing any.
+            // A database page that is damaged while the server runs can hide entries without corrupting any entry.
             let has_gap = entries.iter().zip(from..).any(|(entry, index)| entry.log_id.index != index);
             if (has_gap || entries.is_empty()) && log.log().should_have(from) {
                 return Err(io::Error::new(

@@ -1,7 +1,7 @@
 //! openraft's state machine over `agent_core::state::apply`.
 //!
-//! It owns the writable copy of the state. Each batch is applied, published once, and only then acknowledged, so an
-//! acknowledged write is always visible in the [`Store`].
+//! The state machine owns the writable copy of the state. Each batch is applied, published once, and only then
+//! acknowledged, so an acknowledged write is always visible in the [`Store`].
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,7 +25,8 @@ use crate::types::{
     ApplyResponse, Entry, LogId, Payload, SharedProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// After this many other entries, an unfinished restore no longer defers snapshots.
+/// The number of entries that may follow the last entry of an unfinished restore before the restore stops deferring
+/// snapshots.
 const RESTORE_IDLE_ENTRIES_MAX: u64 = 10_000;
 
 /// The state machine, which is the only writer of the replicated state.

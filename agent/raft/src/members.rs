@@ -27,12 +27,12 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Change {
     /// Adds a server as a non-voter, or updates its name or address.
     ///
-    /// Another server recorded at the same address is removed first, unless it is known to have moved: it can no longer
-    /// be at that address.
+    /// If another server is recorded at the same address, it can no longer be at that address. That server is removed
+    /// first, unless it is known to have moved.
     Add(Server),
     /// Makes a non-voter a voter, once it has caught up.
     Promote(String),
-    /// Makes a voter a non-voter. It still receives the log.
+    /// Makes a voter a non-voter. The server still receives the log.
     Demote(String),
     /// Removes a server. A leader that is removed transfers leadership first.
     Remove(String),
@@ -61,7 +61,7 @@ pub struct Follower {
     pub server: Server,
     /// The index of the last entry that the follower is known to have.
     pub last_log_index: u64,
-    /// The term of that entry.
+    /// The term of the last entry that the follower is known to have.
     pub last_log_term: u64,
     /// The time since the follower's last response; `None` if there was none since this server became leader.
     pub last_contact: Option<Duration>,
@@ -76,8 +76,8 @@ pub(crate) enum ChangeResponse {
 }
 
 impl Consensus {
-    /// Forms a cluster of `servers`, which must include this one. Each server calls this with the same set, repeatedly
-    /// until [`Consensus::servers`] is not empty.
+    /// Forms a cluster of `servers`, which must include this server. Each server calls this method with the same set,
+    /// repeatedly until [`Consensus::servers`] is not empty.
     ///
     /// Only the server with the lowest Raft ID writes anything, so that servers that disagree about the set cannot form
     /// two clusters with one ID. That server chooses the cluster ID, and the others replicate from it. Returns whether
@@ -125,8 +125,8 @@ impl Consensus {
         }
     }
 
-    /// Removes this server from the cluster, unless it is the last one. Until shutdown it still forwards writes, but
-    /// rejects reads that are not stale.
+    /// Removes this server from the cluster, unless it is the last server. Until shutdown, the server still forwards
+    /// writes, but serves only stale reads.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -221,8 +221,8 @@ impl Inner {
     /// Completes a joint configuration left by a leader that failed mid-change. Until then, both the old and the new
     /// voters must agree.
     ///
-    /// Raft could start the next change from the joint configuration, but might reach a membership without its leader,
-    /// which it cannot handle.
+    /// Raft could start the next change from the joint configuration, but might reach a membership that excludes the
+    /// leader, which Raft cannot handle.
     pub(crate) async fn finish_joint(&self) -> Step {
         let membership = self.membership();
         let voters = membership.membership().get_joint_config();
@@ -274,8 +274,9 @@ impl Inner {
         self.propose_change(&stored, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
     }
 
-    /// Waits until a server has the whole current log. Before that it abstains, so as a voter it would raise the quorum
-    /// without contributing to it. Autopilot's `max_trailing_logs` accepts even an empty server while the log is short.
+    /// Waits until a server has the whole current log. Until then the server abstains, so as a voter it would raise the
+    /// quorum without contributing a vote. Autopilot's `max_trailing_logs` accepts even an empty server while the log
+    /// is short.
     async fn wait_for_replication(&self, id: u64, name: &str) -> Step {
         let (target, mut hold) = (self.log.last(), LeaderWait::new(4 * self.timing.election_max));
         loop {
@@ -310,7 +311,8 @@ impl Inner {
         self.propose_change(&stored, ChangeMembers::RemoveVoters(ids), false).await
     }
 
-    /// Prepares to remove a voter: rejects removing the last one, and transfers leadership if the voter is this server.
+    /// Prepares to remove a voter: rejects removing the last voter, and transfers leadership if the voter is this
+    /// server.
     async fn prepare_voter_removal(&self, stored: &StoredMembership, id: u64, name: &str) -> Step {
         if stored.membership().voter_ids().count() < 2 {
             return Err(refused(format!("server {name} is the last voter; add another voting server first")));
@@ -342,8 +344,8 @@ impl Inner {
         let Some(to) = to.or_else(|| self.most_up_to_date_voter()) else {
             return Err(refused("there is no other voter to transfer leadership to".to_owned()));
         };
-        // Drain in-flight proposals before the transfer; new ones go to the next leader. No write ends with an unknown
-        // outcome unless it outlasts the drain timeout.
+        // Drain in-flight proposals before the transfer; new proposals go to the next leader. No write ends with an
+        // unknown outcome unless it outlasts the drain timeout.
         let _closed = self.proposals.close();
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.proposals.finished()).await;
         if self.raft.trigger().transfer_leader(to).await.is_err() {
@@ -382,7 +384,7 @@ impl Inner {
         }
     }
 
-    /// Proposes a change to `from`, on condition that the membership has not changed since.
+    /// Proposes a change to the membership `from`, on condition that `from` is still the current membership.
     async fn propose_change(
         &self,
         from: &StoredMembership,
@@ -411,7 +413,7 @@ impl Inner {
         }
     }
 
-    /// Waits until the metrics show a completed change, so that the next change starts from it.
+    /// Waits until the metrics show a completed change, so that the next change starts from the new membership.
     async fn wait_for_membership(&self, log_id: LogId) -> Step {
         let mut metrics = self.raft.server_metrics();
         while *metrics.borrow_and_update().membership_config.log_id() < Some(log_id) {

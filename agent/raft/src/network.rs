@@ -1,7 +1,7 @@
 //! openraft's network over a byte [`Transport`].
 //!
-//! It maps timeouts to Raft errors, locates servers whose address changed, and splits snapshots into chunks. The caller
-//! supplies the transport; a standalone server uses [`NoPeers`].
+//! This module maps timeouts to Raft errors, locates servers whose address changed, and splits snapshots into chunks.
+//! The caller supplies the transport; a standalone server uses [`NoPeers`].
 
 use std::future::Future;
 use std::net::SocketAddr;

@@ -6,21 +6,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// Added to the count by each caller that blocks new proposals. Larger than any possible number of requests.
+/// The amount that each caller that blocks new proposals adds to the count. It is larger than any possible number of
+/// requests.
 const CLOSED: usize = 1 << 24;
 
 /// Tracks in-flight proposals and whether new ones may start.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
-    /// The number in flight, plus [`CLOSED`] for each caller that blocks new ones.
+    /// The number of proposals in flight, plus [`CLOSED`] for each caller that blocks new proposals.
     count: AtomicUsize,
     finished: Notify,
 }
 
-/// Counts one proposal as in flight until dropped.
+/// A guard that counts one proposal as in flight until dropped.
 pub(crate) struct ProposalGuard<'a>(&'a Proposals);
 
-/// Blocks new proposals until dropped.
+/// A guard that blocks new proposals until dropped.
 pub(crate) struct Closed<'a>(&'a Proposals);
 
 impl Proposals {
@@ -37,7 +38,7 @@ impl Proposals {
         Closed(self)
     }
 
-    /// Waits until no proposal is in flight. Call this only while new ones are blocked.
+    /// Waits until no proposal is in flight. Call this only while new proposals are blocked.
     pub(crate) async fn finished(&self) {
         loop {
             let finished = self.finished.notified();
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn finished_resolves_immediately_with_no_proposals_in_flight() {
+    async fn draining_ends_immediately_with_no_proposals_in_flight() {
         let proposals = Proposals::default();
         let (_one, _two) = (proposals.close(), proposals.close());
         proposals.finished().await;

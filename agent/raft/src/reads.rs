@@ -44,7 +44,7 @@ impl Inner {
         if self.resigned.load(Ordering::Relaxed) {
             return Some(Err(ReadError::NoLeader));
         }
-        // This server cannot apply what the leader has acknowledged.
+        // With a disk fault, this server cannot apply the writes that the leader has acknowledged.
         if let Some(fault) = self.disk_fault() {
             return Some(Err(ReadError::Stopped(fault)));
         }

@@ -4,7 +4,7 @@
 //! them. The result becomes a snapshot with this server as the only member, and the log is discarded.
 //!
 //! **The cluster gets a new ID.** Old members may return, even a quorum of them, with conflicting entries at the same
-//! indexes. The new ID makes both sides reject each other's messages, and the leader does not add them.
+//! indexes. The new ID makes both sides reject each other's messages, and the leader does not add the old members.
 //!
 //! Only one server is recovered, because logs that end at different points are different histories. The others join
 //! with empty data directories.
@@ -122,8 +122,8 @@ impl Survivor {
         }
     }
 
-    /// The term and index of the last entry. Of two survivors, the one with the higher term, then index, is more up to
-    /// date.
+    /// The term and index of the last entry. Of two survivors, the one with the higher term is more up to date; with
+    /// equal terms, the higher index decides.
     pub fn last_entry(&self) -> (u64, u64) {
         (self.last.leader_id.term, self.last.index)
     }
@@ -142,7 +142,7 @@ impl Survivor {
         let at = self.write_single_member_snapshot(cluster).await?;
         // A crash before this point is harmless, because startup also discards a log that ends before the snapshot.
         log.purge(at).await?;
-        // Last, so that a damaged server never votes in its old cluster.
+        // Reset the role state last, so that a damaged server never votes in its old cluster.
         let standing = RoleState { cluster, has_other_voters: Some(false), ..RoleState::default() };
         write_durably(&*disk, Op::Standing(standing)).await
     }

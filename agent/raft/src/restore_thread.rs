@@ -12,7 +12,7 @@ use crate::snapshot::has_threads;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Starts with its first job, and ends when it is dropped.
+/// A handle to the restore thread. The thread starts with the first job, and ends when the handle is dropped.
 #[derive(Default)]
 pub(crate) struct RestoreThread(Option<SyncSender<Job>>);
 

@@ -1,6 +1,6 @@
 //! Batches concurrent identical requests into rounds that share one result.
 //!
-//! A request that arrives during a round waits for the next one, because an earlier result would be too old for a
+//! A request that arrives during a round waits for the next round, because an earlier result would be too old for a
 //! linearizable read. Any number of concurrent reads therefore costs at most two round trips to the leader.
 
 use std::future::Future;
@@ -56,7 +56,7 @@ impl<T: Clone + Send + 'static> Rounds<T> {
     }
 }
 
-/// A guard for the task that runs the rounds. However that task ends, the next caller starts a new one.
+/// A guard for the task that runs the rounds. However that task ends, the next caller starts a new task.
 struct Runner<T> {
     rounds: Arc<Rounds<T>>,
     /// Whether the task finished normally.

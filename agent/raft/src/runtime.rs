@@ -40,7 +40,7 @@ pub(crate) fn random() -> u64 {
     SmallRng::seed_from_u64(next_seed()).next_u64()
 }
 
-/// Tokio with a seedable generator and a first-come-first-served watch.
+/// The Tokio runtime, with a seedable random generator and a FIFO watch channel.
 #[derive(Debug)]
 pub struct Rt(TokioRuntime);
 
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_choices() {
+    fn the_same_seed_gives_the_same_random_numbers() {
         let draw = || {
             seed(7);
             [Rt::thread_rng().next_u64(), Rt::thread_rng().next_u64()]

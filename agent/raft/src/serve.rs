@@ -1,7 +1,7 @@
 //! Handles Raft messages from other servers.
 //!
-//! It validates the version, cluster and recipient, and assembles incoming snapshots. Only one snapshot is received at
-//! a time, and it is discarded if the sender times out.
+//! This module validates the version, cluster and recipient, and assembles incoming snapshots. Only one snapshot is
+//! received at a time, and a partial snapshot is discarded if the sender times out.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,12 +28,13 @@ use crate::writes::Outcome;
 /// How long a partial snapshot is kept after its latest chunk.
 const RECEIVING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The maximum size of a snapshot that is received in memory, in bytes. This avoids writing it twice.
+/// The maximum size of a snapshot that is received in memory, in bytes. Receiving in memory avoids writing the snapshot
+/// to disk twice.
 const IN_MEMORY_BYTES_MAX: u64 = 4 << 20;
 
 /// The state of a transfer after a chunk.
 enum Progress {
-    /// The offset of the next chunk.
+    /// The transfer is incomplete. Holds the offset of the next chunk.
     Partial(u64),
     Complete(SnapshotData),
 }
@@ -77,7 +78,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Rejects immediately if Raft has stopped, so that the caller knows the request had no effect.
+    /// Rejects a request immediately if Raft has stopped, so that the caller knows the request had no effect.
     pub(crate) fn reject_if_stopped(&self) -> Result<(), RpcRejection> {
         if self.shut_down.load(Ordering::Acquire) {
             return Err(RpcRejection::Stopped("the agent is shutting down".to_owned()));
@@ -89,8 +90,8 @@ impl Inner {
     }
 
     /// Rejects messages while the disk accepts no writes, because they would pile up in Raft. The server still tracks
-    /// the leader, and stops using its own state once the cluster has committed more, since those entries may delete
-    /// tokens.
+    /// the leader, and stops using its own state once the cluster has committed further entries, since those entries
+    /// may delete tokens.
     fn check_disk(&self, rpc: Rpc, body: &[u8]) -> Result<(), RpcRejection> {
         let Some(fault) = self.disk_fault() else { return Ok(()) };
         if matches!(rpc, Rpc::Append | Rpc::Heartbeat) {
@@ -125,8 +126,8 @@ impl Inner {
                 let vote = request.vote;
                 let known = request.leader_commit.max(request.prev_log_id);
                 self.note_first_leader(known).await.map_err(disk_failed)?;
-                // Record contact first, so that it is current when watchers learn of the leader, and again afterwards,
-                // because the disk may be slow.
+                // Record contact first, so that the contact time is current when watchers learn of the leader. Record
+                // contact again afterwards, because the disk may be slow.
                 self.record_contact_if_current(&vote);
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 self.abstention().is_matched |= matches!(answer, AppendEntriesResponse::Success);
@@ -136,12 +137,13 @@ impl Inner {
             Rpc::Vote => {
                 let request = self.vote_request(body)?;
                 let response = raft.vote(request).await.map_err(stopped)?;
-                // An empty server votes only while the cluster forms. It is then a founder, and has lost nothing.
+                // An empty server votes only while the cluster forms. It is then a founding member, and has lost no
+                // entries.
                 self.abstention().awaits_leader &= !response.vote_granted;
                 Ok(write(&response))
             }
             Rpc::PreVote if is_probe(&read(body)?) => {
-                // An incomplete log cannot win an election, so the sender must not wait for it.
+                // A server with an incomplete log cannot win an election, so the sender must not wait for this server.
                 let last = self.log.last().filter(|last| !self.abstention().is_incomplete(Some(*last)));
                 let vote = raft.server_metrics().borrow_watched().vote;
                 Ok(write(&VoteResponse::<TypeConfig>::new(vote, last, false)))
@@ -184,7 +186,7 @@ impl Inner {
         if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(RpcRejection::Abstains) }
     }
 
-    /// Records contact with a leader, unless its vote shows that it was deposed.
+    /// Records contact with a leader, unless the leader's vote shows that it was deposed.
     fn record_contact_if_current(&self, vote: &Vote) {
         if *vote >= self.raft.server_metrics().borrow_watched().vote {
             self.record_leader_contact();
@@ -205,7 +207,7 @@ impl Inner {
         }
     }
 
-    /// Receives a snapshot chunk, and installs the snapshot after the last one.
+    /// Receives a snapshot chunk, and installs the snapshot after the last chunk.
     async fn receive(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<ChunkResponse, RpcRejection> {
         let (vote, meta) = (chunk.vote, chunk.meta.clone());
         if chunk.offset == 0 {
@@ -218,8 +220,8 @@ impl Inner {
                 Progress::Complete(snapshot) => snapshot,
             };
         let raft = self.raft.clone();
-        // Install in a separate task, because it must not be canceled midway and Raft panics on an inconsistent
-        // snapshot.
+        // Install in a separate task, because the installation must not be canceled midway and Raft panics on an
+        // inconsistent snapshot.
         let install = tokio::spawn(async move { raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await });
         match install.await {
             Ok(Ok(response)) => Ok(ChunkResponse::Whole(response)),
@@ -230,7 +232,8 @@ impl Inner {
         }
     }
 
-    /// A large snapshot is briefly on disk twice: in the spool and in its final file.
+    /// Whether the disk has space to receive a snapshot. A large snapshot is briefly on disk twice: in the spool and in
+    /// its final file.
     fn has_space_for_snapshot(&self, size_bytes: u64) -> bool {
         let copies = if size_bytes <= IN_MEMORY_BYTES_MAX { 1 } else { 2 };
         copies * size_bytes + SPARE_BYTES <= self.admission.meter.health.free_bytes()

@@ -1,8 +1,8 @@
 //! Builds, stores and tracks Raft snapshots.
 //!
-//! Cloning the state copies no data, so entries are applied while it is encoded. Chunks share the log's write queue,
-//! and only the last operation activates the snapshot, so a crash before it leaves the previous one. A snapshot that
-//! cannot be written is tried again later; an error would stop Raft.
+//! Cloning the state copies no data, so entries are applied while the clone is encoded. Chunks share the log's write
+//! queue, and only the last operation activates the snapshot, so an earlier crash leaves the previous snapshot in
+//! place. A snapshot that cannot be written is retried later, because returning an error would stop Raft.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -27,14 +27,15 @@ pub(crate) const FAILURE_DELAY: Duration = Duration::from_secs(5);
 /// The space that a snapshot leaves free, for the database transaction that activates it.
 pub(crate) const SPARE_BYTES: u64 = 64 << 10;
 
-/// The current snapshot on the disk. Clones share it.
+/// The store of the current snapshot on the disk. Clones share the store.
 #[derive(Clone)]
 pub(crate) struct SnapshotStore {
     disk: Arc<dyn Disk>,
     pub(crate) meter: Arc<CompactionMeter>,
     head: Arc<Mutex<Option<SnapshotHead>>>,
-    /// Held from checking the stored snapshot until the last op. Otherwise a snapshot received during a build could
-    /// delete that build's chunks, or be replaced by it despite being newer.
+    /// The lock that a writer holds from checking the stored snapshot until its last op. Without the lock, a snapshot
+    /// received during a build could delete that build's chunks, or be replaced by the built snapshot despite being
+    /// newer.
     writing: Arc<tokio::sync::Mutex<()>>,
     /// Whether reading the stored snapshot has failed.
     is_unreadable: Arc<AtomicBool>,
@@ -64,7 +65,7 @@ impl SnapshotStore {
 
     /// Stores the leader's snapshot, retrying until the disk accepts it.
     pub(crate) async fn store_received_snapshot(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
-        // At startup, Raft installs the stored snapshot.
+        // At startup, Raft installs the snapshot that is already stored, so nothing needs to be written.
         while !self.has_snapshot_covering(meta) {
             self.disk.refresh().await;
             let kept = match self.check_space(data.size_bytes()) {
@@ -80,7 +81,7 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Prevents an attempt that would only fill the disk.
+    /// Fails if the snapshot would not fit, which prevents a write that would only fill the disk.
     fn check_space(&self, size_bytes: u64) -> io::Result<()> {
         let (needed, free) = (size_bytes.saturating_add(SPARE_BYTES), self.meter.health.free_bytes());
         if needed <= free {
@@ -96,7 +97,7 @@ impl SnapshotStore {
         stored.is_some_and(|stored| stored > meta.last_log_id || stored == meta.last_log_id && is_readable)
     }
 
-    /// Requests a new snapshot of the in-memory state to replace the unreadable one.
+    /// Requests a new snapshot of the in-memory state to replace the unreadable snapshot.
     pub(crate) fn report_unreadable(&self, error: &io::Error) {
         if !self.is_unreadable.swap(true, Ordering::AcqRel) {
             tracing::error!(
@@ -108,7 +109,7 @@ impl SnapshotStore {
     }
 
     pub(crate) async fn current(&self) -> io::Result<Option<Snapshot>> {
-        // Read the head from the disk too: the cached one is stale if a newer snapshot is being stored.
+        // Read the head from the disk too: the cached head is stale if a newer snapshot is being stored.
         let Some(StoredSnapshot { record, data }) = self.disk.read_snapshot().await? else { return Ok(None) };
         let head = decode_snapshot_head(&record)?;
         if data.size_bytes() != head.size_bytes {
@@ -152,7 +153,7 @@ impl SnapshotStore {
         draft.finish().await
     }
 
-    /// Waits for each chunk, so that at most one is queued ahead of a log write.
+    /// Writes one op and waits until it is durable, so that at most one chunk is queued ahead of a log write.
     async fn write(&self, op: Op) -> io::Result<()> {
         write_durably(&*self.disk, op).await
     }
@@ -259,7 +260,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             }
             Err(error) => return Err(error),
         };
-        // Raft uses only the position. To send a snapshot, it reads the current one.
+        // Raft uses only the position. To send a snapshot, Raft reads the current snapshot from the store.
         Ok(Snapshot { meta, snapshot: Arc::new(Vec::new()) })
     }
 }

@@ -1,7 +1,7 @@
 //! Starts a [`Consensus`] from a disk.
 //!
 //! The order is: read the disk, restore the state, bootstrap if requested, and, on a single server, become leader
-//! before serving. Read `Settings` before changing a default: two of openraft's defaults are unsafe here.
+//! before serving. Read `settings` before changing a default: two of openraft's defaults are unsafe here.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,7 +65,7 @@ impl Default for Timing {
 
 /// The configuration and dependencies of a Raft server.
 pub struct Config {
-    /// This server. Its ID identifies it in the log.
+    /// This server, which the log identifies by its node ID.
     pub server: Server,
     /// Whether to form a single-server cluster if the disk has no membership.
     pub bootstrap: bool,
@@ -153,7 +153,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     // The newest membership in the log applies, whether or not it is committed.
     let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());
     let abstention = abstention(&*disk, &log, &membership, id, bootstrap).await;
-    // An incomplete log may end at a time when the cluster had only its first server.
+    // An incomplete log may end at a point where the cluster had only its first server.
     let is_complete = !abstention.is_incomplete(log.last());
     let bootstrap = bootstrap && is_complete;
     if bootstrap {
@@ -165,8 +165,8 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     store.reset_readiness(if alone { Readiness::Ready } else { readiness(&store, is_intact && !tail.has_writes) });
     raft.runtime_config().elect(is_intact);
     if !alone || voted_for_another(&log, id).await.map_err(StartError::Disk)? {
-        // A lease granted before the restart is lost, but its holder may still serve reads under it. Wait for it to
-        // expire.
+        // A lease granted before the restart is lost, but its holder may still serve reads under that lease. Wait for
+        // the lease to expire.
         if log.has_vote() {
             tokio::time::sleep(timing.election_max).await;
         }
@@ -264,7 +264,8 @@ async fn is_only_member(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> i
     Ok(is_complete && is_alone(in_log.as_ref().unwrap_or(stored.last_membership.membership()), id))
 }
 
-/// The readiness of a cluster member. `is_applied` is whether its log is intact and has no unapplied writes.
+/// Returns the readiness of a cluster member. `is_applied` is whether the member's log is intact and has no unapplied
+/// writes.
 fn readiness(store: &Store, is_applied: bool) -> Readiness {
     match (is_applied, store.read(|state| state.index)) {
         (false, _) => Readiness::Behind,
@@ -289,8 +290,8 @@ fn settings(timing: Timing) -> Result<openraft::Config, StartError> {
         // election could write different entries at indexes that followers already have, and the state machines would
         // diverge.
         enable_leader_restore: Some(false),
-        // A server with a configured node ID rejoins under that ID after losing its disk. It needs the whole log again;
-        // without this, the leader would continue from its previous position.
+        // A server with a configured node ID rejoins under that ID after losing its disk, and needs the whole log
+        // again. Without this setting, the leader would continue from the server's previous position.
         allow_log_reversion: Some(true),
         // Snapshots are triggered by the log's size in bytes; see `compaction`.
         snapshot_policy: SnapshotPolicy::Never,
@@ -305,18 +306,18 @@ async fn abstention(disk: &dyn Disk, log: &LogStore, membership: &Membership, id
     let mut standing = log.initial_standing;
     let is_torn = standing.integrity == Integrity::TornTail;
     if is_torn && membership.voter_ids().all(|voter| voter == id) {
-        // No other server can have the torn record, unless the stored membership was lost with it.
+        // No other server can have the torn record, unless the stored membership was lost with that record.
         let lost_membership = standing.has_other_voters == Some(true);
         standing.integrity = if lost_membership { Integrity::Damaged } else { Integrity::Intact };
-        // The disk stores this before any later vote or entry.
+        // The disk stores the role state before any later vote or entry.
         disk.submit(Op::Standing(standing), Completion::detached()).await;
     }
     let is_empty = membership.nodes().next().is_none() && !log.has_vote();
     Abstention::new(standing, is_empty && !bootstrap)
 }
 
-/// Whether the last vote was for another server. If so, this server may be the last of several, and a removed one may
-/// not know that it was removed.
+/// Whether the last vote was for another server. If so, this server may be the last of several, and a removed server
+/// may not know that it was removed.
 async fn voted_for_another(log: &LogStore, id: u64) -> io::Result<bool> {
     let vote = log.clone().read_vote().await?;
     Ok(vote.is_some_and(|vote| vote.leader_id.voted_for != id))
@@ -346,7 +347,7 @@ fn not_initialized(error: ChangeError) -> StartError {
 }
 
 /// Waits until the metrics show the stored membership. Otherwise the next caller could find no cluster ID, and report
-/// that to other servers.
+/// the missing ID to other servers.
 async fn wait_for_stored_membership(raft: &Raft) -> Result<(), StartError> {
     let mut metrics = raft.server_metrics();
     while metrics.borrow_and_update().membership_config.membership().nodes().next().is_none() {
@@ -399,7 +400,7 @@ async fn run_background_tasks(
 async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
     loop {
         meter.due().await;
-        // Raft ignores the request while it has not noticed yet that the last snapshot is done.
+        // Raft ignores the request until it has noticed that the previous snapshot is done.
         while meter.is_due() {
             let Some(inner) = inner.upgrade() else { return };
             if inner.disk_fault().is_none() && inner.raft.trigger().snapshot().await.is_err() {
@@ -440,7 +441,7 @@ fn finish_change(inner: &Weak<Inner>, metrics: &WatchReceiverOf<TypeConfig, Raft
     if is_due && inner.changing.try_lock().is_ok() {
         tokio::spawn(async move {
             let _one_at_a_time = inner.changing.lock().await;
-            // If this fails, the next leader completes it.
+            // If this fails, the next leader completes the change.
             inner.finish_joint().await.ok();
         });
     }

@@ -1,8 +1,8 @@
 //! The IDs in the log lines of a write.
 //!
-//! Both come from the proposal ID, which reaches every server anyway, so tracing adds nothing to any message. Trace
-//! lines show all of it as `trace_id`. Debug lines show its upper half as `request_id`, which is shared by all writes
-//! of one request.
+//! Both IDs come from the proposal ID, which reaches every server anyway, so tracing adds nothing to any message. Trace
+//! lines show the whole proposal ID as `trace_id`. Debug lines show its upper half as `request_id`, which is shared by
+//! all writes of one request.
 
 use std::fmt;
 

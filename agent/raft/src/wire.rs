@@ -1,7 +1,7 @@
 //! The wire format of Raft messages.
 //!
-//! It defines the envelope and the bodies that openraft does not. A message with a newer version, another recipient or
-//! another cluster is rejected before its body is decoded.
+//! This module defines the envelope, and the message bodies that openraft does not define. A message with a newer
+//! version, another recipient or another cluster is rejected before its body is decoded.
 
 use agent_core::state::{Proposal, Reply};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::members::Change;
 use crate::types::{LogId, SnapshotMeta, SnapshotResponse, TypeConfig, Vote};
 
-/// The version byte that prefixes every message. Raft's own messages use openraft's layout, so increment this when an
-/// openraft upgrade changes one of them.
+/// The version byte that prefixes every message. Raft's own messages use openraft's layout, so increment the version
+/// when an openraft upgrade changes one of those messages.
 pub const WIRE_VERSION: u8 = 1;
 
 /// The maximum size of a message between servers, in bytes. The largest actual message is an entry of the maximum size
@@ -86,7 +86,7 @@ pub(crate) struct Envelope {
     pub(crate) to: u64,
 }
 
-/// `[version][envelope][message]`.
+/// Encodes a message as `[version][envelope][message]`.
 pub(crate) fn seal<T: Serialize>(envelope: Envelope, message: &T) -> Vec<u8> {
     let bytes = postcard::to_extend(&envelope, vec![WIRE_VERSION]).expect("Raft envelopes are serializable");
     postcard::to_extend(message, bytes).expect("Raft messages are serializable")
@@ -145,7 +145,8 @@ pub(crate) enum ForwardResponse {
     /// Nothing was proposed.
     NotLeader,
     Unknown,
-    /// Nothing was proposed, because of a shortage. A server of 0.7 cannot decode this, and reports an unknown outcome.
+    /// Nothing was proposed, because disk space or memory is short. A server of version 0.7 cannot decode this variant,
+    /// and reports an unknown outcome.
     Rejected(String),
 }
 

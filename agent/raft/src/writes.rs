@@ -18,13 +18,14 @@ use crate::types::{ApplyResponse, SharedProposal};
 use crate::wire::{ForwardResponse, Rpc};
 
 /// The timeout after which a proposal's outcome is reported as unknown, when the leader has a quorum but the disks
-/// accept no more entries. Without a leader or quorum, it fails earlier: see [`Inner::wait_for_contact_loss`].
+/// accept no more entries. Without a leader or quorum, the proposal fails earlier: see
+/// [`Inner::wait_for_contact_loss`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of one attempt to propose.
 pub(crate) enum Outcome {
     Applied(u64, Reply),
-    /// Rejected before reaching the log, so a retry cannot write it twice.
+    /// The proposal was rejected before it reached the log, so a retry cannot write it twice.
     NotProposed,
 }
 
@@ -32,8 +33,8 @@ impl Consensus {
     /// Proposes `command` and waits until it is durable on a quorum and applied on the leader. A follower forwards it
     /// to the leader once.
     ///
-    /// The topics that it touched have been published on the leader; the result's `changes` are empty. It is retried
-    /// only if it was certainly not proposed, so nothing is applied twice.
+    /// The topics that the command touched have been published on the leader; the result's `changes` are empty. The
+    /// command is retried only if it was certainly not proposed, so nothing is applied twice.
     ///
     /// # Errors
     /// [`WriteError`]; only `NoLeader` and `Rejected` guarantee that nothing was written.

@@ -12,13 +12,13 @@ use super::dependency::{Dependency, Instances};
 use super::language::{Key, Record, Shape, Value};
 use super::notation::json::value_of;
 
-/// A key and its value, as returned by `ls` and `tree`.
+/// The Go type of a key and its value, as returned by `ls` and `tree`.
 pub static PAIR: Shape = Shape {
     name: "*dependency.KeyPair",
     fields: &["Path", "Key", "Value", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Session"],
 };
 
-/// An instance of a service.
+/// The Go type of a service instance.
 pub static INSTANCE: Shape = Shape {
     name: "*dependency.HealthService",
     fields: &[
@@ -85,7 +85,7 @@ static ADDRESS: Shape = Shape { name: "api.ServiceAddress", fields: &["Address",
 
 static WEIGHTS: Shape = Shape { name: "api.AgentWeights", fields: &["Passing", "Warning"] };
 
-/// The name and tags of a service.
+/// The Go type of a service's name and tags.
 pub static SNIPPET: Shape = Shape { name: "*dependency.CatalogSnippet", fields: &["Name", "Tags"] };
 
 static NODE: Shape =

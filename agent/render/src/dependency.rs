@@ -16,7 +16,7 @@ pub enum Dependency {
     Key {
         /// The key.
         path: String,
-        /// The datacenter; empty for the agent's own, as in all variants.
+        /// The datacenter. Here and in all other variants, an empty string means the agent's own datacenter.
         datacenter: String,
     },
     /// All keys with a prefix.
@@ -37,7 +37,7 @@ pub enum Dependency {
     Nodes {
         /// The datacenter.
         datacenter: String,
-        /// The node by whose distance the results are sorted; empty to sort by name.
+        /// The node from which distances are measured to sort the results; empty to sort by name.
         near: String,
     },
     /// A node and its services.
@@ -56,7 +56,7 @@ pub enum Dependency {
     File {
         /// The file path.
         path: String,
-        /// The directory that must contain the file; empty for any.
+        /// The directory that must contain the file; empty to allow any directory.
         sandbox: String,
     },
     /// The CA roots of the service mesh.
@@ -83,7 +83,7 @@ pub struct Instances {
     pub datacenter: String,
     /// The peer that exports the service; empty for this cluster.
     pub peer: String,
-    /// As in [`Dependency::Nodes`].
+    /// The node from which distances are measured to sort the results, as in [`Dependency::Nodes`].
     pub near: String,
     /// The accepted statuses, sorted.
     pub statuses: Vec<String>,
@@ -234,7 +234,8 @@ struct Parts {
 }
 
 impl Parts {
-    /// `signs` lists which of `~` and `|` are separators here, and includes `?` if the query may name a peer.
+    /// Splits a dependency string into its parts. `signs` lists which of `~` and `|` are separators here, and includes
+    /// `?` if the query may name a peer.
     fn read(what: &str, written: &str, signs: &str, may_be_in_name: fn(char) -> bool) -> Result<Parts, FunctionError> {
         let mut parts = Parts::default();
         let mut rest = written;

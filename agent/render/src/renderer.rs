@@ -1,6 +1,7 @@
 //! The state machine that decides when to render templates, when their output is complete, and which data to watch.
 //!
-//! The caller supplies dependency values and the time. A change rerenders only the templates that depend on it.
+//! The caller supplies dependency values and the time. A changed value rerenders only the templates that depend on that
+//! value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,8 +67,8 @@ struct Entry {
 pub struct Renderer {
     entries: Vec<Entry>,
     facts: DependencyValues,
-    /// The templates that read each dependency. There may be thousands of dependencies, so each is stored once and
-    /// shared.
+    /// The templates that read each dependency. There may be thousands of dependencies, so each dependency is stored
+    /// once and shared.
     readers: BTreeMap<Arc<Dependency>, Vec<usize>>,
 }
 
@@ -125,8 +126,8 @@ impl Renderer {
         self.step_guarded(now, host, |_| Some(()))
     }
 
-    /// As [`Renderer::step`]. Each template runs while the guard that `begin` returns for it is alive. Without a guard,
-    /// the template is deferred to a later step.
+    /// As [`Renderer::step`], but calls `begin` for each template and holds the returned guard while the template runs.
+    /// If `begin` returns no guard, the template is deferred to a later step.
     pub fn step_guarded<G>(
         &mut self,
         now: Instant,
@@ -160,7 +161,8 @@ impl Renderer {
             self.set_used(place, used, &mut touched);
             let entry = &mut self.entries[place];
             if is_due {
-                // Also if it fails or lacks data: a deadline in the past would make the caller spin.
+                // Clear the deadline even if the template fails or lacks data: a deadline in the past would make the
+                // caller spin.
                 entry.due = None;
             }
             match rendered {
@@ -190,8 +192,8 @@ impl Renderer {
         step
     }
 
-    /// Updates a template's dependencies. Records each changed one in `touched`, with whether it had a reader before
-    /// the step.
+    /// Updates a template's dependencies. Records each added or removed dependency in `touched`, with whether it had a
+    /// reader before the step.
     fn set_used(&mut self, place: usize, used: BTreeSet<Dependency>, touched: &mut BTreeMap<Arc<Dependency>, bool>) {
         let known = |new: Dependency| match self.readers.get_key_value(&new) {
             Some((known, _)) => Arc::clone(known),
@@ -312,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_fails_after_its_wait_has_no_deadline() {
+    fn a_template_that_fails_after_debouncing_schedules_no_further_step() {
         let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
         let mut renderer = renderer(&["{{ key \"a\" | parseInt }}"], Some(wait));
         for value in ["1", "2", "x"] {

@@ -7,10 +7,10 @@ use serde_json::Value as Json;
 
 use super::language::{Key, Shape, Text, Value};
 
-/// A request of a template to Vault.
+/// A template's request to Vault.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VaultQuery {
-    /// What to do at the path.
+    /// The operation to perform on the path.
     pub operation: Operation,
     /// The API path below `/v1/`, not escaped.
     pub path: String,
@@ -34,7 +34,7 @@ pub enum Operation {
     },
 }
 
-/// Omits the parameters.
+/// Formats the query without its parameters, which may be secret.
 impl fmt::Display for VaultQuery {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let operation = match self.operation {
@@ -65,7 +65,7 @@ static AUTH: Shape = Shape {
 
 static CERTIFICATE: Shape = Shape { name: "dependency.PemEncoded", fields: &["Cert", "Key", "CA", "CAChain", "Data"] };
 
-/// The value of `secret` for a response.
+/// Converts a Vault response to the value that `secret` returns.
 #[must_use]
 pub fn secret(response: &Json) -> Value {
     let text = |json: &Json| Value::from(json.as_str().unwrap_or_default());
@@ -84,7 +84,7 @@ pub fn secret(response: &Json) -> Value {
     Value::record(&SECRET, vec![request_id, lease_id, duration, renewable, data, warnings, auth, Value::Nil])
 }
 
-/// The value of `secrets` for a response.
+/// Converts a Vault response to the value that `secrets` returns.
 #[must_use]
 pub fn names(response: &Json) -> Value {
     let mut names: Vec<&str> =
@@ -93,7 +93,7 @@ pub fn names(response: &Json) -> Value {
     Value::texts(names)
 }
 
-/// The value of `pkiCert`, from PEM texts. `chain` starts with the issuing CA.
+/// Builds the value that `pkiCert` returns from PEM strings. `chain` starts with the issuing CA.
 #[must_use]
 pub fn certificate(certificate: &str, key: &str, chain: &[String]) -> Value {
     let ca = chain.first().map_or("", String::as_str);
@@ -112,7 +112,7 @@ fn entries(json: &Json) -> BTreeMap<Key, Value> {
     json.as_object().into_iter().flatten().map(|(name, item)| (Key::from(name), value(item))).collect()
 }
 
-/// Unlike `parseJSON`, keeps numbers as text, as Vault's client does.
+/// Converts JSON to a value. Unlike `parseJSON`, keeps numbers as text, as Vault's client does.
 fn value(json: &Json) -> Value {
     match json {
         Json::Number(number) => Value::Text(Text::number(number)),

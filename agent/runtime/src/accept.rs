@@ -17,8 +17,8 @@ use crate::exhaustion;
 /// The delay after a failed accept. The usual cause is a lack of file descriptors, which closing connections free up.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Passes each connection and the set of open ones to `admit` until `stop` resolves, then waits up to `drain` for them
-/// to finish. `what` names the connections in the log.
+/// Accepts connections until `stop` resolves, then waits up to `drain` for the open connections to finish. Passes each
+/// new connection and the set of open connections to `admit`. `what` names the connections in the log.
 pub async fn connections(
     listener: Box<dyn Listener>,
     what: &str,
@@ -62,7 +62,7 @@ pub struct Slot {
 }
 
 impl AddressCounts {
-    /// Counts a connection, unless the address already has `max`.
+    /// Counts a connection, unless the address already has `max` connections.
     pub fn admit(&self, address: IpAddr, max: usize) -> Option<Slot> {
         let mut counts = self.0.lock();
         let count = counts.get(&address).copied().unwrap_or(0);

@@ -18,7 +18,7 @@ pub fn group(name: &str) -> Result<Option<u32>, String> {
     find(name, "/etc/group", "group")
 }
 
-/// In both files, the name is the first field and the ID the third.
+/// Looks up an ID in `/etc/passwd` or `/etc/group`. In both files, the name is the first field and the ID is the third.
 fn find(name: &str, file: &str, what: &str) -> Result<Option<u32>, String> {
     if name.is_empty() {
         return Ok(None);

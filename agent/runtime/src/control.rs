@@ -49,7 +49,7 @@ impl ControlHandle {
     /// Reloads the configuration.
     ///
     /// # Errors
-    /// [`ControlError::Failed`] describes the invalid configuration. The agent keeps the old one.
+    /// [`ControlError::Failed`] describes the invalid configuration. The agent keeps the old configuration.
     pub async fn reload(&self) -> Result<(), ControlError> {
         self.request(|reply| Control::Reload { reply }).await
     }

@@ -25,7 +25,7 @@ static GUARD: OnceLock<Mutex<Guard>> = OnceLock::new();
 struct Guard {
     file: File,
     record: Record,
-    /// `None` if no crash preceded this start, or if the probation has ended.
+    /// The end of the probation; `None` if no crash preceded this start, or if the probation has ended.
     probation_end: Option<Duration>,
 }
 
@@ -34,7 +34,7 @@ impl Guard {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
         let path = data_dir.join("crash-guard");
         let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        // The record of an agent that is still running is no crash.
+        // The record of an agent that is still running does not indicate a crash.
         file.try_lock()?;
         let mut bytes = [b' '; FILE_BYTES];
         file.read_at(&mut bytes, 0)?;
@@ -46,7 +46,7 @@ impl Guard {
 
     fn write(&self, mut content: Vec<u8>) {
         content.resize(FILE_BYTES, b' ');
-        // Without the record, a crash only goes uncounted.
+        // If the write fails, the only consequence is that a crash is not counted.
         let _ = self.file.write_all_at(&content, 0);
     }
 
@@ -94,7 +94,7 @@ pub fn stop() {
 pub struct Quarantine {
     crashes: u32,
     minutes: u64,
-    /// When it may run again.
+    /// The time at which the plugin or template may run again.
     pub until: Instant,
 }
 
@@ -109,7 +109,8 @@ pub fn check(digest: Digest) -> Result<(), Quarantine> {
     Err(Quarantine { crashes: suspicion.crashes, minutes, until })
 }
 
-/// Blames a crash on a plugin or template, until it is dropped. Do not hold it while waiting.
+/// A guard that attributes any crash to a plugin or template until the guard is dropped. Do not hold the guard while
+/// waiting.
 #[must_use]
 pub struct Running(Option<Subject>);
 

@@ -74,7 +74,8 @@ pub async fn connect_unless_closed(
     connected.map_err(|error| format!("{}: {error}", join_host_port(host, port)))
 }
 
-/// Tries each address of a host: `localhost` often resolves to an IPv6 address on which the server does not listen.
+/// Connects to the first address of a host that accepts the connection. All addresses are tried because `localhost`
+/// often resolves to an IPv6 address on which the server does not listen.
 ///
 /// # Errors
 /// The host does not resolve, or no address accepts the connection. The error is that of the last address.

@@ -21,7 +21,7 @@ pub async fn query_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<
     let any: SocketAddr =
         if recursor.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
     let socket = UdpSocket::bind(any).await?;
-    // Connected, so only the recursor's datagrams arrive.
+    // Connect the socket, so that only the recursor's datagrams arrive.
     socket.connect(recursor).await?;
     socket.send(question).await?;
     let mut reply = vec![0; MESSAGE_BYTES_MAX];

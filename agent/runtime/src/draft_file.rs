@@ -13,7 +13,7 @@ const RESERVE_BYTES: u64 = 16 << 20;
 /// Checks that `bytes` fit into the file system of `directory`, with a reserve. Passes if the free space is unknown.
 ///
 /// # Errors
-/// They do not fit.
+/// The file system has too little free space.
 pub fn check_space(directory: &Path, bytes: u64) -> io::Result<()> {
     let Some(stats) = rustix::fs::statvfs(directory).ok().filter(|stats| stats.f_blocks > 0) else { return Ok(()) };
     let (free, needed) = (stats.f_bavail.saturating_mul(stats.f_frsize), bytes.saturating_add(RESERVE_BYTES));
@@ -27,7 +27,7 @@ pub fn check_space(directory: &Path, bytes: u64) -> io::Result<()> {
 
 /// A private file that replaces its target when committed, and is removed otherwise. All methods block.
 pub struct Draft {
-    /// Dropped before `file`, so that the draft is removed while it is still locked.
+    /// The draft's path. It is dropped before `file`, so that the draft is removed while the file is still locked.
     path: TempPath,
     file: File,
     target: PathBuf,
@@ -37,7 +37,7 @@ impl Draft {
     /// Creates `TARGET.tmp`, and its directory if necessary. A draft that a crash left behind is replaced.
     ///
     /// # Errors
-    /// Those of the file system, or another writer has a draft of the same target.
+    /// A file system error, or another writer has a draft of the same target.
     pub fn create(target: &Path) -> io::Result<Draft> {
         let target = std::path::absolute(target)?;
         target.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -62,10 +62,10 @@ impl Draft {
     /// Syncs the file and returns it for verification, positioned at its start.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// A file system error.
     pub fn synced(&mut self) -> io::Result<&File> {
         self.file.sync_all()?;
-        // Verification should read the medium, not the page cache. This is only advice.
+        // Verification should read the storage device, not the page cache. The kernel may ignore this advice.
         #[cfg(target_os = "linux")]
         let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
         self.file.rewind()?;
@@ -75,15 +75,15 @@ impl Draft {
     /// Replaces the target durably. Call [`Draft::synced`] first.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// A file system error.
     pub fn commit(self) -> io::Result<()> {
         self.path.persist(&self.target)?;
         self.target.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     }
 }
 
-/// Takes ownership of the draft at `path`. Only its owner removes or renames it; otherwise one writer could commit
-/// another's incomplete file. A file system without locks is not an error.
+/// Takes ownership of the draft at `path`. Only the owner removes or renames a draft; otherwise one writer could commit
+/// another writer's incomplete file. A file system without locks is not an error.
 fn lock(file: &File, path: &Path) -> io::Result<()> {
     let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
     if is_locked || file.metadata()?.ino() != fs::symlink_metadata(path)?.ino() {

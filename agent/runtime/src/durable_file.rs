@@ -22,12 +22,12 @@ pub fn with_file_name(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Replaces a file atomically. Only its owner can read it.
+/// Replaces a file atomically. Only the file's owner can read the new file.
 pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
     let folder = path.parent().expect("a stored record has a parent directory");
     fs::create_dir_all(folder)?;
     let beside = path.with_extension("tmp");
-    // Services and checks are stored with their tokens.
+    // The file is private because services and checks are stored with their tokens.
     let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
     file.write_all(bytes)?;
     if durability == Durability::Synced {
@@ -87,7 +87,8 @@ pub fn remove_durably(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether a removal failed for a file that does not exist. A read-only file system rejects even that.
+/// Whether a removal failed for a file that does not exist. A read-only file system rejects even the removal of a
+/// missing file.
 fn was_absent(path: &Path, error: &io::Error) -> bool {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => matches!(path.try_exists(), Ok(false)),

@@ -155,7 +155,8 @@ impl Env {
         Instant::from_start(self.started.elapsed())
     }
 
-    /// The wall time at startup plus the monotonic time since. It never goes backward, even if the clock is changed.
+    /// The wall time at startup plus the monotonic time since startup. The result never goes backward, even if the
+    /// system clock is changed.
     pub fn steady_ms(&self) -> UnixMs {
         self.started_wall_ms.saturating_add(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
@@ -191,14 +192,14 @@ impl Random for SystemRandom {
     }
 }
 
-/// Absorbs the burst when thousands of sites reconnect at once.
+/// The receive buffer size of a QUIC socket. The buffer absorbs the burst when thousands of sites reconnect at once.
 const QUIC_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
-/// How long a TCP connection is idle before the kernel probes it. It is long because uplinks may be metered.
+/// How long a TCP connection is idle before the kernel probes it. The time is long because uplinks may be metered.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(300);
 
-/// Without probes, a connection to a host that lost power would stay open forever. Accepted connections inherit the
-/// setting from their listener.
+/// Enables TCP keepalive probes, without which a connection to a host that lost power would stay open forever. Accepted
+/// connections inherit the setting from their listener.
 fn enable_keepalive(socket: &impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_keepidle(socket, TCP_KEEPALIVE)?;
     Ok(sockopt::set_socket_keepalive(socket, true)?)

@@ -1,4 +1,5 @@
-//! Notices when the process runs out of descriptors or threads. Both belong to the whole process, so this is global.
+//! Detects when the process runs out of file descriptors or threads. Both belong to the whole process, so this module's
+//! state is global.
 
 use std::cell::Cell;
 use std::io;
@@ -11,7 +12,7 @@ use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 
-/// How often a listener that waits for descriptors looks for one.
+/// The interval at which a waiting listener checks for a free file descriptor.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 /// How long an idle thread for file access is kept.
@@ -31,7 +32,7 @@ fn signal(shortage: &watch::Sender<()>) {
     let _ = WAS_AFFECTED.try_with(|was_affected| was_affected.set(true));
 }
 
-/// Signals a shortage if `error` says that no more files can be opened. Returns whether it does.
+/// Signals a shortage if `error` means that no more files can be opened. Returns whether a shortage was signaled.
 pub fn report(error: &io::Error) -> bool {
     let is_exhausted = matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
     if is_exhausted {
@@ -61,12 +62,12 @@ pub async fn wait_for_client_descriptor(listener: &impl AsFd) {
     }
 }
 
-/// Signals each later failure to open a file.
+/// Returns a receiver that is notified of each later failure to open a file.
 pub fn open_files() -> watch::Receiver<()> {
     OPEN_FILES.subscribe()
 }
 
-/// Signals each later failure to start a thread or a process.
+/// Returns a receiver that is notified of each later failure to start a thread or a process.
 pub fn threads() -> watch::Receiver<()> {
     THREADS.subscribe()
 }
@@ -87,8 +88,8 @@ pub async fn observe<T>(work: impl Future<Output = T>, is_failure: impl FnOnce(&
     WAS_AFFECTED.scope(Cell::new(false), observed).await
 }
 
-/// Keeps one thread for file access alive, and never returns. If Tokio has one, work waits for it when no more threads
-/// can be started. If it has none, it panics.
+/// Keeps one thread for file access alive, and never returns. When no more threads can be started, Tokio queues
+/// blocking work for an existing thread, but panics if it has no such thread.
 pub async fn keep_one_thread() {
     loop {
         // This fails only while the runtime shuts down.

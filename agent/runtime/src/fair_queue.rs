@@ -1,7 +1,7 @@
 //! Shares a bounded resource between recurring jobs, so that jobs which hang cannot starve the others.
 //!
-//! Jobs wait in the order of their arrival. The queue remembers how each job behaved last time: jobs that were slow
-//! together get at most three quarters of the capacity, and a job reserves as much as it needed.
+//! Jobs wait in the order of their arrival. The queue records each job's last run. The jobs that were slow in their
+//! last run share at most three quarters of the capacity, and a job reserves as many units as it last needed.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -12,13 +12,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-/// A job that runs this long is slow, and one that waits this long is delayed.
+/// The time after which a running job counts as slow, and a waiting job counts as delayed.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// The most jobs whose last run is remembered.
+/// The maximum number of jobs whose last run is recorded.
 const HISTORY_MAX: usize = 4096;
 
-/// A resource that is measured in units.
+/// A queue for a bounded resource that is measured in units.
 #[derive(Debug)]
 pub struct FairQueue {
     capacity: u32,
@@ -37,13 +37,13 @@ struct LastRun {
 /// Why a job gets no more units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GrowError {
-    /// Other jobs have them. The job's next permit is large enough.
+    /// Other jobs hold the units. The job's next permit will be large enough.
     Busy,
     /// The job needs more than the capacity.
     TooLarge,
 }
 
-/// The units of a running job.
+/// The units that a running job holds.
 #[derive(Debug)]
 pub struct Permit {
     queue: Arc<FairQueue>,
@@ -71,13 +71,14 @@ impl FairQueue {
         self.delayed.subscribe()
     }
 
-    /// Delays a job that had its units, but was denied the resource by the system, for `time`.
+    /// Sleeps for `time` and counts the job as delayed. For a job that got its units, but to which the operating system
+    /// denied the resource.
     pub async fn pause(&self, time: Duration) {
         let _counted = Delayed::count(&self.delayed);
         tokio::time::sleep(time).await;
     }
 
-    /// Waits for at least `requested` units, or for all if the capacity is smaller.
+    /// Waits for at least `requested` units, or for the whole capacity if that is smaller.
     pub async fn acquire(self: &Arc<Self>, job: String, requested: u32) -> Permit {
         let last = self.history().get(&job).copied().unwrap_or_default();
         let units = requested.max(last.units).min(self.capacity);
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_that_could_not_grow_waits_for_enough_next_time() {
+    async fn a_job_that_could_not_grow_its_permit_reserves_enough_units_next_time() {
         let queue = FairQueue::new(8);
         let (other, mut first) = (queue.acquire("other".into(), 5).await, queue.acquire("job".into(), 1).await);
         assert_eq!(

@@ -17,13 +17,14 @@ const BUFFER_BYTES: usize = 4096;
 
 /// Watches one file.
 pub struct FileWatch {
-    /// `None` if the kernel cannot watch the file.
+    /// The inotify descriptor; `None` if the kernel cannot watch the file.
     events: Option<AsyncFd<OwnedFd>>,
     /// The file name; `None` watches the whole directory.
     name: Option<OsString>,
 }
 
-/// The symlink that Kubernetes replaces when a volume's files change. The files point through it.
+/// The symlink that Kubernetes replaces when a volume's files change. The files are symlinks that resolve through this
+/// one.
 const KUBERNETES_DATA_LINK: &[u8] = b"..data";
 
 impl FileWatch {

@@ -6,7 +6,7 @@ use std::path::Path;
 use agent_core::pressure::HostMemory;
 use rustix::process::{Resource, getrlimit};
 
-/// The memory of this process's host. Blocks.
+/// Reads the memory size and limits of this process's host. Blocks.
 pub fn read() -> HostMemory {
     HostMemory { address_space: getrlimit(Resource::As).current, ..read_below(Path::new("/")) }
 }

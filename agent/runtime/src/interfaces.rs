@@ -1,6 +1,6 @@
 //! Lists the host's addresses.
 //!
-//! [`agent_core::host_address`] selects the one to advertise. In a sandbox without netlink the list is empty, and
+//! [`agent_core::host_address`] selects the address to advertise. In a sandbox without netlink the list is empty, and
 //! addresses must be configured literally.
 
 use std::ffi::OsString;
@@ -65,7 +65,7 @@ pub fn all() -> Vec<Interface> {
 /// Returns the first IPv4 address of an interface.
 ///
 /// # Errors
-/// The interface has no IPv4 address. The message lists the interfaces that have one.
+/// The interface has no IPv4 address. The message lists the interfaces that have an IPv4 address.
 pub fn ipv4_of(name: &str) -> Result<IpAddr, String> {
     let mut found = all();
     found.retain(|found| found.address.is_ipv4());
@@ -76,7 +76,7 @@ pub fn ipv4_of(name: &str) -> Result<IpAddr, String> {
     })
 }
 
-/// Reads an interface's flags; `None` without `/sys`. The lowest bit means that it is up.
+/// Reads an interface's flags; `None` without `/sys`. The lowest bit means that the interface is up.
 fn flags(name: &str) -> Option<u32> {
     let text = fs::read_to_string(format!("/sys/class/net/{name}/flags")).ok()?;
     u32::from_str_radix(text.trim().strip_prefix("0x")?, 16).ok()
@@ -91,7 +91,7 @@ fn default_route(routes: &str) -> Option<&str> {
     })
 }
 
-/// Whether an interface is a bridge without a port that leads to a device, such as those of container engines.
+/// Whether an interface is a bridge without a port that leads to a device, such as the bridge of a container engine.
 fn has_only_guests(name: &str) -> bool {
     let interfaces = Path::new("/sys/class/net");
     let entries = |folder: PathBuf| Some(fs::read_dir(folder).ok()?.flatten().map(|entry| entry.file_name()));

@@ -7,7 +7,8 @@
 //! - [`telemetry`] has the log, request IDs and metrics. It does not use the `metrics` crate, whose recorder is global,
 //!   because the simulator runs many agents in one process. Gauges are computed on request, so nothing ticks.
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.
-//! - [`shortages`] lists the resources that are short. [`fair_queue`] shares one, as [`resolver`] does with its threads.
+//! - [`shortages`] lists the resources that are short. [`fair_queue`] shares a bounded resource, such as the threads of
+//!   [`resolver`].
 //! - [`exhaustion`] notices a lack of descriptors or threads.
 //! - [`crash_guard`] finds the plugin or template that crashes the process.
 //! - [`interfaces`] and [`sockaddr`] list the host's addresses and evaluate go-sockaddr expressions.

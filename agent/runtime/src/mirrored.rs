@@ -1,9 +1,9 @@
 //! Small files whose format is shared with operators or Consul, and so cannot hold a checksum.
 //!
-//! Each has two checksummed copies, `NAME.copy` and `NAME.copy2`, so it survives damage to any one of the three, or to
-//! itself and one copy. A copy also records the file's modification time. Editing a file changes that time, and a
-//! failing disk does not. A file that differs from its copies is therefore restored or accepted as edited. If the
-//! evidence fits both, reading fails. Everything here blocks.
+//! Each file has two checksummed copies, `NAME.copy` and `NAME.copy2`, so its content survives damage to any one of the
+//! three files, or to the original and one copy. A copy also records the original's modification time. Editing a file
+//! changes that time, and a failing disk does not. A file that differs from its copies is therefore either restored or
+//! accepted as edited. If the evidence fits both damage and an edit, reading fails. Everything here blocks.
 //!
 //! ```text
 //! copy: CRC-32 of the file name and the rest (4 bytes), modification time in seconds (8), content
@@ -20,7 +20,8 @@ use crate::durable_file::{checksum, read_bounded, remove_durably, replace_secret
 /// The extensions that are appended to a file's name for its copies.
 pub const COPY_EXTENSIONS: [&str; 2] = ["copy", "copy2"];
 
-/// Written files are dated back by this much, so that an immediate edit shows even with FAT's coarse timestamps.
+/// The time by which written files are backdated, so that an immediate edit is detectable even with FAT's coarse
+/// timestamps.
 const BACKDATE: Duration = Duration::from_secs(2);
 
 /// How a usable file compares with its copies.
@@ -45,7 +46,8 @@ struct Replica {
     content: Vec<u8>,
     /// The recorded modification time of the file.
     modified: i64,
-    /// Whether the copy itself still has that time. If not, the directory was copied without its times.
+    /// Whether the copy's own modification time still equals `modified`. If not, the directory was copied without its
+    /// timestamps.
     has_original_time: bool,
 }
 
@@ -61,7 +63,8 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads a file, and repairs it or its copies if necessary. A missing file was removed on purpose.
+/// Reads a file, and repairs the file or its copies if necessary. A missing file counts as removed on purpose, and is
+/// not restored.
 ///
 /// # Errors
 /// As [`inspect`].
@@ -69,14 +72,15 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_validated(path, |_| true)
 }
 
-/// As [`read`], but an edit replaces the copies only if it `is_valid`. The caller still receives and rejects it.
+/// As [`read`], but edited content replaces the copies only if it passes `is_valid`. The caller still receives invalid
+/// content, and rejects it.
 ///
 /// # Errors
 /// As [`inspect`].
 pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
     let (condition, content) = inspect(path).inspect_err(|error| {
         if error.kind() == io::ErrorKind::NotFound {
-            // The copies may hold a secret. If they stay, the next write replaces them.
+            // The copies may hold a secret. If their removal fails, the next write replaces them.
             let _ = remove_copies(path);
         }
     })?;
@@ -145,7 +149,7 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
     Ok((if is_truncated { Condition::Truncated } else { Condition::Edited }, found))
 }
 
-/// Explains how an operator gets the content of a copy.
+/// Returns a hint that explains how an operator can read the content of a copy.
 pub fn undo_hint(path: &Path) -> String {
     format!("to see the previous content, run `tail -c +13 {}.copy`", path.display())
 }
@@ -166,7 +170,7 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
 /// Removes a file and its copies, if they exist.
 ///
 /// # Errors
-/// One of them cannot be removed.
+/// The file or a copy cannot be removed.
 pub fn remove(path: &Path) -> io::Result<()> {
     remove_copies(path).and_then(|()| remove_durably(path))
 }
@@ -179,7 +183,8 @@ fn remove_copies(path: &Path) -> io::Result<()> {
     copy_paths(path).iter().try_for_each(|copy| remove_durably(copy))
 }
 
-/// Covers the file name, so a block that the disk wrote to the wrong file is rejected.
+/// Computes the checksum of a copy. The checksum covers the file name, so a block that the disk wrote to the wrong file
+/// is rejected.
 fn copy_checksum(path: &Path, bytes: &[u8]) -> u32 {
     checksum(&[path.file_name().unwrap_or_default().as_encoded_bytes(), bytes].concat())
 }
@@ -190,7 +195,7 @@ fn read_copy(path: &Path, copy: &Path) -> Option<Replica> {
     let (modified, content) = rest.split_first_chunk()?;
     let modified = i64::from_le_bytes(*modified);
     let has_original_time = fs::metadata(copy).ok()?.mtime() == modified;
-    // Prereleases of 0.7 did not include the name.
+    // Prereleases of 0.7 did not include the file name in the checksum.
     let is_intact = [copy_checksum(path, rest), checksum(rest)].contains(&u32::from_le_bytes(*expected));
     is_intact.then(|| Replica { content: content.to_vec(), modified, has_original_time })
 }
@@ -230,7 +235,7 @@ fn set_modified(path: &Path, time: SystemTime) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Changes a file as a disk would.
+    /// Changes a file's content but not its modification time, as a failing disk would.
     fn damage(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         let (modified, mut bytes) = (fs::metadata(path).unwrap().modified().unwrap(), fs::read(path).unwrap());
         change(&mut bytes);
@@ -271,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_edit_leaves_the_copies_alone() {
+    fn an_invalid_edit_does_not_replace_the_copies() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("node-id");
         write(&path, b"valid").unwrap();
@@ -283,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_may_be_an_edit_or_damage_is_an_error_until_the_copies_are_deleted() {
+    fn an_ambiguous_file_change_is_an_error_until_the_copies_are_deleted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("node-id");
         let cases: [(&str, fn(&Path)); 3] = [

@@ -34,8 +34,8 @@ impl State {
     fn message(self) -> String {
         match self {
             State::Ready => "READY=1\n".to_owned(),
-            // A `Type=notify-reload` unit accepts this only if its timestamp is later than the reload signal. Without
-            // the timestamp, the manager keeps waiting and eventually kills the agent.
+            // A `Type=notify-reload` unit accepts this notification only if its timestamp is later than the reload
+            // signal. Without the timestamp, the manager keeps waiting and eventually kills the agent.
             State::Reloading => format!("RELOADING=1\nMONOTONIC_USEC={}\n", monotonic_us()),
             State::Stopping => "STOPPING=1\n".to_owned(),
             State::Beat => "WATCHDOG=1\n".to_owned(),
@@ -43,7 +43,7 @@ impl State {
     }
 }
 
-/// The monotonic clock that the manager compares with its own, in microseconds.
+/// Reads the monotonic clock, in microseconds. The service manager compares this time with its own clock.
 fn monotonic_us() -> i64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec * 1_000_000 + now.tv_nsec / 1_000

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 
-/// More descriptors than this would not fit in the memory of most hosts.
+/// The highest soft limit that is requested. More descriptors would not fit in the memory of most hosts.
 const SOFT_LIMIT_MAX: u64 = 1 << 20;
 
 static INHERITED: OnceLock<Rlimit> = OnceLock::new();
@@ -22,8 +22,8 @@ pub fn raise_limit() {
     }
 }
 
-/// Gives a process the limit that the agent inherited. Setting it between `fork` and `exec` would need `unsafe`, so a
-/// child has the higher limit during its first moments.
+/// Gives a process the limit that the agent inherited. Setting the limit between `fork` and `exec` would need `unsafe`,
+/// so a child has the higher limit briefly after it starts.
 pub fn restore_limit(process_id: Option<u32>) {
     let process = process_id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
     if let (Some(process), Some(inherited)) = (process, INHERITED.get()) {

@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Child;
 
-/// Kills the group when dropped.
+/// A guard that kills a process group when dropped.
 pub struct ProcessGroup(Option<Pid>);
 
 impl ProcessGroup {

@@ -5,11 +5,13 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// mimalloc settings, which it reads once at startup: how long freed memory is retained, in milliseconds (default 10),
-/// and after how many allocations a thread collects its blocks that other threads freed (default 10000).
+/// The environment variables that mimalloc reads once at startup. The first sets how long freed memory is retained, in
+/// milliseconds (default 10). The second sets after how many allocations a thread collects its own blocks that other
+/// threads have freed (default 10000).
 const EAGER_RELEASE_VARIABLES: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
 
-/// Re-executes with the allocator set to return freed memory to the OS immediately, unless it is already configured.
+/// Re-executes with the allocator set to return freed memory to the OS immediately, unless the allocator is already
+/// configured.
 ///
 /// By default, memory is returned only when the thread that freed it allocates again, so an idle agent keeps its peak
 /// usage. Returns only if there is nothing to do or the exec fails.

@@ -1,9 +1,9 @@
 //! Resolves host names without using the threads that the runtime needs for file access.
 //!
 //! The C library does the lookup, so `/etc/hosts`, search domains, name service modules and a changed `resolv.conf`
-//! apply exactly as for other programs; a DNS library would imitate only some of them. Because that call cannot be
-//! canceled, each lookup has its own thread. Concurrent lookups of one name share it, and a [`FairQueue`] bounds the
-//! threads and keeps some free of names that timed out before.
+//! apply exactly as for other programs; a DNS library would imitate only some of them. Because the C call cannot be
+//! canceled, each lookup has its own thread. Concurrent lookups of one name share a thread. A [`FairQueue`] bounds the
+//! number of threads, and reserves some threads for names that have not timed out before.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -21,7 +21,7 @@ use crate::fair_queue::FairQueue;
 const THREADS_MAX: u32 = 32;
 const STACK_BYTES: usize = 256 << 10;
 
-/// The limit for a caller that has no shorter one, including the time in the queue.
+/// The timeout of a lookup, including the time in the queue. A caller may apply a shorter timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Answer = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
@@ -84,7 +84,7 @@ impl Resolver {
     }
 
     async fn start(self: &Arc<Self>, name: &str) -> io::Result<Pending> {
-        // `localhost` needs no name server, so it does not wait behind names that do.
+        // `localhost` needs no name server, so its lookup does not queue behind lookups that need a name server.
         let permit = if is_localhost(name) { None } else { Some(self.threads.acquire(name.to_owned(), 1).await) };
         let mut pending = self.pending();
         if let Some(running) = pending.get(name) {

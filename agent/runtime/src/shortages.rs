@@ -1,4 +1,5 @@
-//! The agent's current shortages: the one source for the log, metrics, `doctor`, the web UI and the site's report.
+//! The agent's current resource shortages. The log, metrics, `doctor`, the web UI and the site's report all read them
+//! from here.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,7 @@ impl Shortages {
             .collect()
     }
 
-    /// Signals each later start or end of a shortage.
+    /// Returns a receiver that is notified of each later start or end of a shortage.
     pub fn changes(&self) -> watch::Receiver<BTreeMap<Resource, String>> {
         self.0.subscribe()
     }

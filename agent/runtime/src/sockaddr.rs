@@ -18,7 +18,7 @@ use order::{by_default, by_size, by_type, order, sort};
 /// Replaces every `{{ ... }}` in an address; several results are separated by spaces.
 ///
 /// # Errors
-/// An expression is invalid or unsupported. The message quotes it and names the offending part.
+/// An expression is invalid or unsupported. The message quotes the expression and names the offending part.
 pub fn expand(text: &str, host: &[Interface]) -> Result<String, String> {
     let mut expanded = String::new();
     let mut rest = text;
@@ -137,7 +137,8 @@ fn source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String
     })
 }
 
-/// Keeps the forwardable addresses of interfaces that are up, with the default route's first.
+/// Keeps the forwardable addresses of interfaces that are up, and sorts the addresses of the default route's interface
+/// first.
 fn routed(mut found: Vec<&Interface>) -> Vec<&Interface> {
     found.retain(|found| is_forwardable(found) && found.flags & UP != 0);
     sort(&mut found, &[(by_default, false), (by_type, false), (by_size, false)]);

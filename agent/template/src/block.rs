@@ -217,7 +217,7 @@ impl Block {
     /// Rejects keys that have not been read.
     ///
     /// # Errors
-    /// Names the first unknown key and suggests a similar known one.
+    /// A key is unknown. The message names the first unknown key and suggests a similar known key.
     pub fn finish(self) -> Result<(), String> {
         let Some(key) = self.keys.iter().find(|(_, value)| !value.is_null()).map(|(key, _)| key) else { return Ok(()) };
         let close = self

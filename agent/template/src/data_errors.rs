@@ -1,4 +1,4 @@
-//! Decides when a dependency that cannot be read becomes an error of the templates that use it.
+//! Decides when a failure to read a dependency becomes an error of the templates that use the dependency.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::watcher::{Reason, Update};
 
-/// How long a dependency may fail before that is an error.
+/// Returns how long reads of a dependency may fail before the failure is reported as an error.
 fn grace(fault: DataFault) -> Duration {
     match fault {
         // A file is not read again until it changes.
@@ -25,7 +25,7 @@ fn grace(fault: DataFault) -> Duration {
 struct Streak {
     fault: DataFault,
     since: Instant,
-    /// Set by the first attempt that fails after the grace period.
+    /// The error to report, set by the first attempt that fails after the grace period.
     error: Option<DataError>,
 }
 
@@ -60,7 +60,7 @@ impl DataErrors {
         }
     }
 
-    /// Forgets the dependencies that no template reads any more.
+    /// Removes the dependencies that no template reads anymore.
     pub fn retain(&mut self, is_read: impl Fn(&Dependency) -> bool) {
         self.0.retain(|dependency, _| is_read(dependency));
     }
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lasting_failure_is_an_error() {
+    fn a_read_failure_becomes_an_error_only_after_the_grace_period() {
         let key = Arc::new(Dependency::Key { path: "k".to_owned(), datacenter: String::new() });
         let failed =
             |is_denial| Update::Failed(Arc::clone(&key), Reason { text: "no".to_owned(), is_denial }, Duration::ZERO);

@@ -32,7 +32,7 @@ pub struct Environment {
     pub pristine: bool,
     /// Variables that are always set, as `NAME=value`.
     pub custom: Vec<String>,
-    /// Patterns of the variables to inherit. If empty, all are inherited.
+    /// Patterns of the variables to inherit. If the list is empty, all variables are inherited.
     pub allowlist: Vec<String>,
     /// Patterns of the variables never to inherit.
     pub denylist: Vec<String>,
@@ -52,7 +52,7 @@ impl Default for Exec {
     }
 }
 
-/// Parses an `exec` block. Returns `None` if it is disabled or has no command. `timeout` is the default timeout.
+/// Parses an `exec` block. Returns `None` if the block is disabled or has no command. `timeout` is the default timeout.
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.

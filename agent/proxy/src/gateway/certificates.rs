@@ -12,7 +12,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// A TLS configuration that is built from PEM texts.
+/// A TLS configuration that is built from PEM strings, and rebuilt when they change.
 pub(super) struct Reloaded<T>(Mutex<Option<Loaded<T>>>);
 
 struct Loaded<T> {
@@ -26,7 +26,8 @@ impl<T: Clone> Reloaded<T> {
         Reloaded(Mutex::new(None))
     }
 
-    /// The current configuration. If new files are unusable, as while they are being replaced, the previous one stays.
+    /// Returns the current configuration. If new files are unusable, for example while they are being replaced, the
+    /// previous configuration stays in use.
     pub async fn get(
         &self,
         read: impl Future<Output = Result<Vec<String>, String>>,
@@ -60,7 +61,8 @@ pub(super) async fn read_certificates(path: &str) -> Result<String, String> {
     unblocked(move || read(&path)).await
 }
 
-/// Reads a private key. A config entry names the file, and must not reach the agent's own keys.
+/// Reads a private key, which must be inside `directory`. A config entry chooses the path, and must not be able to
+/// select the agent's own keys.
 pub(super) async fn read_key(path: &str, directory: Option<&Path>) -> Result<String, String> {
     let (path, directory) = (PathBuf::from(path), directory.map(Path::to_owned));
     unblocked(move || {

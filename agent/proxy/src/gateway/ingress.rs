@@ -50,7 +50,8 @@ pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
     while ingress.tasks.join_next().await.is_some() {}
 }
 
-/// The port, whether it uses TLS, and whether it parses HTTP. A change to any of them drains the open connections.
+/// A listener's port, whether it uses TLS, and whether it parses HTTP. A change to any of these drains the listener's
+/// open connections.
 type ListenerKey = (u16, bool, bool);
 
 struct Ingress {
@@ -76,7 +77,7 @@ struct Port {
     upstreams: Arc<Upstreams>,
 }
 
-/// The current configuration of a listener. Each request of an open connection uses the latest one.
+/// The current configuration of a listener. Each request on an open connection uses the latest configuration.
 struct CurrentPort {
     port: watch::Receiver<Arc<Port>>,
     registered: InboundSettings,
@@ -92,10 +93,11 @@ struct Termination {
     config: Reloaded<Arc<ServerConfig>>,
 }
 
-/// The upstream clients of all listeners. Those of unchanged backends keep their connections across changes.
+/// The upstream clients of all listeners. A client whose backend is unchanged keeps its connections across
+/// configuration changes.
 struct Upstreams {
     context: Arc<Context>,
-    /// By service name. A service has one client for each set of limits.
+    /// The clients by service name. A service has one client for each set of limits.
     clients: Mutex<BTreeMap<String, Vec<Arc<UpstreamClient>>>>,
 }
 
@@ -162,7 +164,7 @@ impl Ingress {
 }
 
 impl Upstreams {
-    /// Keeps the clients of these backends. A client for a wildcard starts with its first request.
+    /// Retains only the clients for `backends`. The client for a wildcard backend starts with its first request.
     fn update<'a>(&self, backends: impl Iterator<Item = &'a Backend>) {
         let mut clients = self.clients.lock();
         let before = std::mem::take(&mut *clients);
@@ -289,7 +291,8 @@ impl Port {
     }
 }
 
-/// Only the last address in `X-Forwarded-For` comes from the gateway. The client chooses any before it.
+/// Adds the `X-Forwarded-*` headers. Only the last address in `X-Forwarded-For` comes from the gateway; the client
+/// chooses any earlier addresses.
 fn add_forwarding_headers(head: &mut Parts, caller: Caller, is_tls: bool) {
     let sent = Head(head).header("x-forwarded-for").map(|sent| format!("{sent}, ")).unwrap_or_default();
     let addresses = caller.address.map(|address| format!("{sent}{}", address.ip().to_canonical()));
@@ -314,7 +317,7 @@ impl Termination {
         Ok(Box::new(secured))
     }
 
-    /// The chain and then the key of each certificate.
+    /// Reads the chain and then the key of each certificate, as PEM.
     async fn read(&self) -> Result<Vec<String>, String> {
         let mut pems = Vec::new();
         for source in &self.settings.certificates {

@@ -34,21 +34,22 @@ use crate::http_source::decode_instances;
 use crate::source::{log_failure, next_value};
 use crate::{Endpoint, Host, HttpSource, LeafCertificate};
 
-/// What a gateway reads from its agent, besides the data of a proxy.
+/// The data that a gateway reads from its agent, in addition to the data that a proxy reads.
 pub trait GatewaySource: Send + Sync {
     /// The agent's HTTP API, with the gateway's token.
     fn api(&self) -> &HttpSource;
 
-    /// Watches a leaf certificate that is signed now, and so has the gateway's current DNS names.
+    /// Watches a newly signed leaf certificate, which therefore has the gateway's current DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
 
-    /// Whether a linked service must not have this port of the agent's host as its address.
+    /// Whether a linked service is forbidden to use this port of the agent's host as its address.
     fn is_port_closed(&self, service: &str, port: u16) -> bool;
 
     /// Watches the agent's load shedding level; `None` if the agent has no memory limit.
     fn shedding_level(&self) -> Option<watch::Receiver<Level>>;
 
-    /// Counts memory that a client may have caused, so that the agent measures its memory early during a burst.
+    /// Records memory that a client may have caused the agent to allocate, so that the agent measures its memory usage
+    /// early during a burst.
     fn record_input(&self, bytes: u64);
 }
 
@@ -58,7 +59,7 @@ pub struct GatewaySpec {
     kind: String,
     name: String,
     address: IpAddr,
-    /// Only a terminating gateway listens on the registered port.
+    /// The registered port. Only a terminating gateway listens on it.
     port: u16,
     max_connections: Option<usize>,
 }
@@ -71,7 +72,7 @@ impl GatewaySpec {
     pub fn new(service: &Service) -> Option<Result<GatewaySpec, String>> {
         gateway::KINDS.contains(&service.kind.as_str()).then(|| {
             let config = Value::Object(Proxy::from_json(&service.proxy_json).config.unwrap_or_default());
-            // Ignoring it would open a port on an address that the operator has excluded.
+            // Ignoring this setting would open a port on an address that the operator has excluded.
             if config["envoy_gateway_no_default_bind"] == true || config["envoy_gateway_no_default_bind"] == "true" {
                 return Err("envoy_gateway_no_default_bind is not supported: set proxy.config.bind_address".to_owned());
             }
@@ -103,11 +104,11 @@ impl GatewaySpec {
 pub struct Gateway {
     /// The registration.
     pub spec: GatewaySpec,
-    /// The data of a proxy, for the gateway's token.
+    /// The proxy dependencies, which use the gateway's ACL token.
     pub host: Host,
-    /// The gateway's own data.
+    /// The source of gateway-specific data.
     pub source: Arc<dyn GatewaySource>,
-    /// The limits that it shares with the other gateways of the agent.
+    /// The limits that this gateway shares with the agent's other gateways.
     pub capacity: Arc<GatewayCapacity>,
     /// The only directory from which config entries can make the gateway read a private key.
     pub key_directory: Option<PathBuf>,
@@ -143,7 +144,8 @@ impl Gateway {
         loop {
             let snapshot = match query.next().await {
                 Ok(response) => response.value,
-                // Not an outage: the cached configuration would outlive every later change.
+                // A denial is not treated as an outage, because the cached configuration would outlive every later
+                // change.
                 Err(error) if error.rejection().is_some_and(Rejection::is_denial) => {
                     tracing::warn!(
                         gateway = name,

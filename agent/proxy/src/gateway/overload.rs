@@ -11,11 +11,11 @@ use super::GatewaySource;
 use crate::counter::{Counter, Slot};
 use crate::http::FailureLog;
 
-/// The buffers that a connection or a request may fill without reading from its client, such as a response that the
-/// client does not read.
+/// The buffer space that a connection or a request may fill without any input from its client, for example with a
+/// response that the client does not read.
 const BUFFERED_BYTES: u64 = 256 << 10;
 
-/// The connections and requests that all ingress and API gateways of an agent share.
+/// The connection and request limits that all ingress and API gateways of an agent share.
 pub struct GatewayCapacity {
     limit: usize,
     connections: Arc<Counter>,
@@ -24,7 +24,7 @@ pub struct GatewayCapacity {
 }
 
 impl GatewayCapacity {
-    /// The capacity of a process that may open this many files; `None` is unlimited.
+    /// Creates the capacity for a process that may open `open_files_max` files; `None` is unlimited.
     pub fn new(open_files_max: Option<u64>) -> GatewayCapacity {
         let limit = gateway_clients_max(open_files_max);
         GatewayCapacity { limit, connections: Arc::default(), requests: Arc::default(), log: FailureLog::default() }
@@ -72,7 +72,7 @@ impl OverloadGuard {
         self.admit(&self.capacity.requests)
     }
 
-    /// Makes a client's input count toward the next memory measurement.
+    /// Wraps a client's stream so that its input counts toward the agent's next memory measurement.
     pub fn observe(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
         if self.level.is_none() {
             return stream;
@@ -81,7 +81,7 @@ impl OverloadGuard {
         Box::new(InspectReader::new(stream, move |bytes| source.record_input(bytes.len() as u64)))
     }
 
-    /// Resolves when open connections must be closed.
+    /// Resolves when memory is so short that open connections must be closed.
     pub async fn out_of_memory(&self) {
         let Some(mut level) = self.level.clone() else { return std::future::pending().await };
         // An error means that the agent is stopping.

@@ -58,20 +58,21 @@ pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
 
 struct Services {
     gateway: Arc<Gateway>,
-    /// By service name in lowercase.
+    /// The linked services, by lowercase service name.
     linked: Mutex<BTreeMap<String, Linked>>,
 }
 
 /// A linked service. Dropping it drains its connections.
 struct Linked {
     link: Link,
-    /// A service that a wildcard covers starts with its first connection.
+    /// The service's proxy. For a service that a wildcard covers, the proxy starts with the first connection.
     running: OnceLock<Running>,
     unlinked: Shutdown,
     _guard: ShutdownGuard,
 }
 
-/// The proxy of a service. It outlives changes to the link, so that draining connections use the new TLS settings too.
+/// The running proxy of a linked service. The proxy outlives changes to the link, so that draining connections use the
+/// new TLS settings too.
 struct Running {
     target: Arc<Target>,
     instances: watch::Receiver<Option<Arc<[Endpoint]>>>,
@@ -86,7 +87,7 @@ struct Target {
 }
 
 impl Target {
-    /// Replaces the proxy's connection pool and, if one is given, its service.
+    /// Replaces the proxy's connection pool. Also replaces the service that it connects to, if `replacement` is set.
     fn reset(&self, replacement: Option<Arc<dyn Connect>>) {
         let mut service = self.service.lock();
         if let Some(replacement) = replacement {
@@ -116,7 +117,8 @@ impl Services {
         }
     }
 
-    /// Proxies of version 0.6 send no server name, which is unambiguous if there is only one service.
+    /// Returns the proxy for a TLS server name. Proxies of version 0.6 send no server name, which is unambiguous if
+    /// only one service is linked.
     fn find(&self, server_name: Option<&str>) -> Option<(Arc<InboundProxy>, Shutdown)> {
         let linked = self.linked.lock();
         let service = match server_name {
@@ -148,7 +150,7 @@ impl Services {
     }
 }
 
-/// The service in `SERVICE.default.LOCATION.internal.consul`.
+/// Returns `SERVICE` from the server name `SERVICE.default.LOCATION.internal.consul`.
 fn service_of(server_name: &str) -> Option<&str> {
     server_name.strip_suffix(".internal.consul")?.rsplit_once('.')?.0.strip_suffix(".default")
 }
@@ -259,7 +261,7 @@ impl ExternalService {
         self.tls.get(self.read(), build).await
     }
 
-    /// The CAs, and then the client certificate and its key if there is one.
+    /// Reads the CA certificates and then, if configured, the client certificate and its key, as PEM.
     async fn read(&self) -> Result<Vec<String>, String> {
         let Link { ca_file, cert_file, key_file, .. } = &self.link;
         let mut pems = vec![read_certificates(ca_file).await?];

@@ -51,7 +51,8 @@ impl Body {
     }
 }
 
-/// Some servers merge trailers into the headers. `None` if no trailer remains, which ends the body.
+/// Removes the `removed`, identity and forwarding headers from a trailer frame, because some servers merge trailers
+/// into the headers. Returns `None` if no trailer remains, which ends the body.
 fn filter_trailers(mut frame: Frame<Bytes>, removed: &[String]) -> Option<Frame<Bytes>> {
     let Some(trailers) = frame.trailers_mut() else { return Some(frame) };
     for name in removed.iter().map(String::as_str).chain(IDENTITY_HEADERS).chain(FORWARDING_HEADERS) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// When data last moved in either direction.
+/// The time at which data last moved in either direction.
 #[derive(Clone)]
 pub(crate) struct Activity(Arc<Mutex<Instant>>);
 
@@ -19,7 +19,7 @@ impl Activity {
     }
 }
 
-/// Expires at a fixed time, or after a time without activity.
+/// A deadline that expires at a fixed time, or after a period without activity.
 pub(crate) struct Deadline {
     end: Option<Instant>,
     idle: Option<Duration>,
@@ -57,7 +57,7 @@ impl Deadline {
     }
 }
 
-/// The output of a future; `None` if the deadline expires first.
+/// Returns the output of `future`, or `None` if the deadline expires first.
 pub(crate) async fn within<T>(deadline: &mut Option<Deadline>, future: impl Future<Output = T>) -> Option<T> {
     let expired = poll_fn(|cx| deadline.as_mut().map_or(Poll::Pending, |deadline| deadline.poll_expired(cx)));
     let output = tokio::select! {

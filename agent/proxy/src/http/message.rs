@@ -52,7 +52,7 @@ pub(crate) fn is_upgrade(head: &Parts) -> bool {
     head.headers.contains_key(UPGRADE)
 }
 
-/// A plain-text response of the proxy itself.
+/// Builds a plain-text response that comes from the proxy itself.
 pub(crate) fn reply(status: StatusCode, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(format!("{text}\n")));
     *response.status_mut() = status;
@@ -105,7 +105,7 @@ pub(crate) fn apply(changes: &HeaderChanges, headers: &mut HeaderMap) {
     }
 }
 
-/// Sets the path that a route has rewritten. Returns false if the path is invalid or could leave the new prefix.
+/// Sets the path that a route has rewritten. Returns false if the path is invalid or could escape the new prefix.
 #[must_use]
 pub(crate) fn rewrite_path(head: &mut Parts, path: &str) -> bool {
     !has_dot_segment(path) && set_path(head, path)
@@ -214,7 +214,8 @@ pub(super) fn accept_response<B>(response: &mut Response<B>) -> Result<(), &'sta
     Ok(())
 }
 
-/// The host of a request. A host in the request target takes precedence, and is removed from it.
+/// Returns the host of a request. A host in the request target takes precedence over the `Host` header, and is removed
+/// from the target.
 fn take_host(head: &mut Parts) -> Result<Option<HeaderValue>, &'static str> {
     const INVALID: &str = "the host is invalid";
     if head.headers.get_all(HOST).iter().nth(1).is_some() {
@@ -273,7 +274,7 @@ fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(UPGRADE, protocol);
 }
 
-/// HTTP/2 may send each cookie as a separate header, and HTTP/1.1 must not.
+/// Joins all `Cookie` headers into one. HTTP/2 may send each cookie as a separate header, but HTTP/1.1 must not.
 fn join_cookies(headers: &mut HeaderMap) {
     let cookies: Vec<&[u8]> = headers.get_all(COOKIE).into_iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1

@@ -1,7 +1,7 @@
 //! HTTP/1.1 and HTTP/2 for proxies and gateways: a server for any stream, a connection pool, and streaming bodies.
 //!
-//! Between the two, a request has one form whatever its version: a path without a host, one `Host` header, and no
-//! hop-by-hop headers except those of an upgrade.
+//! Between the server and the pool, a request has the same form in both HTTP versions: a path without a host, one
+//! `Host` header, and no hop-by-hop headers except those of an upgrade.
 
 mod body;
 mod deadline;
@@ -27,7 +27,8 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The most that one HTTP/2 stream buffers in each direction.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-/// Covers the windows of all streams of a pooled connection, so that slow readers cannot stall the other streams.
+/// The flow control window of an HTTP/2 connection. It covers the windows of all streams of a pooled connection, so
+/// that slow readers cannot stall the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (STREAMS_PER_CONNECTION as u32 + 28);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

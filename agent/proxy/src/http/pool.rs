@@ -1,4 +1,4 @@
-//! The HTTP connections to one address.
+//! A pool of HTTP connections to one address.
 
 use std::error::Error as _;
 use std::sync::{Arc, Weak};
@@ -25,24 +25,24 @@ use super::{
 /// The most requests that share an HTTP/2 connection. Servers should allow at least this many (RFC 9113).
 pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
 
-/// An unused connection is closed after one to two times this period.
+/// The idle timeout of pooled connections. An unused connection is closed after one to two times this period.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a request is sent again after a pooled connection turned out to be closed.
+/// The maximum number of times that a request is resent after a pooled connection turned out to be closed.
 const RESENDS_MAX: usize = 2;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Opens connections to one address.
 pub(crate) trait Connect: Send + Sync {
-    /// `timeout` limits the TCP connection attempt.
+    /// Opens a connection. `timeout` limits the TCP connection attempt.
     fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>>;
 }
 
 /// A request that may be sent several times.
 pub(crate) struct Outgoing {
     head: Parts,
-    /// `None` if the body is empty.
+    /// The recorded body; `None` if the body is empty.
     body: Option<Recording>,
     is_http2: bool,
 }
@@ -72,7 +72,7 @@ impl Outgoing {
         self.is_http2
     }
 
-    /// The connections of the client, if it must not share any.
+    /// The client's private connection pools, if the client must not share connections with other clients.
     pub fn private_pools(&self) -> Option<&PrivatePools> {
         self.head.extensions.get()
     }
@@ -103,7 +103,7 @@ impl Outgoing {
             head.uri = uri.map_err(|error| format!("the Host header is invalid: {error}"))?;
             head.headers.remove(HOST);
         } else if self.body.is_some() && !head.headers.contains_key(CONTENT_LENGTH) {
-            // Without the header, hyper would drop the body of a GET request.
+            // Without this header, hyper would drop the body of a GET request.
             head.headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
         head.version = if self.is_http2 { Version::HTTP_2 } else { Version::HTTP_11 };
@@ -111,7 +111,7 @@ impl Outgoing {
     }
 }
 
-/// Limits the warnings about one service, because an outage fails every request.
+/// Rate-limits the warnings about one service, because an outage fails every request.
 #[derive(Default)]
 pub(crate) struct FailureLog(Mutex<Option<Instant>>);
 
@@ -137,7 +137,8 @@ impl Failure {
         Failure { outcome: Outcome::ConnectFailure, error }
     }
 
-    /// Logs the failure. The response omits the details, because a gateway's clients must not learn addresses.
+    /// Logs the failure and converts it to a response. The response omits the details, because a gateway's clients must
+    /// not learn addresses.
     pub fn into_response(self, service: &str, outgoing: &Outgoing, log: &FailureLog) -> Response<Body> {
         if outgoing.is_aborted() {
             return closing(reply(StatusCode::BAD_REQUEST, "the request body is incomplete or malformed"));
@@ -168,13 +169,14 @@ impl Failure {
     }
 }
 
-/// Reusable connections. Dropping the pool closes each of them after its last response.
+/// A pool of reusable connections. Dropping the pool closes each connection after its last response.
 #[derive(Default)]
 pub(crate) struct Pool {
     connections: Arc<Mutex<Connections>>,
-    /// Lets concurrent requests share one new HTTP/2 connection. Holds the time and error of the last failed attempt.
+    /// A lock that lets concurrent requests share one new HTTP/2 connection. It holds the time and error of the last
+    /// failed connection attempt.
     opening: tokio::sync::Mutex<Option<(Instant, String)>>,
-    /// A non-idempotent request uses no HTTP/1.1 connection that has been idle for longer.
+    /// The longest time that an HTTP/1.1 connection may have been idle and still be used for a non-idempotent request.
     reuse_limit: Option<Duration>,
     /// Whether the pool belongs to one client, which needs the same connection for its next request.
     is_private: bool,
@@ -200,7 +202,7 @@ struct Connections {
 
 /// A connection that one request uses.
 enum Lease {
-    /// Returns to the pool when it is dropped.
+    /// An HTTP/1.1 connection, which returns to the pool when the lease is dropped.
     Http1(Option<http1::SendRequest<Body>>, Weak<Mutex<Connections>>),
     Http2(Arc<http2::SendRequest<Body>>),
 }
@@ -218,8 +220,8 @@ impl Drop for Lease {
 }
 
 impl Pool {
-    /// A pool for an application. Many close idle connections after 2 to 5 seconds, which could race with a request
-    /// that cannot be retried.
+    /// Creates a pool for connections to an application. Many applications close idle connections after 2 to 5 seconds,
+    /// which could race with a request that cannot be retried.
     pub fn for_application() -> Pool {
         Pool { reuse_limit: Some(Duration::from_secs(1)), ..Pool::default() }
     }
@@ -313,7 +315,8 @@ impl Pool {
 }
 
 impl Connections {
-    /// Closes unused connections. The task ends with the last connection, so an idle proxy has no timer.
+    /// Starts the task that closes unused connections. The task ends with the last connection, so an idle proxy has no
+    /// timer.
     fn start_reaper(&mut self, pool: &Arc<Mutex<Connections>>) {
         // A lease may be dropped while the runtime shuts down.
         if self.has_reaper || tokio::runtime::Handle::try_current().is_err() {
@@ -331,7 +334,7 @@ impl Connections {
         });
     }
 
-    /// Returns whether any connection remains.
+    /// Closes the connections that have been unused for too long. Returns whether any connection remains.
     fn reap(&mut self) -> bool {
         self.idle.retain(|(used, _)| used.elapsed() < IDLE_TIMEOUT);
         self.shared.retain(|(used, sender)| used.elapsed() < IDLE_TIMEOUT || Arc::strong_count(sender) > 1);
@@ -358,7 +361,8 @@ async fn exchange(mut lease: Lease, outgoing: &Outgoing) -> Result<Response<Body
     Ok(response)
 }
 
-/// The connection's task ends when the sender is dropped and the last response is complete.
+/// Starts an HTTP/1.1 connection on `stream`. The connection's task ends when the sender is dropped and the last
+/// response is complete.
 async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<http1::SendRequest<Body>> {
     let mut builder = http1::Builder::new();
     builder.max_buf_size(HEAD_BYTES_MAX).preserve_header_case(true);

@@ -1,7 +1,7 @@
 //! Connections that belong to one client.
 //!
-//! NTLM and Negotiate authenticate a connection, not a request. Once a client has used either, its requests use only
-//! connections that no other client gets, and those close with the client's own connection.
+//! NTLM and Negotiate authenticate a connection, not a request. Once a client has used either scheme, its requests use
+//! only upstream connections that no other client shares. Those connections close with the client's own connection.
 
 use std::sync::Arc;
 
@@ -21,17 +21,18 @@ pub(super) fn authenticates_connection(headers: &HeaderMap) -> bool {
         .any(|scheme| [&b"ntlm"[..], b"negotiate", b"kerberos"].iter().any(|known| scheme.eq_ignore_ascii_case(known)))
 }
 
-/// The pools of one client connection, each with the shared pool that it replaces. Its requests carry it as an extension.
+/// The private pools of one client connection, each with the ID of the shared pool that it replaces. The connection's
+/// requests carry this value as an extension.
 #[derive(Clone, Default)]
 pub(crate) struct PrivatePools(Arc<Mutex<Vec<(super::pool::PoolId, Arc<Pool>)>>>);
 
 impl PrivatePools {
-    /// Whether the client has used the address of this pool.
+    /// Whether the client already has a private pool for the address of the `shared` pool.
     pub fn has_used(&self, shared: &Pool) -> bool {
         self.0.lock().iter().any(|(id, _)| id.is(shared))
     }
 
-    /// The client's replacement for a shared pool.
+    /// Returns the client's private replacement for a shared pool.
     pub(super) fn instead_of(&self, shared: &Pool) -> Arc<Pool> {
         let mut pools = self.0.lock();
         if let Some((_, pool)) = pools.iter().find(|(id, _)| id.is(shared)) {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::deadline::Activity;
 use super::{Body, BoxError};
 
-/// A request is not retried once more than this has been read from its body.
+/// The size limit of a recording. A request is not retried once more bytes have been read from its body.
 const RECORDED_BYTES_MAX: usize = 64 << 10;
 
 /// Bounds the recording of a body that arrives in tiny frames, each of which keeps a read buffer alive.
@@ -20,7 +20,7 @@ const RECORDED_FRAMES_MAX: usize = 32;
 /// A request body that several attempts can read, one after another.
 pub(super) struct Recording(Arc<Mutex<State>>);
 
-/// The body as one attempt reads it. It fails when a later attempt starts.
+/// The body as one attempt reads it. Reading fails once a later attempt has started.
 pub(crate) struct Replay {
     state: Arc<Mutex<State>>,
     attempt: usize,
@@ -30,7 +30,7 @@ pub(crate) struct Replay {
 struct State {
     source: Body,
     activity: Option<Activity>,
-    /// The frames so far; `None` once they no longer fit.
+    /// The frames read so far; `None` once they exceed the recording limits.
     frames: Option<Vec<Frame<Bytes>>>,
     bytes: usize,
     attempt: usize,
@@ -47,7 +47,7 @@ impl Recording {
         Recording(Arc::new(Mutex::new(state)))
     }
 
-    /// The body from its start; `None` if that is no longer available.
+    /// Returns a reader of the body from its start; `None` if the start is no longer available.
     pub fn replay(&self) -> Option<Replay> {
         let mut state = self.0.lock();
         state.frames.as_ref()?;

@@ -40,12 +40,13 @@ const LINGER: Duration = Duration::from_secs(5);
 /// The most concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 1024;
 
-/// The longest method name.
+/// The maximum length of a method name, in bytes.
 const METHOD_BYTES_MAX: usize = 32;
 
 /// Responds to requests.
 pub(crate) trait Handler: Send + Sync {
-    /// A response with `Connection: close` ends the connection gracefully, in either version.
+    /// Responds to one request. A response with `Connection: close` ends the connection gracefully, in both HTTP/1.1
+    /// and HTTP/2.
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>>;
 }
 
@@ -57,7 +58,7 @@ struct Connection {
     close: Notify,
     scanner: Mutex<FramingScanner>,
     requests: AtomicU64,
-    /// Set once the client has authenticated its connection.
+    /// The client's private pools, set once the client has authenticated its connection.
     private: OnceLock<PrivatePools>,
     /// The two sides of an accepted upgrade, and the body that holds the upstream's resources.
     tunnel: Mutex<Option<(OnUpgrade, OnUpgrade, Body)>>,
@@ -77,7 +78,7 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
         private: OnceLock::new(),
         tunnel: Mutex::default(),
     });
-    // Boxed, so that a connection has no space reserved for the other version.
+    // Boxed, so that a connection reserves no memory for the future of the other HTTP version.
     let served = match stream.first.starts_with(b"PRI ") {
         true => Box::pin(connection.serve_http2(stream)).await,
         false => Box::pin(connection.serve_http1(stream)).await,
@@ -87,7 +88,7 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
     }
 }
 
-/// Reads until the first word is complete. `None` if it cannot be a method.
+/// Reads until the first word of the stream is complete. Returns `None` if that word cannot be an HTTP method.
 async fn read_method(mut stream: Box<dyn Stream>) -> Option<PrefixedStream> {
     let mut first = Vec::with_capacity(1024);
     loop {
@@ -173,7 +174,7 @@ impl Connection {
         }
     }
 
-    /// Resolves when no request has started for a whole period.
+    /// Resolves when no request has started for a whole `IDLE_TIMEOUT`.
     async fn idle(&self) {
         loop {
             let before = self.requests.load(Ordering::Relaxed);
@@ -204,7 +205,7 @@ impl Connection {
         Ok(response)
     }
 
-    /// Validates a request. Also returns the client's side of an upgrade, if it asks for one.
+    /// Validates a request. If the request asks for an upgrade, also returns the client's side of the upgrade.
     fn accept(&self, request: Request<Incoming>) -> Result<(Request<Body>, Option<OnUpgrade>), &'static str> {
         if self.scanner.lock().is_ambiguous(self.requests.fetch_add(1, Ordering::Relaxed)) {
             return Err("the request has both Content-Length and Transfer-Encoding");
@@ -235,7 +236,7 @@ mod tests {
 
     use super::*;
 
-    /// Responds after an hour.
+    /// A handler that responds after an hour.
     struct Slow;
 
     impl Handler for Slow {

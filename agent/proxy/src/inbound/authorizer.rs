@@ -15,26 +15,26 @@ use tokio::time::sleep;
 use super::remote::{RemoteAuthorizer, is_denial};
 use crate::source::{ProxySource, latest, log_failure};
 
-/// How often a server that provides no policy is asked again.
+/// The interval between queries to a server that provides no inbound policy.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The longest backoff, and so the longest delay of a change that follows an outage.
+/// The longest backoff, which is also the longest time that a policy change can be delayed after an outage.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// The delay between two queries for each site of a hub. Building the policy reads all site records, which change
+/// The delay between two policy queries, per site of a hub. Building the policy reads all site records, which change
 /// constantly while sites enroll.
 const DELAY_PER_SITE: Duration = Duration::from_micros(200);
 
 /// A caller whose certificate has been verified.
 pub(crate) struct MeshClient {
     pub id: SpiffeId,
-    /// The peer whose roots verified it; empty for this cluster.
+    /// The peer whose CA roots verified the certificate; empty for this cluster.
     pub peer: String,
 }
 
 #[derive(Clone)]
 enum Mode {
-    /// The rules, and a number that changes with their config entries.
+    /// The rules to evaluate locally, and a revision that changes with their config entries.
     Local(Arc<InboundRules>, u64),
     Remote(Arc<RemoteAuthorizer>),
 }
@@ -75,7 +75,7 @@ impl Authorizer {
     pub async fn until(&self, client: &MeshClient, mut condition: impl FnMut(&Access, u64) -> bool) {
         let mut mode = self.mode.clone();
         loop {
-            // Subscribing first covers a change during the check.
+            // Subscribe first, so that a change during the check is not missed.
             let mut generation = match &*mode.borrow_and_update() {
                 Some(Mode::Remote(remote)) => Some(remote.generation.clone()),
                 _ => None,
@@ -100,7 +100,7 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
     loop {
         let policy = match query.next().await {
             Ok(response) => response.value,
-            // The token may only lack `intentions:read`. If it was deleted, the servers deny every caller.
+            // The token may just lack `intentions:read`. If the token was deleted, the servers deny every caller.
             Err(error) if is_denial(&error) => None,
             Err(error) => {
                 log_failure("intentions", &error);

@@ -27,7 +27,7 @@ pub(super) struct RemoteKeys(Mutex<BTreeMap<String, Arc<Provider>>>);
 struct Provider {
     source: RemoteJwks,
     cache: Mutex<KeyCache>,
-    /// Held during a fetch.
+    /// The lock that is held during a fetch.
     fetching: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -70,7 +70,8 @@ impl RemoteKeys {
         rules.authorize(&Head(head), &lookup, env.clock.wall_ms())
     }
 
-    /// A provider whose entry has changed starts with an empty cache.
+    /// Returns the key cache of the named provider. A provider whose config entry has changed starts with an empty
+    /// cache.
     fn provider(&self, sources: &[RemoteJwks], name: &str) -> Option<Arc<Provider>> {
         let source = sources.iter().find(|source| source.provider == name)?;
         let mut known = self.0.lock();
@@ -99,7 +100,7 @@ impl Provider {
         Some(keys)
     }
 
-    /// Starts a fetch if one is due. It runs as a task, so that a client cannot cancel it and evade the backoff.
+    /// Starts a fetch if one is due. The fetch runs as a task, so that a client cannot cancel it and evade the backoff.
     fn refresh(self: &Arc<Self>, env: &Env, arrived: Instant, turn: OwnedMutexGuard<()>) -> Option<JoinHandle<()>> {
         let due = self.cache.lock().next_fetch(arrived, env.now())?;
         let (provider, env) = (Arc::clone(self), env.clone());
@@ -117,7 +118,7 @@ impl Provider {
     }
 }
 
-/// Redirects are not followed.
+/// Fetches a provider's key set. Redirects are not followed.
 async fn fetch(env: &Env, source: &RemoteJwks) -> Result<KeySet, String> {
     let url = parse_url(&source.uri, false).map_err(|why| format!("the URI {why}"))?;
     let client = Client::new(&source.ca_pem).map_err(|why| format!("TrustedCA {why}"))?;

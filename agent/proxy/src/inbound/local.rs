@@ -13,7 +13,7 @@ use hyper::{Response, StatusCode};
 use crate::http::{Body, Connect, Deadline, FailureLog, Outgoing, Pool, reply, within};
 use crate::{CONNECT_TIMEOUT, NOT_DELIVERED};
 
-/// Tells the service which caller the proxy has authenticated.
+/// The header that identifies the authenticated caller to the service.
 pub(super) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 
 /// A plaintext TCP address, as `HOST:PORT`.
@@ -64,7 +64,8 @@ impl LocalService {
     }
 }
 
-/// Tells the caller's proxy that it may safely try another instance.
+/// Marks a response to show that the service did not receive the request, so the caller's proxy may safely try another
+/// instance.
 pub(super) fn not_delivered(mut response: Response<Body>, service: &str) -> Response<Body> {
     if let Ok(service) = HeaderValue::from_bytes(service.as_bytes()) {
         response.headers_mut().insert(NOT_DELIVERED, service);

@@ -124,9 +124,11 @@ impl InboundProxy {
         Ok((Box::new(secured), MeshClient { id, peer: verified.peer }))
     }
 
-    /// Every request is authorized when it starts. This also ends those that outlive the decision, such as WebSockets:
-    /// at once if the caller is denied, and after a drain if the rules for its requests change. `admitted` is the
-    /// revision of the intentions that allowed the connection. A denied caller only has time for its 403 response.
+    /// Serves an HTTP connection, and authorizes each request when it starts.
+    ///
+    /// Also ends requests that outlive their authorization, such as WebSockets: at once if the caller is denied, and
+    /// after a drain if the rules for the caller's requests change. `admitted` is the revision of the intentions that
+    /// allowed the connection. A denied caller stays connected only long enough to receive its 403 response.
     async fn serve_http(
         &self,
         stream: Box<dyn Stream>,

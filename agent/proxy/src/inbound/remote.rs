@@ -1,7 +1,7 @@
-//! Has the servers authorize each caller, and caches the decisions for outages.
+//! Queries the servers to authorize each caller, and caches the decisions for use during outages.
 //!
-//! This is the fallback for servers that provide no inbound policy: Consul, and lictor before 0.7. They deny every
-//! caller whose intention depends on the request.
+//! This is the fallback for servers that provide no inbound policy: Consul, and lictor before 0.7. Those servers deny
+//! every caller whose intention depends on the request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const DECISION_TTL: Duration = Duration::from_secs(5);
 /// How long a connection waits for a cached decision to be refreshed.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The most cached decisions.
+/// The maximum number of cached decisions.
 const DECISIONS_MAX: usize = 4_096;
 
 /// Decides which clients a service accepts.
@@ -32,7 +32,7 @@ pub(super) struct RemoteAuthorizer {
     source: Arc<dyn ProxySource>,
     /// Counts the changes that invalidate all decisions.
     pub generation: watch::Receiver<u64>,
-    /// The last decision for each client and peer. During an outage it applies until the generation changes.
+    /// The last decision for each client and peer. During an outage, a decision applies until the generation changes.
     decisions: Mutex<BTreeMap<(String, String), CachedDecision>>,
     _task: JoinSet<()>,
 }
@@ -76,7 +76,7 @@ impl RemoteAuthorizer {
         match self.source.authorize(Connection { target: service, client, peer }).await {
             Ok(decision) if decision.allowed => return Ok(true),
             Ok(decision) => tracing::debug!(service, from = client.uri(), reason = decision.reason, "caller denied"),
-            // Not an outage: a cached decision would outlive every later deny intention.
+            // A denial is not treated as an outage, because a cached decision would outlive every later deny intention.
             Err(error) if is_denial(&error) => {
                 tracing::warn!(
                     service,

@@ -15,7 +15,7 @@ use crate::context::Settings;
 use crate::http::{Body, Handler, apply_to_request, closing, normalize, remove_identity_headers, reply};
 use crate::listener::Caller;
 
-/// The body of a denial. It is Envoy's, which runbooks for Consul mention.
+/// The response body for a denied request. It matches Envoy's text, which runbooks for Consul mention.
 const DENIED: &str = "RBAC: access denied";
 
 /// The requests of one authenticated caller.
@@ -54,7 +54,7 @@ impl Handler for InboundRequests {
 
 impl InboundRequests {
     pub fn new(proxy: Arc<InboundProxy>, client: MeshClient) -> InboundRequests {
-        // A remote CA chooses the names in its certificates, so a name could imitate further fields.
+        // A remote CA chooses the names in its certificates, so a name could inject further fields into the header.
         let uri = Some(client.id.uri()).filter(|uri| !uri.contains([',', ';', '=', '"']));
         let client_cert = uri.and_then(|uri| HeaderValue::try_from(format!("URI={uri}")).ok());
         InboundRequests { proxy, client, client_cert }

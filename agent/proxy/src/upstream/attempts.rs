@@ -19,7 +19,7 @@ pub(super) struct Attempts<'a> {
     resolution: &'a Resolution,
     settings: &'a UpstreamSettings,
     hash: Option<u64>,
-    /// The connections of a client that must return to the instance at which it has authenticated.
+    /// The private pools of a client that must return to the instance at which it has authenticated.
     pub private: Option<&'a PrivatePools>,
     pub history: AttemptHistory,
 }
@@ -31,7 +31,7 @@ pub(super) struct Attempt<'a> {
     pub active: Active,
 }
 
-/// Counts towards the load of an instance until it is dropped.
+/// A guard that counts toward the load of an instance until the guard is dropped.
 pub(super) struct Active(pub Arc<Instance>);
 
 impl Drop for Active {
@@ -74,7 +74,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// The next instance to try. Ejected instances are used only if no destination has another one.
+    /// Returns the next instance to try. Ejected instances are used only if no destination has any other instance.
     pub async fn next(&self) -> Option<Attempt<'a>> {
         let passes = if self.settings.passive_health_check.is_some() { &[true, false][..] } else { &[false] };
         for skips_ejected in passes {
@@ -107,14 +107,15 @@ impl<'a> Attempts<'a> {
         };
         let candidates: Vec<Candidate> = usable.iter().map(candidate).collect();
         let random = env.random.u64();
-        // A retry takes no turn: with two instances, every first attempt would otherwise go to the same one.
+        // A retry does not advance round robin: with two instances, every first attempt would otherwise go to the same
+        // instance.
         let is_first = self.history.is_empty();
         let turn = if is_first { self.routing.groups[group].turn.fetch_add(1, Ordering::Relaxed) } else { random };
         let picked = self.resolution.balancer.pick(&candidates, Draw { turn, random, hash: self.hash })?;
         Some(Arc::clone(usable[picked]))
     }
 
-    /// Feeds the passive health check.
+    /// Records the result of an attempt for the passive health check.
     pub fn record(&self, attempt: &Attempt<'_>, failed: bool) {
         let Some(check) = &self.settings.passive_health_check else { return };
         let (instance, env) = (&attempt.active.0, &self.context.host.env);
@@ -135,7 +136,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Before a new HTTP/1.1 connection is opened, closes idle ones so that `MaxConnections` holds.
+    /// Closes idle connections before a new HTTP/1.1 connection is opened, so that `MaxConnections` is not exceeded.
     pub fn make_room(&self, attempt: &Attempt<'_>, active: usize) {
         let Some(limit) = self.settings.max_connections.filter(|_| attempt.active.0.pool.idle() == 0) else { return };
         let mut keep = limit.saturating_sub(active);

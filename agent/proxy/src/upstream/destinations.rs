@@ -20,14 +20,14 @@ type Instances = Arc<[Arc<Instance>]>;
 /// One version of an upstream's routes. A request keeps the version with which it started.
 pub(super) struct Routing {
     pub table: RouteTable,
-    /// One for each of the table's destinations, in the same order.
+    /// One group for each of the table's destinations, in the same order.
     pub groups: Vec<Arc<Group>>,
 }
 
 /// The instances of one destination. Dropping the group stops its query.
 pub(super) struct Group {
     pub destination: Destination,
-    /// The position of round robin.
+    /// The round-robin position.
     pub turn: AtomicU64,
     /// Signals that the destination's datacenter no longer exists, as after `site remove`.
     pub removals: watch::Sender<()>,
@@ -78,8 +78,8 @@ impl Group {
     }
 }
 
-/// The next result of a query; `None` if its datacenter is unknown. That is not an outage: the last addresses may still
-/// be routable, and must not be used.
+/// Returns the next result of a query; `None` if the query's datacenter is unknown. An unknown datacenter is not
+/// treated as an outage: the last addresses may still be routable, and must not be used.
 async fn next_unless_removed<T>(query: &mut BlockingQuery<T>, name: &str, removals: &watch::Sender<()>) -> Option<T> {
     loop {
         match query.next().await {
@@ -94,7 +94,7 @@ async fn next_unless_removed<T>(query: &mut BlockingQuery<T>, name: &str, remova
     }
 }
 
-/// Publishes new endpoints. Those that are unchanged keep their connections and their health.
+/// Publishes new endpoints. Unchanged endpoints keep their connections and their health state.
 fn update(tx: &watch::Sender<Option<Instances>>, mut endpoints: Vec<Endpoint>) {
     endpoints.sort();
     let before = tx.borrow().clone().unwrap_or_default();
@@ -111,7 +111,7 @@ fn update(tx: &watch::Sender<Option<Instances>>, mut endpoints: Vec<Endpoint>) {
     tx.send_replace(Some(endpoints.into_iter().map(instance).collect()));
 }
 
-/// Publishes the routing of an upstream for as long as it is polled.
+/// Publishes the routing of an upstream for as long as this future is polled.
 pub(super) async fn publish(source: Arc<dyn ProxySource>, upstream: Upstream, tx: watch::Sender<Option<Arc<Routing>>>) {
     if upstream.is_prepared_query {
         return publish_query(&*source, &upstream, &tx).await;
@@ -141,7 +141,8 @@ pub(super) async fn publish(source: Arc<dyn ProxySource>, upstream: Upstream, tx
     }
 }
 
-/// The result of a prepared query names the service and the datacenter, which change when the query fails over.
+/// Publishes the routing of a prepared query upstream. The query's result names the service and the datacenter, which
+/// change when the query fails over.
 async fn publish_query(source: &dyn ProxySource, upstream: &Upstream, tx: &watch::Sender<Option<Arc<Routing>>>) {
     let mut query = source.prepared_query(&upstream.service, &upstream.datacenter);
     let name = format!("prepared query {}", upstream.service);

@@ -51,7 +51,8 @@ impl MeshDialer<'_> {
         Ok(Box::new(secured))
     }
 
-    /// Tells a terminating gateway which service is meant. Certificates are verified by their SPIFFE IDs instead.
+    /// Returns the TLS server name, from which a terminating gateway selects the service. Certificates are verified by
+    /// their SPIFFE IDs, not by this name.
     fn server_name(&self) -> ServerName<'static> {
         let Destination { service, datacenter, peer, .. } = self.destination;
         let location = if peer.is_empty() { datacenter } else { peer };
@@ -60,14 +61,14 @@ impl MeshDialer<'_> {
             .unwrap_or(ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4]))))
     }
 
-    /// Opens a tunnel to a remote instance, and otherwise a direct connection.
+    /// Opens a tunnel if the instance is remote, and otherwise a direct connection.
     async fn dial(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
         let (host, destination) = (&self.context.host, self.destination);
         let target = crate::target(&destination.datacenter, &destination.peer);
         let mut removals = self.removals.subscribe();
         let direct = async {
             let stream = connect(&host.env, address, timeout).await?;
-            // A tunnel ends with its WAN connection, but a direct connection would outlive the removal.
+            // A tunnel ends with its WAN connection, but a direct connection would outlive the datacenter's removal.
             let removed = async move {
                 if removals.changed().await.is_err() {
                     std::future::pending::<()>().await;

@@ -99,8 +99,8 @@ impl UpstreamClient {
         response
     }
 
-    /// Tries instances until one responds. A request that no instance has received moves on to the next instance. Any
-    /// other request is sent again only as `retry` allows.
+    /// Tries instances until one responds. A request that no instance has received is sent to the next instance. Any
+    /// other request is resent only as `retry` allows.
     async fn exchange(
         &self,
         mut attempts: Attempts<'_>,

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub(super) struct Revocable {
     stream: Box<dyn Stream>,
-    /// `None` once it has resolved.
+    /// The future that resolves when trust in the destination ends; `None` once it has resolved.
     revoked: Option<BoxFuture<'static, ()>>,
 }
 

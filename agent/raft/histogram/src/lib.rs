@@ -1,8 +1,9 @@
 //! The few functions of `base2histogram` that openraft calls.
 //!
-//! Replaces the published crate through `[patch.crates-io]`. That crate builds tables of every width on first use,
-//! which costs 25 MB of memory and 12 ms at startup: too much for a small board. This one uses power-of-two buckets in
-//! half a kilobyte, and is written only from openraft's calls. Remove it once upstream builds its tables lazily.
+//! Replaces the published crate through `[patch.crates-io]`. The published crate builds tables of every width on first
+//! use, which costs 25 MB of memory and 12 ms at startup: too much for a small board. This replacement uses
+//! power-of-two buckets in half a kilobyte, and is written only from openraft's calls. Remove it once upstream builds
+//! its tables lazily.
 
 use std::fmt;
 use std::marker::PhantomData;

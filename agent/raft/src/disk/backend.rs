@@ -1,9 +1,9 @@
 //! Storage backends that make redb safe on a disk that damages data.
 //!
 //! On its own, redb rewrites its only header in place, trusts its pages after a clean shutdown, and falls back to the
-//! previous commit when the newest one is damaged. [`GuardedFile`] stores the header in the manifest after the pages are
-//! durable, so the newest commit is always complete. [`verify_on_open`] then makes redb check every page of that
-//! commit and accept no other. This is the only file that knows the header layout of redb's file format 3.
+//! previous commit when the newest commit is damaged. [`GuardedFile`] stores the header in the manifest after the pages
+//! are durable, so the newest commit is always complete. [`verify_on_open`] then makes redb check every page of that
+//! commit and accept no other commit. This is the only file that knows the header layout of redb's file format 3.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +24,7 @@ const TWO_PHASE_COMMIT: u8 = 4;
 const SLOTS_AT: [usize; 2] = [64, 192];
 const SLOT_BYTES: usize = 128;
 
-/// Marks a header as left by a crash, and puts the newest commit in both slots.
+/// Makes redb verify the file on open: marks the header as left by a crash, and puts the newest commit in both slots.
 pub(super) fn verify_on_open(header: &mut [u8]) {
     let primary = usize::from(header[FLAGS_AT] & PRIMARY_SLOT);
     header.copy_within(SLOTS_AT[primary]..SLOTS_AT[primary] + SLOT_BYTES, SLOTS_AT[1 - primary]);
@@ -55,7 +55,7 @@ impl GuardedFile {
     }
 }
 
-/// The part of the header that an access covers.
+/// Returns the range of the header that a read or write covers.
 fn in_header(offset: u64, length: usize) -> std::ops::Range<usize> {
     let start = offset.min(HEADER_BYTES as u64) as usize;
     start..(start + length).min(HEADER_BYTES)
@@ -100,7 +100,7 @@ pub(super) struct Overlay {
 #[derive(Debug)]
 struct Changes {
     len: u64,
-    /// How much of the file is visible.
+    /// The length of the prefix of the underlying file that is still visible.
     file_len: u64,
     /// Changed blocks by offset.
     blocks: BTreeMap<u64, Vec<u8>>,
@@ -112,7 +112,7 @@ impl Overlay {
         Ok(Overlay { file, changes: Mutex::new(Changes { len, file_len: len, blocks: BTreeMap::new() }) })
     }
 
-    /// The block that holds `offset`, and the position of `offset` in it.
+    /// Returns the block that contains `offset`, and the position of `offset` within that block.
     fn block(&self, changes: &Changes, offset: u64) -> io::Result<(Vec<u8>, usize)> {
         let skip = offset % BLOCK_BYTES as u64;
         let start = offset - skip;
@@ -173,7 +173,7 @@ impl StorageBackend for Overlay {
     }
 }
 
-/// A file as it is.
+/// A backend that passes every call to the file unchanged.
 #[derive(Debug)]
 pub(super) struct Plain(pub File);
 

@@ -1,7 +1,7 @@
 //! Checksummed blocks and frames.
 //!
-//! A frame wraps each value in the database and each log entry in the journal. It starts with the random ID of its
-//! log, so salvage can find entries in a file whose structure is lost, and stored values cannot imitate one.
+//! A frame wraps each value in the database and each log entry in the journal. A frame starts with the random ID of its
+//! log, so salvage can find entries in a file whose structure is lost, and stored values cannot imitate a frame.
 //!
 //! ```text
 //! frame: log ID (8 bytes), length of the value (4), index (8), epoch (4), value, CRC-32 of all that (4)
@@ -37,7 +37,7 @@ pub(super) fn unseal(block: &[u8]) -> Option<&[u8]> {
 pub(super) struct Frame<'a> {
     pub log_id: u64,
     pub index: u64,
-    /// See [`super::manifest::Lineage`].
+    /// The number of log truncations before the value was appended; see [`super::manifest::Lineage`].
     pub epoch: u32,
     pub value: &'a [u8],
 }

@@ -21,7 +21,7 @@ pub(super) const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
 pub(super) const SNAPSHOT: &str = "snapshot";
 pub(super) const SNAPSHOT_ID: &str = "snapshot_id";
-/// The first journal round that is not in the database.
+/// The metadata key of the first journal round that is not in the database.
 pub(super) const ROUND: &str = "journal_round";
 
 pub(super) struct Database {
@@ -94,7 +94,7 @@ impl Database {
         attempt(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
     }
 
-    /// The database's part of [`DiskState`].
+    /// Loads the database's part of [`DiskState`].
     pub fn load(&self) -> io::Result<DiskState> {
         attempt(|| {
             let log = self.redb.begin_read()?.open_table(LOG)?;

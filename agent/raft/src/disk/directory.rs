@@ -42,7 +42,7 @@ pub(crate) trait Directory: Send + Sync {
     fn remove(&self, name: &str) -> io::Result<()>;
     fn sync(&self) -> io::Result<()>;
 
-    /// The space that the files can still take.
+    /// The free space that is available to the files, in bytes.
     fn free_bytes(&self) -> u64 {
         u64::MAX
     }
@@ -125,7 +125,7 @@ pub(super) fn lock(path: &Path) -> Result<Dir, OpenError> {
 struct SystemDirectory {
     path: PathBuf,
     handle: fs::File,
-    /// Versions before format 4 lock their database, not the directory.
+    /// The lock on the old database file. Versions before format 4 lock their database, not the directory.
     _legacy_lock: Option<fs::File>,
 }
 
@@ -207,7 +207,7 @@ impl StorageBackend for SystemFile {
     }
 }
 
-/// The error for content that is not what was written.
+/// Creates the error for content that differs from what was written.
 pub(super) fn damage(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
@@ -217,7 +217,7 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof | io::ErrorKind::NotFound)
 }
 
-/// Maps damage to `None`.
+/// Converts an error that means damage to `Ok(None)`, and returns other errors unchanged.
 pub(super) fn if_intact<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     result.map(Some).or_else(|error| if is_damage(&error) { Ok(None) } else { Err(error) })
 }

@@ -43,13 +43,14 @@ pub struct FileDisk {
     queue_bytes: Arc<Semaphore>,
     committed: PendingCommit,
     health: Arc<Health>,
-    /// Weak, so that closing releases the lock.
+    /// The directory. The reference is weak, so that closing the disk releases the directory's lock.
     dir: Weak<dyn Directory>,
 }
 
 /// Defers [`Op::Committed`] until the next write that needs a sync anyway.
 ///
-/// It enters the queue with that write. If it overtook a queued truncation, a restart would apply replaced entries.
+/// The deferred op enters the queue with that write. If the op overtook a queued truncation, a restart would apply
+/// replaced entries.
 #[derive(Debug, Default)]
 pub(super) struct PendingCommit(Mutex<Option<Op>>);
 
@@ -170,7 +171,7 @@ impl Disk for FileDisk {
             let Some((committed, op)) = self.committed.combine(op) else { return done.complete(Ok(())) };
             let size = u32::try_from(op.size_bytes()).unwrap_or(u32::MAX).min(QUEUE_BYTES_MAX);
             let _queued = Arc::clone(&self.queue_bytes).acquire_many_owned(size).await.ok();
-            // A closed disk drops the request, which fails it.
+            // A closed disk drops the request, which reports a failure to its completion.
             drop(self.requests.send(Request::Write { committed, op, done, _queued }).await);
         })
     }

@@ -24,13 +24,13 @@ impl Health {
         self.fault.borrow().clone()
     }
 
-    /// Returns the cause once writes are suspended.
+    /// Waits until writes are suspended, and returns the cause.
     pub(crate) async fn until_suspended(&self) -> String {
         let fault = self.fault.subscribe().wait_for(Option::is_some).await.map(|fault| fault.clone());
         fault.ok().flatten().expect("the sender is alive")
     }
 
-    /// Suspends writes with this cause, or resumes them.
+    /// Suspends writes with the given cause, or resumes them if `fault` is `None`.
     pub fn set_fault(&self, fault: Option<String>) {
         self.fault.send_replace(fault);
     }

@@ -27,13 +27,13 @@ pub(super) const RECORD_BLOCKS_MAX: usize = 17;
 const HEAD_BYTES: usize = 40;
 const PAYLOAD_BYTES: usize = BLOCK_BYTES - HEAD_BYTES - CHECKSUM_BYTES;
 
-/// The round of blocks that hold no record.
+/// The round number that marks blocks without a record.
 const UNUSED: u64 = 0;
 
 /// Operation codes.
 const ENTRY: u8 = 1;
 const TRUNCATE: u8 = 2;
-/// Only in format 3.
+/// The operation code of a vote, which only format 3 journals contain.
 const VOTE: u8 = 3;
 const COMMITTED: u8 = 4;
 
@@ -57,7 +57,7 @@ impl Journal {
         self.round
     }
 
-    /// Starts the next round. The database must have all records.
+    /// Starts the next round. The database must already have all records of the current round.
     pub fn next_round(&mut self) {
         (self.round, self.end) = (self.round + 1, 0);
     }
@@ -102,7 +102,7 @@ impl Journal {
     }
 }
 
-/// The blocks of a record.
+/// Returns the range of blocks that a record occupies.
 fn extent(first: usize, record_bytes: usize) -> Range<usize> {
     first..first + record_bytes.div_ceil(PAYLOAD_BYTES).max(1)
 }
@@ -116,7 +116,7 @@ struct Head {
     record_bytes: usize,
 }
 
-/// Reads the header, if the block is intact, and the payload.
+/// Reads a block. Returns its header, if the block is intact, and its payload.
 fn read_block(file: &File, position: usize) -> io::Result<(Option<Head>, Vec<u8>)> {
     let block = if_intact(read_at(file, (position * BLOCK_BYTES) as u64, BLOCK_BYTES))?;
     let block = block.unwrap_or_else(|| vec![0; BLOCK_BYTES]);
@@ -128,7 +128,7 @@ fn read_block(file: &File, position: usize) -> io::Result<(Option<Head>, Vec<u8>
     Ok((head, block[HEAD_BYTES..][..PAYLOAD_BYTES].to_vec()))
 }
 
-/// What a journal holds.
+/// The result of reading a journal.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     /// The operations of all complete records.
@@ -182,7 +182,7 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
     Ok(scan)
 }
 
-/// For salvage: the log ID of any intact block, and the unverified payloads of all blocks.
+/// Returns the log ID of any intact block and the unverified payloads of all blocks, for salvage.
 pub(super) fn raw(file: &File) -> io::Result<(Option<u64>, Vec<u8>)> {
     let (mut log_id, mut payloads) = (None, Vec::new());
     for position in 0..BLOCKS {
@@ -193,7 +193,7 @@ pub(super) fn raw(file: &File) -> io::Result<(Option<u64>, Vec<u8>)> {
     Ok((log_id, payloads))
 }
 
-/// `None` if an operation cannot be journaled.
+/// Encodes operations as one record. Returns `None` if an operation cannot be journaled.
 fn encode(ops: &[Op]) -> Option<Vec<u8>> {
     let mut record = Vec::new();
     let mut push = |code: u8, number: u64, bytes: &[u8]| {
@@ -245,7 +245,7 @@ mod tests {
         Op::Append(vec![(index, vec![index as u8; size].into())])
     }
 
-    /// Records at blocks 0, 1 and 2 to 4.
+    /// Returns a journal with three records: in block 0, in block 1, and in blocks 2 to 4.
     fn journal() -> Journal {
         let mut journal = Journal::new(Box::new(InMemoryBackend::new()), 9, 1);
         journal.file.set_len((BLOCKS * BLOCK_BYTES) as u64).unwrap();
@@ -256,7 +256,8 @@ mod tests {
         journal
     }
 
-    /// The number of operations and whether the tail is torn; `None` for damage.
+    /// Scans a journal. Returns the number of operations and whether the tail is torn, or `None` if the journal is
+    /// damaged.
     fn outcome(journal: &Journal) -> Option<(usize, bool)> {
         scan(&journal.file, 9, journal.round).ok().map(|scan| (scan.ops.len(), scan.has_torn_tail))
     }
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroed_blocks_are_classified() {
+    fn a_zeroed_block_is_classified_as_a_torn_tail_damage_or_harmless() {
         let (torn, intact) = (Some((2, true)), Some((3, false)));
         let cases =
             [(0..1, None), (1..3, None), (3..4, torn), (2..5, torn), (4..6, None), (2..30, None), (6..99, intact)];
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_journal_accepts_nothing_and_is_read_completely() {
+    fn a_full_journal_rejects_appends_and_is_read_completely() {
         let mut journal = journal();
         while journal.append(&[entry(4, 1)]).unwrap() {}
         assert_eq!(outcome(&journal), Some((BLOCKS - 2, false)));

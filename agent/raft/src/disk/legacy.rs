@@ -107,7 +107,7 @@ impl Legacy {
         Ok(entries.map(|entry| attempt(|| Ok(entry.map(|(index, bytes)| (index.value(), bytes.value().into()))?))))
     }
 
-    /// Copies everything up to the gap, if there is one, and the newest readable vote.
+    /// Copies all data, up to any damage in the journal, and the newest readable vote.
     pub fn copy_to(self, rebuild: &mut Rebuild) -> io::Result<()> {
         if let Some((id, snapshot)) = &self.snapshot {
             rebuild.copy_snapshot(*id, snapshot)?;
@@ -127,7 +127,7 @@ fn open_unchanged(dir: &Dir) -> io::Result<redb::Database> {
     let file = Overlay::new(dir.open(DATABASE, Mode::Read)?)?;
     let mut header = [0; HEADER_BYTES];
     file.read(0, &mut header)?;
-    // Otherwise the last commit may be incomplete, and redb verifies it without being asked.
+    // Without a two-phase commit, the last commit may be incomplete, and redb verifies it by itself.
     if is_two_phase(&header) {
         verify_on_open(&mut header);
         file.write(0, &header)?;

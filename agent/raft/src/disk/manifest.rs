@@ -1,7 +1,7 @@
 //! The manifest: the few facts that no other server can supply, stored twice.
 //!
 //! Each copy is one block in its own file. An update writes and syncs one copy before it touches the other, so an
-//! intact copy always exists, and either copy alone has every completed update.
+//! intact copy always exists, and each copy by itself has every completed update.
 
 use std::io;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use super::rebuild::Phase;
 
 pub(super) const NAMES: [&str; 2] = ["manifest-a", "manifest-b"];
 
-/// How many truncations are remembered. Two full lists fit in the block.
+/// The maximum number of truncations in a lineage. The lists of both lineages fit in the block when they are full.
 const TRUNCATIONS_MAX: usize = 96;
 
 /// What the manifest stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Contents {
-    /// Counts updates.
+    /// The number of updates so far.
     pub sequence: u64,
     pub vote: Option<Vec<u8>>,
     pub standing: RoleState,
@@ -37,12 +37,13 @@ pub(super) struct Contents {
     pub phase: Option<Phase>,
 }
 
-/// Lets salvage tell current entries from replaced ones that linger in free space.
+/// A log's ID and truncation history, with which salvage distinguishes current entries from replaced entries that
+/// remain in free space.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lineage {
-    /// Chosen at random when the files are created.
+    /// The log's ID, chosen at random when the files are created.
     pub log_id: u64,
-    /// Counts truncations. Each entry is stored with the epoch in which it was appended.
+    /// The number of truncations so far. Each entry is stored with the epoch in which it was appended.
     pub epoch: u32,
     /// For recent truncations, the first removed index and the epoch that followed.
     truncations: Vec<(u64, u32)>,
@@ -95,12 +96,13 @@ pub(super) fn lost(dir: &Dir) -> OpenError {
     )
 }
 
-/// An open manifest. Clones share it.
+/// An open manifest. Clones share the same contents and files.
 #[derive(Clone, Debug)]
 pub(super) struct Manifest {
     contents: Arc<Mutex<Contents>>,
     files: Arc<[File]>,
-    /// After a failed update, one copy may be the only intact one, and only [`Manifest::store`] finds out which.
+    /// Whether further updates are rejected. After a failed update, only one copy may be intact, and only
+    /// [`Manifest::store`] determines which one.
     is_closed: Arc<AtomicBool>,
 }
 
@@ -110,7 +112,7 @@ impl Manifest {
         Manifest { contents: Arc::new(Mutex::new(contents)), files: Arc::new([]), is_closed: Arc::default() }
     }
 
-    /// Makes both copies hold `contents`, starting with the damaged or older one.
+    /// Writes `contents` to both copies, starting with the damaged or older copy.
     pub fn store(dir: &Dir, mut contents: Contents) -> Result<Manifest, OpenError> {
         let copies = read_copies(dir)?;
         let is_stored = copies.iter().all(|copy| copy.as_ref() == Some(&contents));

@@ -94,8 +94,8 @@ pub enum Op {
     },
     /// Replaces the vote.
     Vote(Bytes),
-    /// Replaces the committed log ID. May be deferred until the next write, because it must never cost a flush of its
-    /// own.
+    /// Replaces the committed log ID. May be deferred until the next write, because this op must never cost a flush of
+    /// its own.
     Committed(Bytes),
     /// Writes a deferred committed log ID.
     Sync,
@@ -170,7 +170,7 @@ pub(crate) async fn write_durably(disk: &dyn Disk, op: Op) -> io::Result<()> {
     rx.await.map_err(|_| closed())?
 }
 
-/// The error of a disk that was closed.
+/// Returns the error for an operation on a closed disk.
 pub fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the Raft storage was closed before the write reached the disk")
 }

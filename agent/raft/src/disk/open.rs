@@ -14,13 +14,13 @@ use super::rebuild::{self, DAMAGED, Phase, Rebuild};
 use super::storage::Storage;
 use super::{database, journal, repair};
 
-/// The newest disk format this build reads, and the one it writes.
+/// The disk format that this build writes, which is also the newest format that it reads.
 pub const FORMAT_VERSION: u8 = 4;
 
-/// The Raft directory inside a data directory.
+/// The name of the Raft directory inside a data directory.
 pub(super) const DIRECTORY: &str = "raft";
 
-/// Whether a data directory holds the log of a server, or a part of it.
+/// Whether a data directory holds all or part of a server's Raft log.
 ///
 /// # Errors
 /// The directory cannot be read.
@@ -61,7 +61,7 @@ pub enum OpenError {
     Newer {
         /// The file.
         file: PathBuf,
-        /// Its format version.
+        /// The file's format version.
         found: u8,
     },
     /// An OS error, such as missing permissions, no space or a bad path.
@@ -105,7 +105,7 @@ impl OpenError {
     }
 }
 
-/// For errors that occur while the server runs.
+/// Converts an error from opening the files again while the server runs.
 impl From<OpenError> for io::Error {
     fn from(error: OpenError) -> io::Error {
         match error {
@@ -147,7 +147,7 @@ pub(super) fn layout(dir: &Dir) -> Result<Layout, OpenError> {
     })
 }
 
-/// Locks the Raft directory under `data_dir`, creating both if necessary.
+/// Locks the Raft directory under `data_dir`, creating both directories if necessary.
 pub(super) fn create_directory(data_dir: &Path) -> Result<Dir, OpenError> {
     let path = data_dir.join(DIRECTORY);
     if !path.is_dir() {

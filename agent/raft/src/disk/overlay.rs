@@ -1,4 +1,5 @@
-//! A directory whose changes stay in memory. Opening the storage on it reads a disk that accepts no writes.
+//! A directory whose changes stay in memory. Opening the storage on this directory allows reads from a disk that
+//! accepts no writes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +13,7 @@ use redb::backends::InMemoryBackend;
 use super::backend::Overlay;
 use super::directory::{Dir, Directory, File, Mode};
 
-/// The files of `dir` as they are now.
+/// Creates an overlay of the current files of `dir`.
 pub(super) fn over(dir: &Dir) -> io::Result<Dir> {
     let open = |name: String| {
         let file = Overlay::new(dir.open(&name, Mode::Read)?)?;

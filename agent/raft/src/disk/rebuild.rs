@@ -1,8 +1,8 @@
 //! Replaces all files of the directory atomically: for the first start, migration, repair and salvage.
 //!
-//! The new files are written as `new.*`. Storing their manifest commits the change, and the manifest records how far
-//! the renames have come, so the next start finishes an interrupted rebuild. A migration commits one step later, when
-//! it replaces `raft.redb`: until then the previous version can still run on the directory.
+//! The new files are written as `new.*`. Storing their manifest commits the change, and the manifest records the
+//! progress of the renames, so the next start finishes an interrupted rebuild. A migration commits one step later, when
+//! it replaces `raft.redb`: until then the previous version of lictor can still run on the directory.
 
 use std::io;
 
@@ -16,20 +16,20 @@ use super::{Bytes, Op, StoredSnapshot, database, journal, legacy, snapshot_file}
 
 const NEW: &str = "new.";
 
-/// The prefix of files that were set aside. There is at most one set.
+/// The name prefix of damaged files that were set aside. There is at most one set of such files.
 pub(super) const DAMAGED: &str = "damaged.";
 
-/// Entries are copied in batches of about this size, in bytes.
+/// The approximate size of the batches in which entries are copied, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// A step of a rebuild. Each can be repeated.
+/// A step of a rebuild. Each step can safely be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Phase {
     /// Rename the old files to `damaged.*`.
     SetAside,
     /// Remove the old files.
     Discard,
-    /// Give the new files their names.
+    /// Rename the new files to their final names.
     Install,
 }
 
@@ -70,7 +70,8 @@ impl Rebuild {
         self.storage.write([Op::Append(batch)])
     }
 
-    /// Replaces files of the current format. `first` decides what happens to them.
+    /// Replaces existing files of the current format with the new files. `first` decides whether the old files are set
+    /// aside or discarded.
     pub fn commit(self, first: Phase, set_aside: Option<Lineage>) -> Result<Manifest, OpenError> {
         let Rebuild { storage, dir } = self;
         let contents = storage.close().at(dir.path(""))?;
@@ -81,14 +82,14 @@ impl Rebuild {
         Ok(manifest)
     }
 
-    /// Replaces files of an older format, or none.
+    /// Replaces the files of an older format, if there are any, with the new files.
     pub fn commit_migration(self, first: Phase) -> Result<Manifest, OpenError> {
         legacy::write_marker(&prefixed(&self.dir, NEW)).at(self.dir.path(""))?;
         self.commit(first, None)
     }
 }
 
-/// Whether a migration stopped before its commit. Its manifest is void.
+/// Whether a migration stopped before its commit. The manifest of such a migration must be ignored.
 pub(super) fn is_uncommitted(dir: &Dir) -> io::Result<bool> {
     prefixed(dir, NEW).has(legacy::DATABASE)
 }

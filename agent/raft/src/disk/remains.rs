@@ -1,6 +1,6 @@
 //! Finds the intact snapshot and log entries in damaged files.
 //!
-//! It does not rely on the structure of the database or the journal: it searches their bytes for frames.
+//! The search does not rely on the structure of the database or the journal: it scans their bytes for frames.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,10 +14,10 @@ use super::snapshot_file::{self, SnapshotFile};
 use super::{Bytes, StoredSnapshot, database, journal};
 use crate::wire::MESSAGE_BYTES_MAX;
 
-/// What is readable in one set of files.
+/// The snapshot and log entries that are readable in one set of files.
 pub(super) struct ReadableData {
     pub snapshot: Option<(u64, StoredSnapshot)>,
-    /// The highest index for which there is any evidence.
+    /// The highest log index of which the files contain any evidence.
     pub newest_index: Option<u64>,
     files: Vec<File>,
     entries: BTreeMap<u64, Location>,
@@ -32,7 +32,7 @@ struct Location {
 }
 
 impl ReadableData {
-    /// Without a `lineage`, the journal supplies the log ID.
+    /// Searches the files in `dir` for readable data. Without a `lineage`, the journal supplies the log ID.
     pub fn search(dir: &Dir, lineage: Option<&Lineage>) -> io::Result<ReadableData> {
         let journal = if_intact(dir.open(journal::NAME, Mode::Read).and_then(|file| journal::raw(&file)))?;
         let (log_id, payloads) = journal.unwrap_or_default();

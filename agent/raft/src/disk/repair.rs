@@ -1,7 +1,7 @@
 //! Replaces damaged files: with an empty log that the cluster refills, or with the intact prefix of the log.
 //!
-//! Both keep the vote and set the damaged files aside. A member of a cluster is marked [`Integrity::Damaged`], which
-//! stops it from voting until it has caught up.
+//! Both kinds of repair keep the vote and set the damaged files aside. A member of a cluster is marked
+//! [`Integrity::Damaged`], which stops it from voting until it has caught up.
 
 use std::io;
 
@@ -17,16 +17,16 @@ use super::{Bytes, Integrity, Op, RoleState, StoredSnapshot};
 use crate::record::{decode_entry, decode_snapshot_head, decode_vote, encode_log_id, encode_vote};
 use crate::types::{LogId, Payload, SharedProposal, Vote};
 
-/// What salvage keeps and loses.
+/// A report of the log entries that salvage keeps and loses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Salvage {
     /// The term and index of the last entry that is kept; `None` if nothing can be kept.
     pub kept: Option<(u64, u64)>,
-    /// When the last kept write was made, in milliseconds since the Unix epoch, unless it is in the snapshot.
+    /// The time of the last kept write, in milliseconds since the Unix epoch; `None` if that write is in the snapshot.
     pub kept_until_ms: Option<u64>,
-    /// The first and last index of the entries that are known to be lost. Later ones may have left no trace.
+    /// The first and last index of the entries that are known to be lost. Later entries may have left no trace.
     pub lost: Option<(u64, u64)>,
-    /// Whether the cluster has other voters. Then the server does not vote until it has caught up or is recovered.
+    /// Whether the cluster has other voters. If so, the server does not vote until it has caught up or is recovered.
     pub has_other_voters: bool,
 }
 
@@ -42,7 +42,7 @@ impl Salvage {
         self.kept.map_or(0, |(_, index)| index + 1)
     }
 
-    /// Keeps an entry if it continues the prefix, or replaces its end in a later term.
+    /// Keeps an entry if the entry continues the intact prefix, or replaces the end of the prefix in a later term.
     fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
         let entry = decode_entry(bytes)?;
         if entry.log_id.index <= self.next_index() && Some(position(entry.log_id)) > self.kept {
@@ -71,13 +71,13 @@ fn position(id: LogId) -> (u64, u64) {
     (id.leader_id.term, id.index)
 }
 
-/// Replaces the log with an empty one. `old` is the manifest, unless it is lost.
+/// Replaces the log with an empty log. `old` is the previous manifest; `None` if that manifest is lost.
 pub(super) fn reset(dir: &Dir, old: Option<&Contents>) -> Result<Manifest, OpenError> {
     let standing = RoleState { integrity: Integrity::Damaged, ..old.map(|old| old.standing).unwrap_or_default() };
     commit(dir, Rebuild::begin(dir)?, old, standing)
 }
 
-/// Finds the intact prefix and, if `apply` is set and there is one, makes it the log.
+/// Finds the intact prefix of the log. If `apply` is set and a prefix exists, replaces the log with that prefix.
 pub(super) fn salvage(dir: &Dir, old: Option<&Contents>, apply: bool) -> Result<Salvage, OpenError> {
     let standing = old.map(|old| old.standing).unwrap_or_default();
     let (mut plan, remains) = longest_prefix(dir, old).at(dir.path(""))?;
@@ -90,7 +90,7 @@ pub(super) fn salvage(dir: &Dir, old: Option<&Contents>, apply: bool) -> Result<
     Ok(plan)
 }
 
-/// Searches the current files and, during a repair, those that were set aside.
+/// Finds the longest intact prefix in the current files and, during a repair, in the files that were set aside.
 fn longest_prefix(dir: &Dir, old: Option<&Contents>) -> io::Result<(Salvage, ReadableData)> {
     let search = |dir: &Dir, lineage| {
         let remains = ReadableData::search(dir, lineage)?;
@@ -123,7 +123,7 @@ fn commit(dir: &Dir, mut rebuild: Rebuild, old: Option<&Contents>, standing: Rol
     let vote = vote(dir, old).at(dir.path(""))?.map(Op::Vote);
     rebuild.storage.write(vote.into_iter().chain([Op::Standing(standing)])).at(dir.path(""))?;
     match old {
-        // The files that an unfinished repair set aside may be the last copy. The current ones came from a leader.
+        // The files that an unfinished repair set aside may be the last copy. The current files came from a leader.
         Some(old) if old.standing.integrity == Integrity::Damaged => {
             rebuild.commit(Phase::Discard, old.set_aside.clone())
         }
@@ -131,7 +131,8 @@ fn commit(dir: &Dir, mut rebuild: Rebuild, old: Option<&Contents>, standing: Rol
     }
 }
 
-/// The stored vote. If it is lost, a vote in the newest term found in the files, which rejects deposed leaders.
+/// Returns the stored vote. If that vote is lost, returns a vote in the newest term found in the files, so that the
+/// server rejects deposed leaders.
 fn vote(dir: &Dir, old: Option<&Contents>) -> io::Result<Option<Bytes>> {
     let leader_id = match old {
         Some(old) => old.vote.as_deref().map(decode_vote).transpose()?.map(|vote| vote.leader_id),
@@ -148,7 +149,8 @@ fn vote(dir: &Dir, old: Option<&Contents>) -> io::Result<Option<Bytes>> {
     Ok(leader_id.map(|leader_id| encode_vote(&Vote { leader_id, committed: false })))
 }
 
-/// As [`salvage`], for a directory of format 3 with a damaged journal. Applying it migrates the directory.
+/// As [`salvage`], for a directory of format 3 with a damaged journal. Applying the salvage also migrates the
+/// directory.
 pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<Salvage, OpenError> {
     let legacy = Legacy::open(dir)?;
     let plan = legacy_prefix(&legacy).at(dir.path(""))?;
@@ -169,7 +171,7 @@ fn legacy_prefix(legacy: &Legacy) -> io::Result<Salvage> {
     legacy.entries()?.try_for_each(|entry| plan.add(&entry?.1))?;
     entries(&legacy.journaled).try_for_each(|(_, bytes)| plan.add(bytes))?;
     let lost = || legacy.gap.iter().flat_map(|(_, ops)| entries(ops));
-    // The cluster may have grown after the gap.
+    // The cluster may have grown after the gap in the journal.
     let mut whole = plan.clone();
     lost().try_for_each(|(_, bytes)| whole.add(bytes))?;
     plan.has_other_voters = whole.has_other_voters;

@@ -13,14 +13,14 @@ pub trait SnapshotSource: Send + Sync {
     /// The size of the encoded state.
     fn size_bytes(&self) -> u64;
 
-    /// Up to one chunk, starting at `offset`; empty at the end. May block.
+    /// Reads up to one chunk, starting at `offset`. The result is empty at the end of the data. May block.
     ///
     /// # Errors
     /// The data is unreadable or damaged.
     fn chunk_at(&self, offset: u64) -> io::Result<Vec<u8>>;
 }
 
-/// A shared [`SnapshotSource`]. It stays readable after a newer snapshot replaces it.
+/// A shared [`SnapshotSource`]. The data stays readable after a newer snapshot replaces this snapshot.
 pub type SnapshotData = Arc<dyn SnapshotSource>;
 
 /// Temporary storage for a snapshot that is being received.
@@ -31,7 +31,7 @@ pub trait Spool: SnapshotSource {
     /// The disk failed.
     fn push_chunk(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Everything that was appended.
+    /// Returns all appended bytes as a snapshot.
     fn finish(self: Box<Self>) -> SnapshotData;
 }
 

@@ -1,7 +1,7 @@
 //! Snapshot files, written once and verified chunk by chunk whenever they are read.
 //!
-//! The database names the current file. The trailer describes it too, so salvage needs no database. Only the encoded
-//! state is sent to other servers.
+//! The database names the current snapshot file. The file's trailer also describes the snapshot, so salvage needs no
+//! database. Only the encoded state is sent to other servers.
 //!
 //! ```text
 //! raft/snapshot-INDEX: encoded state, trailer, CRC-32 of the trailer (4 bytes), length of those two (4)
@@ -27,7 +27,7 @@ const DRAFT: &str = "snapshot-draft";
 /// The name that a spool has between its creation and its unlinking.
 const SPOOL: &str = "incoming";
 
-/// Enough for the checksums of 200 GB.
+/// The maximum size of a trailer, which is enough for the checksums of 200 GB.
 const TRAILER_BYTES_MAX: u64 = 4 << 20;
 
 pub(super) fn name(id: u64) -> String {
@@ -39,7 +39,7 @@ struct Trailer {
     id: u64,
     record: Vec<u8>,
     size_bytes: u64,
-    /// One for each [`CHUNK_BYTES`] of the state.
+    /// One checksum for each [`CHUNK_BYTES`] of the state.
     checksums: Vec<u32>,
 }
 
@@ -58,7 +58,7 @@ impl SnapshotFile {
         SnapshotFile::create(dir, DRAFT)
     }
 
-    /// A file that disappears when it is dropped.
+    /// Creates a temporary file that disappears when it is dropped.
     pub fn spool(dir: &Dir) -> io::Result<SnapshotFile> {
         let spool = SnapshotFile::create(dir, SPOOL)?;
         dir.remove(SPOOL).map(|()| spool)
@@ -68,7 +68,7 @@ impl SnapshotFile {
         self.file.sync_data()
     }
 
-    /// Completes a draft and gives it its name, durably.
+    /// Completes a draft and durably renames it to its final name.
     pub fn publish(self, dir: &Dir, id: u64, record: &[u8]) -> io::Result<()> {
         let trailer = Trailer { id, record: record.to_vec(), ..self.trailer };
         let mut bytes = postcard::to_stdvec(&trailer).map_err(io::Error::other)?;
@@ -151,7 +151,7 @@ impl Spool for SnapshotFile {
     }
 }
 
-/// Removes every snapshot except `current`. A file that stays only takes space.
+/// Removes every snapshot file except `current`. A file that cannot be removed only wastes space.
 pub(super) fn sweep(dir: &Dir, current: Option<u64>) {
     let current = current.map(name);
     if let Err(error) = dir.remove_where(&|name| name.starts_with(PREFIX) && Some(name) != current.as_deref()) {

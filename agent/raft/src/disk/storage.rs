@@ -17,10 +17,11 @@ use super::snapshot_file::{self, SnapshotFile};
 use super::{Bytes, DiskState, Integrity, Op, StoredSnapshot};
 use crate::record::decode_log_id;
 
-/// A database above this size is compacted after a purge. A smaller one is about to be filled again by the same load.
+/// The size above which the database is compacted after a purge. A smaller database would soon be filled again by the
+/// same load.
 const SHRINK_BYTES_MIN: u64 = 64 << 20;
 
-/// The page cache for migration, verification and salvage, in bytes.
+/// The page cache size for migration, verification and salvage, in bytes.
 pub(super) const OFFLINE_CACHE_BYTES: usize = 512 << 10;
 
 pub(super) struct Storage {
@@ -32,7 +33,7 @@ pub(super) struct Storage {
     draft: Option<(u64, SnapshotFile)>,
     /// Whether the log has not been purged since it was opened.
     is_fresh: bool,
-    /// Dropped last, because it holds the lock.
+    /// The directory. This field is dropped last, because it holds the directory's lock.
     dir: Dir,
 }
 
@@ -68,7 +69,7 @@ impl Storage {
                 "discarded the last record of the Raft journal because it is unreadable. This is normal after a \
                  power failure; otherwise, check the disk"
             );
-            // Stored before the evidence is overwritten.
+            // Record the torn tail before the unreadable blocks, which are the only evidence, are overwritten.
             let mark = |Contents { standing, .. }: &mut Contents| {
                 standing.integrity = standing.integrity.max(Integrity::TornTail);
             };
@@ -123,7 +124,7 @@ impl Storage {
                     let draft = self.draft.take().filter(|(of, _)| *of == id);
                     // The draft is gone if the files were reopened after its last chunk.
                     let (_, draft) = draft.ok_or_else(|| io::Error::other(format!("snapshot {id} has no chunks")))?;
-                    // The file is durable before the database names it.
+                    // Make the snapshot file durable before the database refers to it.
                     draft.publish(&self.dir, id, record)?;
                     pending.push(op);
                     self.write_log(&mut pending)?;
@@ -144,7 +145,7 @@ impl Storage {
         self.checkpoint(&std::mem::take(ops))
     }
 
-    /// Syncs each chunk, so that completing the snapshot does not stall the log.
+    /// Appends a chunk to the snapshot draft. Syncs each chunk, so that completing the snapshot does not stall the log.
     fn write_chunk(&mut self, id: u64, number: u32, bytes: &[u8]) -> io::Result<()> {
         if number == 0 {
             self.draft = Some((id, SnapshotFile::draft(&self.dir)?));
@@ -192,8 +193,8 @@ impl Storage {
         Ok(self.database.last_index()?.or(purged.map(|id| id.index)).map_or(0, |last| last + 1))
     }
 
-    /// Frees disk space after a purge, if it is the first one, the file is large or space is short. The log is short
-    /// then.
+    /// Compacts the database after a purge, when the log is short. Does so only if this is the first purge, the file is
+    /// large, or disk space is short.
     pub fn shrink(&mut self) -> io::Result<()> {
         let size = self.dir.open(database::NAME, Mode::Read).and_then(|file| file.len());
         let size_max = SHRINK_BYTES_MIN.min(self.dir.free_bytes() / 16);

@@ -18,7 +18,7 @@ use super::{Integrity, journal, rebuild, repair};
 pub enum Finding {
     /// All checksums match.
     Intact,
-    /// A condition that needs no operator.
+    /// A condition that needs no action by the operator.
     Warning(String),
     /// Stored data is lost.
     Damaged(String),
@@ -66,7 +66,7 @@ impl Inspection {
         results.into_iter().map(finding).collect()
     }
 
-    /// Finds the intact prefix of a damaged log. If `apply` is set and there is one, it replaces the log.
+    /// Finds the intact prefix of a damaged log. If `apply` is set and a prefix exists, that prefix replaces the log.
     ///
     /// # Errors
     /// [`OpenError`]. The log is either unchanged or salvaged.
@@ -131,7 +131,7 @@ fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, Open
         Ok((database.round()?, database.snapshot_id()?))
     });
     match database {
-        // Only the database says which journal round and which snapshot are current.
+        // Only the database records which journal round and which snapshot are current.
         Err(error) => add(database::NAME, Err(error)),
         Ok((round, snapshot)) => {
             add(database::NAME, Ok(Finding::Intact));

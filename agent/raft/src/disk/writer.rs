@@ -13,15 +13,15 @@ use super::open::{self, Layout, OnDamage, OpenError};
 use super::storage::Storage;
 use super::{Completion, Health, Op, overlay, snapshot_file};
 
-/// The free space for a database transaction, beside its entries.
+/// The free space that a database transaction needs in addition to its entries.
 const TRANSACTION_BYTES: u64 = 128 << 10;
 
-/// The most refreshes between two attempts to resume if there is free space, and if there is none.
+/// The maximum number of refreshes between two attempts to resume writes: first with free space, then without.
 const REFRESHES_MAX: (u32, u32) = (8, 64);
 
 enum Files {
     Writable(Storage),
-    /// With the overlay, once a read has needed it.
+    /// Writes are suspended. Holds the storage on the overlay, once a read has needed it.
     Suspended(Option<Storage>),
     Failed(io::ErrorKind, String),
 }
@@ -31,15 +31,15 @@ pub(super) struct Writer {
     batch: Vec<Op>,
     batch_bytes: usize,
     waiting: Vec<Completion>,
-    /// For how many more batches concurrent writers are expected.
+    /// The number of further batches in which concurrent writers are expected.
     busy_batches: u8,
     /// The index after the last entry that is known to be durable.
     durable_end: u64,
-    /// The refreshes since the last attempt to resume, and how many the next attempt waits for.
+    /// The number of refreshes since the last attempt to resume writes, and the number that the next attempt waits for.
     backoff: (u32, u32),
     cache_bytes: usize,
     health: Arc<Health>,
-    /// Dropped last, because it holds the lock.
+    /// The directory. This field is dropped last, because it holds the directory's lock.
     dir: Dir,
 }
 
@@ -104,7 +104,8 @@ impl Writer {
         }
     }
 
-    /// A snapshot is not held back, because the log has all of its data. Its failure frees the space that it took.
+    /// Writes a snapshot op. The op fails instead of waiting for a suspended disk, because the log has all of the
+    /// snapshot's data. A failure frees the space that the snapshot took.
     fn write_snapshot(&mut self, op: Op) -> io::Result<()> {
         self.flush();
         let is_chunk = matches!(op, Op::SnapshotChunk { .. });
@@ -147,7 +148,8 @@ impl Writer {
         }
     }
 
-    /// Removes each durable part from the batch, so that only the part which failed is ever written again.
+    /// Writes the batch. Removes each part from the batch once it is durable, so that only the part that failed is ever
+    /// written again.
     fn write_batch(&mut self) -> io::Result<()> {
         let Files::Writable(storage) = &mut self.files else { return Ok(()) };
         while !self.batch.is_empty() {
@@ -159,7 +161,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Reads after all earlier writes.
+    /// Runs `read` on the storage after all earlier writes.
     pub fn access<T>(&mut self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
         self.flush();
         if let Files::Writable(storage) = &mut self.files {
@@ -185,7 +187,7 @@ impl Writer {
         let free_bytes = self.dir.free_bytes();
         self.health.set_free_bytes(free_bytes);
         let Files::Suspended(view) = &mut self.files else { return };
-        // An attempt reads all files and writes to them, so hopeless ones are rare.
+        // An attempt to resume reads all files and writes to them, so attempts without free space are made only rarely.
         let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_BYTES;
         let (refreshes, wanted) = (self.backoff.0 + 1, self.backoff.1);
         if refreshes < if has_space { wanted } else { REFRESHES_MAX.1 } {
@@ -223,7 +225,7 @@ impl Writer {
         Ok(storage)
     }
 
-    /// Closes the files after an error.
+    /// Closes the files after an error. Suspends writes, or fails the disk permanently if the error means damage.
     fn suspend(&mut self, action: &str, error: &io::Error) {
         let why = format!("could not {action} the raft log: {error}");
         let next = if is_damage(error) {
@@ -246,11 +248,11 @@ impl Writer {
         }
     }
 
-    /// Writes that are still held back fail.
+    /// Flushes the batch and closes the files. Writes that are still held back fail.
     pub fn close(mut self) {
         self.flush();
         if let Files::Writable(storage) = self.files {
-            // After a failure the journal still has everything.
+            // If closing fails, the journal still has every acknowledged write.
             drop(storage.close());
         }
     }

@@ -195,7 +195,7 @@ async fn moved_servers_elect_a_leader_once_they_learn_the_new_addresses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_that_moved_is_reached_at_once_and_recorded_later() {
+async fn a_moved_follower_is_reached_at_once_and_its_new_address_is_recorded_later() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let [leader, moved, other] = [0, 1, 2].map(|place| &servers[place].0);
@@ -231,7 +231,7 @@ async fn two_servers_that_swap_addresses_remain_voters() {
     assert!(swapped.iter().all(|server| recorded.contains(server)), "{recorded:?}");
 }
 
-/// This happens when the node ID is set in the configuration.
+/// A wiped server keeps its old ID when the node ID is set in the configuration.
 #[tokio::test(start_paused = true)]
 async fn a_wiped_server_with_its_old_id_does_not_help_elect_a_stale_leader() {
     let wires = Arc::<TestNetwork>::default();

@@ -41,7 +41,8 @@ async fn write(disk: &FileDisk, op: Op) {
     done.await.unwrap().unwrap();
 }
 
-/// The disk of server `a`, one of three, which followed `b` in term 3. Its last entry is not known to be committed.
+/// Creates the disk of server `a`, one of three servers, which followed `b` in term 3. The last entry of `a` is not
+/// known to be committed.
 async fn one_of_three(dir: &Path) -> Arc<FileDisk> {
     let disk = FileDisk::open(dir).await.unwrap();
     let payloads = [members(&["a", "b", "c"]), Payload::Blank, put("committed"), put("perhaps")];
@@ -106,7 +107,7 @@ async fn a_recovered_server_is_the_only_member_and_keeps_all_data() {
 }
 
 #[tokio::test]
-async fn recovering_twice_or_after_a_snapshot_loses_nothing() {
+async fn recovering_twice_or_after_a_snapshot_loses_no_data() {
     let dir = tempfile::tempdir().unwrap();
     let disk = one_of_three(dir.path()).await;
     Survivor::examine(disk.clone(), "a").await.unwrap().recover(NEW).await.unwrap();
@@ -122,7 +123,7 @@ async fn recovering_twice_or_after_a_snapshot_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_crash_before_the_log_is_purged_is_harmless() {
+async fn a_crash_during_recovery_before_the_log_is_purged_is_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let disk = one_of_three(dir.path()).await;
     Survivor::examine(disk.clone(), "a").await.unwrap().write_single_member_snapshot(NEW).await.unwrap();

@@ -17,7 +17,7 @@ struct GatedDisk {
     ends: Gate,
 }
 
-/// Blocks callers until the test opens it, and signals each arrival.
+/// A gate that blocks callers until the test opens it, and signals each arrival.
 struct Gate {
     came: Semaphore,
     may_pass: Semaphore,
@@ -106,7 +106,7 @@ async fn a_snapshot_read_during_replacement_is_consistent() {
     store.store_snapshot_data(&meta(3), &old).await.unwrap();
     disk.ends.wait_for_arrival().await;
 
-    // The read proceeds only after the newer snapshot is on the disk, but before the store knows of it.
+    // The read proceeds only after the newer snapshot is on the disk, but before the store has recorded that snapshot.
     let reader = tokio::spawn({
         let store = store.clone();
         async move { store.current().await.unwrap().unwrap() }

@@ -227,7 +227,7 @@ fn divide(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, Fun
     }
 }
 
-/// Returns the names directly under a directory. `only_folders` omits those without children. As in confd, the root has
+/// Returns the names directly under a directory. `only_folders` omits names without children. As in confd, the root has
 /// no subdirectories.
 fn child_names(scope: &Scope<'_>, folder: &str, only_folders: bool) -> BTreeSet<String> {
     let folder = clean_path(folder);

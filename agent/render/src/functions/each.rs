@@ -9,10 +9,10 @@ use super::{Dialect, Scope};
 use crate::language::memory::Charge;
 use crate::language::{Delimiters, FunctionError, Functions, Key, MissingKey, Shape, Template, TemplateError, Value};
 
-/// The function that collects the elements. It is available only in the `for_each` expression.
+/// The name of the function that collects the elements. The function is available only in the `for_each` expression.
 const ELEMENTS: &str = "for_each";
 
-/// The elements expression and the destination path template.
+/// A parsed `for_each`: the expression that yields the elements, and the template of the destination path.
 #[derive(Debug)]
 pub struct ForEach {
     elements: Template,
@@ -51,7 +51,7 @@ impl ForEach {
         let (mut files, mut paths) = (Vec::new(), BTreeSet::new());
         let mut output = Charge::default();
         for element in elements {
-            // Files must not depend on those rendered before them.
+            // A file's contents must not depend on the files rendered before it.
             scope.scratch.clear();
             let path = self.destination.run(&element, missing_key, scope)?;
             let path = String::from_utf8_lossy(&path).into_owned();
@@ -72,7 +72,7 @@ impl ForEach {
     }
 }
 
-/// The consul-template functions, plus the one that collects the elements.
+/// The consul-template functions, plus the function that collects the elements.
 struct WithElements;
 
 impl Functions for WithElements {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn each_element_has_a_file() {
+    fn one_file_is_rendered_for_each_element() {
         let owned =
             |all: &[(&str, &str)]| Ok(all.iter().map(|(path, text)| ((*path).into(), (*text).into())).collect());
         let of_list = files("\"a,b\" | split \",\"", "/x/{{ . }}.conf", "name {{ . }}{{ scratch.SetX \"n\" . }}");

@@ -17,7 +17,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("base64Encode", 1, |_, given| Ok(Value::from(STANDARD.encode(given.bytes(0)?.bytes())))),
     function("base64URLDecode", 1, |_, given| {
-        // The two alphabets differ in two characters, and each rejects the other's.
+        // The standard and URL-safe alphabets differ in two characters, and each rejects those of the other alphabet.
         let swapped = |byte: &u8| match byte {
             b'-' => b'+',
             b'_' => b'/',

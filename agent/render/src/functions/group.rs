@@ -93,7 +93,7 @@ fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value,
     Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
 }
 
-/// Groups pairs by the first segment of their keys, and indexes each group by the rest.
+/// Groups KV pairs by the first segment of their keys, and indexes each group by the rest of the key.
 fn by_key(pairs: &[Value]) -> Result<Value, FunctionError> {
     let mut groups: BTreeMap<Key, BTreeMap<Key, Value>> = BTreeMap::new();
     for pair in pairs {
@@ -144,7 +144,7 @@ fn by_meta(names: &str, instances: &[Value]) -> Result<Value, FunctionError> {
     Ok(Value::map_of(groups.into_iter().map(|(key, items)| (key, Value::list(items))).collect(), Value::list([])))
 }
 
-/// Whether a list contains a value, or a string a substring. An integer never equals a float.
+/// Whether a list contains a value, or a string contains a substring. An integer never equals a float.
 fn is_in(whole: &Value, part: &Value) -> bool {
     match (whole, part) {
         (Value::List(items), part) => items.iter().any(|item| match (item, part) {

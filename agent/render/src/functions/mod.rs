@@ -74,7 +74,7 @@ pub trait Host {
     /// Checks that a PEM certificate and a PEM key can be read.
     ///
     /// # Errors
-    /// One of them is invalid.
+    /// The certificate or the key is invalid.
     fn validate_certificate(&self, _certificate: &str, _key: &str) -> Result<(), String> {
         Err(NO_CRYPTOGRAPHY.to_owned())
     }
@@ -182,7 +182,7 @@ pub struct Options {
     pub error_on_missing_key: bool,
     /// Patterns of forbidden functions, with `*` as a wildcard.
     pub denied: Vec<String>,
-    /// The directory that must contain the files; empty for any.
+    /// The directory that must contain the files that templates read; empty to allow any directory.
     pub sandbox: String,
     /// Whether the Vault functions are available.
     pub has_vault: bool,
@@ -271,9 +271,9 @@ impl<'a> Scope<'a> {
 /// The template dialect, which determines the available functions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
-    /// consul-template's.
+    /// The functions of consul-template.
     ConsulTemplate,
-    /// confd's.
+    /// The functions of confd.
     Confd,
 }
 
@@ -389,7 +389,7 @@ const fn variadic(
     Function { name, least, most, run }
 }
 
-/// Any number of arguments.
+/// The maximum argument count of a function that accepts any number of arguments.
 const ANY: usize = usize::MAX;
 
 const FAMILIES: &[&[Function]] = &[
@@ -411,7 +411,7 @@ mod tests {
     use crate::language::Key;
     use crate::notation::{json, toml, yaml};
 
-    /// Edge case values: nil, extreme numbers, multibyte characters, and strings with special syntax.
+    /// Returns edge case values: nil, extreme numbers, multibyte characters, and strings with special syntax.
     fn edge_case_values() -> Vec<Value> {
         let map = Value::map([(Key::from("é"), Value::from("b"))].into());
         let texts = ["", "éé/b", "2006 года .000", "%070000d", "[\\", "a,b", "$1", "{a: [b]}"].map(Value::from);
@@ -421,7 +421,7 @@ mod tests {
         texts.into_iter().chain(numbers).chain(others).chain(lists).collect()
     }
 
-    /// A panic would crash the agent.
+    /// A panic in a template function would crash the agent.
     #[test]
     fn no_function_panics() {
         let (values, facts, options) = (edge_case_values(), DependencyValues::new(), Options::default());

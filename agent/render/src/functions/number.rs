@@ -5,7 +5,7 @@ use agent_compat::go;
 use super::{Function, function, variadic};
 use crate::language::{FunctionError, Value, format_value};
 
-/// The first operand is the last argument, to suit pipelines: `5 | subtract 2` is 3.
+/// The arithmetic functions. The first operand is the last argument, to suit pipelines: `5 | subtract 2` is 3.
 pub const FUNCTIONS: &[Function] = &[
     function("add", 2, |_, given| calculate("add", given.value(1), given.value(0))),
     function("divide", 2, |_, given| calculate("divide", given.value(1), given.value(0))),
@@ -44,7 +44,7 @@ fn unknown(name: &str, value: &Value) -> FunctionError {
     format!("{name}: unknown type for {} ({})", go::quote(&format_value(value)), value.type_name()).into()
 }
 
-/// Integer operands give an integer result, which wraps on overflow as in Go.
+/// Applies the arithmetic operation `name`. Integer operands give an integer result, which wraps on overflow as in Go.
 fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, FunctionError> {
     let (Some(one_float), Some(other_float)) = (as_float(one), as_float(other)) else {
         return Err(unknown(name, if as_float(one).is_none() { one } else { other }));

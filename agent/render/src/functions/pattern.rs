@@ -1,9 +1,9 @@
 //! Translates Go's regular expression syntax to that of the `regex` crate.
 //!
-//! Go reads more characters as literals: braces that are not a repetition, `\<`, and `[`, `&&` and `--` in a class. It
-//! also has `\Q...\E` and octal escapes. Invalid syntax is passed on, so that the compiler reports it.
+//! Go reads more characters as literals: braces that are not a repetition, `\<`, and `[`, `&&` and `--` in a class. Go
+//! also has `\Q...\E` and octal escapes. Invalid syntax is passed through, so that the regex compiler reports it.
 
-/// The pattern in the syntax of the `regex` crate.
+/// Translates a Go pattern to the syntax of the `regex` crate.
 pub fn translate(pattern: &str) -> String {
     let mut translator = Translator { rest: pattern, out: String::with_capacity(pattern.len()) };
     while let Some(letter) = translator.next() {
@@ -22,7 +22,7 @@ pub fn translate(pattern: &str) -> String {
     translator.out
 }
 
-/// Go's `regexp.QuoteMeta`.
+/// Escapes all regular expression metacharacters, like Go's `regexp.QuoteMeta`.
 pub fn quote_meta(text: &str) -> String {
     let quoted = |letter| r"\.+*?()|[]{}^$".contains(letter).then_some('\\').into_iter().chain([letter]);
     text.chars().flat_map(quoted).collect()
@@ -67,7 +67,7 @@ impl Translator<'_> {
         }
     }
 
-    /// Translates what follows a backslash. Returns whether that is a single character, and not a class.
+    /// Translates the escape sequence after a backslash. Returns whether it stands for a single character, not a class.
     fn escape(&mut self) -> bool {
         let digits = self.rest.bytes().take(3).take_while(|byte| (b'0'..=b'7').contains(byte)).count();
         // A single digit other than 0 is a backreference, which neither syntax has.
@@ -95,7 +95,7 @@ impl Translator<'_> {
         !matches!(letter, Some('d' | 'D' | 'p' | 'P' | 's' | 'S' | 'w' | 'W'))
     }
 
-    /// Translates what follows a `[`.
+    /// Translates the character class that follows a `[`.
     fn class(&mut self) {
         let opening = if self.skip("^") { "[^" } else { "[" };
         self.out.push_str(opening);

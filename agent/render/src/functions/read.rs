@@ -1,6 +1,6 @@
 //! Functions that read keys, services, nodes and files.
 //!
-//! Each records a dependency and returns its current value, if known.
+//! Each function records a dependency and returns the dependency's current value, if known.
 
 use super::arguments::Arguments;
 use super::{ANY, Function, Scope, function, variadic};
@@ -86,7 +86,7 @@ fn nomad_unsupported() -> Result<Value, FunctionError> {
 }
 
 impl Scope<'_> {
-    /// Records a dependency and returns its value. If there is none yet, marks the render as incomplete.
+    /// Records a dependency and returns its value. If there is no value yet, marks the render as incomplete.
     pub(super) fn read(&mut self, dependency: Dependency) -> Option<Value> {
         let known = self.facts.get(&dependency).cloned();
         if known.is_none() {
@@ -120,12 +120,12 @@ fn is_direct(key: &str) -> bool {
     !key.is_empty() && !key.contains('/')
 }
 
-/// Whether this is a key rather than a directory.
+/// Whether a path names a key rather than a directory.
 fn is_key(key: &str) -> bool {
     !key.is_empty() && !key.ends_with('/')
 }
 
-/// Returns the pairs under a prefix. With `must_be_some`, the render waits until there is at least one.
+/// Returns the KV pairs under a prefix. With `must_be_some`, the render waits until there is at least one pair.
 fn pairs(
     scope: &mut Scope<'_>,
     prefix: &str,

@@ -105,7 +105,7 @@ fn block<I>(
     out.push('}');
 }
 
-/// `printf`, but `%#v` prints types too.
+/// Formats the arguments like `printf`, except that `%#v` prints types too.
 fn formatted(given: &Arguments<'_>) -> Result<Vec<u8>, FunctionError> {
     let format = given.text(0)?;
     let (mut plain, mut values, mut rest, mut next) = (String::new(), given.0[1..].to_vec(), &*format, 0);

@@ -53,7 +53,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// Rejects a result that would exceed the string size limit, before it is allocated.
+/// Rejects a result that would exceed the string size limit, before the result is allocated.
 fn within_limit(length: usize) -> Result<(), FunctionError> {
     match length > text_bytes_max() {
         true => Err(format!("the result has more than {} bytes, which is the limit", text_bytes_max()).into()),

@@ -42,7 +42,7 @@ fn read(scope: &mut Scope<'_>, given: &Arguments<'_>, operation: Operation) -> R
     }
     let path = path.trim().trim_matches('/').to_owned();
     let dependency = Dependency::Vault(Box::new(VaultQuery { operation, path, parameters }));
-    // While data is missing, the arguments may be placeholders. A write with them could not be undone.
+    // While data is missing, the arguments may be placeholders. A Vault write with placeholders could not be undone.
     if is_write && !scope.rendering.missing.is_empty() && !scope.facts.contains_key(&dependency) {
         return Ok(None);
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::value::{DEPTH_MAX, Value, too_deep_message};
 
-/// The most values that one lookup visits. Maps that refer to each other can expand exponentially.
+/// The maximum number of values that one lookup visits. Maps that refer to each other can expand exponentially.
 const VISITS_MAX: usize = 1_000_000;
 
 /// The current contents of the maps that a run has modified.
@@ -16,7 +16,7 @@ const VISITS_MAX: usize = 1_000_000;
 pub struct Edits(BTreeMap<u64, Value>);
 
 impl Edits {
-    /// Replaces the map `original` with `modified`. Returns the map.
+    /// Replaces the map `original` with `modified`. Returns the modified map.
     pub fn record(&mut self, original: &Value, mut modified: Value) -> Value {
         if let (Value::Map(original), Value::Map(map)) = (original, &mut modified) {
             Arc::make_mut(map).identity = original.identity;
@@ -25,7 +25,7 @@ impl Edits {
         modified
     }
 
-    /// The current contents of a map. Maps within it may be outdated.
+    /// Returns the current contents of a map. Maps nested in the result may be outdated.
     pub fn shallow(&self, value: Value) -> Value {
         match &value {
             Value::Map(map) => self.0.get(&map.identity.0).cloned().unwrap_or(value),
@@ -33,7 +33,7 @@ impl Edits {
         }
     }
 
-    /// A value in which every map is current.
+    /// Returns a copy of `value` in which every map, at any depth, has its current contents.
     ///
     /// # Errors
     /// A map contains itself, or the value is too large.

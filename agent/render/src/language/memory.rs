@@ -23,7 +23,7 @@ thread_local! {
     static BUDGET: Cell<Option<Budget>> = const { Cell::new(None) };
 }
 
-/// Runs `render` under a limit. Within another call, the outer limit applies.
+/// Runs `render` under a memory limit. If calls are nested, the outermost limit applies.
 pub fn limited<T>(bytes_max: Option<usize>, render: impl FnOnce() -> T) -> T {
     struct Reset;
     impl Drop for Reset {
@@ -61,7 +61,7 @@ pub fn is_exceeded() -> bool {
     BUDGET.get().is_some_and(|budget| budget.is_exceeded)
 }
 
-/// Whether `bytes` more fit. If not, the render fails, and the caller may return any value.
+/// Whether `bytes` more bytes fit within the limit. If not, the render fails, and the caller may return any value.
 pub fn admits(bytes: usize) -> bool {
     update(|budget| budget.is_exceeded |= budget.used.saturating_add(bytes) > budget.max);
     !is_exceeded()
@@ -76,18 +76,18 @@ pub(super) fn free(bytes: usize) {
     update(|budget| budget.used = budget.used.saturating_sub(bytes));
 }
 
-/// Memory that counts toward the limit until this is dropped. Comparisons ignore it.
+/// An amount of memory that counts toward the limit until the charge is dropped. Comparisons ignore the amount.
 #[derive(Debug, Default)]
 pub struct Charge(usize);
 
 impl Charge {
-    /// Counts `bytes`.
+    /// Counts `bytes` toward the limit.
     pub fn new(bytes: usize) -> Charge {
         allocate(bytes);
         Charge(bytes)
     }
 
-    /// Counts `bytes` more. Returns whether the render is within its limit.
+    /// Counts `bytes` more toward the limit. Returns whether the render is within its limit.
     pub fn add(&mut self, bytes: usize) -> bool {
         allocate(bytes);
         self.0 += bytes;

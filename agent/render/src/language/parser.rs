@@ -67,7 +67,7 @@ struct Parser<'a> {
     at: usize,
     /// Whether the last action trims the whitespace after it.
     trims: bool,
-    /// The tokens of the current action. `next` is the index of the next one.
+    /// The tokens of the current action. `next` is the index of the next token.
     words: Vec<SpannedToken>,
     next: usize,
     /// The variables in scope. The first is `$`.
@@ -113,7 +113,7 @@ impl Parser<'_> {
         Ok((pieces, end))
     }
 
-    /// Consumes the text before the next action and tokenizes that action. Returns whether there is one.
+    /// Consumes the text before the next action and tokenizes that action. Returns whether there is a next action.
     fn text(&mut self, pieces: &mut Vec<Node>) -> Result<bool, SyntaxError> {
         loop {
             let mut start = self.at;
@@ -242,8 +242,8 @@ impl Parser<'_> {
         }
     }
 
-    /// Defines a template. A whitespace-only definition does not replace an existing one. Two nonempty definitions are
-    /// an error.
+    /// Defines a template. A whitespace-only definition does not replace an existing definition. Two nonempty
+    /// definitions are an error.
     fn add(&mut self, name: &str, nodes: Vec<Node>, place: usize) -> Result<(), SyntaxError> {
         let is_empty = |nodes: &[Node]| {
             nodes.iter().all(|node| matches!(node, Node::Text(at) if self.source[at.start..at.end].trim().is_empty()))

@@ -34,7 +34,7 @@ pub fn format_value(value: &Value) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Prints a value that is nested in another.
+/// Prints a value that is nested in another value.
 pub fn print_nested(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Absent | Value::Nil => out.extend_from_slice(b"<nil>"),

@@ -1,7 +1,7 @@
 //! Removes values from the errors of templates that read secrets.
 //!
-//! A secret can be encoded or split before it reaches an error, so searching for it is not enough. Only messages that
-//! are known to quote no value are kept.
+//! A secret can be encoded or split before it reaches an error, so searching the message for the secret is not enough.
+//! Only messages that are known to quote no value are kept.
 
 /// The prefixes of messages that quote only types, and names from the template's source.
 const WITHOUT_VALUES: [&str; 11] = [

@@ -12,7 +12,7 @@ use super::{FunctionError, Functions, MissingKey, Template, TemplateError, built
 /// The maximum nesting depth of template calls and actions.
 const DEPTH_MAX: usize = 250;
 
-/// The maximum number of steps per run. More than any file needs, and reached within seconds.
+/// The maximum number of steps per run. The limit is higher than any file needs, but is reached within seconds.
 const STEPS_MAX: u64 = 50_000_000;
 
 /// The maximum number of source characters quoted in an error.
@@ -164,7 +164,7 @@ impl<'t> Run<'t, '_> {
         if memory::is_exceeded() { self.fail(at, "") } else { Ok(()) }
     }
 
-    /// Fails before values are printed or encoded that would expand beyond the limit.
+    /// Fails if printing or encoding `values` would expand them beyond the memory limit.
     fn check_printed_size(&self, at: Span, values: &[Value]) -> Result<(), TemplateError> {
         // Indentation grows with the depth.
         let indented = |value: &Value| value.printed_bytes().saturating_mul(1 + value.depth() / 8);
@@ -242,7 +242,8 @@ impl<'t> Run<'t, '_> {
         Ok(flow)
     }
 
-    /// A single loop variable is the element. With two, the first is the index or key.
+    /// Sets the variables of a `range` loop. A single variable receives the element. With two variables, the first
+    /// receives the index or key.
     fn set_loop_variables(&mut self, test: &'t Pipeline, index: Value, element: &Value) {
         match &test.variables[..] {
             [] => {}

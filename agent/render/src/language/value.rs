@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::memory::{self, Charge};
 
-/// The memory overhead of a string, and of a map entry.
+/// The memory overhead of a string, in bytes. The next constant is the overhead of a map entry.
 const TEXT_OVERHEAD_BYTES: usize = 32;
 const ENTRY_BYTES: usize = 96;
 
@@ -24,7 +24,8 @@ pub struct Text {
 }
 
 impl Text {
-    /// Go's `json.Number`: a string for functions and comparisons, but a number in JSON, YAML and TOML.
+    /// Creates the equivalent of Go's `json.Number`: a string for functions and comparisons, but a number in JSON, YAML
+    /// and TOML.
     #[must_use]
     pub fn number(number: &serde_json::Number) -> Text {
         let mut text = Text::from(number.to_string());
@@ -167,7 +168,7 @@ pub struct Map {
     pub(super) identity: Identity,
 }
 
-/// Distinguishes maps with equal contents, as their addresses do in Go. Comparisons ignore it.
+/// An ID that distinguishes maps with equal contents, as their addresses do in Go. Comparisons ignore the ID.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Identity(pub(super) u64);
 
@@ -216,7 +217,7 @@ pub fn too_deep_message() -> String {
 /// The type of a record: Go's name for messages, and its fields in order.
 #[derive(Debug)]
 pub struct Shape {
-    /// Such as `*dependency.Node`.
+    /// The Go type name, such as `*dependency.Node`.
     pub name: &'static str,
     /// The fields' names.
     pub fields: &'static [&'static str],
@@ -227,7 +228,7 @@ pub struct Shape {
 pub struct Record {
     /// The struct type.
     pub shape: &'static Shape,
-    /// The values of its fields, in the same order.
+    /// The values of the fields, in the order of the shape's field names.
     pub values: Vec<Value>,
     depth: usize,
     printed_bytes: usize,
@@ -259,7 +260,7 @@ fn container_printed_bytes<'a>(values: impl IntoIterator<Item = &'a Value>) -> u
 /// A template value. Cheap to clone.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
-    /// No value at all, such as the data of a template that is given none. Its fields are absent too.
+    /// No value at all, such as the data of a template that is given no data. Every field of this value is absent too.
     Absent,
     /// Go's `nil`. It has no fields.
     Nil,

@@ -8,7 +8,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 
 use crate::language::{Key, Value, format_value};
 
-/// Lines are folded at the first space after this column.
+/// The preferred line width. Lines are folded at the first space after this column.
 const WIDTH: usize = 80;
 
 /// The maximum number of values in a document. Aliased values count each time they appear.

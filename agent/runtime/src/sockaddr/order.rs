@@ -32,7 +32,7 @@ fn by_name(one: &Interface, other: &Interface) -> Ordering {
     one.name.cmp(&other.name)
 }
 
-/// Larger networks first.
+/// Compares addresses by network size, with larger networks first.
 pub(super) fn by_size(one: &Interface, other: &Interface) -> Ordering {
     if same_family(one, other) { one.prefix.cmp(&other.prefix) } else { Ordering::Equal }
 }

@@ -38,9 +38,9 @@ const DATAGRAM_BYTES_MAX: usize = 1400;
 pub enum Kind {
     /// Lines over UDP. Labels become part of the name.
     Statsd,
-    /// The same lines over TCP.
+    /// The statsd line format over TCP.
     Statsite,
-    /// Lines over UDP, tagged with these tags and the labels.
+    /// Lines over UDP, tagged with the given tags and the metric's labels.
     Dogstatsd(Vec<String>),
 }
 
@@ -95,7 +95,7 @@ pub async fn send(
 struct CollectorConnection {
     collector: Collector,
     socket: Option<Socket>,
-    /// The last failure of the current outage, which is logged only once.
+    /// The time of the last failure in the current outage. Each outage is logged only once.
     failed_at: Option<Instant>,
 }
 
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_udp_port_is_one_outage() {
+    async fn repeated_failures_to_send_to_a_closed_udp_port_count_as_one_outage() {
         // A connected socket rejects datagrams from other senders, and reserves its port against other tests.
         let closed = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let address = closed.local_addr().expect("it is bound");

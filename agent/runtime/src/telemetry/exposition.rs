@@ -116,7 +116,7 @@ fn aggregate((SeriesName { name, labels }, values): (SeriesName, Aggregate)) -> 
     }
 }
 
-/// Sorts series so that those with the same name are adjacent, as both formats require.
+/// Sorts series so that series with the same name are adjacent, as both the JSON and Prometheus formats require.
 fn sorted<T>(mut series: Vec<(SeriesName, T)>) -> Vec<(SeriesName, T)> {
     series.sort_by(|(a, _), (b, _)| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
     series
@@ -129,7 +129,7 @@ fn timestamp(at_ms: UnixMs) -> String {
     at.strftime("%Y-%m-%d %H:%M:%S +0000 UTC").to_string()
 }
 
-/// The Prometheus text format 0.0.4.
+/// Encodes metrics in the Prometheus text format 0.0.4.
 pub(super) fn prometheus(
     gauges: Vec<(SeriesName, f64)>,
     counters: Vec<(SeriesName, Total)>,
@@ -162,7 +162,7 @@ struct Text {
 }
 
 impl Text {
-    /// Starts the metric family of `name` unless it is the current one, and returns its Prometheus name.
+    /// Starts the metric family of `name` unless that family is already current, and returns its Prometheus name.
     fn family(&mut self, name: &str, kind: &str) -> String {
         let name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
         if self.family != name {

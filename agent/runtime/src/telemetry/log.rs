@@ -26,10 +26,10 @@ use super::outputs::Outputs;
 use super::syslog::SyslogOptions;
 use crate::env::Clock;
 
-/// The capacity of the writer thread's queue. New lines are dropped when it is full.
+/// The capacity of the writer thread's queue. New lines are dropped when the queue is full.
 const QUEUE_LINES: usize = 4096;
 
-/// The queue capacity per monitor subscriber, as in Consul. New lines are dropped when it is full.
+/// The queue capacity per monitor subscriber, as in Consul. New lines are dropped when the queue is full.
 const SUBSCRIBER_LINES: usize = 512;
 
 /// A log level, ordered from least to most verbose.
@@ -99,17 +99,18 @@ pub struct LogOptions {
     pub level: Level,
     /// Whether to write one JSON object per line.
     pub json: bool,
-    /// Also write to files named after this path and their creation time. A path that ends in `/` is a directory.
+    /// The path of an additional file output. Files are named after this path and their creation time. A path that ends
+    /// in `/` is a directory.
     pub file: Option<PathBuf>,
     /// The file name stem to use when only a directory is given.
     pub stem: String,
-    /// Start a new file past this size in bytes, zero for never.
+    /// The size in bytes after which a new file is started; zero for never.
     pub rotate_bytes: u64,
-    /// Start a new file after this time, in milliseconds; zero for never.
+    /// The age in milliseconds after which a new file is started; zero for never.
     pub rotate_ms: u64,
-    /// How many old files to keep: negative for all but the current, zero for all.
+    /// The number of old files to keep. A negative number keeps only the current file, and zero keeps all files.
     pub rotate_files_max: i64,
-    /// Also send lines to the local syslog daemon.
+    /// The options for also sending lines to the local syslog daemon.
     pub syslog: Option<SyslogOptions>,
 }
 
@@ -154,7 +155,7 @@ struct LogSubscriber {
 
 enum Line {
     Text(Level, String),
-    /// Not for the log file.
+    /// Text for the console only, not for the log file.
     Console(String),
     /// Writes all earlier lines, then signals the sender.
     Flush(mpsc::Sender<()>),
@@ -268,7 +269,7 @@ impl Shared {
         Record { at_ms: self.clock.wall_ms(), level: Level::Warn, module: "agent".to_owned(), fields }
     }
 
-    /// Sends the line to the subscribers whose level includes it.
+    /// Sends a record to each subscriber whose level includes the record's level.
     fn send_to_subscribers(&self, record: &Record) {
         let mut followers = self.subscribers();
         let mut gone = false;
@@ -296,10 +297,10 @@ impl Shared {
     }
 }
 
-/// Filters out the developer logs of other crates. Only their warnings and errors are shown, and only errors for
-/// openraft, which warns about every ordinary election.
+/// Whether to log an event from `target`. Filters out the developer logs of other crates: only their warnings and
+/// errors are shown. For openraft, which warns about every ordinary election, only errors are shown.
 fn is_logged_target(level: Level, target: &str) -> bool {
-    // These warn about the behavior of peers, such as an unreachable member or a client that disconnects.
+    // These libraries warn about the behavior of peers, such as an unreachable member or a client that disconnects.
     let is_talkative = ["openraft", "hickory"].iter().any(|library| target.starts_with(library));
     let least = if is_talkative { Level::Error } else { Level::Warn };
     target.starts_with("agent") || level <= least
@@ -358,7 +359,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
 
 /// The module name in a log line, from the Rust path of the event: `agent_endpoints::kv` is `agent.http`.
 ///
-/// Operators filter logs by these names, so they do not follow moves in the source tree.
+/// Operators filter logs by these names, so the names do not change when code moves in the source tree.
 fn module(target: &str) -> String {
     let path: Vec<&str> = target.split("::").collect();
     let name = match path[..] {
@@ -469,7 +470,7 @@ pub fn line(at_ms: u64, level: Level, module: &str, message: &str, pairs: Vec<(&
     Record { at_ms, level, module: module.to_owned(), fields }.text("")
 }
 
-/// Keeps an event on one line, so that external input cannot forge another.
+/// Escapes line breaks to keep an event on one line, so that external input cannot forge another event.
 fn escape(message: &str) -> String {
     message.replace('\n', "\\n").replace('\r', "\\r")
 }

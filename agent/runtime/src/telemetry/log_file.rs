@@ -23,9 +23,9 @@ pub(super) struct LogFile {
     stem: String,
     /// The file extension, including the dot.
     extension: String,
-    /// The current file.
+    /// The path of the current file.
     path: PathBuf,
-    /// `None` until a file has been created successfully.
+    /// The current file; `None` until a file has been created successfully.
     file: Option<fs::File>,
     size_bytes: u64,
     opened_ms: u64,

@@ -20,7 +20,7 @@ use crate::env::Clock;
 /// The length of an interval, in milliseconds.
 const INTERVAL_MS: u64 = 10_000;
 
-/// The values of the `method` label. The last covers all other methods, since clients can send arbitrary ones.
+/// The values of the `method` label. The last value covers all other methods, since clients can send arbitrary methods.
 const METHODS: [&str; 8] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS", "PATCH", "OTHER"];
 
 /// The capacity of the queue to the collectors. Excess values are dropped.
@@ -45,7 +45,7 @@ pub struct Metrics {
     receiver: OnceLock<mpsc::Sender<SeriesValue>>,
 }
 
-/// Counts a blocking query as in flight until dropped.
+/// A guard that counts a blocking query as in flight until dropped.
 pub struct BlockingQueryGuard<'a>(&'a AtomicU64);
 
 impl Drop for BlockingQueryGuard<'_> {
@@ -108,7 +108,8 @@ impl Metrics {
         self.blocking.load(Ordering::Relaxed)
     }
 
-    /// Returns the last complete interval for `/v1/agent/metrics`, or the current one if the agent started in it.
+    /// Returns the last complete interval for `/v1/agent/metrics`, or the current interval if the agent started during
+    /// it.
     pub fn interval(&self, gauges: &[Gauge]) -> Interval {
         let now = self.clock.wall_ms() / INTERVAL_MS;
         let interval = if now <= self.first { now } else { now - 1 };

@@ -33,7 +33,7 @@ pub enum Counter {
     ViewDelta,
     /// Requests and DNS queries served from a view.
     ViewHit,
-    /// Blocking queries that received the response to an identical one.
+    /// Blocking queries that shared the response to an identical query.
     SharedQuery,
 }
 
@@ -50,7 +50,7 @@ pub enum Timer {
     CatalogRegister,
     /// A removal from the catalog.
     CatalogDeregister,
-    /// From a command's proposal until it is durable and applied.
+    /// The time from a command's proposal until the command is durable and applied.
     RaftCommit,
     /// The time since a follower last responded to the leader.
     RaftLastContact,
@@ -70,7 +70,7 @@ pub enum Timer {
     DnsPtrQuery,
 }
 
-/// Every counter, in the order of its discriminants.
+/// Every counter with its name, in the order of the enum's discriminants.
 pub(super) const COUNTERS: [(Counter, &str); 15] = [
     (Counter::RaftApply, "raft.apply"),
     (Counter::RaftLeader, "raft.state.leader"),
@@ -89,7 +89,7 @@ pub(super) const COUNTERS: [(Counter, &str); 15] = [
     (Counter::SharedQuery, "view.shared_queries"),
 ];
 
-/// Every timer, in the order of its discriminants.
+/// Every timer with its name, in the order of the enum's discriminants.
 pub(super) const TIMERS: [(Timer, &str); 14] = [
     (Timer::KvsApply, "kvs.apply"),
     (Timer::TxnApply, "txn.apply"),
@@ -117,7 +117,7 @@ pub struct Naming {
     pub prefix: String,
     /// The host name that follows the prefix in gauge names, as in Consul. May be empty.
     pub host: String,
-    /// The node name, the label of DNS timers.
+    /// The node name, which DNS timers use as a label.
     pub node: String,
     /// The prefixes of metrics to report.
     pub allow: Vec<String>,

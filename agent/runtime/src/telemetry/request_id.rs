@@ -1,7 +1,7 @@
 //! Request IDs, which link the debug log lines of one request across agents.
 //!
-//! A request gets an ID only if debug logging is enabled, or if it arrives with one from another agent. The ID crosses
-//! the network in ways that 0.6 ignores, so no message format depends on it:
+//! A request gets an ID only if debug logging is enabled, or if the request arrives with an ID from another agent. The
+//! ID crosses the network in ways that version 0.6 ignores, so no message format depends on it:
 //!
 //! | Hop | Carrier |
 //! |---|---|
@@ -28,18 +28,19 @@ tokio::task_local! {
 pub struct RequestId(pub u64);
 
 impl RequestId {
-    /// The ID of the request that this task is handling, if it is traced.
+    /// The ID of the request that this task is handling, if that request is traced.
     pub fn current() -> Option<RequestId> {
         CURRENT.try_with(|id| *id).ok()
     }
 
     /// A new ID, if debug logging is enabled. A nested request shares the ID of its parent.
     pub fn generate() -> Option<RequestId> {
-        // Not from `Env`: enabling the log must not change the random sequence of a simulation.
+        // The random number does not come from `Env`: enabling the log must not change the random sequence of a
+        // simulation.
         is_enabled().then(|| RequestId::current().unwrap_or_else(|| RequestId(rand::random())))
     }
 
-    /// The ID of a DNS query, if debug logging is enabled. It covers the query's transaction ID.
+    /// Derives the ID of a DNS query from its packet, including the transaction ID, if debug logging is enabled.
     pub fn of_packet(packet: &[u8]) -> Option<RequestId> {
         let digest = is_enabled().then(|| Digest::of(packet))?;
         digest.as_bytes().first_chunk().map(|bytes| RequestId(u64::from_be_bytes(*bytes)))
@@ -52,7 +53,7 @@ impl RequestId {
 
     /// Runs `work` as this request: its log lines, forwarded requests and Raft proposals carry the ID.
     ///
-    /// The future is boxed, so that callers need no space for it while tracing is off.
+    /// The future is boxed, so that callers reserve no memory for it while tracing is off.
     pub fn scope<'a, T>(self, work: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
         // Raft records `trace_id` when the request proposes a write.
         let span = tracing::debug_span!("request", request_id = %self, trace_id = Empty);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// The number of shards per series. Threads share shards if there are more threads.
+/// The number of shards per series. Threads share shards if there are more threads than shards.
 const SERIES_SHARDS: usize = 4;
 
 /// The number of recent values that each shard keeps for quantiles.

@@ -81,7 +81,8 @@ impl Syslog {
         };
         let SyslogOptions { facility, name } = &self.options;
         let message = format!("<{}>{name}[{}]: {}", facility * 8 + severity, std::process::id(), text.trim_end());
-        // Ignore errors: the daemon may be restarting. Each line is addressed by path, so later lines reach it.
+        // Ignore errors: the daemon may be restarting. Each line is addressed by path, so later lines reach the
+        // restarted daemon.
         let _ = self.socket.send_to(message.as_bytes(), &self.path);
     }
 }

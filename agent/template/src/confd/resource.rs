@@ -68,7 +68,8 @@ pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
     }
 }
 
-/// Reads all resources under `conf.d` recursively, sorted by path. A non-empty `prefix` overrides their own.
+/// Reads all resources under `conf.d` recursively, sorted by path. A non-empty `prefix` overrides the prefix of each
+/// resource.
 ///
 /// # Errors
 /// Returns one message for each unreadable resource, alongside the valid resources.

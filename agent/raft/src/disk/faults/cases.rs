@@ -26,7 +26,7 @@ async fn with_writes(servers: usize, count: usize) -> World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_power_cut_a_lone_member_has_its_state_or_says_that_it_is_behind() {
+async fn after_a_power_cut_a_lone_member_has_its_state_or_reports_that_it_is_behind() {
     for (pause, is_behind) in [(IDLE, false), (Duration::from_millis(20), true)] {
         let mut world = with_writes(3, 5).await;
         sleep(pause).await;
@@ -43,7 +43,7 @@ async fn after_a_power_cut_a_lone_member_has_its_state_or_says_that_it_is_behind
 }
 
 #[tokio::test(start_paused = true)]
-async fn damage_to_the_last_write_of_an_idle_server_is_not_taken_for_a_torn_tail() {
+async fn damage_to_the_last_write_of_an_idle_server_is_not_mistaken_for_a_torn_tail() {
     let mut world = with_writes(1, 3).await;
     sleep(IDLE).await;
     world.cut_power(&[0]).await;
@@ -69,7 +69,7 @@ async fn a_write_costs_about_one_block_and_an_idle_cluster_writes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_damaged_last_record_is_not_outvoted() {
+async fn a_server_with_a_damaged_last_record_does_not_elect_a_server_that_lacks_it() {
     let mut world = with_writes(3, 1).await;
     world.stop(2).await;
     world.converge().await;
@@ -115,7 +115,7 @@ async fn if_all_servers_are_damaged_none_starts_over_and_the_data_can_be_salvage
             ALL.iter().all(|id| world.server(*id).inner.store.is_behind() && world.server(*id).cluster().is_some())
         );
         world.cut_power(&ALL).await;
-        // A second repair must not replace the files that the first one set aside.
+        // A second repair must not replace the files that the first repair set aside.
         world.files[0].edit(database::NAME, Vec::clear);
     }
     assert!(matches!(Survivor::examine(world.open(0).unwrap(), "0").await, Err(RecoverError::UnderRepair)));
@@ -167,7 +167,7 @@ async fn a_large_snapshot_that_is_damaged_on_a_running_leader_is_rewritten_and_s
 #[tokio::test(start_paused = true)]
 async fn an_entry_that_is_damaged_while_the_server_runs_is_not_returned() {
     let mut world = with_writes(1, 0).await;
-    // More than the page cache holds.
+    // Write more than the page cache holds.
     assert!(world.write(0, &[400_000; 6]).await);
     (0..6).for_each(|number| world.files[0].flip(database::NAME, &format!("value-{number}.")));
 

@@ -1,4 +1,4 @@
-//! A directory in memory that loses power, runs full and damages its files.
+//! An in-memory directory that simulates power cuts, a full disk and damaged files.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,7 @@ struct Inode {
     bytes: Vec<u8>,
     /// The lengths that the file has had since its last sync.
     lengths: Vec<usize>,
-    /// The synced content of the blocks that were written since, by offset.
+    /// The last synced content of each block that has been written since the last sync, by offset.
     dirty: BTreeMap<usize, Vec<u8>>,
 }
 
@@ -29,7 +29,7 @@ struct Inode {
 pub(crate) enum Fault {
     /// Files cannot grow.
     Full,
-    /// Nothing can change.
+    /// Every change fails.
     ReadOnly,
     /// A sync fails, and the data that it should have stored is lost.
     LostWrites,
@@ -43,7 +43,7 @@ struct Volume {
     unsynced_names: Vec<BTreeMap<String, usize>>,
     operations_left: Option<u64>,
     capacity_bytes: Option<usize>,
-    /// The fault, and the number of operations before it begins.
+    /// The scheduled fault, and the number of operations before it begins.
     fault: Option<(Fault, u64)>,
     syncs: u64,
     written_bytes: usize,
@@ -91,13 +91,13 @@ impl Volume {
     }
 }
 
-/// `Vec::resize`, which is slow without full optimization.
+/// Resizes `bytes` like `Vec::resize`, which is slow without full optimization.
 fn set_length(bytes: &mut Vec<u8>, length: usize) {
     bytes.truncate(length);
     bytes.extend_from_slice(&vec![0; length - bytes.len()]);
 }
 
-/// Clones share the files.
+/// A simulated file system. Clones share the files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileSystem(Arc<Mutex<Volume>>);
 
@@ -121,7 +121,7 @@ impl FileSystem {
         Arc::new(self.clone())
     }
 
-    /// Opens the disk with its real thread.
+    /// Opens a `FileDisk` on these files, with its real writer thread.
     pub async fn open_disk(&self, commit_pause: Duration) -> Result<Arc<FileDisk>, OpenError> {
         let dir = self.dir();
         FileDisk::start(|| Ok(dir), Tuning { commit_pause, ..Tuning::default() }, OnDamage::Fail).await
@@ -162,7 +162,8 @@ impl FileSystem {
         self.volume().fault = None;
     }
 
-    /// What a power cut leaves. Each unsynced block is written, unwritten, torn, zeroed or garbled.
+    /// Returns the files as a power cut would leave them. Each unsynced block is written, unwritten, torn, zeroed or
+    /// garbled.
     pub fn after_power_cut(&self, random: &mut SmallRng) -> FileSystem {
         let volume = self.volume();
         let names = volume.unsynced_names.get(random.random_range(0..=volume.unsynced_names.len()));
@@ -191,7 +192,7 @@ impl FileSystem {
         after
     }
 
-    /// Changes a file behind the back of its user.
+    /// Changes a file's bytes directly, bypassing the storage code that uses the file.
     pub fn edit<T>(&self, name: &str, change: impl FnOnce(&mut Vec<u8>) -> T) -> T {
         let mut volume = self.volume();
         let inode = volume.names[name];

@@ -24,7 +24,7 @@ fn golden(name: &str) -> FileSystem {
     FileSystem::from_files(files.collect())
 }
 
-/// The metadata, the entries and the start of the snapshot.
+/// Returns the metadata, the log entries and the first chunk of the snapshot.
 fn contents(files: &FileSystem) -> Result<(DiskState, Vec<Bytes>, Option<Vec<u8>>), OpenError> {
     let mut storage = open::open(&files.dir(), 1 << 20, OnDamage::Fail)?;
     let snapshot = storage.read_snapshot().unwrap().map(|snapshot| snapshot.data.chunk_at(0).unwrap());

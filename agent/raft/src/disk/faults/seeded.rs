@@ -1,4 +1,5 @@
-//! Random workloads, power cuts and damage. `SEED` is the first seed and `SEEDS` their number; see `just disk-faults`.
+//! Random workloads, power cuts and damage. `SEED` sets the first seed and `SEEDS` the number of seeds; see `just
+//! disk-faults`.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,21 +21,22 @@ fn a_single_server_returns_correct_data_or_an_error() {
 }
 
 #[test]
-fn three_servers_with_one_damaged_disk_lose_nothing() {
+fn three_servers_with_one_damaged_disk_lose_no_writes() {
     run_seeds(three_servers);
 }
 
 #[test]
-fn a_single_server_outlasts_a_full_or_failing_disk() {
+fn a_single_server_recovers_from_a_full_or_failing_disk() {
     run_seeds(async |seed| outage(seed, 1).await);
 }
 
 #[test]
-fn three_servers_outlast_full_or_failing_disks() {
+fn three_servers_recover_from_full_or_failing_disks() {
     run_seeds(async |seed| outage(seed, 3).await);
 }
 
-/// Disks stop accepting writes at a random step, perhaps across a restart, and recover while the servers run.
+/// Runs a scenario in which disks stop accepting writes at a random step, perhaps across a restart, and recover while
+/// the servers run.
 async fn outage(seed: u64, servers: usize) -> &'static str {
     let mut world = World::new(seed, servers).await;
     workload(&mut world).await;
@@ -60,7 +62,8 @@ async fn outage(seed: u64, servers: usize) -> &'static str {
         assert_eq!(world.server(0).barrier(ReadMode::Quorum).await, Ok(()), "{fault:?}");
         assert!(world.server(0).leadership().is_self && world.missing(0).is_empty(), "{fault:?}");
     } else if victims.len() == 1 && !restarts {
-        // The others continue, even if the victim was the leader. A victim that misses a write stops using its state.
+        // The other servers continue, even if the victim was the leader. A victim that misses a write stops using its
+        // state.
         let (victim, other) = (world.server(victims[0]), (victims[0] + 1) % servers);
         world.files[victims[0]].fail_after(fault, 0);
         world.write(other, &[100_000]).await;
@@ -88,7 +91,7 @@ async fn outage(seed: u64, servers: usize) -> &'static str {
 
 async fn single_server(seed: u64) -> &'static str {
     let mut world = World::new(seed, 1).await;
-    // Power cuts alone lose nothing.
+    // Power cuts without damage lose no data.
     workload(&mut world).await;
     shut_down(&mut world, &[0]).await;
     interrupted_start(&mut world, 0).await;
@@ -128,7 +131,7 @@ async fn three_servers(seed: u64) -> &'static str {
     let [victim, lagging, witness] = ids;
     workload(&mut world).await;
     if world.random.random_bool(0.7) {
-        // From here on, the victim has one of only two copies.
+        // From here on, only two servers store new writes, and the victim is one of them.
         shut_down(&mut world, &[lagging]).await;
         world.converge().await;
         workload(&mut world).await;
@@ -140,7 +143,7 @@ async fn three_servers(seed: u64) -> &'static str {
     world.start(victim).await.unwrap();
     let found = world.server(victim).inner.log.initial_standing.integrity;
 
-    // If the witness is down, the other two must not elect a leader that lacks a write.
+    // If the witness is down, the other two servers must not elect a leader that lacks a write.
     if !world.running().contains(&lagging) {
         world.start(lagging).await.unwrap();
     }
@@ -171,7 +174,7 @@ fn acknowledged_from(world: &World, first: u64) -> Vec<u64> {
     world.writes.iter().filter_map(|(_, index)| *index).filter(|index| *index >= first).collect()
 }
 
-/// Writes and takes snapshots until it is done or a write fails. Some runs fill the journal.
+/// Runs random writes and snapshots, and stops early if a write fails. Some runs fill the journal.
 async fn workload(world: &mut World) {
     let is_long = world.random.random_ratio(1, 30);
     for _ in 0..if is_long { journal::BLOCKS } else { world.random.random_range(1..12) } {

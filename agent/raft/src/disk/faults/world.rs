@@ -120,7 +120,7 @@ fn value(number: usize, size: usize) -> Vec<u8> {
 }
 
 impl World {
-    /// A running cluster.
+    /// Starts a cluster of `servers` servers.
     pub async fn new(seed: u64, servers: usize) -> World {
         runtime::seed(seed << 32);
         let files = (0..servers).map(|_| FileSystem::default()).collect();
@@ -203,7 +203,7 @@ impl World {
         results.iter().all(Result::is_ok)
     }
 
-    /// Checks every value on a server, and returns the log indexes of the acknowledged writes that it lacks.
+    /// Checks every value on a server, and returns the log indexes of the acknowledged writes that the server lacks.
     pub fn missing(&self, id: usize) -> Vec<u64> {
         let state = self.server(id).inner.store.snapshot();
         for (key, entry) in state.kv.iter() {
@@ -237,7 +237,7 @@ impl World {
 }
 
 impl Drop for World {
-    /// The servers and the network refer to each other.
+    /// Breaks the reference cycle between the servers and the network.
     fn drop(&mut self) {
         if let Ok(mut servers) = self.network.0.lock() {
             servers.clear();

@@ -78,8 +78,8 @@ async fn workload(files: &FileSystem) -> u64 {
     acknowledged
 }
 
-/// Opens the files left by a power cut, and checks that they hold a prefix of the writes that includes all acknowledged
-/// ones.
+/// Opens the files left by a power cut, and checks that they hold a prefix of the writes that includes every
+/// acknowledged write.
 async fn check_recovery(images: &FileSystem, acknowledged: u64, context: &str) {
     let (consensus, store) = start(images).await.expect(context);
     let state = store.snapshot();
@@ -93,7 +93,7 @@ async fn check_recovery(images: &FileSystem, acknowledged: u64, context: &str) {
 }
 
 #[tokio::test]
-async fn a_power_cut_at_any_write_loses_nothing_that_was_acknowledged() {
+async fn a_power_cut_at_any_point_loses_no_acknowledged_write() {
     let empty = empty().await;
     let mut cut = 0;
     loop {
@@ -113,7 +113,7 @@ async fn a_power_cut_at_any_write_loses_nothing_that_was_acknowledged() {
 }
 
 #[tokio::test]
-async fn new_data_is_rejected_while_there_is_space_to_delete_it() {
+async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
     let files = empty().await;
     files.limit_size(12 << 20);
     let (consensus, _) = start(&files).await.unwrap();

@@ -1,7 +1,8 @@
 //! Aliases of Sprig functions.
 //!
-//! Most start with `must`. In Sprig these return an error where the base function panics; here both return the error.
-//! If the base function returns an empty value instead, as `toDate` does, the two are defined separately.
+//! Most aliases start with `must`. In Sprig, such an alias returns an error where the base function panics; here both
+//! return the error. If the base function returns an empty value instead, as `toDate` does, the two functions are
+//! defined separately.
 
 use super::super::Function;
 use super::{convert, date, dict, list, text};

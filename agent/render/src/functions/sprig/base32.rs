@@ -2,7 +2,7 @@
 
 const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 
-/// Encodes bytes, five to every eight characters.
+/// Encodes bytes as Base32, with eight characters for every five bytes.
 pub fn encode(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(5) * 8);
     for group in bytes.chunks(5) {
@@ -51,7 +51,7 @@ mod tests {
 
     /// The test vectors from RFC 4648.
     #[test]
-    fn every_length_is_encoded() {
+    fn the_rfc_4648_test_vectors_are_encoded_and_decoded() {
         for (text, encoded) in [
             ("", ""),
             ("f", "MY======"),

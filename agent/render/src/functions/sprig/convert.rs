@@ -109,7 +109,8 @@ fn to_json_value(value: &Value, style: json::Style) -> Result<Value, FunctionErr
     Ok(Value::from(json::write(value, style)?))
 }
 
-/// Returns an empty string if the value cannot be encoded, as in Sprig. The `must` variants fail instead.
+/// Encodes a value as JSON. Returns an empty string if the value cannot be encoded, as in Sprig. The `must` variants
+/// fail instead.
 fn to_json_or_empty(value: &Value, style: json::Style) -> Result<Value, FunctionError> {
     Ok(to_json_value(value, style).unwrap_or_else(|_| Value::from("")))
 }

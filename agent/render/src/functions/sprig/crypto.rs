@@ -1,4 +1,5 @@
-//! Sprig's functions for keys and certificates. The host does the cryptography, and each render has new results.
+//! Sprig's functions for keys and certificates. The host does the cryptography, and each render generates new keys and
+//! certificates.
 
 use std::net::IpAddr;
 
@@ -20,15 +21,15 @@ pub enum KeyType {
     Ed25519,
 }
 
-/// A certificate that a template wants. Keys and certificates are PEM.
+/// A template's request for a certificate. Keys and certificates are PEM.
 pub struct CertificateRequest {
     /// The subject's common name.
     pub common_name: String,
-    /// The IP addresses that it is valid for.
+    /// The IP addresses that the certificate is valid for.
     pub addresses: Vec<IpAddr>,
-    /// The DNS names that it is valid for.
+    /// The DNS names that the certificate is valid for.
     pub dns_names: Vec<String>,
-    /// Its lifetime in days.
+    /// The certificate's lifetime in days.
     pub days: u32,
     /// The subject's private key.
     pub key: String,
@@ -40,10 +41,10 @@ pub struct CertificateRequest {
 pub enum Issuer {
     /// The certificate is self-signed.
     Subject {
-        /// Whether it may sign other certificates.
+        /// Whether the certificate may sign other certificates.
         is_ca: bool,
     },
-    /// A CA signs it.
+    /// A CA signs the certificate.
     Ca {
         /// The CA's certificate.
         certificate: String,
@@ -88,7 +89,7 @@ fn unsupported(algorithm: &str) -> Result<Value, FunctionError> {
     Err(format!("{algorithm} is not supported: run an external command with the plugin function").into())
 }
 
-/// `NAME DAYS [KEY]`.
+/// Generates a CA certificate from the arguments `NAME DAYS [KEY]`.
 fn authority(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     let request = CertificateRequest {
         common_name: given.text(0)?.into_owned(),
@@ -101,12 +102,12 @@ fn authority(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Func
     issue(scope, request)
 }
 
-/// `NAME ADDRESSES DNS_NAMES DAYS [KEY]`.
+/// Generates a self-signed certificate from the arguments `NAME ADDRESSES DNS_NAMES DAYS [KEY]`.
 fn self_signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     issue(scope, leaf(given, key(scope, given, 4)?, Issuer::Subject { is_ca: false })?)
 }
 
-/// `NAME ADDRESSES DNS_NAMES DAYS CA [KEY]`.
+/// Generates a CA-signed certificate from the arguments `NAME ADDRESSES DNS_NAMES DAYS CA [KEY]`.
 fn signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     let ca = given.value(4);
     if ca.type_name() != CERTIFICATE.name {
@@ -128,7 +129,7 @@ fn days(given: &Arguments<'_>, place: usize) -> Result<u32, FunctionError> {
     u32::try_from(given.integer(place)?).map_err(|_| "the number of days is out of range".into())
 }
 
-/// The key in an argument, or else a new one. Sprig would generate an RSA key.
+/// Returns the key in the argument at `place`, or else a new ECDSA key. Sprig would generate an RSA key.
 fn key(scope: &Scope<'_>, given: &Arguments<'_>, place: usize) -> Result<String, FunctionError> {
     Ok(if place < given.count() { given.text(place)?.into_owned() } else { scope.host.generate_key(KeyType::Ecdsa)? })
 }

@@ -81,7 +81,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("values", 1, |_, given| Ok(Value::list(map(given, 0)?.entries.values().cloned()))),
 ];
 
-/// A copy whose maps can be modified independently.
+/// Returns a copy of a value whose maps can be modified independently of the original's.
 fn deep_copy(value: &Value) -> Value {
     match value {
         Value::List(items) => Value::list(items.iter().map(deep_copy)),

@@ -18,7 +18,7 @@ mod version;
 use super::Function;
 pub use dict::MODIFIERS;
 
-/// The families, under the names that Sprig gives them.
+/// The function families. Their functions have the names that Sprig gives them.
 pub const FAMILIES: &[&[Function]] = &[
     alias::FUNCTIONS,
     convert::FUNCTIONS,

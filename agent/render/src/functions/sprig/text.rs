@@ -113,7 +113,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("trunc", 2, |_, given| {
         let (length, text) = (given.integer(0)?, given.text(1)?);
         let count = text.chars().count();
-        // A negative length keeps the end.
+        // A negative length keeps the end of the string.
         let skipped = if length < 0 { count.saturating_sub(length.unsigned_abs() as usize) } else { 0 };
         let kept = usize::try_from(length).unwrap_or(usize::MAX);
         Ok(Value::from(text.chars().skip(skipped).take(kept).collect::<String>()))

@@ -102,7 +102,8 @@ fn joined(parts: &BTreeMap<Key, Value>) -> Result<String, FunctionError> {
         url.extend([&scheme, ":"]);
     }
     if opaque.is_empty() {
-        // A file URL has two slashes despite having no host. So does a path that would otherwise be parsed as a host.
+        // A file URL has two slashes despite having no host. They are also needed before a path that would otherwise be
+        // parsed as a host.
         let is_named = !host.is_empty() || !userinfo.is_empty();
         if is_named || !scheme.is_empty() && !path.is_empty() || path.starts_with("//") {
             url.push_str("//");

@@ -31,14 +31,14 @@ pub const FUNCTIONS: &[Function] = &[
 struct Version<'t> {
     /// Major, minor and patch.
     numbers: [u64; 3],
-    /// How many numbers are specified. The others are 0, and match any number in a constraint.
+    /// How many of the three numbers are specified. The other numbers are 0, and match any number in a constraint.
     given: usize,
     prerelease: &'t str,
     metadata: &'t str,
 }
 
 impl fmt::Display for Version<'_> {
-    /// Always writes all three numbers.
+    /// Formats the version, always with all three numbers.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [major, minor, patch] = self.numbers;
         write!(f, "{major}.{minor}.{patch}")?;
@@ -83,7 +83,8 @@ fn meets_all(list: &str, version: &Version<'_>) -> Option<bool> {
 }
 
 impl<'t> Version<'t> {
-    /// Parses a version that may start with `v` and omit trailing numbers. A constraint may use wildcards for them.
+    /// Parses a version that may start with `v` and omit trailing numbers. A constraint may use wildcards for those
+    /// numbers.
     fn read(text: &'t str, is_constraint: bool) -> Option<Self> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let (text, metadata) = match text.split_once('+') {
