@@ -1,7 +1,7 @@
 //! The history of check status changes on this server, for the web UI's durations and timelines.
 //!
 //! The history is in memory and is not replicated. After a restart it covers only the entries still in the Raft log.
-//! Timestamps come from the proposals.
+//! Timestamps come from the Raft proposals.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use crate::state::tables::{Check, CheckId, NodeName, Status, UnixMs, fold};
 /// The number of most recent changes retained per check.
 const CHANGES_MAX: usize = 16;
 
-/// The maximum number of checks tracked. Exceeding it resets the history.
+/// The maximum number of checks tracked. Exceeding this limit resets the history.
 const CHECKS_MAX: usize = 10_000;
 
-/// The time at which a check entered a status. `None` means that the check did not exist.
+/// A status that a check entered, with the time of the change. The status is `None` if the check did not exist.
 pub type Change = (UnixMs, Option<Status>);
 
 /// The creation, status change or deletion of a check.
@@ -80,7 +80,7 @@ impl History {
         self.latest_ms
     }
 
-    /// Returns a check's status changes, oldest first. The last is its current status.
+    /// Returns a check's status changes, oldest first. The last change has the check's current status.
     #[must_use]
     pub fn of(&self, check: &Check) -> Vec<Change> {
         match self.changes(check) {

@@ -9,9 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub struct HostAddress {
     /// The address.
     pub address: IpAddr,
-    /// Whether the default route leaves through its interface.
+    /// Whether the default route uses the interface that has this address.
     pub default_route: bool,
-    /// Whether its interface reaches only this host's containers or VMs, as a container engine's bridge does.
+    /// Whether the address's interface reaches only this host's containers or VMs, as a container engine's bridge does.
     pub only_guests: bool,
 }
 
@@ -24,8 +24,9 @@ pub struct Choice {
     pub is_fallback: bool,
 }
 
-/// Chooses an address of one family: a private one if possible, otherwise a routable one, preferring the default
-/// route's interface. A host without a network still serves local processes, on its link-local or loopback address.
+/// Chooses an IPv4 or IPv6 advertise address: a private address if possible, otherwise a routable address, preferring
+/// the default route's interface. A host without a network still serves local processes, on its link-local or loopback
+/// address.
 #[must_use]
 pub fn choose(host: &[HostAddress], ipv4: bool) -> Choice {
     let mut candidates: Vec<&HostAddress> = host.iter().filter(|found| found.address.is_ipv4() == ipv4).collect();
@@ -43,13 +44,13 @@ pub fn choose(host: &[HostAddress], ipv4: bool) -> Choice {
     Choice { address: link_local.or_else(|| first(is_private, true)).unwrap_or(loopback), is_fallback: true }
 }
 
-/// Whether a host has no externally reachable address in either family.
+/// Whether a host has no externally reachable address, neither IPv4 nor IPv6.
 #[must_use]
 pub fn is_offline(host: &[HostAddress]) -> bool {
     choose(host, true).is_fallback && choose(host, false).is_fallback
 }
 
-/// Whether Consul considers an address private when it chooses one to advertise.
+/// Whether Consul considers an address private when choosing the advertise address.
 #[must_use]
 pub fn is_private(address: IpAddr) -> bool {
     match address {
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_private_address_with_the_default_route_comes_first() {
+    fn a_private_address_on_the_default_route_is_preferred() {
         for (text, ipv4, expected) in [
             ("127.0.0.1, 10.1.2.3, 8.8.4.4 route, 10.9.9.9 route, fd00::2", true, "10.9.9.9"),
             ("127.0.0.1, 10.1.2.3, 8.8.4.4 route", true, "10.1.2.3"),

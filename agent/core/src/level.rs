@@ -1,9 +1,9 @@
 //! Feature levels: the commands and messages that all agents in a datacenter support.
 //!
-//! Each release that adds commands or messages has a new level. An older agent cannot decode them, and an older server
-//! cannot apply a log that contains one. Each agent therefore advertises its level in its gossip tags, and uses nothing
-//! above the datacenter's level. That level is replicated and never decreases. It rises when an agent requests it and
-//! all agents support it. Older servers are then rejected.
+//! Each release that adds commands or messages has a new level. An older agent cannot decode the additions, and an
+//! older server cannot apply a log that contains a new command. Each agent therefore advertises its level in its gossip
+//! tags, and uses nothing above the datacenter's level. The datacenter's level is replicated and never decreases. It
+//! rises when an agent requests a higher level and all agents support that level. Older servers are then rejected.
 
 use std::collections::BTreeSet;
 
@@ -13,37 +13,38 @@ use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp};
 use crate::state::{Command, State};
 
-/// A feature level. An agent that advertises none has level 0.
+/// A feature level. An agent that advertises no level has level 0.
 pub type Level = u32;
 
 /// The highest level that this version supports.
 pub const LEVEL: Level = GATEWAYS;
 
-/// Adds TLS between agents, if it is configured, and invitations.
+/// The level that adds invitations, and TLS between agents if TLS is configured.
 pub const TLS: Level = 1;
 
-/// Adds ACL tokens, policies and roles.
+/// The level that adds ACL tokens, policies and roles.
 pub const ACLS: Level = 2;
 
-/// Adds snapshot restore and prepared queries.
+/// The level that adds snapshot restore and prepared queries.
 pub const SNAPSHOTS: Level = 3;
 
-/// Adds config entries and the service mesh CA.
+/// The level that adds config entries and the service mesh CA.
 pub const MESH: Level = 4;
 
-/// Adds [`Command::Recover`] on servers. Client agents never see it.
+/// The level that adds [`Command::Recover`] on servers. Client agents never see that command.
 pub const RECOVERY: Level = 5;
 
-/// Adds the site registry and the enforcement of removals on servers. Client agents see neither.
+/// The level that adds the site registry and the enforcement of removals on servers. Client agents see neither feature.
 pub const FLEET: Level = 6;
 
-/// Adds the alerts and queues of notifiers on servers. Client agents never see them.
+/// The level that adds the alerts and queues of notifiers on servers. Client agents never see alerts or queues.
 pub const ALERTS: Level = 7;
 
-/// Adds the desired state of a fleet on servers. Client agents never see its commands.
+/// The level that adds the desired state of a fleet on servers. Client agents never see the new commands.
 pub const ROLLOUTS: Level = 8;
 
-/// Adds JWT providers and API gateways on servers, and request normalization in the proxies of client agents.
+/// The level that adds JWT providers and API gateways on servers, and request normalization in the proxies of client
+/// agents.
 pub const GATEWAYS: Level = 9;
 
 /// The gossip tag that holds an agent's level. Consul has no such tag.
@@ -103,7 +104,8 @@ impl View {
         heard.map(|agent| agent.name.as_str()).chain(servers.map(|(_, name)| name.as_str())).collect()
     }
 
-    /// Returns the level to raise `now` to, if a higher one is requested and all agents support it.
+    /// Returns the level to which the current level, `now`, can rise: the highest that is requested and that all agents
+    /// support. Returns `None` if the level cannot rise.
     pub fn next_level(&self, now: Level) -> Option<Level> {
         let wanted = self.agents.iter().filter(|agent| agent.is_alive).map(|agent| agent.wants).max()?;
         (now + 1..=wanted.min(LEVEL)).rev().find(|level| self.older_than(*level).is_empty())
@@ -153,7 +155,7 @@ mod tests {
         Agent { is_alive: false, ..agent(name, level, wants) }
     }
 
-    /// Agents whose names start with `s` are servers.
+    /// Builds a view in which the agents whose names start with `s` are servers.
     fn view(agents: &[Agent]) -> View {
         let servers = agents.iter().filter(|agent| agent.name.starts_with('s'));
         let servers = servers.map(|agent| (agent.id.clone(), agent.name.clone())).collect();
@@ -172,7 +174,7 @@ mod tests {
             (vec![agent("s1", 1, 1), dead("s2", 0, 0)], None),
             (vec![agent("s1", 1, 1), dead("s2", 1, 0)], Some(1)),
             (vec![agent("s1", 1, 0), dead("s2", 1, 1)], None),
-            // A later version requests a level above the one that this version supports.
+            // An agent of a later version requests a level that this version does not support.
             (vec![agent("s1", 1, 0), agent("s2", Level::MAX, Level::MAX)], Some(1)),
         ];
         for (agents, expected) in cases {
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_waits_for_servers_but_not_for_clients_of_the_previous_level() {
+    fn the_recovery_level_requires_upgraded_servers_but_not_upgraded_clients() {
         let with = |other| view(&[agent("s1", RECOVERY, RECOVERY), other]).next_level(0);
         assert_eq!(with(agent("c1", MESH, 0)), Some(RECOVERY));
         assert_eq!(with(agent("s2", MESH, 0)), Some(MESH));
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn alerts_wait_for_servers_but_not_for_clients_of_the_previous_release() {
+    fn the_alerts_level_requires_upgraded_servers_but_not_upgraded_clients() {
         let with = |other| view(&[agent("s1", ALERTS, ALERTS), other]).next_level(MESH);
         assert_eq!(with(agent("c1", MESH, 0)), Some(ALERTS));
         assert_eq!(with(agent("s2", MESH, 0)), None);
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_server_counts_at_its_current_level() {
+    fn the_old_name_of_a_renamed_server_does_not_hold_back_the_feature_level() {
         let old = Agent { name: "old".to_owned(), ..dead("s1", 0, 0) };
         assert_eq!(view(&[old, agent("s1", 1, 1)]).next_level(0), Some(1));
     }

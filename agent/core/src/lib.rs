@@ -85,5 +85,6 @@ pub mod watch;
 pub use agent_compat::fnv;
 pub use agent_compat::time::Instant;
 
-/// The Consul version whose interface the agent has: clients and other members decide by it what they may use.
+/// The Consul version whose API the agent implements. Clients and other members use it to decide which features they
+/// may use.
 pub const API_VERSION: &str = "1.8.7";

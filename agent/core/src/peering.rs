@@ -1,8 +1,8 @@
 //! Cluster peering: independent clusters that export services to each other.
 //!
-//! A peer is not a federated datacenter. Its CA authenticates only its own servers, and its datacenter may have the
-//! same name as the local one. One side generates a [`Token`] and the other redeems it. The `exported-services` config
-//! entry lists what a peer may query.
+//! A peer is not a federated datacenter. A peer's CA authenticates only the peer's servers, and the peer's datacenter
+//! may have the same name as the local datacenter. One cluster generates a [`Token`] and the other cluster redeems it.
+//! The `exported-services` config entry lists the services that a peer may query.
 
 mod admission;
 mod disconnect;
@@ -33,7 +33,7 @@ pub const PEER_PREFIX: &str = "peer/";
 /// The error returned for any peer operation while peering is disabled.
 pub const PEERING_DISABLED: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";
 
-/// The config entry that lists the exported services.
+/// The kind and name of the config entry that lists the exported services.
 const EXPORTS: (&str, &str) = ("exported-services", "default");
 
 /// The stored fields of a peering.
@@ -54,7 +54,7 @@ pub struct Peer {
     pub addresses: Vec<String>,
     /// The peer's datacenter.
     pub datacenter: String,
-    /// The trust domain of the peer's mesh; empty if it has none.
+    /// The trust domain of the peer's mesh; empty if the peer has no mesh.
     pub trust_domain: String,
     /// The digest of the secret in an unused token.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -94,7 +94,7 @@ pub struct PeerHandshake {
 }
 
 impl fmt::Debug for PeerHandshake {
-    /// Omits the secret.
+    /// Formats the handshake without the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} to {} of {:?}", self.from, self.to, self.about)
     }
@@ -105,7 +105,7 @@ impl fmt::Debug for PeerHandshake {
 pub struct PeerInfo {
     /// The datacenter.
     pub datacenter: String,
-    /// The trust domain of the cluster's mesh; empty if it has none.
+    /// The trust domain of the cluster's mesh; empty if the cluster has no mesh.
     pub trust_domain: String,
 }
 
@@ -127,12 +127,12 @@ pub struct Token {
     pub establishment_secret: String,
     /// The location of the accepting cluster.
     pub remote: Remote,
-    /// The peering protocol. Consul's tokens have none.
+    /// The peering protocol. Consul's tokens lack this field.
     pub protocol: String,
 }
 
 impl fmt::Debug for Token {
-    /// Omits the secret.
+    /// Formats the token without the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -210,7 +210,7 @@ impl StoredPeering {
     }
 }
 
-/// The check-and-set operation that stores a peering. Index zero creates it.
+/// Returns the check-and-set operation that stores a peering. An `index` of zero creates the peering.
 ///
 /// # Panics
 /// Never: the content serializes to a JSON object.

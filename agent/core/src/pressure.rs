@@ -1,15 +1,16 @@
 //! Load shedding levels for an agent that approaches its memory limit.
 //!
-//! The caller measures resident memory and acts on the resulting level. A level ends only when memory falls well below
-//! its threshold, which prevents flapping.
+//! The caller measures resident memory and acts on the resulting level. A level ends only when memory use falls well
+//! below the level's threshold, which prevents flapping.
 
-/// A load shedding level. Each level includes the previous ones.
+/// A load shedding level. Each level also sheds the load that the lower levels shed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// No load shedding.
     #[default]
     None,
-    /// Drops responses cached for speed or for server outages. All of them can be recomputed or fetched again.
+    /// Drops responses that are cached for speed or for server outages. All such responses can be recomputed or fetched
+    /// again.
     Caches,
     /// Sheds blocking queries, which keep thousands of idle connections open, and new requests at gateways. Clients
     /// retry.
@@ -20,8 +21,8 @@ pub enum Level {
 }
 
 impl Level {
-    /// Whether a leader rejects writes that add data. The state alone therefore never reaches the levels that fail
-    /// reads, and a restarted server has memory to load it.
+    /// Whether a leader rejects writes that add data. Because of this rejection, the replicated state alone never
+    /// pushes memory use to the levels that fail reads, and a restarted server has enough memory to load the state.
     #[must_use]
     pub fn rejects_growth(self) -> bool {
         self >= Level::Caches
@@ -41,24 +42,25 @@ impl Level {
 }
 
 /// Returns the limit on connections, and on in-flight requests, across an agent's ingress and API gateways. A request
-/// to a local service takes 4 file descriptors, so this leaves half of the descriptors to the rest of the agent.
+/// to a local service takes 4 file descriptors, so the limit leaves half of the descriptors to the rest of the agent.
 #[must_use]
 pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
     (open_files_max.unwrap_or(u64::MAX) / 8).clamp(1, 8192) as usize
 }
 
-/// Returns the number of open file descriptors at which listeners stop accepting connections. The rest are reserved for
-/// checks, files and outbound connections.
+/// Returns the number of open file descriptors at which listeners stop accepting connections. The remaining descriptors
+/// are reserved for checks, files and outbound connections.
 #[must_use]
 pub fn descriptors_for_clients(open_files_max: Option<u64>) -> u64 {
     let limit = open_files_max.unwrap_or(u64::MAX);
     limit - (limit / 4).min(256)
 }
 
-/// The minimum memory limit. Below it, an idle agent would shed all load.
+/// The minimum memory limit. With a lower limit, even an idle agent would shed all load.
 pub const LIMIT_BYTES_MIN: u64 = 16 << 20;
 
-/// With more memory than this, an agent has no default limit, because enforcing one costs throughput.
+/// The largest default memory limit. An agent that may use more memory has no default limit, because enforcing a limit
+/// costs throughput.
 const SMALL_HOST_BYTES_MAX: u64 = 2 << 30;
 
 /// The memory that the kernel lets the agent use, in bytes.
@@ -82,13 +84,15 @@ fn lowest(limits: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
 }
 
 impl HostMemory {
-    /// The limit to enforce. A `configured` limit that the kernel would not let the agent reach is lowered.
+    /// Returns the memory limit to enforce. A `configured` limit that the kernel would not let the agent reach is
+    /// lowered.
     #[must_use]
     pub fn limit(&self, configured: Option<u64>) -> Option<u64> {
         // The host's memory is shared with other processes and the page cache.
         let of_host = self.total.map(|total| total - (total / 8).max((total / 2).min(128 << 20)));
         let of_cgroup = self.cgroup.map(|max| max - max / 8);
-        // Beyond these, allocations fail, which aborts the process. They also count pages that are not resident.
+        // Beyond the address space and commit limits, allocations fail, which aborts the process. Both limits also
+        // count pages that are not resident.
         let allocatable = lowest([self.address_space.map(|max| max.saturating_sub(MAPPED_BYTES)), self.commit_limit]);
         let default = lowest([of_host, of_cgroup, allocatable.map(|max| max - max / 4)]);
         let default = default.map(|bytes| bytes.max(LIMIT_BYTES_MIN));
@@ -104,7 +108,7 @@ impl HostMemory {
 /// The threshold of each level, in percent of the limit.
 const LEVEL_THRESHOLDS: [(Level, u64); 3] = [(Level::Caches, 75), (Level::BlockingQueries, 85), (Level::Requests, 95)];
 
-/// How far below its threshold memory must fall for a level to end, in percent of the limit.
+/// How far memory use must fall below a level's threshold for that level to end, in percent of the limit.
 const HYSTERESIS_PERCENT: u64 = 5;
 
 /// Tracks the load shedding level for a memory limit.
@@ -125,7 +129,7 @@ impl Pressure {
         self.level
     }
 
-    /// Records the resident memory, in bytes. Returns the new level if it changed.
+    /// Records the resident memory, in bytes. Returns the new level if the level changed.
     pub fn step(&mut self, resident_bytes: u64) -> Option<Level> {
         let share = resident_bytes.saturating_mul(100) / self.limit_bytes.max(1);
         let holds = |(level, mark): &(Level, u64)| {
@@ -166,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_fits_the_host_and_the_cgroup() {
+    fn the_memory_limit_stays_within_the_host_memory_and_the_cgroup_limit() {
         let bytes = |mib: Option<u64>| mib.map(|mib| mib << 20);
         for (total, cgroup, configured, expected) in [
             (Some(88), None, None, Some(44)),
@@ -188,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_stays_below_what_can_be_allocated() {
+    fn the_memory_limit_stays_below_the_address_space_and_commit_limits() {
         let large = HostMemory { total: Some(8 << 30), ..HostMemory::default() };
         let limited = HostMemory { address_space: Some(256 << 20), ..large };
         assert_eq!([None, Some(200 << 20)].map(|configured| limited.limit(configured)), [Some(96 << 20); 2]);

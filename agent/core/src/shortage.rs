@@ -1,4 +1,5 @@
-//! Shortages of the host's resources, which the agent survives by failing or delaying only the work that needs them.
+//! Shortages of the host's resources. The agent survives a shortage by failing or delaying only the work that needs the
+//! resource.
 
 use serde::Serialize;
 
@@ -20,7 +21,8 @@ pub enum Resource {
     Threads,
 }
 
-/// The prefix of the check name under which a site reports a shortage. A hub of 0.7 knows no other kind for it.
+/// The prefix of the check name under which a site reports a shortage. A shortage is reported as a check problem,
+/// because a hub of version 0.7 has no other problem kind for shortages.
 pub const CHECK_PREFIX: &str = "shortage:";
 
 impl Resource {
@@ -34,7 +36,7 @@ impl Resource {
         Resource::Threads,
     ];
 
-    /// The name in the API, metrics and reports.
+    /// Returns the resource's name in the API, metrics and reports.
     pub fn name(self) -> &'static str {
         match self {
             Resource::Disk => "disk",
@@ -46,7 +48,7 @@ impl Resource {
         }
     }
 
-    /// What the operator can do.
+    /// Returns advice on how the operator can end the shortage.
     pub fn remedy(self) -> &'static str {
         match self {
             Resource::Disk => {
@@ -67,6 +69,6 @@ impl Resource {
 pub struct Shortage {
     /// The resource.
     pub resource: Resource,
-    /// The cause and its effect.
+    /// A description of the shortage's cause and effect.
     pub detail: String,
 }

@@ -1,6 +1,6 @@
 //! SplitMix64, a seeded pseudorandom generator for reproducible runs.
 //!
-//! Use it for shuffling and jitter, never for secrets. The simulator's traces depend on the exact sequence.
+//! Use the generator for shuffling and jitter, never for secrets. The simulator's traces depend on the exact sequence.
 
 /// The generator state.
 #[derive(Clone, Debug)]

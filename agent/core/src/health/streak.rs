@@ -1,7 +1,7 @@
 //! Thresholds of consecutive results that change a check's status.
 //!
 //! Passing and warning results count as successes, as Consul counts them.
-//! Results below a threshold change nothing, not even the output.
+//! A result that does not reach its threshold changes neither the check's status nor its output.
 
 use crate::health::spec::CheckSpec;
 use crate::state::tables::Status;

@@ -7,7 +7,7 @@ use agent_compat::duration;
 /// The default limit on stored output, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 4096;
 
-/// Returns the output of an expired TTL check. `last_output` is the latest note.
+/// Returns the output of an expired TTL check. `last_output` is the note of the check's latest update.
 pub fn ttl_expired(last_output: &str) -> String {
     if last_output.is_empty() {
         "TTL expired".to_owned()
@@ -16,7 +16,7 @@ pub fn ttl_expired(last_output: &str) -> String {
     }
 }
 
-/// Truncates a note to `bytes_max` at a character boundary, and appends a truncation notice.
+/// Truncates check output that exceeds `bytes_max` at a character boundary, and appends a truncation notice.
 pub fn cap_note(mut note: String, bytes_max: usize) -> String {
     let total = note.len();
     if total > bytes_max {
@@ -26,7 +26,7 @@ pub fn cap_note(mut note: String, bytes_max: usize) -> String {
     note
 }
 
-/// Formats a script's output from its last `kept` bytes, with a notice if it was truncated.
+/// Formats a script's output from `tail`, its last `kept` bytes, with a notice if the output was truncated.
 pub fn captured(tail: &str, kept: usize, total: u64) -> String {
     if total > kept as u64 { format!("Captured {kept} of {total} bytes\n...\n{tail}") } else { tail.to_owned() }
 }

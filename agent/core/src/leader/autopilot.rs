@@ -31,7 +31,7 @@ pub struct Settings {
     pub last_contact_max: Duration,
     /// The maximum number of log entries by which a healthy server may lag.
     pub trailing_logs_max: u64,
-    /// No dead server is removed when fewer voters than this would remain.
+    /// The minimum number of voters. A dead voter is not removed if fewer voters would remain.
     pub quorum_min: usize,
     /// How long a server must have been healthy before it is promoted to voter.
     pub stabilization: Duration,
@@ -82,8 +82,8 @@ pub struct Peer {
     pub address: SocketAddr,
     /// Whether the server is a voter.
     pub voter: bool,
-    /// The time since the last contact; `None` if there was none since this server became the leader. Zero for the
-    /// leader itself.
+    /// The time since the leader's last contact with the server; `None` if there has been no contact since the leader
+    /// was elected. Zero for the leader itself.
     pub silence: Option<Duration>,
     /// The number of log entries by which the server lags.
     pub behind: u64,
@@ -120,15 +120,15 @@ pub struct Health {
     pub since: Instant,
 }
 
-/// The leader's record of server health. It is empty on a new leader.
+/// The leader's record of server health. A new leader starts with an empty record.
 #[derive(Clone, Debug, Default)]
 pub struct Autopilot {
     health: BTreeMap<String, Health>,
 }
 
 impl Autopilot {
-    /// Evaluates the servers and returns the next membership change, if one is due. Call it again after the change is
-    /// applied or rejected.
+    /// Evaluates the servers and returns the next membership change, if a change is due. Call this method again after
+    /// the change is applied or rejected.
     pub fn evaluate(&mut self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
         self.update_health(now, settings, view);
         remove_replaced_server(view)
@@ -164,8 +164,8 @@ impl Autopilot {
         followers.filter(is_stable).map(|peer| Step::Promote(peer.id.clone())).next()
     }
 
-    /// Removes a dead server. A voter is removed only if fewer than half of the voters (rounded down) are dead and
-    /// enough remain.
+    /// Removes a dead server. A voter is removed only if fewer than half of the voters (rounded down) are dead and at
+    /// least `quorum_min` voters remain.
     fn remove_dead_server(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<Step> {
         if !settings.cleanup_dead_servers {
             return None;
@@ -181,7 +181,8 @@ impl Autopilot {
         voters.clone().find(is_dead).filter(|_| can_be_spared).map(|peer| Step::Remove(peer.id.clone()))
     }
 
-    /// Whether a server has failed, or has long been silent and unknown to gossip, which may have reaped it.
+    /// Whether a server has failed, or has long been silent in Raft and unknown to gossip (which may have reaped the
+    /// server).
     fn is_dead(&self, now: Instant, settings: &Settings, peer: &Peer, view: View<'_>) -> bool {
         let is_silent = peer.silence.is_none_or(|silence| silence > settings.last_contact_max);
         let is_missed = || {
@@ -210,7 +211,8 @@ fn presence(id: &str, view: View<'_>) -> Presence {
     find(id, view).map_or(Presence::Gone, |known| known.presence)
 }
 
-/// Removes a server whose name now belongs to another one. It lost its disk or its host, and will not return.
+/// Removes a server whose name now belongs to another server. The old server lost its disk or its host, and will not
+/// return.
 fn remove_replaced_server(view: View<'_>) -> Option<Step> {
     let has_heir = |peer: &&Peer| {
         let is_heir =
@@ -221,7 +223,7 @@ fn remove_replaced_server(view: View<'_>) -> Option<Step> {
 }
 
 /// Adds a live server that is not in the Raft membership, or whose name or address has changed. A lone leader does not
-/// update its own entry, since no other server needs it.
+/// update its own entry, since no other server needs that entry.
 fn add_missing_server(view: View<'_>) -> Option<Step> {
     let is_as_known = |peer: &Peer, known: &GossipServer| {
         peer.id == known.id && peer.address == known.address && peer.name == known.name
@@ -232,8 +234,8 @@ fn add_missing_server(view: View<'_>) -> Option<Step> {
     missing.find(|known| known.id != view.own_id || !is_alone).map(|known| Step::Add(known.clone()))
 }
 
-/// Removes a server that left. A server that is unknown to gossip does not count as left, because after a restart the
-/// others have not been discovered yet.
+/// Removes a server that left. A server that is unknown to gossip does not count as left, because a restarted leader
+/// has not yet discovered the other servers.
 fn remove_left_server(view: View<'_>) -> Option<Step> {
     let left = |peer: &&Peer| {
         view.known.iter().any(|known| known.id == peer.id && known.presence == Presence::Gone) && peer.id != view.own_id
@@ -246,8 +248,8 @@ pub fn failure_tolerance(voters: usize, healthy: usize) -> usize {
     healthy.saturating_sub(voters / 2 + 1)
 }
 
-/// Returns the servers that form a new cluster (`bootstrap_expect`), once enough are alive and expect the same number.
-/// Returns `None` if a cluster already exists, because its leader will add them.
+/// Returns the servers that form a new cluster, once enough servers are alive and have the same `bootstrap_expect`.
+/// Returns `None` if a cluster already exists, because that cluster's leader will add the servers.
 ///
 /// # Errors
 /// The servers' settings conflict, so waiting will not help. The message is meant for the log.
@@ -274,14 +276,14 @@ pub fn bootstrap_servers(expect: usize, candidates: &[Candidate]) -> Result<Opti
     Ok((expecting.len() >= expect).then_some(expecting))
 }
 
-/// Returns the servers that the leader of `cluster` manages. It excludes members of another cluster, and servers below
-/// the datacenter's feature `level`, which could not read the log.
+/// Returns the servers that the leader of `cluster` manages. The result excludes members of another cluster, and
+/// servers below the datacenter's feature `level`, which could not read the log.
 pub fn managed_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<GossipServer> {
     let ours = candidates.iter().filter(|candidate| candidate.is_of(cluster) && candidate.level >= level);
     ours.map(|candidate| candidate.server.clone()).collect()
 }
 
-/// Returns the servers that are excluded only because they are below the datacenter's feature level.
+/// Returns the live servers that `managed_servers` excludes only because they are below the datacenter's feature level.
 pub fn outdated_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&GossipServer> {
     let is_there = |candidate: &&Candidate| candidate.server.presence == Presence::Alive && candidate.is_of(cluster);
     let old = candidates.iter().filter(is_there).filter(|candidate| candidate.level < level);

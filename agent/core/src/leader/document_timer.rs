@@ -1,7 +1,8 @@
 //! The leader's timer for document expiration.
 //!
 //! The state orders documents by expiration time, so the timer stores only its next deadline, if any. Expiration
-//! follows the wall clock, which can be stepped, so the leader also checks whenever it wakes for another reason.
+//! follows the wall clock, which can be stepped, so the leader also looks for expired documents whenever it wakes for
+//! another reason.
 
 use std::time::Duration;
 
@@ -10,10 +11,10 @@ use crate::state::document::OPS_MAX;
 use crate::state::tables::{DocumentOp, UnixMs};
 use crate::state::{Command, State};
 
-/// The delay before expired documents are checked again, because the write that deletes them may fail.
+/// The delay before the leader looks for expired documents again, because the write that deletes them may fail.
 pub const RETRY: Duration = Duration::from_secs(1);
 
-/// The maximum time between two checks, because an expiration time may exceed the range of an [`Instant`].
+/// The maximum time between two expiration checks, because an expiration time may exceed the range of an [`Instant`].
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// An event that the leader reports to the timer.
@@ -32,7 +33,7 @@ pub enum Output {
     Expire(Command),
 }
 
-/// The deadline of the next expiration check.
+/// The timer for document expiration. It stores the deadline of the next expiration check.
 #[derive(Debug, Default)]
 pub struct DocumentTimer {
     next: Option<Instant>,
@@ -46,7 +47,7 @@ impl DocumentTimer {
             return None;
         };
         let due = state.documents.expiring().take_while(|document| document.expires_ms <= wall_ms);
-        // The check-and-set spares a document whose expiration was just extended.
+        // Check-and-set prevents the deletion of a document whose expiration was just extended.
         let removal = due.take(OPS_MAX).map(|document| DocumentOp::Delete {
             collection: document.collection,
             id: document.id.clone(),
@@ -62,7 +63,7 @@ impl DocumentTimer {
         None
     }
 
-    /// Returns the latest time at which to call [`DocumentTimer::step`] again, and the reason.
+    /// Returns the latest time at which to call [`DocumentTimer::step`] again, and the reason for that deadline.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         self.next.map(|at| (at, "waiting to remove the next expired record"))
     }

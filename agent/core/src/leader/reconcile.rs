@@ -1,7 +1,7 @@
 //! Reconciles gossip members and their health with the catalog, on the leader.
 //!
-//! [`plan`] returns the commands that bring the catalog up to date. It returns none if nothing differs, so it is safe
-//! to call often.
+//! [`plan`] returns the commands that bring the catalog up to date. It returns no commands if the catalog already
+//! matches, so it is safe to call often.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +13,10 @@ use agent_gossip as gossip;
 /// The ID and name of the service that every server is registered as.
 pub const SERVER_SERVICE: &str = "consul";
 
-/// The output of [`SERF_HEALTH`] while the agent is alive; clients match on it.
+/// The output of [`SERF_HEALTH`] while the agent is alive. Clients depend on this exact text.
 pub const SERF_ALIVE_OUTPUT: &str = "Agent alive and reachable";
 
-/// The output of [`SERF_HEALTH`] for an agent that stopped responding; clients match on it.
+/// The output of [`SERF_HEALTH`] for an agent that stopped responding. Clients depend on this exact text.
 pub const SERF_FAILED_OUTPUT: &str = "Agent not live or unreachable";
 
 /// An agent's liveness in gossip.
@@ -31,7 +31,7 @@ pub enum Presence {
 }
 
 impl From<gossip::Status> for Presence {
-    /// A leaving member counts as alive until it has left.
+    /// Converts a gossip status. A leaving member counts as alive until it has left.
     fn from(status: gossip::Status) -> Presence {
         match status {
             gossip::Status::Alive | gossip::Status::Leaving => Presence::Alive,
@@ -61,20 +61,20 @@ pub struct Member {
 pub struct ServerTags {
     /// The RPC port.
     pub port: u16,
-    /// Metadata of its `consul` service.
+    /// The metadata of the server's `consul` service.
     pub meta: BTreeMap<String, String>,
 }
 
 /// Returns the commands that bring the catalog up to date with `members`.
 ///
 /// The leader, named by `own_name`, never removes itself. With `forget_unknown`, agent nodes that match no member's
-/// name are removed. Set it only after the leader has had time to discover all members.
+/// name are removed. Set that flag only after the leader has had time to discover all members.
 pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &State) -> Vec<Command> {
     let own = fold(own_name);
     let living = members.iter().filter(|member| member.presence == Presence::Alive);
     let living: BTreeSet<&str> = living.map(|member| member.id.as_str()).collect();
     let one_by_one = |member: &Member| {
-        // A failed member whose ID is alive under another name was renamed, so its old name counts as left.
+        // If a live member has the ID of a failed member, the agent was renamed. Its old name counts as having left.
         let is_renamed = member.presence == Presence::Failed && living.contains(member.id.as_str());
         let presence = if is_renamed { Presence::Gone } else { member.presence };
         [renew_node(member, state), reconcile_member(member, presence, &own, state)].into_iter().flatten()
@@ -91,8 +91,9 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
 
 /// Returns the command that updates a live member's existing node before the member is registered.
 ///
-/// If the catalog has the name under another ID, that host was replaced or lost its disk. Its node is deregistered,
-/// along with its sessions and its services, which are no longer at that address. A host that only moved keeps them.
+/// If the catalog has the member's name under another ID, the old host was replaced or lost its disk. The old node is
+/// deregistered, along with its sessions and its services, which are no longer at that address. A host that only
+/// changed its address keeps its sessions and services.
 fn renew_node(member: &Member, state: &State) -> Option<Command> {
     let known = state.nodes.get(&fold(&member.name)).filter(|_| member.presence == Presence::Alive)?;
     if !belongs_to_member(known, member) {
@@ -204,7 +205,7 @@ mod tests {
         }
     }
 
-    /// Returns the plan of the leader, Alpha.
+    /// Returns the commands that the leader, the node `alpha`, plans for these members.
     fn leader_plan(members: &[Member], state: &State) -> Vec<Command> {
         plan(members, "alpha", false, state)
     }
@@ -223,7 +224,7 @@ mod tests {
         assert_eq!(leader_plan(&members, &state), Vec::new());
     }
 
-    /// Registers an agent's own records on the node `beta`.
+    /// Registers records on the node `beta`, as that node's agent would.
     fn register_web(state: &mut State) {
         let Member { id, name, address, .. } = client(Presence::Alive);
         let tagged_addresses = [("lan", &*address), ("wan", "1.2.3.4")].map(|(k, v)| (k.to_owned(), v.to_owned()));
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_moved_keeps_its_records() {
+    fn an_agent_with_a_new_address_keeps_its_catalog_records() {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         register_web(&mut state);
         let moved = [server(), Member { address: "127.0.0.2".to_owned(), ..client(Presence::Alive) }];
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_without_dashes_is_the_same_id() {
+    fn node_ids_are_compared_without_dashes() {
         let Member { id, name, address, .. } = server();
         let node = Node { id: id.replace('-', ""), name, address, ..Node::default() };
         let mut state = State::default();
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_left_member_is_deregistered_but_not_the_leader_or_a_namesake() {
+    fn leaving_deregisters_a_member_but_not_the_leader_or_a_node_with_another_id() {
         let mut state = registered(&[server(), client(Presence::Alive)]);
         let leader = Member { presence: Presence::Gone, ..server() };
         let namesake = Member { id: "0b6b2f4c-0000-4000-8000-000000000003".to_owned(), ..client(Presence::Gone) };

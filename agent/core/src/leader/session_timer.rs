@@ -39,10 +39,10 @@ pub enum Input {
     BecameLeader(Vec<Lease>),
     /// This server is no longer the leader, so it expires nothing.
     LostLeadership,
-    /// The full current list of sessions, for callers that know only that some changed. Unlisted sessions are dropped,
-    /// and known ones keep their deadlines.
+    /// The full current list of sessions, for callers that do not know which sessions changed. Unlisted sessions are
+    /// dropped, and known sessions keep their deadlines.
     Sessions(Vec<Lease>),
-    /// A session exists. If it is already known, its deadline is unchanged.
+    /// A session exists. If the timer already knows the session, the deadline is unchanged.
     SessionSeen(Lease),
     /// A client renewed a session.
     Renewed(SessionId),
@@ -59,7 +59,8 @@ pub enum Output {
     Expire(SessionId),
 }
 
-/// The deadline of each session. On a follower it is empty and ignores all inputs except [`Input::BecameLeader`].
+/// The timer that tracks the deadline of each session. On a follower, the timer is empty and ignores all inputs except
+/// [`Input::BecameLeader`].
 #[derive(Debug, Default)]
 pub struct SessionTimer {
     leading: bool,
@@ -97,7 +98,7 @@ impl SessionTimer {
         self.expire(now)
     }
 
-    /// Returns the latest time at which to call [`SessionTimer::step`] again, and the reason.
+    /// Returns the latest time at which to call [`SessionTimer::step`] again, and the reason for that deadline.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         self.due.first().map(|(at, _)| (*at, "waiting for the next session TTL to expire"))
     }
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_gives_every_session_a_full_period() {
+    fn a_new_leader_restarts_the_ttl_of_every_session() {
         let mut timer = leader(&[lease("a", 10)]);
         timer.step(at(5), Input::LostLeadership);
         timer.step(at(18), Input::BecameLeader(vec![lease("a", 10)]));

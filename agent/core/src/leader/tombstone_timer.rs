@@ -1,7 +1,7 @@
 //! The leader's timer for reaping KV tombstones.
 //!
 //! A tombstone preserves the index of a deletion for blocking queries and can be reaped after [`TTL`]. The timer fires
-//! every [`GRANULARITY`], and only while tombstones exist, so an idle leader never wakes for it. Both values are
+//! every [`GRANULARITY`], and only while tombstones exist, so it never wakes an idle leader. Both durations are
 //! Consul's defaults.
 
 use std::collections::VecDeque;
@@ -70,7 +70,7 @@ impl TombstoneTimer {
         due.into_iter().collect()
     }
 
-    /// Returns the time of the next step and the reason for it.
+    /// Returns the time of the next step and the reason for that deadline.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         let note = self.note_at.map(|at| (at, "waiting to schedule the cleanup of deleted keys"));
         let reap = self.noted.front().map(|(at, _)| (*at, "waiting to reap tombstones of deleted keys"));

@@ -1,8 +1,8 @@
 //! Anti-entropy: makes the catalog's records for this node match the agent's local state.
 //!
 //! [`compare`] finds the differences, and [`plan`] returns the writes that fix them. The catalog is authoritative only
-//! for the tags of services with `enable_tag_override`. The leader's records, the `consul` service and the `serfHealth`
-//! check, are never modified.
+//! for the tags of services with `enable_tag_override`. The records that the leader owns (the `consul` service and the
+//! `serfHealth` check) are never modified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::state::tables::{Check, CheckId, Node, Service, ServiceId, State};
 /// The catalog's records for a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remote {
-    /// The node record, if the catalog has one with this name.
+    /// The node record, if the node is in the catalog.
     pub node: Option<Arc<Node>>,
     /// The node's services.
     pub services: BTreeMap<ServiceId, Arc<Service>>,
@@ -43,7 +43,7 @@ impl Remote {
 /// The records that are out of sync with the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pending {
-    /// The node record differs.
+    /// Whether the node record differs.
     pub node: bool,
     /// Services that differ.
     pub services: BTreeSet<ServiceId>,
@@ -94,8 +94,8 @@ impl Drift {
     }
 }
 
-/// Finds the differences between the local state (`node` and `view`) and the catalog. `is_deferred` identifies checks
-/// whose output may differ for now.
+/// Finds the differences between the local state (`node` and `view`) and the catalog. `is_deferred` identifies the
+/// checks whose output sync is deferred, so that different output is ignored.
 pub fn compare(node: &Node, view: &LocalView, is_deferred: impl Fn(&str) -> bool, remote: &Remote) -> Drift {
     let mut drift = Drift::default();
     let pending = &mut drift.pending;
@@ -130,7 +130,7 @@ pub fn compare(node: &Node, view: &LocalView, is_deferred: impl Fn(&str) -> bool
 }
 
 /// Returns the commands that sync `pending`, each with the records that it covers. The node's command comes first; the
-/// others may be applied in any order.
+/// other commands may be applied in any order.
 pub fn plan(node: &Node, view: &LocalView, pending: &Pending) -> Vec<(Command, Vec<SyncedRecords>)> {
     let mut commands = Vec::new();
     if pending.node {
@@ -154,7 +154,7 @@ fn deregister_gone(node: &Node, pending: &Pending) -> Vec<(Command, Vec<SyncedRe
     let mut of_gone_services: BTreeMap<&str, Vec<SyncedRecords>> = BTreeMap::new();
     let mut commands = Vec::new();
     for (id, service_id) in &pending.gone_checks {
-        // The catalog removes a service's checks with it.
+        // When the catalog removes a service, it also removes the service's checks.
         if pending.gone_services.contains(service_id) {
             of_gone_services.entry(service_id).or_default().push(SyncedRecords::GoneCheck(id.clone()));
         } else {
@@ -193,7 +193,7 @@ fn register(
     (Command::Register(Box::new(register)), covered)
 }
 
-/// Ignores the address, which the leader sets from gossip.
+/// Whether the catalog's node record matches the local record. Ignores the address, which the leader sets from gossip.
 fn same_node(local: &Node, known: &Node) -> bool {
     local.id == known.id && local.tagged_addresses == known.tagged_addresses && local.meta == known.meta
 }

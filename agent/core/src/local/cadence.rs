@@ -1,10 +1,10 @@
 //! Schedules anti-entropy syncs.
 //!
-//! The intervals match Consul's. A full sync runs every minute, plus jitter that grows with the cluster; 15 to 30
-//! seconds after a failure; and soon after the servers change. Local changes are sent immediately, one batch at a time,
-//! except before the first full sync and during backoff. An external catalog change triggers a full sync within
-//! seconds. That delay grows with each repetition, so two agents that claim the same records cannot overload the
-//! servers.
+//! The intervals match Consul's. A full sync runs every minute, plus jitter that grows with the cluster. It also runs
+//! 15 to 30 seconds after a failure, and soon after the servers change. Local changes are sent immediately, one batch
+//! at a time, except before the first full sync and during backoff. An external catalog change triggers a full sync
+//! within seconds. That delay grows with each further external change, so two agents that claim the same records cannot
+//! overload the servers.
 
 use std::time::Duration;
 
@@ -13,20 +13,21 @@ use super::input::SyncId;
 use crate::Instant;
 use crate::backoff::Backoff;
 
-/// The base delay after a failure, and the unit of its jitter.
+/// The base delay before a failed sync is retried. It is also the unit of the retry's jitter.
 const RETRY: Duration = Duration::from_secs(15);
 
-/// The maximum delay after the servers change, per doubling of the cluster beyond [`SMALL_CLUSTER`] members. Smaller
-/// clusters sync immediately.
+/// The maximum delay of a full sync after the servers change, per doubling of the cluster beyond [`SMALL_CLUSTER`]
+/// members. Smaller clusters sync immediately.
 const SERVERS_CHANGED_JITTER: Duration = Duration::from_secs(3);
 
 /// The minimum delay before a full sync after an external catalog change.
 const RECHECK_DELAY_MIN: Duration = Duration::from_secs(1);
 
-/// The jitter of that delay in a cluster of up to [`SMALL_CLUSTER`] members.
+/// The jitter added to `RECHECK_DELAY_MIN` in a cluster of up to [`SMALL_CLUSTER`] members.
 const RECHECK_JITTER: Duration = Duration::from_secs(2);
 
-/// The cluster size up to which the jitter is one interval. Each doubling beyond it adds another interval.
+/// The largest cluster size at which the sync jitter is one sync interval. Each doubling of the cluster beyond this
+/// size adds another interval.
 const SMALL_CLUSTER: usize = 128;
 
 #[derive(Debug)]
@@ -56,12 +57,13 @@ pub(super) struct SyncSchedule {
     full_at: Instant,
     /// The time of the full sync triggered by an external catalog change.
     recheck_at: Option<Instant>,
-    /// The backoff for the next external change.
+    /// The backoff that delays the full sync after the next external catalog change.
     recheck: Backoff,
-    /// Whether the catalog was seen to differ and has not matched since.
+    /// Whether the catalog was seen to differ from the local state and has not matched it since.
     is_different: bool,
     may_write: bool,
-    /// Whether the servers changed while a request was in flight. If it fails, the cause may already be gone.
+    /// Whether the servers or the catalog changed while a request was in flight. If that request fails, the cause of
+    /// the failure may already be gone.
     is_hopeful: bool,
     last_id: SyncId,
 }
@@ -125,7 +127,8 @@ impl SyncSchedule {
         self.last_id
     }
 
-    /// Completes a batch and returns the records that each command covered; `None` if it is not the batch in flight.
+    /// Completes a batch of writes and returns the records that each command covered; `None` if `id` is not the batch
+    /// in flight.
     pub(super) fn written(&mut self, id: SyncId) -> Option<Vec<Vec<SyncedRecords>>> {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Writing { id: current, covered } if current == id => Some(covered),
@@ -158,19 +161,21 @@ impl SyncSchedule {
         self.full_at = self.full_at.min(now + self.servers_changed_jitter(random));
     }
 
-    /// Schedules an early comparison because the catalog was changed externally, or its servers are new and lack this
-    /// node's records.
+    /// Schedules an early comparison because the catalog was changed externally, or because the servers are new and
+    /// lack this node's records.
     pub(super) fn catalog_differs(&mut self, now: Instant, random: u64) {
         self.is_different = true;
         if matches!(self.phase, Phase::Writing { .. }) {
-            // The write in flight will change the catalog again. If it is rejected, the cause may already be gone.
+            // The write in flight will change the catalog again. If the write is rejected, the cause of the rejection
+            // may already be gone.
             self.is_hopeful = true;
         } else if self.recheck_at.is_none() {
             self.recheck_at = Some(now + self.wait_before_recheck(random));
         }
     }
 
-    /// Returns the backoff, which doubles each time until the catalog is in sync.
+    /// Returns the delay before the next early comparison. The delay doubles with each call until the catalog is in
+    /// sync.
     fn wait_before_recheck(&mut self, random: u64) -> Duration {
         self.recheck.next_delay() + random_fraction(RECHECK_JITTER * scale(self.cluster_size), random)
     }
@@ -195,7 +200,7 @@ pub(super) fn random_fraction(span: Duration, random: u64) -> Duration {
     Duration::from_nanos(u64::try_from(share).expect("a fraction of a u64 fits in a u64"))
 }
 
-/// Returns the jitter multiplier: 1 for a small cluster, plus 1 for each doubling beyond that.
+/// Returns the jitter multiplier: 1 for a small cluster, plus 1 for each doubling beyond `SMALL_CLUSTER` members.
 fn scale(members: usize) -> u32 {
     members.max(1).div_ceil(SMALL_CLUSTER).next_power_of_two().trailing_zeros() + 1
 }

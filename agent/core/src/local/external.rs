@@ -1,6 +1,7 @@
 //! Services that the agent registers for an external source: a container engine or a discoverer.
 //!
-//! They are persisted like API registrations. Their metadata names their owner, so the source finds them after a restart.
+//! These services are persisted like API registrations. Each service's metadata names its owner, so that the source
+//! finds its services after a restart.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +22,10 @@ pub struct ExternalSource {
 }
 
 impl ExternalSource {
-    /// The owner is a container, identified by the first digits of its ID.
+    /// The container engine. A service's owner is a container, identified by the first digits of the container ID.
     pub const CONTAINERS: ExternalSource = ExternalSource { name: "docker", owner_key: "docker-container" };
 
-    /// The owner is a `discover` block, identified by its name.
+    /// The discoverers. A service's owner is a `discover` block, identified by the block's name.
     pub const DISCOVERERS: ExternalSource = ExternalSource { name: "discover", owner_key: "discoverer" };
 
     /// Records the owner in a service's metadata.
@@ -33,7 +34,7 @@ impl ExternalSource {
         meta.insert(self.owner_key.to_owned(), owner.to_owned());
     }
 
-    /// The owner of a service, if it comes from this kind of source.
+    /// Returns the owner of a service, if the service comes from this kind of source.
     pub fn owner(self, service: &Service) -> Option<&str> {
         service.meta.get(SOURCE_KEY).filter(|source| *source == self.name)?;
         service.meta.get(self.owner_key).map(String::as_str)

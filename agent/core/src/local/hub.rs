@@ -15,22 +15,23 @@ use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use crate::origin::Origin;
 use crate::state::tables::CheckId;
 
-/// The checks that are run again start at random times within this period.
+/// The period over which the start times of rerun checks are randomly spread.
 const RECHECK_SPREAD: Duration = Duration::from_millis(500);
 
 /// The state of the definitions from the hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HubStatus {
-    /// Whether the catalog has a result of each check that is newer than the last [`super::Input::Recheck`].
+    /// Whether the catalog has, for each check, a result that is newer than the last [`super::Input::Recheck`].
     pub is_settled: bool,
-    /// The services and checks that are not registered, by ID.
+    /// The services and checks whose registration was refused, each with its ID and the reason.
     pub refused: Vec<(String, Refusal)>,
     /// The checks whose last registration in the catalog was denied by ACLs.
     pub blocked_checks: BTreeSet<CheckId>,
 }
 
 impl Local {
-    /// Makes the registered definitions from the hub match the assigned ones. Unchanged checks are not touched.
+    /// Registers and deregisters services and checks to match the definitions that the hub assigned. Unchanged checks
+    /// are not touched.
     pub(super) fn define_hub(&mut self, now: Instant) {
         let assigned = Arc::clone(&self.settings.hub);
         let (mut services, mut checks, mut refused) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
@@ -62,14 +63,15 @@ impl Local {
         self.set_hub_status(HubStatus { refused, blocked_checks, is_settled: self.view.hub.is_settled });
     }
 
-    /// Applies the assigned definitions again, because a local one may have appeared or disappeared.
+    /// Applies the hub's definitions again, because a local definition with the same ID may have appeared or
+    /// disappeared.
     pub(super) fn redefine_hub(&mut self, now: Instant) {
         if *self.settings.hub != Definitions::default() {
             self.define_hub(now);
         }
     }
 
-    /// Registers a service, and returns its checks.
+    /// Registers a service from the hub without its checks, and returns those checks.
     fn put_hub_service(&mut self, now: Instant, mut spec: ServiceSpec) -> Result<Vec<CheckSpec>, Refusal> {
         let registered = self.view.services.get(&spec.service.id).cloned();
         if registered.as_ref().is_some_and(|found| found.source != Source::Hub) {
@@ -98,7 +100,8 @@ impl Local {
         Ok(())
     }
 
-    /// Runs the hub's checks, and the other checks of `plugins`, again soon. They keep their status meanwhile.
+    /// Schedules an early run of the hub's checks and of all checks that use one of `plugins`. The checks keep their
+    /// status until they run.
     pub(super) fn recheck(&mut self, now: Instant, plugins: &BTreeSet<String>) {
         let uses_plugin =
             |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin, .. } if plugins.contains(plugin));
@@ -113,7 +116,8 @@ impl Local {
         self.set_hub_status(HubStatus { is_settled: false, ..HubStatus::clone(&self.view.hub) });
     }
 
-    /// Notes that the results have reached the catalog. Later changes of a status do not revoke that.
+    /// Sets `is_settled` once the results of the rerun checks have reached the catalog. Later status changes do not
+    /// reset the flag.
     pub(super) fn settle_hub(&mut self) {
         if self.is_rechecking && self.awaited.is_empty() && self.pending.is_empty() {
             self.is_rechecking = false;

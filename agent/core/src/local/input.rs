@@ -1,6 +1,6 @@
 //! The inputs, outputs and errors of the local state machine.
 //!
-//! Error messages match Consul's, because clients depend on them.
+//! Error messages match Consul's, because clients depend on the exact text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,7 +19,8 @@ use crate::secret::Secret;
 use crate::state::Command;
 use crate::state::tables::{CheckId, NodeName, ServiceId, Status};
 
-/// Identifies one run of a check, so that a late result from an earlier run is not mistaken for the current one.
+/// Identifies one run of a check, so that a late result from an earlier run is not mistaken for the current run's
+/// result.
 pub type RunId = u64;
 
 /// Identifies one batch of catalog writes.
@@ -57,18 +58,19 @@ pub struct TtlState {
 /// The declared plugins, each with the config schema of its active version, or `None` if no version is active.
 pub type Plugins = BTreeMap<String, Option<Arc<Schema>>>;
 
-/// An input to the local state. Those marked *replies* yield exactly one [`Output::Reply`].
+/// An input to the local state. A variant marked *Replies* yields exactly one [`Output::Reply`].
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// An input from a token with limited permissions. It is authorized in the same step that applies it, so the owner
-    /// of a record cannot change in between. *Replies.*
+    /// An input from a token with limited permissions. The input is authorized and applied in the same step, so the
+    /// owner of a record cannot change in between. *Replies.*
     Restricted {
         /// The token's permissions.
         token: Arc<ResolvedToken>,
-        /// An input that replies.
+        /// The input to apply, which must be a variant marked *Replies*.
         input: Box<Input>,
     },
-    /// A change on behalf of a discoverer. It is rejected if it affects a record that the discoverer does not own. *Replies.*
+    /// A change on behalf of a discoverer. The change is rejected if it affects a record that the discoverer does not
+    /// own. *Replies.*
     Discovered {
         /// The name of the `discover` block.
         discoverer: String,
@@ -78,19 +80,19 @@ pub enum Input {
     /// Loads the configured and persisted definitions at startup. Configuration files override persisted records with
     /// the same ID. *Replies* with the first refusal; all other definitions are registered.
     Load {
-        /// From configuration files.
+        /// The definitions from configuration files.
         config: Definitions,
-        /// From the data directory.
+        /// The state from the data directory.
         persisted: PersistedState,
     },
-    /// Reloads the configuration. Definitions from files are replaced, and those from the API are kept, as are all
-    /// statuses. *Replies* with the first refusal; all other definitions are registered.
+    /// Reloads the configuration. Definitions from files are replaced. Definitions from the API and all check statuses
+    /// are kept. *Replies* with the first refusal; all other definitions are registered.
     Reload(Definitions),
-    /// Replaces the services and checks from the hub. [`super::HubStatus`] lists the refused ones.
+    /// Replaces the services and checks from the hub. [`super::HubStatus`] lists the refused definitions.
     Hub(Arc<Definitions>),
     /// Runs the hub's checks and all checks of these plugins again. See [`super::HubStatus::is_settled`].
     Recheck(BTreeSet<String>),
-    /// Registers a service with its checks, or replaces it. Checks that exist keep their status. *Replies.*
+    /// Registers or replaces a service with its checks. Existing checks keep their status. *Replies.*
     AddService {
         /// The definition.
         spec: Box<ServiceSpec>,
@@ -166,9 +168,11 @@ pub enum Input {
     },
     /// Replaces the set of declared plugins. Registered checks are kept. *Replies.*
     Plugins(Plugins),
-    /// Replaces the policy. Registered checks that it denies become critical at their next run. *Replies.*
+    /// Replaces the origin policy. Registered checks that the new policy denies become critical at their next run.
+    /// *Replies.*
     Policy(Arc<Policy>),
-    /// Treats the stored registrations of this token, which has `agent:write`, as an administrator's. *Replies.*
+    /// Treats the stored registrations made with this token, which has `agent:write`, as made by an administrator.
+    /// *Replies.*
     Promote(Secret),
     /// The number of cluster members, which scales the jitter of full syncs.
     ClusterSize(usize),
@@ -194,10 +198,10 @@ pub enum Input {
 pub enum SyncResult {
     /// The write succeeded.
     Done,
-    /// The token is not authorized for the write, with the reason. This does not trigger an early retry.
+    /// The token is not authorized for the write. Contains the reason. This result does not trigger an early retry.
     Blocked(String),
-    /// The servers have no space for the record, with the reason. It waits for the next full sync, without delaying
-    /// other records.
+    /// The servers have no space for the record. Contains the reason. The record waits for the next full sync, without
+    /// delaying other records.
     Deferred(String),
     /// The write was rejected or its outcome is unknown. The reason is for the log.
     Failed(String),
@@ -240,14 +244,14 @@ pub enum Output {
     },
     /// Read the catalog's records of this node and respond with [`Input::RemoteView`].
     ReadRemote,
-    /// Write these commands to the catalog and respond with [`Input::SyncDone`]. The first must be applied first; the
-    /// others may be applied in any order.
+    /// Write these commands to the catalog and respond with [`Input::SyncDone`]. The first command must be applied
+    /// first; the other commands may be applied in any order.
     Sync {
         /// The batch.
         id: SyncId,
         /// The commands to write.
         commands: Vec<Command>,
-        /// The token for each command; empty for the agent's own.
+        /// The token for each command; empty for the agent's own token.
         tokens: Vec<String>,
     },
     /// Announce this agent to the servers. The catalog no longer has this node, so the servers may be new and know no
@@ -259,7 +263,8 @@ pub enum Output {
     ForgetService(ServiceId),
     /// Remove a check and its TTL state from the data directory.
     ForgetCheck(CheckId),
-    /// The set of nodes that alias checks mirror: report the checks of each, now and when they change, as [`Input::AliasNode`].
+    /// Watch these nodes, which alias checks mirror. Report each node's checks as [`Input::AliasNode`], now and
+    /// whenever they change.
     WatchNodes(Vec<NodeName>),
     /// The reply to the current input.
     Reply(Result<(), Refusal>),
@@ -324,7 +329,7 @@ pub enum Refusal {
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),
-    /// The definition's origin is not permitted to cause one of its effects.
+    /// The definition has an effect that its origin is not permitted to cause.
     #[error(transparent)]
     NotPermitted(Denial),
     /// A container tried to replace a service that does not belong to a container.
@@ -367,7 +372,7 @@ pub enum Refusal {
         /// The last port of the range.
         last: u16,
     },
-    /// A definition from the hub has the ID of a local one.
+    /// A definition from the hub has the same ID as a local definition.
     #[error("this node has its own definition with this ID, which takes precedence: change one of the two IDs")]
     DefinedLocally,
     /// Two checks from the hub have the same ID.

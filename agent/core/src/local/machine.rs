@@ -19,12 +19,13 @@ use crate::origin::Policy;
 use crate::split_mix::SplitMix64;
 use crate::state::tables::{CheckId, Node, NodeName, ServiceId, Status};
 
-/// The initial settings. [`Input::Adjust`], [`Input::Plugins`] and [`Input::Policy`] update some of them.
+/// The initial settings of the local state. [`Input::Adjust`], [`Input::Plugins`] and [`Input::Policy`] update some of
+/// the settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// This node's catalog record. Its indexes are ignored.
     pub node: Node,
-    /// The initial policy on what definitions are allowed to do. The view has the current policy.
+    /// The initial policy on what definitions are allowed to do. `LocalView` has the current policy.
     pub policy: Arc<Policy>,
     /// The plugins available to checks.
     pub plugins: Plugins,
@@ -46,7 +47,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Consul's defaults for a node.
+    /// Returns Consul's default settings for a node.
     pub fn new(node: Node, seed: u64) -> Self {
         Settings {
             node,
@@ -67,13 +68,13 @@ impl Settings {
 #[derive(Debug, Default)]
 pub(super) struct CheckTracker {
     pub(super) streak: Streak,
-    /// When a result made the check critical. The initial critical status does not count.
+    /// The time at which a result made the check critical. The initial critical status does not count.
     pub(super) critical_since: Option<Instant>,
     /// The latest note of a TTL check.
     pub(super) note: String,
     /// The last probe status that was logged.
     pub(super) logged: Option<Status>,
-    /// Whether its status came from the catalog after a restart, and no probe has confirmed it yet.
+    /// Whether the check's status came from the catalog after a restart, and no probe has confirmed that status yet.
     pub(super) is_resumed: bool,
 }
 
@@ -90,15 +91,15 @@ pub struct Local {
     pub(super) pending: Pending,
     /// The tokens of locally deregistered services, retained until the catalog has removed the services too.
     pub(super) parting_services: BTreeMap<ServiceId, String>,
-    /// Like `parting_services`, for checks.
+    /// The tokens of locally deregistered checks, retained until the catalog has removed the checks too.
     pub(super) parting_checks: BTreeMap<CheckId, String>,
-    /// Whether the catalog had this node when it was last read.
+    /// Whether this node was in the catalog at the last read of the catalog.
     pub(super) was_there: bool,
     /// Whether the local state has been compared with the catalog since startup.
     pub(super) has_compared: bool,
     /// The checks loaded at startup that have no result yet.
     pub(super) unprobed: BTreeSet<CheckId>,
-    /// Alias checks.
+    /// The IDs of the alias checks.
     pub(super) aliases: BTreeSet<CheckId>,
     /// The catalog's records of nodes that alias checks mirror.
     pub(super) mirrored: BTreeMap<NodeName, Remote>,
@@ -110,7 +111,7 @@ pub struct Local {
     pub(super) restored: BTreeMap<CheckId, TtlState>,
     /// Proxy ports from before the restart, reserved until the proxies are registered.
     pub(super) kept_ports: Vec<(ServiceId, u16)>,
-    /// The checks that have had no result since the hub changed them or their plugin.
+    /// The checks that have had no result since the hub changed their definition or their plugin.
     pub(super) awaited: BTreeSet<CheckId>,
     /// Whether the results of the last [`Input::Recheck`] have yet to reach the catalog.
     pub(super) is_rechecking: bool,
@@ -147,7 +148,7 @@ impl Local {
         }
     }
 
-    /// The current snapshot.
+    /// Returns the current snapshot of the services and checks.
     pub fn view(&self) -> &LocalView {
         &self.view
     }

@@ -13,7 +13,8 @@ use crate::origin::{Author, Effect};
 use crate::state::tables::NodeName;
 
 impl Local {
-    /// Marks a local service (the node, if `service_id` is empty) or one of its checks as changed.
+    /// Marks an alias target as changed, because the target or one of its checks changed. The target is a local
+    /// service, or the node if `service_id` is empty.
     pub(super) fn mark_alias_target_changed(&mut self, service_id: &str) {
         self.touched.insert((NodeName::new(), service_id.to_owned()));
     }
@@ -34,7 +35,7 @@ impl Local {
             let results: Vec<_> =
                 self.aliases.iter().filter_map(|id| Some((id.clone(), self.evaluate_alias(id, &touched)?))).collect();
             for (id, Outcome { status, output }) in results {
-                // Aliases of each other must not grow each other's output without bound.
+                // Checks that are aliases of each other must not grow each other's output without bound.
                 let output = text::cap_note(output, self.settings.output_bytes_max);
                 self.set_result(now, &id, Outcome { status, output });
             }

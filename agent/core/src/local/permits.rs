@@ -29,20 +29,22 @@ impl Address {
         u16::try_from(self.port).ok().filter(|port| *port > 0)
     }
 
-    /// The IP address, unless it is a loopback address or a name that may resolve to one.
+    /// Returns the host's IP address; `None` for a loopback or unspecified address, and for a name, which may resolve
+    /// to a loopback address.
     fn remote(&self) -> Option<IpAddr> {
         let address = self.host.parse::<IpAddr>().ok()?.to_canonical();
         (!address.is_loopback() && !address.is_unspecified()).then_some(address)
     }
 
-    /// Whether connections to both may reach the same socket.
+    /// Whether connections to `self` and to `other` may reach the same socket.
     fn overlaps(&self, other: &Address) -> bool {
         let is_name = |address: &Address| !address.host.is_empty() && address.host.parse::<IpAddr>().is_err();
         self.port == other.port && (is_name(self) || is_name(other) || self.remote() == other.remote())
     }
 }
 
-/// The addresses at which a connection needs no intention: the service behind a proxy, and the proxy's upstreams.
+/// The addresses of a proxy that accept connections without checking intentions: the service behind the proxy, and the
+/// proxy's upstream listeners.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct ProxyAddresses {
@@ -57,7 +59,7 @@ pub struct ProxyAddresses {
 }
 
 impl ProxyAddresses {
-    /// The addresses of a service, if it is a proxy.
+    /// Returns the addresses of a proxy service; `None` if the service is not a proxy.
     pub(super) fn of(service: &Service, origin: Origin) -> Option<ProxyAddresses> {
         let read = (service.kind == PROXY).then(|| serde_json::from_str(&service.proxy_json).unwrap_or_default())?;
         Some(ProxyAddresses { origin, ..read })
@@ -74,10 +76,10 @@ impl ProxyAddresses {
 }
 
 impl LocalView {
-    /// Authorizes a check of `service`, and returns the limits of its runs.
+    /// Authorizes a check of `service`, and returns the restrictions that apply when the check runs.
     ///
     /// # Errors
-    /// The first effect that its origin may not cause.
+    /// The check has an effect that its origin is not permitted to cause. The error is the first such effect.
     pub fn authorize_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<Permit, Denial> {
         let (policy, name) = (&self.policy, service.map_or("", |service| &service.name));
         let author = Author { origin: spec.origin, service: name };
@@ -90,7 +92,7 @@ impl LocalView {
                     [false, true] => ApiAccess::OwnToken,
                     [false, false] => ApiAccess::StatusOnly,
                 };
-                // A hub monitors the site's own services too.
+                // The hub's checks are exempt, because a hub also monitors the services that the site has defined.
                 if spec.origin != Origin::Hub {
                     let proxied = service.and_then(|service| self.proxies.get(&service.id));
                     let service = proxied.map_or(name, |target| &target.service);
@@ -104,12 +106,13 @@ impl LocalView {
             CheckKind::Script { args: _ } | CheckKind::Docker { container: _, args: _ } => {
                 policy.authorize(author, Effect::RunCommand)?;
             }
-            // These send no data of their author, and reveal only whether the address responds.
+            // These checks send no data that the definition's author chose, and reveal only whether the address
+            // responds.
             CheckKind::Tcp { address: _, use_tls: _, tls: _ }
             | CheckKind::Udp { address: _ }
             | CheckKind::Grpc { target: _, use_tls: _, tls: _ }
             | CheckKind::H2ping { address: _, use_tls: _, tls: _ }
-            // `mirror` decides whether an alias copies the output.
+            // `mirror` decides whether an alias check copies its target's output.
             | CheckKind::Alias { node: _, service: _ }
             | CheckKind::Ttl { ttl_ms: _ }
             | CheckKind::Fixed => {}
@@ -125,10 +128,10 @@ impl LocalView {
         Ok(permit)
     }
 
-    /// A registered check with the limits of its next run.
+    /// Returns the definition of a registered check, with the restrictions that apply to its next run.
     ///
     /// # Errors
-    /// The check must not run.
+    /// The policy does not permit the check to run.
     pub fn runnable(&self, LocalCheck { spec, .. }: &LocalCheck) -> Result<Arc<CheckSpec>, Denial> {
         let permit = self.authorize_check(spec, self.services.get(&spec.service_id).map(|local| &local.service))?;
         Ok(if permit == spec.permit {
@@ -141,7 +144,8 @@ impl LocalView {
     /// Authorizes the registration of a check of `service`.
     ///
     /// # Errors
-    /// As [`LocalView::authorize_check`], or every run would fail because the port of its URL is closed.
+    /// [`LocalView::authorize_check`] fails, or every run would fail because the policy closes the port in the check's
+    /// URL to this check.
     pub(super) fn authorize_new_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<(), Denial> {
         let closed = self.authorize_check(spec, service)?.closed_ports;
         self.checked_port(spec)
@@ -149,7 +153,7 @@ impl LocalView {
             .map_or(Ok(()), |port| Err(Denial::ProxiedPort(port)))
     }
 
-    /// The port of an HTTP check whose URL names this host.
+    /// Returns the port of an HTTP check whose URL points to this host.
     fn checked_port(&self, spec: &CheckSpec) -> Option<u16> {
         let CheckKind::Http { url, .. } = &spec.kind else { return None };
         let origin = url_origin(url).to_ascii_lowercase();
@@ -162,11 +166,12 @@ impl LocalView {
         (host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(is_own)).then_some(port)
     }
 
-    /// Authorizes the registration of a service, without its checks. A port belongs to the service whose proxy or HTTP
-    /// check was registered first.
+    /// Authorizes the registration of a service, without its checks. A port belongs to the first service that
+    /// registered a proxy or an HTTP check for that port.
     ///
     /// # Errors
-    /// The service is a proxy for the agent's API or for a port of another service, or it exposes a port that it may not.
+    /// The service is a proxy for the agent's API or for a port of another service, or the service exposes a port
+    /// without permission.
     pub fn authorize_service(&self, service: &Service, origin: Origin) -> Result<(), Denial> {
         let Some(proxy) = ProxyAddresses::of(service, origin).filter(|_| self.policy.runs_proxies) else {
             return Ok(());
@@ -185,7 +190,8 @@ impl LocalView {
         self.port_taken_from_check(&service.id, &proxy).map_or(Ok(()), |port| Err(Denial::CheckedPort(port)))
     }
 
-    /// A port that this proxy would close to a registered check. Only the operator's proxies may do that.
+    /// Returns a port that a registered check uses and could no longer connect to once this proxy is registered. Only
+    /// the operator's proxies may take a port from a check.
     fn port_taken_from_check(&self, id: &str, proxy: &ProxyAddresses) -> Option<u16> {
         let author = Author { origin: proxy.origin, service: &proxy.service };
         let mut after = self.clone();
@@ -209,7 +215,7 @@ impl LocalView {
     /// Authorizes a registered proxy to forward to its local address.
     ///
     /// # Errors
-    /// The address is that of the agent's API, or belongs to a proxy that the operator has defined.
+    /// The address is the address of the agent's API, or belongs to a proxy that the operator has defined.
     pub fn authorize_target(&self, id: &str) -> Result<(), Denial> {
         self.proxies.get(id).map_or(Ok(()), |proxy| self.authorize_proxy(id, proxy, false))
     }
@@ -229,10 +235,10 @@ impl LocalView {
         }
     }
 
-    /// Whether a port of this host is closed to a gateway or tunnel for `service`. Those take their addresses from the
-    /// catalog, which does not record its authors.
+    /// Whether a gateway or tunnel for `service` is forbidden to connect to a port of this host. Gateways and tunnels
+    /// take their addresses from the catalog, which does not store the author of a record.
     pub fn is_closed_to_catalog(&self, service: &str, port: u16) -> bool {
-        // Like a container, a catalog record is never trusted for its origin.
+        // A catalog record gets the same origin as a container, because neither is trusted on the basis of its origin.
         let author = Author { origin: Origin::Container, service };
         self.api_ports(author).chain(self.proxied_ports(author)).any(|closed| closed == port)
     }
@@ -245,7 +251,7 @@ impl LocalView {
             .filter(move |port| !self.policy.allows(author, Effect::ConnectToApi(*port)))
     }
 
-    /// The loopback ports of the proxies of other services, as far as they are closed to `author`.
+    /// Returns the loopback ports that the proxies of other services use and that `author` is forbidden to connect to.
     fn proxied_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
         let local_port = |address: &Address| address.port().filter(|_| address.remote().is_none());
         let is_own = move |proxy: &ProxyAddresses| proxy.service.eq_ignore_ascii_case(author.service);

@@ -1,4 +1,5 @@
-//! Gives a stored registration the origin that its token has now, because 0.7 stored no origin.
+//! Updates the origin of stored registrations from their token's current permissions, because version 0.7 stored no
+//! origin.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use crate::origin::Origin;
 
 impl Local {
-    /// Makes an administrator the author of the stored registrations that have this token.
+    /// Sets the origin of the stored registrations that were made with this token to `Origin::Administrator`.
     pub(super) fn promote(&mut self, now: Instant, token: &str) {
         let (view, origin) = (self.view.clone(), Origin::Administrator);
         for LocalService { service, token, .. } in view.services_of_tokens().filter(|local| local.token == token) {
@@ -24,7 +25,7 @@ impl Local {
 }
 
 impl LocalView {
-    /// The tokens of the API callers that are not known to be administrators.
+    /// Returns the tokens of the API registrations whose callers are not known to be administrators.
     pub fn unprivileged_tokens(&self) -> BTreeSet<&str> {
         let tokens = self.services_of_tokens().map(|local| local.token.as_str());
         tokens
@@ -45,7 +46,8 @@ impl LocalView {
         specs.filter(|spec| spec.origin == Origin::Token && !self.is_external(&spec.service_id))
     }
 
-    /// The token of an external source says nothing about the author of its services.
+    /// Whether a service comes from a container or a discoverer. The token of such a source says nothing about the
+    /// author of the service's definition.
     fn is_external(&self, id: &str) -> bool {
         let sources = [ExternalSource::CONTAINERS, ExternalSource::DISCOVERERS];
         self.services.get(id).is_some_and(|local| sources.iter().any(|source| source.owner(&local.service).is_some()))

@@ -1,7 +1,7 @@
 //! Registers and deregisters services and checks, including maintenance mode and configuration reloads.
 //!
-//! As in Consul, a re-registered check keeps its status and output. Registrations through the API are persisted; those
-//! from configuration files are not.
+//! As in Consul, a re-registered check keeps its status and output. Registrations through the API are persisted;
+//! definitions from configuration files are not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,7 +47,8 @@ impl Local {
         self.redefine_hub(now);
         for mut spec in persisted.checks {
             let id = spec.id.clone();
-            // A service that was healthy before the restart may no longer be, so reset the status.
+            // A service that was healthy before the restart may no longer be healthy, so ignore the check's initial
+            // status.
             spec.initial_status = None;
             let service_is_gone = !spec.service_id.is_empty() && !self.view.services.contains_key(&spec.service_id);
             if self.view.checks.get(&id).is_some_and(|check| check.source != Source::Hub) || service_is_gone {
@@ -67,7 +68,8 @@ impl Local {
         result
     }
 
-    /// A proxy that is no longer permitted stays registered. [`super::LocalView::authorize_target`] decides whether it runs.
+    /// Registers a persisted service. A proxy that is no longer permitted stays registered, and
+    /// [`super::LocalView::authorize_target`] decides whether the proxy runs.
     fn restore_service(&mut self, now: Instant, spec: ServiceSpec) -> Result<(), Refusal> {
         match self.add_service(now, spec.clone(), Source::Api, false) {
             Err(Refusal::NotPermitted(_)) => self.put_service(spec, Source::Api),
@@ -76,7 +78,8 @@ impl Local {
         Ok(())
     }
 
-    /// A check that is no longer permitted stays registered and fails. Without it, its service would pass unchecked.
+    /// Registers a persisted check. A check that is no longer permitted stays registered and fails, because its service
+    /// would otherwise pass without being checked.
     fn restore_check(&mut self, now: Instant, spec: CheckSpec) -> Result<(), Refusal> {
         match self.add_check(now, spec.clone(), Source::Api) {
             Err(Refusal::NotPermitted(_)) => self.put_check(now, spec, Source::Api),
@@ -110,7 +113,7 @@ impl Local {
         self.define(now, definitions)
     }
 
-    /// Sets the node metadata, and marks the node for syncing if it changed.
+    /// Sets the node metadata, and marks the node for syncing if the metadata changed.
     pub(super) fn set_node_meta(&mut self, meta: BTreeMap<String, String>) {
         if self.settings.node.meta != meta {
             self.settings.node.meta = meta;
@@ -195,7 +198,8 @@ impl Local {
             Denial::Command => Refusal::ScriptsDisabled(source),
             denial => Refusal::NotPermitted(denial),
         })?;
-        // The hub's check may need a plugin version that is not active yet. Each run validates the config.
+        // A check from the hub is exempt, because it may need a plugin version that is not active yet. Each run
+        // validates the config.
         if let (CheckKind::Plugin { plugin, config }, Source::Api | Source::Config) = (&spec.kind, source) {
             self.validate_plugin_config(plugin, config)?;
         }
@@ -322,7 +326,8 @@ impl Local {
         }
     }
 
-    /// Schedules a check's probes or TTL timer, or registers it as an alias. An unchanged check keeps its schedule.
+    /// Schedules a check's probes or TTL timer, or registers the check as an alias. An unchanged check keeps its
+    /// schedule.
     fn arm(&mut self, now: Instant, spec: &CheckSpec, starts_over: bool) {
         if starts_over {
             self.disarm(&spec.id);
@@ -356,7 +361,8 @@ impl Local {
         self.watch_nodes();
     }
 
-    /// Moves the next run of a probed check to a random time within `spread`, or within its interval if that is less.
+    /// Moves the next run of a probed check to a random time within `spread`, or within the check's interval if the
+    /// interval is shorter.
     pub(super) fn probe_within(&mut self, now: Instant, spec: &CheckSpec, spread: Duration) {
         let interval = Duration::from_millis(spec.interval_ms);
         let stagger = self.random_duration(interval.min(spread));
@@ -443,7 +449,7 @@ impl Local {
         self.maintenance(now, enable, spec)
     }
 
-    /// Enables or disables maintenance mode. Enabling it again keeps the original reason.
+    /// Enables or disables maintenance mode. If maintenance mode is already enabled, the original reason is kept.
     fn maintenance(&mut self, now: Instant, enable: bool, spec: CheckSpec) -> Result<(), Refusal> {
         if enable == self.view.checks.contains_key(&spec.id) {
             return Ok(());

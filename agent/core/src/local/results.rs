@@ -50,7 +50,8 @@ impl Local {
         let status = track.streak.record(&local.spec, outcome.status);
         let failed_at_once = std::mem::take(&mut track.is_resumed) && outcome.status == Status::Critical;
         if let Some(status) = if failed_at_once { Some(Status::Critical) } else { status } {
-            // A new check is already critical, so the cause of its first failure would be an output-only change.
+            // Sync the output of a first failure immediately. A new check is already critical, so the failure's cause
+            // would otherwise be deferred as an output-only change.
             if track.logged.is_none()
                 && status != Status::Passing
                 && !self.settings.discard_check_output
@@ -120,7 +121,7 @@ impl Local {
         }
     }
 
-    /// Defers an output-only change by 0.5 to 1.5 times the update interval.
+    /// Defers the sync of an output-only change by 0.5 to 1.5 times `check_update_interval`.
     fn defer(&mut self, now: Instant, id: &str) {
         let alarm = Alarm::Flush(id.to_owned());
         if self.timers.is_set(&alarm) || self.pending.checks.contains(id) {
@@ -131,7 +132,8 @@ impl Local {
         self.timers.set(alarm, now + wait);
     }
 
-    /// Deregisters services with a check that has been critical for longer than its limit.
+    /// Deregisters services with a check that has been critical for longer than the check's
+    /// `deregister_critical_service_after`.
     pub(super) fn reap(&mut self, now: Instant) {
         let mut overdue: Vec<(CheckId, String)> = Vec::new();
         let mut is_waiting = false;

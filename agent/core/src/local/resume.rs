@@ -19,13 +19,14 @@ use crate::Instant;
 use crate::health::spec::Outcome;
 use crate::state::tables::Status;
 
-/// The first probes are spread over at least this time.
+/// The minimum period over which the first probes after a start are spread.
 const SPREAD_MIN: Duration = Duration::from_secs(2);
 
-/// The spread per check, so that the first probes of many checks do not overload the host and time out.
+/// The time that each check adds to the spread of first probes, so that many checks do not overload the host and time
+/// out.
 const SPREAD_PER_CHECK: Duration = Duration::from_millis(10);
 
-/// The longest time that an agent counts as starting. Its servers may be unreachable.
+/// The longest time for which an agent counts as starting. The limit is needed because the servers may be unreachable.
 const STARTUP_MAX: Duration = Duration::from_secs(10);
 
 impl Local {
@@ -46,7 +47,8 @@ impl Local {
         self.changed();
     }
 
-    /// Applies the statuses in the catalog to the checks that have no result yet. For the first comparison only.
+    /// Applies the statuses in the catalog to the checks that have no result yet. Call this only for the first
+    /// comparison with the catalog.
     pub(super) fn resume(&mut self, now: Instant, remote: &Remote, drift: &Drift) {
         let resumed = self.view.checks.iter().filter_map(|(id, local)| {
             let (known, check) = (remote.checks.get(id)?, &local.check);
@@ -64,7 +66,7 @@ impl Local {
         }
     }
 
-    /// Ends the startup once the catalog has a status of each check that is not just the default.
+    /// Ends the startup phase once the catalog has an actual status for each check, instead of the default status.
     pub(super) fn settle_startup(&mut self) {
         let is_synced = self.has_compared && self.unprobed.is_empty() && self.pending.is_empty();
         if self.view.is_starting && (is_synced || !self.timers.is_set(&Alarm::Startup)) {
@@ -74,7 +76,7 @@ impl Local {
         }
     }
 
-    /// Whether a probed check is critical only because that is the default.
+    /// Whether a probed check is critical only because critical is the default status.
     fn has_default_status(&self, local: &LocalCheck) -> bool {
         local.spec.kind.is_probed()
             && local.spec.initial_status.is_none()

@@ -1,4 +1,4 @@
-//! Finishes each step: starts due checks, updates aliases and syncs pending changes.
+//! The work that ends each step of the local state machine: starting due checks, updating aliases and syncing changes.
 
 use std::sync::Arc;
 
@@ -228,7 +228,7 @@ impl Local {
         }
     }
 
-    /// Marks a record as synced, unless it has changed again in the meantime.
+    /// Marks a record as synced, unless the record changed again while the write was in flight.
     fn mark_synced(&mut self, covered: SyncedRecords) {
         match covered {
             SyncedRecords::Node(sent) => {

@@ -1,4 +1,5 @@
-//! Sidecar proxies in service definitions. Each is a separate service that is deregistered with its parent.
+//! Sidecar proxies in service definitions. Each proxy is a separate service that is deregistered with its parent
+//! service.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,7 @@ struct Proxy {
 }
 
 impl Local {
-    /// Assigns a port to a proxy that has none: its previous port, or else the first free one.
+    /// Assigns a port to a proxy that has no port: the proxy's previous port, or else the first free port.
     pub(super) fn assign_sidecar_port(&self, spec: &mut ServiceSpec) -> Result<(), Refusal> {
         let service = &mut spec.service;
         if service.kind != PROXY || service.port != 0 {

@@ -28,7 +28,7 @@ struct World {
     local: Local,
     now: Instant,
     catalog: State,
-    /// While false, the catalog can neither be read nor written.
+    /// Whether the catalog can be read and written.
     is_reachable: bool,
     writes: Vec<Command>,
     runs: Vec<(String, RunId)>,

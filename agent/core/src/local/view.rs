@@ -13,20 +13,20 @@ use crate::health::spec::CheckSpec;
 use crate::origin::{Origin, Policy};
 use crate::state::tables::{Check, CheckId, Service, ServiceId};
 
-/// Where a definition is stored, which decides what replaces and removes it.
+/// Where a definition is stored. This determines which operations replace and remove the definition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     /// The HTTP API. The definition is persisted in the data directory and survives a restart.
     Api,
     /// A configuration file, which is read at every start and reload.
     Config,
-    /// The desired state from a hub. Definitions of the other sources take precedence.
+    /// The desired state from a hub. Definitions from the API or a configuration file take precedence.
     Hub,
 }
 
 impl Source {
-    /// Returns the origin of a definition from this source. Only API registrations can have different origins, given by
-    /// `named`.
+    /// Returns the origin of a definition from this source. The origin of an API registration is `named`; every other
+    /// source has one fixed origin.
     pub(super) fn origin(self, named: Origin) -> Origin {
         match self {
             Source::Api => named,
@@ -49,7 +49,7 @@ pub struct LocalService {
     pub origin: Origin,
 }
 
-/// Omits the token.
+/// Formats the service without its token.
 impl fmt::Debug for LocalService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} from {:?}", self.service, self.origin)

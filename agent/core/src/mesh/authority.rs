@@ -1,7 +1,7 @@
 //! The stored state of the mesh CA, and the SPIFFE IDs in its certificates.
 //!
-//! The mesh CA is separate from the agent CA, so a service can never authenticate as an agent, and either root can be
-//! replaced alone.
+//! The mesh CA is separate from the agent CA, so a service can never authenticate as an agent, and the root of one CA
+//! can be replaced without the other.
 
 use agent_compat::duration;
 use agent_compat::go::unescape_path;
@@ -13,7 +13,7 @@ use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-/// The document ID.
+/// The ID of the document that stores the mesh CA.
 pub const ID: &str = "current";
 
 /// The default lifetime of a leaf certificate.
@@ -23,7 +23,8 @@ const LEAF_TTL_MS: u64 = 72 * 3600 * 1000;
 const LEAF_TTL_MS_MIN: u64 = 3600 * 1000;
 const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 
-/// The margin by which a root is renewed before its expiry would start to shorten leaf certificates.
+/// The safety margin for root renewal: how long before the root's expiry would start to shorten the lifetime of new
+/// leaf certificates.
 const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// A root certificate. A replaced root stays trusted until its leaf certificates have expired.
@@ -44,7 +45,7 @@ pub struct Root {
     pub from_ms: UnixMs,
     /// The expiry.
     pub until_ms: UnixMs,
-    /// The end of trust in a replaced root; zero for the active root.
+    /// The time until which a replaced root is trusted; zero for the active root.
     #[serde(default)]
     pub trusted_until_ms: UnixMs,
 }
@@ -89,7 +90,7 @@ impl MeshCaRecord {
         self.roots.first()
     }
 
-    /// The first group of the cluster ID, which appears in common names.
+    /// Returns the cluster ID up to its first dash. This prefix appears in the common names of certificates.
     pub(super) fn short_id(&self) -> &str {
         self.trust_domain.split('-').next().unwrap_or_default()
     }
@@ -105,7 +106,7 @@ impl MeshCaRecord {
         leaf_ttl_ms(&self.config).unwrap_or(LEAF_TTL_MS)
     }
 
-    /// Whether the active root has expired or is about to.
+    /// Whether the active root has expired or will expire soon.
     #[must_use]
     pub fn root_needs_renewal(&self, now_ms: UnixMs) -> bool {
         let half_life_ms = root_ttl_ms(&self.config).unwrap_or(ROOT_TTL_MS) / 2;
@@ -113,8 +114,8 @@ impl MeshCaRecord {
         self.active().is_some_and(|root| root.until_ms.saturating_sub(now_ms) <= window_ms)
     }
 
-    /// Activates a root. The previous root stays trusted for one leaf lifetime, so call this before changing
-    /// `LeafCertTTL`.
+    /// Activates a root. The previous root stays trusted for one leaf certificate lifetime, so call this method before
+    /// changing `LeafCertTTL`.
     pub fn activate(&mut self, root: Root, now_ms: UnixMs) {
         let trusted_until_ms = now_ms.saturating_add(self.leaf_ttl_ms());
         self.roots.retain(|root| root.trusted_until_ms == 0 || now_ms < root.trusted_until_ms);
@@ -146,7 +147,7 @@ pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
     }
 }
 
-/// The check-and-set operation that stores the CA.
+/// Returns the check-and-set operation that stores the CA.
 ///
 /// # Panics
 /// Never: the content serializes to a JSON object.
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_needs_renewal_before_it_shortens_leaves_but_not_when_new() {
+    fn a_root_needs_renewal_before_it_limits_leaf_lifetimes_but_not_when_new() {
         let (mut authority, day) = (MeshCaRecord::default(), 24 * 3_600_000);
         authority.activate(root(1), 0);
         assert_eq!([34, 33, 0].map(|days| authority.root_needs_renewal(ROOT_TTL_MS - days * day)), [false, true, true]);

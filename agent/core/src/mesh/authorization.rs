@@ -14,7 +14,7 @@ pub struct Connection<'a> {
     pub target: &'a str,
     /// The identity in the client certificate.
     pub client: &'a SpiffeId,
-    /// The peer whose roots verified the certificate; empty for none.
+    /// The peer whose roots verified the certificate; empty if no peer's roots did.
     pub peer: &'a str,
 }
 
@@ -76,7 +76,8 @@ mod tests {
     use crate::state::document::Content;
     use crate::state::{Command, Proposal, apply};
 
-    /// `db` is exported to the peer `east`, and an intention allows the local `web` to reach it.
+    /// Whether a connection to `target` is allowed in a state where `db` is exported to the peer `east`, and an
+    /// intention allows the local `web` to reach `db`.
     fn allows(policy: ConnectionPolicy, trust_domain: &str, peer: &str, target: &str) -> bool {
         let east = Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() };
         let exports = json!({"Kind": "exported-services", "Services": {"Name": "db", "Consumers": {"Peer": "east"}}});
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_needs_a_current_peering_and_an_export() {
+    fn a_peer_can_connect_only_with_a_current_peering_and_to_an_exported_service() {
         let open = ConnectionPolicy::default();
         assert!(allows(open, "east.consul", "east", "db"));
         assert!(!allows(open, "east.consul", "east", "log"));

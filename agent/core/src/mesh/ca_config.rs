@@ -8,7 +8,7 @@ use super::authority::leaf_ttl_ms;
 /// The lifetime of a generated root, unless `RootCertTTL` is set.
 pub const ROOT_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
-/// The settings by their API names. Files write them with underscores.
+/// The API names of the CA settings. Configuration files spell the names with underscores.
 const NAMES: [&str; 12] = [
     "ClusterID",
     "CSRMaxConcurrent",
@@ -24,7 +24,7 @@ const NAMES: [&str; 12] = [
     "SkipValidate",
 ];
 
-/// The API name of a setting in any spelling; `None` for an unknown setting.
+/// Returns the API name of a setting that is written in any spelling; `None` for an unknown setting.
 #[must_use]
 pub fn canonical_name(written: &str) -> Option<&'static str> {
     let plain = written.replace('_', "");
@@ -34,7 +34,7 @@ pub fn canonical_name(written: &str) -> Option<&'static str> {
 /// Rejects settings that the CA could not honor.
 ///
 /// # Errors
-/// Names the setting and the remedy.
+/// A setting is invalid or unsupported. The message names the setting and the remedy.
 pub fn check(config: &Map<String, Value>) -> Result<(), String> {
     leaf_ttl_ms(config)?;
     root_ttl_ms(config)?;

@@ -1,4 +1,4 @@
-//! Compiles a service's discovery chain from its config entries and those that they refer to.
+//! Compiles a service's discovery chain from the service's config entries and the entries that they refer to.
 //!
 //! A router leads to splitters, a splitter to resolvers, and a resolver to a target: the instances of a service in one
 //! datacenter or peer. Nodes and targets have Consul's names and format.
@@ -127,7 +127,8 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
 }
 
 impl State {
-    /// Compiles a chain from the stored config entries. Topic: the `ConfigEntry` collection.
+    /// Compiles a chain from the stored config entries. A blocking query watches the topic of the `ConfigEntry`
+    /// collection.
     pub fn discovery_chain(&self, question: &ChainRequest<'_>) -> QueryResult<Result<Chain, String>> {
         let value = compile(&|kind, name| Entry::find(self, kind, name), question);
         QueryResult { index: self.documents_changed(Collection::ConfigEntry).max(1), value }
@@ -304,7 +305,7 @@ impl Compiler<'_> {
         Ok(self.add(Node::Resolver { name: id, resolver, load_balancer: load_balancer.unwrap_or_default() }))
     }
 
-    /// The targets to try when a target has no instance.
+    /// Returns the failover targets, which are tried when `target` has no instance.
     fn failover(&mut self, target: &TargetKey, resolver: &Entry) -> Result<Vec<String>, String> {
         let failover = resolver.members.get("Failover");
         let Some(to) = failover.and_then(|failover| failover.get(&target.subset).or_else(|| failover.get("*"))) else {
@@ -374,7 +375,7 @@ impl Compiler<'_> {
         Ok(id)
     }
 
-    /// Returns the mesh gateway setting for a target. Only targets in a remote datacenter have one.
+    /// Returns the mesh gateway setting for a target. The setting is empty unless the target is in a remote datacenter.
     fn gateway(&mut self, target: &TargetKey, defaults: Option<&Entry>) -> MeshGateway {
         if target.datacenter == self.question.here || !target.peer.is_empty() {
             return MeshGateway::default();
@@ -395,12 +396,13 @@ impl Compiler<'_> {
     }
 }
 
-/// The header changes of a split, combined with those of the split that leads to it.
+/// Combines the header changes of a nested split (`inner`) with the changes of the split that leads to it (`outer`).
 fn split_headers(inner: &Value, outer: &Value) -> Value {
     let combined = ["RequestHeaders", "ResponseHeaders"].into_iter().filter_map(|field| {
         let changes = match (HeaderChanges::read(&inner[field]), HeaderChanges::read(&outer[field])) {
             (Ok(inner), Ok(outer)) => inner.within(&outer).view(),
-            // An earlier version stored an invalid block. It stays in the chain, so that proxies reject the requests.
+            // An earlier version stored an invalid header block. The block stays in the chain, so that proxies reject
+            // the requests.
             (Err(_), _) => inner[field].clone(),
             (_, Err(_)) => outer[field].clone(),
         };
@@ -424,7 +426,7 @@ pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter
     };
     let services = after.iter().chain(&before).filter(|((kind, _), _)| *kind != "proxy-defaults");
     let services: std::collections::BTreeSet<&str> = services.map(|(_, entry)| entry.name.as_str()).collect();
-    // Check the changed service first, so that the error names it if its own chain is broken.
+    // Check the changed service first, so that the error names that service if its own chain is broken.
     for service in [changed].into_iter().filter(|changed| services.contains(changed)).chain(services.iter().copied()) {
         if let Err(why) = holds(&after, service)
             && holds(&before, service).is_ok()

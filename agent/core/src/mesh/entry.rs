@@ -14,7 +14,7 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 /// The entry name for singleton kinds.
 const GLOBAL: &str = "global";
 
-/// The fields that every kind accepts in addition to its own. The indexes are ignored on input.
+/// The fields that every kind accepts in addition to its own fields. The two indexes are ignored on input.
 const COMMON: [&str; 6] = ["Kind", "Name", "Namespace", "Partition", "CreateIndex", "ModifyIndex"];
 
 /// A config entry.
@@ -107,7 +107,7 @@ impl Entry {
             }
         }
         let (_, members) = KINDS.iter().find(|(known, _)| *known == kind).expect("the kind was already validated");
-        // Only newer kinds have `Meta`, but it is accepted for all.
+        // Only newer kinds have `Meta`, but it is accepted for all kinds.
         let meta = own.iter().find(|(name, _)| name.eq_ignore_ascii_case("meta")).map(|(name, _)| name.clone());
         let meta = meta.and_then(|name| own.remove(&name)).filter(|meta| !meta.is_null());
         let mut members = shape::read(&own.into(), members)?;
@@ -128,7 +128,7 @@ impl Entry {
         Some(Entry { members, source, create_index, modify_index, ..Entry::new(self::kind(kind).ok()?, &name) })
     }
 
-    /// The document ID, which is case-insensitive.
+    /// Returns the ID of the document that stores an entry. The entry's name is case-insensitive.
     #[must_use]
     pub fn id(kind: &str, name: &str) -> String {
         // Consul's clients address the `mesh` entry as `mesh/mesh`.

@@ -1,7 +1,8 @@
 //! Everything that a proxy needs to authorize the callers of one service without a server.
 //!
 //! [`InboundRules`] makes the same decisions as [`ConnectionPolicy::authorize`], from an [`InboundPolicy`] instead of
-//! the whole state. The policy carries config entries as they are stored, so a proxy applies its own version's rules.
+//! the whole state. The policy contains config entries as they are stored, so a proxy interprets them by the rules of
+//! the proxy's own version.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,33 +27,33 @@ use crate::watch::Topic;
 const COLLECTIONS: [Collection; 4] =
     [Collection::ConfigEntry, Collection::Authority, Collection::MeshAuthority, Collection::Site];
 
-/// The part of the state that decides about the callers of one service. The default denies every caller.
+/// The part of the state that is needed to authorize the callers of one service. The default value denies every caller.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct InboundPolicy {
-    /// The decision for a caller that matches no intention.
+    /// Whether a caller that matches no intention is allowed.
     pub default_allow: bool,
-    /// The reason for that decision.
+    /// The reason to report for the `default_allow` decision.
     pub default_reason: String,
     /// Whether `peering.enabled` is false.
     pub peering_disabled: bool,
     /// The peers, by trust domain in lowercase.
     pub peers: BTreeMap<String, PeerAccess>,
-    /// The sites that no site policy grants access to the service.
+    /// The sites whose access to the service is not granted by any site policy.
     pub forbidden_sites: BTreeSet<String>,
-    /// The number of all sites.
+    /// The total number of sites.
     pub site_count: u32,
     /// The config entries that the intentions of the service depend on.
     pub entries: Vec<PolicyEntry>,
 }
 
-/// A peer as one service sees it.
+/// A peer, and whether the service is exported to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PeerAccess {
     /// The name of the peer.
     pub name: String,
-    /// Whether the service is exported to it.
+    /// Whether the service is exported to the peer.
     pub exported: bool,
 }
 
@@ -76,7 +77,7 @@ impl InboundPolicy {
             entries.borrow_mut().insert(Entry::id(kind, name), copy);
             Some(entry)
         };
-        // Reading the intentions records the entries that they need.
+        // Compile the intentions only so that `find` records the entries that they need.
         let _ = ServiceIntentions::read(&find, service);
         let peers = state.peers().into_iter().filter_map(|peer| {
             let trust_domain = peer.content.known.trust_domain.to_ascii_lowercase();
@@ -101,7 +102,7 @@ impl InboundPolicy {
         COLLECTIONS.iter().map(|collection| state.documents_changed(*collection)).max().unwrap_or(0).max(1)
     }
 
-    /// The topics that signal such a change.
+    /// Returns the topics that signal a change that may affect a policy.
     #[must_use]
     pub fn topics() -> Vec<Topic> {
         COLLECTIONS.into_iter().map(Topic::documents).collect()
@@ -110,7 +111,7 @@ impl InboundPolicy {
 
 /// A compiled [`InboundPolicy`].
 pub struct InboundRules {
-    /// The key sets that the proxy must fetch.
+    /// The remote JWT key sets that the proxy must fetch.
     pub remote_jwks: Arc<[RemoteJwks]>,
     service: String,
     default: Decision,
@@ -140,7 +141,8 @@ impl InboundRules {
         }
     }
 
-    /// The access of a caller. `verified_peer` is the peer whose roots verified its certificate, or empty.
+    /// Authorizes a caller's connection. `verified_peer` is the peer whose roots verified the caller's certificate, or
+    /// empty.
     #[must_use]
     pub fn access(&self, client: &SpiffeId, verified_peer: &str) -> Access {
         let (service, datacenter) = (&self.service, &client.datacenter);
@@ -173,7 +175,7 @@ mod tests {
     use crate::state::{Command, Proposal, apply};
 
     #[test]
-    fn a_proxy_decides_as_the_servers_do() {
+    fn a_proxy_makes_the_same_authorization_decisions_as_the_servers() {
         let east = Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() };
         let sources = json!([{"Name": "web", "Action": "allow"}, {"Name": "api", "Peer": "east", "Action": "allow"}]);
         let entries = [

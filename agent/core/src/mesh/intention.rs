@@ -1,7 +1,7 @@
 //! Intentions: the rules that allow or deny connections between services.
 //!
-//! Each intention is stored as one source in the `service-intentions` entry of its destination. The most specific one
-//! applies: an exact destination wins over a wildcard, then an exact source over a wildcard.
+//! Each intention is stored as one source in the `service-intentions` entry of its destination. The most specific
+//! intention applies: an exact destination wins over a wildcard, then an exact source over a wildcard.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub const ALL: &str = "*";
 /// An intention.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Intention {
-    /// A UUID.
+    /// The intention's ID, a UUID.
     pub id: String,
     /// The client service.
     pub source: Namespaced,
@@ -34,7 +34,7 @@ pub struct Intention {
     pub peer: String,
     /// The destination service.
     pub destination: Namespaced,
-    /// `allow` or `deny`; empty if the action depends on the request.
+    /// The action: `allow` or `deny`; empty if the action depends on the request.
     pub action: String,
     /// The name of a field whose condition cannot be evaluated from the connection alone.
     pub condition: Option<&'static str>,
@@ -126,7 +126,7 @@ impl Intention {
     /// Validates the intention.
     ///
     /// # Errors
-    /// Lists every problem found.
+    /// The intention is invalid. The message lists every problem found.
     pub fn check(&self) -> Result<(), String> {
         let mut wrong = Vec::new();
         for (side, Namespaced { namespace, name }) in [("Source", &self.source), ("Destination", &self.destination)] {
@@ -206,7 +206,8 @@ impl Intention {
         all
     }
 
-    /// The operations that store the intention and replace `before`, which may have another source or destination.
+    /// Returns the operations that store the intention and replace `before`, which may have another source or
+    /// destination.
     ///
     /// # Errors
     /// Another intention has the same source and destination.
@@ -288,8 +289,9 @@ pub(super) fn entry_names(destination: &Namespaced) -> [String; 3] {
     [destination.entry(), Namespaced::new(&destination.namespace, ALL).entry(), Namespaced::new(ALL, ALL).entry()]
 }
 
-/// Authorizes a connection for a caller that does not authorize its requests: a native application, or a proxy of
-/// version 0.6. An intention with HTTP conditions therefore denies. `otherwise` applies if no intention matches.
+/// Authorizes a connection for a caller that cannot authorize individual HTTP requests: a native application, or a
+/// proxy of version 0.6. An intention with HTTP conditions therefore denies the connection. `otherwise` applies if no
+/// intention matches.
 #[must_use]
 pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Namespaced, otherwise: bool) -> Decision {
     let find = |kind: &str, name: &str| Entry::find(state, kind, name);
@@ -301,7 +303,7 @@ pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Name
         return Decision { allowed: false, reason };
     }
     for entry in entry_names(destination).iter().filter_map(|name| find(KIND, name)) {
-        // The requirement protects the destination, including from sources that the entry does not list.
+        // A JWT requirement of the entry applies to every source, including sources that the entry does not list.
         if unsupported::requires_jwt(&entry) {
             return denied("JWT", &Entry::id(KIND, &entry.name));
         }
@@ -314,9 +316,9 @@ pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Name
     Decision { allowed: otherwise, reason: String::new() }
 }
 
-/// The matching intention of an entry with the highest precedence. A deny wins a tie.
+/// Returns the entry's matching intention with the highest precedence. At equal precedence, a deny wins.
 fn best_match(entry: &Entry, source: &Namespaced, peer: &str) -> Option<Intention> {
-    // The members of a sameness group are unknown, so any peer may be one.
+    // The members of a sameness group are unknown, so any peer may be a member.
     let matches_peer = |one: &&Value| is_same(text_in(one, "Peer"), peer) || !text_in(one, "SamenessGroup").is_empty();
     let candidates = entry.list_of("Sources").iter().filter(matches_peer).map(|one| Intention::of(entry, one));
     candidates.filter(|one| one.source.covers(source)).max_by_key(|one| (one.precedence(), one.action != "allow"))
@@ -325,7 +327,7 @@ fn best_match(entry: &Entry, source: &Namespaced, peer: &str) -> Option<Intentio
 /// Validates and normalizes a `service-intentions` entry.
 ///
 /// # Errors
-/// Describes the first invalid source, or the lack of any.
+/// A source is invalid, or the entry has no sources. The message describes the first problem.
 pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
     let sources = entry.list_of("Sources");
     if sources.is_empty() {
@@ -502,7 +504,7 @@ mod tests {
         assert!(written("maybe").expect_err("no action").contains("Sources[1]: 1 error occurred"));
     }
 
-    /// A state with an entry that was stored without validation, as by an earlier version.
+    /// Returns a state with an entry that was stored without validation, as an earlier version stored it.
     fn stored(entry: &Value) -> State {
         let mut state = State::default();
         write(&mut state, vec![Entry::read(entry).expect("a well-formed entry").put(None)]);
@@ -510,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_intention_with_an_unsupported_condition_denies() {
+    fn a_stored_intention_with_an_unsupported_condition_denies_the_connection() {
         for (field, value, allowed) in [
             ("Partition", json!("team"), false),
             ("Partition", json!("default"), true),
@@ -526,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_restrictions_deny_every_source_they_could_apply_to() {
+    fn stored_unenforceable_restrictions_deny_every_source_they_could_apply_to() {
         let allow = json!({"Name": "web", "Action": "allow"});
         for entry in [
             json!({"Kind": KIND, "Name": "db", "jwt": [{"providers": [{"name": "idp"}]}], "Sources": allow}),
@@ -542,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deny_wins_over_another_spelling_of_its_source() {
+    fn a_deny_wins_over_an_allow_for_another_spelling_of_the_same_source() {
         let sources =
             json!([{"Name": "web", "Action": "deny"}, {"Name": "Web", "Namespace": "default", "Action": "allow"}]);
         let state = stored(&json!({"Kind": KIND, "Name": "db", "Sources": sources}));

@@ -39,14 +39,15 @@ pub struct RemoteJwks {
     pub cache: Duration,
     /// The time limit of one fetch.
     pub timeout: Duration,
-    /// The trusted CAs as PEM; empty for those of the system.
+    /// The trusted CAs as PEM; empty to trust the system's CAs.
     pub ca_pem: String,
 }
 
 enum Keys {
     Inline(Arc<KeySet>),
     Remote(RemoteJwks),
-    /// The field that names a source which proxies cannot read. No token is valid.
+    /// A key source that proxies cannot read, with the name of the field that configures it. Every token is then
+    /// rejected.
     Unsupported(&'static str),
 }
 
@@ -73,7 +74,7 @@ pub(super) struct VerifiedToken {
     pub claims: Value,
     /// The payload in base64url.
     pub payload: String,
-    /// The header that carried the token, unless the service is to receive that header.
+    /// The header that carried the token and must be removed; `None` if no header is to be removed from the request.
     pub consumed_header: Option<String>,
 }
 
@@ -105,12 +106,13 @@ impl Provider {
         if let Keys::Remote(remote) = &self.keys { Some(remote) } else { None }
     }
 
-    /// The field because of which no token is valid.
+    /// Returns the name of the unsupported field that causes every token to be rejected, if any.
     pub fn unsupported(&self) -> Option<&'static str> {
         if let Keys::Unsupported(field) = self.keys { Some(field) } else { None }
     }
 
-    /// Verifies the token in the first location that has one. An error never contains the token.
+    /// Verifies the request's token, taken from the first configured location that has a token. An error never contains
+    /// the token.
     pub fn verify(
         &self,
         request: &dyn RequestHead,
@@ -119,7 +121,7 @@ impl Provider {
     ) -> Result<VerifiedToken, String> {
         let mut found = self.locations.iter().filter_map(|location| Some((location, location.token(request)?)));
         let (location, token) = found.next().ok_or("the request has no JWT")?;
-        // The service could read the unverified one.
+        // Reject a second, different token, because the service could read that token although it was not verified.
         if found.any(|(_, other)| other != token) {
             return Err("the request has several different JWTs".to_owned());
         }
@@ -166,7 +168,7 @@ impl Provider {
     }
 }
 
-/// Whether a claim is this string, or a list that contains it.
+/// Whether a claim is the string `wanted`, or a list that contains that string.
 pub(super) fn includes(claim: &Value, wanted: &str) -> bool {
     claim == wanted || items(Some(claim)).iter().any(|item| item == wanted)
 }
@@ -197,7 +199,8 @@ impl Location {
         }
     }
 
-    /// The token. Repeated values are joined by commas, which makes the token invalid.
+    /// Returns the token at this location of a request. Repeated values are joined by commas, which makes the token
+    /// invalid.
     fn token(&self, request: &dyn RequestHead) -> Option<String> {
         let values: Vec<String> = match self {
             Location::Header { name, prefix, .. } => {
@@ -255,7 +258,7 @@ impl Keys {
             pem => Ok(pem.to_owned()),
         };
         let ca_pem = ca_pem.unwrap_or_default();
-        // Falling back to the CAs of the system would trust more than the entry says.
+        // Falling back to the system's CAs would trust more CAs than the entry specifies.
         if ca_pem.is_empty() && !super::shape::select(certificates, "*.*").is_empty() {
             return Ok(Keys::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without inline CAs"));
         }

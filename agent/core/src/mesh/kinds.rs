@@ -341,7 +341,7 @@ const JWT_PROVIDER: &[FieldShape] = &[
     FieldShape("CacheConfig", Any, IfSet),
 ];
 
-/// The kinds, by name, with the members that only they have.
+/// The config entry kinds, by name, each with the fields that are specific to that kind.
 pub(super) const KINDS: &[(&str, &[FieldShape])] = &[
     ("api-gateway", API_GATEWAY),
     ("exported-services", EXPORTED_SERVICES),

@@ -13,10 +13,10 @@ use crate::state::tables::{Index, UnixMs};
 /// How far a leaf certificate is backdated, for hosts whose clock is behind.
 const BACKDATE_MS: UnixMs = 3600 * 1000;
 
-/// The limit of X.509 on a common name.
+/// The maximum length of a common name in X.509, in characters.
 const COMMON_NAME_CHARS_MAX: usize = 64;
 
-/// The most certificates that an agent caches.
+/// The maximum number of certificates that an agent caches.
 const CACHED_MAX: usize = 1024;
 
 /// The shortest time between two renewals of a leaf certificate.
@@ -24,7 +24,7 @@ const LEAF_RENEWAL_MS_MIN: u64 = 60_000;
 
 /// The contents of a leaf certificate before it is signed.
 pub struct LeafTemplate<'a> {
-    /// The root that signs it.
+    /// The root that signs the certificate.
     pub root: &'a Root,
     /// The subject's common name.
     pub common_name: String,
@@ -35,7 +35,7 @@ pub struct LeafTemplate<'a> {
 }
 
 impl MeshCaRecord {
-    /// The leaf certificate to issue to a service now. It never outlives the root.
+    /// Returns the template of the leaf certificate to issue to a service now. The certificate never outlives the root.
     ///
     /// # Errors
     /// There is no root, or it has expired.
@@ -92,7 +92,8 @@ pub struct Leaf {
     pub signed: SignedLeaf,
     /// The private key, as PEM. It is never sent to a server.
     pub key: String,
-    /// The index for blocking queries. Signing writes nothing to Raft, so this is derived from the time of signing.
+    /// The index for blocking queries. Signing writes nothing to Raft, so the index is derived from the time of
+    /// signing.
     pub index: Index,
     /// The period, by this agent's clock, in which the certificate is served from the cache.
     pub fresh_ms: Range<UnixMs>,
@@ -105,12 +106,13 @@ pub struct Leaf {
 pub struct LeafCache(BTreeMap<String, Arc<Leaf>>);
 
 impl LeafCache {
-    /// The certificate of a service, unless it is due for renewal, the roots have changed or the clock was set back.
+    /// Returns the cached certificate of a service, unless it is due for renewal, the roots have changed or the clock
+    /// was set back.
     pub fn fresh(&self, service: &str, roots_index: Index, now_ms: UnixMs) -> Option<Arc<Leaf>> {
         self.0.get(service).filter(|leaf| leaf.roots_index == roots_index && leaf.fresh_ms.contains(&now_ms)).cloned()
     }
 
-    /// Caches a new certificate. Its index grows even if the signing server's clock is behind.
+    /// Caches a new certificate. The certificate's index increases even if the signing server's clock is behind.
     pub fn insert(
         &mut self,
         service: &str,
@@ -135,7 +137,8 @@ impl LeafCache {
     }
 }
 
-/// When an agent renews a leaf certificate: halfway between signing and expiry. Backdating does not count.
+/// Returns when an agent renews a leaf certificate: halfway between signing and expiry. The backdated part of the
+/// validity period is ignored.
 ///
 /// `received_ms` and the result use the agent's clock, which may disagree with the signing server's.
 fn leaf_renewal_ms(signed_ms: UnixMs, until_ms: UnixMs, received_ms: UnixMs) -> UnixMs {
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_grows_when_a_server_with_a_slow_clock_signs() {
+    fn the_leaf_index_increases_even_if_the_signing_server_has_a_slow_clock() {
         let mut cache = LeafCache::default();
         assert_eq!([NOW, NOW - 9].map(|signed_ms| insert(&mut cache, "web", signed_ms).index), [NOW, NOW + 1]);
     }
@@ -197,13 +200,13 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_format_is_that_of_earlier_releases() {
+    fn a_signed_leaf_keeps_the_wire_format_of_earlier_releases() {
         let text = r#"{"Chain":"c","Uri":"u","FromMs":1,"UntilMs":2,"Authority":3,"Index":4}"#;
         assert_eq!(serde_json::to_string(&serde_json::from_str::<SignedLeaf>(text).unwrap()).unwrap(), text);
     }
 
     #[test]
-    fn a_new_leaf_is_never_due_whatever_the_clocks_say() {
+    fn a_new_leaf_is_not_due_for_renewal_despite_clock_skew() {
         let minute = 60_000;
         let renewal = |received| leaf_renewal_ms(1000 * minute, 1060 * minute, received * minute) / minute;
         assert_eq!([1000, 0, 1045, 9000].map(renewal), [1030, 30, 1046, 9001]);

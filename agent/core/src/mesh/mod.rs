@@ -8,11 +8,11 @@
 //! intentions with peering and the default policy.
 //!
 //! [`permission`] lists the ACL permissions that an entry requires. [`proxy_policy`] reads the restrictions that
-//! proxies enforce, and [`unsupported`] finds those that they cannot enforce. [`report`] names the fields that have no
-//! effect.
+//! proxies enforce, and [`unsupported`] finds the restrictions that proxies cannot enforce. [`report`] names the fields
+//! that have no effect.
 //!
-//! [`access`] authorizes HTTP requests, with [`jwt_provider`] and after [`normalization`]. [`gateway`] compiles the
-//! listeners of gateways.
+//! [`access`] authorizes HTTP requests after [`normalization`], and verifies JWTs with [`jwt_provider`]. [`gateway`]
+//! compiles the listeners of gateways.
 
 pub mod access;
 pub mod authority;

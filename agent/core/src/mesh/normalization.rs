@@ -65,7 +65,8 @@ pub enum PathError {
 }
 
 impl Normalization {
-    /// The settings for an entry that cannot be read. Version 0.6 stored the field without validation.
+    /// The strictest settings, used for a `mesh` entry that cannot be parsed. Version 0.6 stored the `HTTP` field
+    /// without validation.
     const STRICTEST: Normalization = Normalization {
         sanitize_client_cert: true,
         keeps_path: false,
@@ -119,7 +120,7 @@ impl Normalization {
             || self.underscores != HeaderAction::Keep
     }
 
-    /// What happens to the request header with this name.
+    /// Returns the action to take for the request header with this name.
     #[must_use]
     pub fn header(&self, name: &str) -> HeaderAction {
         if name.contains('_') { self.underscores } else { HeaderAction::Keep }
@@ -156,15 +157,15 @@ impl Normalization {
             normal = remove_dot_segments(&normal);
         }
         if has_escaped_slash && self.escaped_slashes == EscapedSlashes::Redirect {
-            // A location that starts with two slashes would name another host.
+            // A redirect location that starts with two slashes would name another host.
             return Err(PathError::Redirect(merge_slashes(&normal.replace('\\', "/"))));
         }
         Ok(Cow::Owned(if self.merges_slashes { merge_slashes(&normal) } else { normal }))
     }
 }
 
-/// The path as a lenient server reads it, if that differs: with escaped slashes decoded, `;parameters` removed and
-/// slashes merged.
+/// Returns the path as a lenient server interprets it: with escaped slashes decoded, `;parameters` removed and slashes
+/// merged. Returns `None` if that interpretation equals the path.
 pub(super) fn lenient_reading(path: &str) -> Option<String> {
     if !path.starts_with('/') || is_plain(path) && !path.contains(';') {
         return None;
@@ -172,8 +173,8 @@ pub(super) fn lenient_reading(path: &str) -> Option<String> {
     Some(remove_dot_segments(&merge_slashes(&decode_leniently(path)))).filter(|reading| reading != path)
 }
 
-/// The path with every escape decoded, as most servers read it. Control characters stay escaped, because `.` in a
-/// regular expression does not match a line break.
+/// Returns the path with every escape decoded, as most servers interpret it. Control characters stay escaped, because
+/// `.` in a regular expression does not match a line break.
 pub(super) fn decoded(path: &str) -> Cow<'_, str> {
     if !path.contains('%') {
         return Cow::Borrowed(path);
@@ -189,13 +190,14 @@ pub(super) fn decoded(path: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The spelling of a path in a normalized request from an ordinary client.
+/// Returns a path as it is spelled in a normalized request from an ordinary client, with non-printable and non-ASCII
+/// bytes escaped.
 pub(super) fn as_requested(path: &str) -> String {
     let escape = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     normalize_escapes(path).bytes().map(escape).collect()
 }
 
-/// The byte that the text after a percent sign encodes.
+/// Decodes the two hexadecimal digits at the start of `text`, which follows a percent sign.
 fn escaped_byte(text: &str) -> Option<u8> {
     let digits = text.get(..2).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
     u8::from_str_radix(digits, 16).ok()
@@ -215,13 +217,13 @@ fn decode_leniently(path: &str) -> String {
     segments.join("/")
 }
 
-/// Whether no setting changes the path. This is the common case, and needs no allocation.
+/// Whether the path is unchanged by every normalization setting. This is the common case, and needs no allocation.
 fn is_plain(path: &str) -> bool {
     !path.contains(['%', '\\']) && !path.contains("/.") && !path.contains("//")
 }
 
-/// Decodes the escapes of unreserved characters, and writes the others in uppercase. A stray percent sign is escaped,
-/// because it could otherwise form a new escape with the decoded characters after it.
+/// Decodes the escapes of unreserved characters, and writes the other escapes in uppercase. A stray percent sign is
+/// escaped, because it could otherwise form a new escape with the decoded characters after it.
 fn normalize_escapes(path: &str) -> String {
     let mut parts = path.split('%');
     let mut normal = parts.next().unwrap_or_default().to_owned();
@@ -318,7 +320,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_normalized_path_is_stable_and_has_no_dot_segment(path in "/(/|\\.|%2e|%2F|%|%32|e|\\\\|a){0,12}") {
+        fn normalization_is_idempotent_and_leaves_no_dot_segment(path in "/(/|\\.|%2e|%2F|%|%32|e|\\\\|a){0,12}") {
             for settings in [Normalization::default(), with("PathWithEscapedSlashesAction", "UNESCAPE_AND_FORWARD")] {
                 let normal = settings.path(&path).expect("the path has no null character");
                 let again = settings.path(&normal).expect("the path has no null character");

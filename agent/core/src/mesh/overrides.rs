@@ -2,7 +2,7 @@
 
 use agent_compat::duration;
 
-/// The overrides that affected a chain. The other fields are empty.
+/// The overrides that affected a chain. The field of an override that had no effect is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overrides {
     /// The mesh gateway mode.
@@ -14,7 +14,7 @@ pub struct Overrides {
 }
 
 impl Overrides {
-    /// Returns the first 8 hex digits of the hash that Go's `hashstructure` package computes.
+    /// Returns the first 8 hex digits of the hash that Go's `hashstructure` package computes for the overrides.
     #[must_use]
     pub fn hash(&self) -> String {
         let timeout_ns = duration::parse(&self.connect_timeout).unwrap_or(0);
@@ -29,7 +29,7 @@ impl Overrides {
     }
 }
 
-/// 64-bit FNV-1.
+/// Returns the 64-bit FNV-1 hash of `bytes`.
 fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| hash.wrapping_mul(0x0100_0000_01b3) ^ u64::from(*byte))
 }

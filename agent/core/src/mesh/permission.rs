@@ -25,8 +25,8 @@ pub fn may_read(allows: &PermissionCheck<'_>, kind: &str, name: &str) -> bool {
     may_access(allows, Access::Read, kind, name)
 }
 
-/// Whether a token may write or delete an entry. This requires write access to the entry and to the stored entry that
-/// it replaces, and read access to every service that it routes to.
+/// Whether a token may write or delete an entry. The token needs write access to the entry and to any stored entry that
+/// it replaces, and read access to every service that the entry routes to.
 #[must_use]
 pub fn may_write(allows: &PermissionCheck<'_>, state: &State, entry: &Entry) -> bool {
     let replaced = Entry::find(state, entry.kind, &entry.name);
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_spelling_or_reference_reaches_a_denied_service() {
+    fn an_entry_cannot_bypass_service_acls_by_a_reference_or_another_spelling() {
         let allows = |_, resource: Resource<'_>| {
             !matches!(resource, Resource::Service("kafka") | Resource::Intention("kafka" | "*"))
         };

@@ -1,6 +1,6 @@
 //! The settings that proxies take from config entries, including TLS parameters and limits.
 //!
-//! These fields are stored as written, so every reader accepts all the spellings that Consul does.
+//! These fields are stored as written, so every function that reads them accepts all the spellings that Consul accepts.
 
 use serde_json::Value;
 
@@ -39,9 +39,9 @@ pub struct TlsParameters {
 /// The `TLS` field of the `mesh` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsPolicy {
-    /// For connections that a proxy accepts.
+    /// The parameters for connections that a proxy accepts.
     pub incoming: TlsParameters,
-    /// For connections that a proxy opens.
+    /// The parameters for connections that a proxy opens.
     pub outgoing: TlsParameters,
 }
 
@@ -98,7 +98,8 @@ impl TlsParameters {
 /// The settings that a proxy takes from one `mesh`, `proxy-defaults` or `service-defaults` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProxySettings {
-    /// The TLS policy. An entry stored by an earlier version may be invalid: the proxy then rejects connections.
+    /// The TLS policy. An entry stored by an earlier version may have an invalid policy; the proxy then rejects
+    /// connections.
     pub tls: Result<TlsPolicy, String>,
     /// How requests are normalized.
     pub normalization: Normalization,
@@ -150,12 +151,13 @@ impl ProxySettings {
     }
 }
 
-/// Zero means no limit. A malformed limit allows no connections.
+/// Reads the limit at `path`. Returns `None` if it is absent or zero, which means no limit. A malformed limit counts as
+/// 0, which allows no connections.
 pub(super) fn limit(settings: &Value, path: &str) -> Option<usize> {
     select(settings, path).into_iter().map(count).filter(|limit| *limit != Some(0)).map(Option::unwrap_or_default).min()
 }
 
-/// A non-negative number, which may be written as a string.
+/// Parses a non-negative number, which may be written as a string.
 pub(super) fn count(value: &Value) -> Option<usize> {
     let number = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())?;
     (number >= 0.0).then_some(number as usize)

@@ -16,7 +16,8 @@ use super::shape::{is_same, select};
 use super::{gateway, rules, unlikely_values, unsupported};
 use crate::state::State;
 
-/// The paths that take effect, by kind. A path covers everything below it. `*` is any field, and `a|b` is either one.
+/// The field paths that take effect, by kind. A path covers all fields below it. `*` matches any field, and `a|b`
+/// matches the field `a` or `b`.
 const EFFECTIVE: [(&str, &str); 16] = [
     ("api-gateway", "*"),
     ("exported-services", "Services.Name Services.Consumers.Peer"),
@@ -59,15 +60,15 @@ const EFFECTIVE: [(&str, &str); 16] = [
     ("terminating-gateway", "*"),
 ];
 
-/// The paths that take effect in the `Config` of a registered proxy or gateway.
+/// The field paths that take effect in the `Config` of a registered proxy or gateway.
 const PROXY_CONFIG: &str = "BindAddress|BindPort|Protocol|MaxInboundConnections|HandshakeTimeoutMs
     LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs";
 
-/// The same for the `Config` of one of its upstreams.
+/// The field paths that take effect in the `Config` of a registered proxy's upstream.
 const UPSTREAM_CONFIG: &str = "Protocol|ConnectTimeoutMs Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
     PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx|MaxEjectionPercent|BaseEjectionTime";
 
-/// Values that describe what proxies do anyway.
+/// Fields and values that are not reported, because they describe the behavior that proxies have anyway.
 const DEFAULTS: [(&str, &str); 5] = [
     ("Namespace", "default"),
     ("Namespace", "*"),
@@ -81,7 +82,8 @@ const NO_MESH_GATEWAY: &str = "the servers relay connections to other datacenter
 const UNKNOWN: &str = "it is misspelled, or lictor's proxy does not implement it";
 const ALWAYS_MTLS: &str = "proxies always require mTLS";
 
-/// Why a field has no effect, by the first of these names in its path.
+/// The reasons why fields have no effect, by field name. The first name in this list that occurs in a field's path
+/// selects the reason.
 const REASONS: [(&str, &str); 11] = [
     ("MeshGateway", NO_MESH_GATEWAY),
     ("Peering", NO_MESH_GATEWAY),
@@ -117,13 +119,13 @@ pub fn of_entry(entry: &Entry) -> Vec<String> {
     warnings.iter().map(|warning| one_line(warning)).collect()
 }
 
-/// The warnings that depend on the entry and on those that it names.
+/// Returns the warnings that depend on the entry and on the entries that it refers to.
 #[must_use]
 pub fn warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     [of_entry(entry), of_references(entry, find)].concat()
 }
 
-/// All warnings, including those about the entries that depend on this one.
+/// Returns all warnings for an entry, including warnings about the other entries that depend on it.
 #[must_use]
 pub fn in_state(entry: &Entry, state: &State) -> Vec<String> {
     let mut all = warnings(entry, &|kind, name| Entry::find(state, kind, name));
@@ -131,7 +133,7 @@ pub fn in_state(entry: &Entry, state: &State) -> Vec<String> {
     all
 }
 
-/// What deleting an entry would break. Each warning comes with the entry that it is about.
+/// Returns warnings about the entries that deleting an entry would break, each paired with the affected entry.
 #[must_use]
 pub fn of_deletion(kind: &str, name: &str, state: &State) -> Vec<(Entry, String)> {
     let dependent_kinds: &[&str] = match kind {
@@ -156,7 +158,8 @@ pub fn of_deletion(kind: &str, name: &str, state: &State) -> Vec<(Entry, String)
     added
 }
 
-/// The warnings about the proxy in a service definition, which may be the proxy itself or have a sidecar.
+/// Returns the warnings about the proxy in a service definition. The service may itself be the proxy, or have a sidecar
+/// proxy.
 #[must_use]
 pub fn of_registration(service: &Value) -> Vec<String> {
     let (mut ineffective, mut warnings) = (BTreeSet::new(), Vec::new());
@@ -196,7 +199,8 @@ fn ineffective_fields(entry: &Entry) -> BTreeSet<String> {
     found
 }
 
-/// Visits one field. `patterns` are relative to its parent.
+/// Adds to `found` the paths of the fields at or below the field `name` that have no effect. `patterns` are the
+/// effective paths, relative to `parent`.
 fn collect(name: &str, value: &Value, parent: &str, patterns: &[&str], found: &mut BTreeSet<String>) {
     let matching = patterns.iter().filter_map(|pattern| {
         let (names, rest) = pattern.split_once('.').unwrap_or((pattern, ""));
@@ -222,7 +226,8 @@ fn is_set(value: &Value) -> bool {
     select(value, "").into_iter().any(|item| item.as_object().is_none_or(|fields| fields.values().any(is_set)))
 }
 
-/// Envoy replaces `%NAME%` in a header value.
+/// Returns a warning for each header value with a `%NAME%` variable. Envoy replaces such variables, but lictor's proxy
+/// does not.
 fn header_variables(entry: &Entry) -> BTreeSet<String> {
     let parents =
         ["Routes.Destination.*", "Splits.*", "Listeners.Services.*", "Rules.*.Headers", "Rules.Services.*.Headers"];
@@ -249,7 +254,8 @@ fn denying_sources(entry: &Entry) -> Vec<String> {
     denied.collect()
 }
 
-/// The protocol and the providers that HTTP conditions need.
+/// Returns warnings if the HTTP conditions of an intentions entry lack the HTTP protocol or the JWT providers that they
+/// need.
 fn unmet_needs(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let (name, mut warnings) = (&entry.name, Vec::new());
     let uses =
@@ -304,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_the_fields_without_effect_are_named() {
+    fn warnings_name_exactly_the_fields_that_have_no_effect() {
         let limits = json!({"defaults": [{"limits": {"max_connections": 5, "max_conections": 5}}]});
         for (kind, fields, expected) in [
             ("service-defaults", json!({"Protocol": "http", "Mode": "direct", "Meta": {"a": "b"}}), ""),
@@ -330,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_in_a_registration_are_named() {
+    fn invalid_proxy_settings_in_a_registration_are_reported() {
         let upstream = json!({"config": {"protocol": "htpp", "limits": [{"max_connections": 1, "max_conections": 1}]}});
         let config = json!({"bind_address": "::1", "max_inbound_conections": 1, "local_idle_timeout_ms": "1s"});
         let service = json!({"connect": {"sidecar_service": {"proxy": {"config": config, "upstreams": [upstream]}}}});
@@ -346,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn an_intention_that_denies_more_than_it_says_is_reported() {
+    fn an_intention_that_denies_because_it_is_invalid_or_unsupported_is_reported() {
         let http = entry("service-defaults", json!({"Protocol": "http"}));
         let with_http = |kind: &str, _: &str| (kind == http.kind).then(|| http.clone());
         let permitting =

@@ -1,7 +1,7 @@
-//! When the root of the mesh CA is replaced, and with what.
+//! Rotation of the mesh CA's root: when the root is replaced, and where the new root comes from.
 //!
 //! A generated root is renewed with the same key, which the operator may have chosen. A root that the operator supplied
-//! is never replaced automatically: servers warn before it expires, and stop signing when it does.
+//! is never replaced automatically: servers warn before that root expires, and stop signing once it has expired.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ use super::authority::{MeshCaRecord, Root};
 use super::ca_config::{ROOT_TTL_MS, root_ttl_ms};
 use crate::state::tables::UnixMs;
 
-/// The setting with a supplied key. It is never shown again.
+/// The name of the CA setting that holds a supplied private key. The key is never shown again.
 pub const PRIVATE_KEY: &str = "PrivateKey";
 
 /// The remedy for an expiring root.
@@ -60,7 +60,7 @@ pub enum RootSource<'a> {
     Supplied {
         /// The root certificate.
         certificate: &'a str,
-        /// Its private key.
+        /// The certificate's private key.
         key: &'a str,
     },
 }
@@ -88,7 +88,8 @@ pub struct RootTemplate<'a> {
     pub common_name: String,
     /// The validity period, if the certificate is generated.
     pub valid_ms: Range<UnixMs>,
-    /// The root that cross-signs it, so that proxies accept new leaves before they have the new root.
+    /// The current root, if it cross-signs the next root so that proxies accept new leaf certificates before they have
+    /// the new root.
     pub cross_signer: Option<&'a Root>,
 }
 
@@ -105,7 +106,8 @@ impl MeshCaRecord {
         }
     }
 
-    /// The source of an automatic renewal, if one is due. `common_name` reads the subject of a PEM certificate.
+    /// Returns the source of the next root if an automatic renewal is due. `common_name` reads the subject of a PEM
+    /// certificate.
     pub fn due_renewal(
         &self,
         now_ms: UnixMs,
@@ -116,7 +118,8 @@ impl MeshCaRecord {
         is_generated.then_some(RootSource::Key(&root.private_key))
     }
 
-    /// Activates a configured root, unless it is active already. A supplied certificate may extend the current key.
+    /// Activates a configured root, unless that root is already active. A supplied certificate counts as a new root
+    /// even if it has the current key.
     pub fn rotate(&mut self, next: Root, source: RootSource<'_>, now_ms: UnixMs) {
         let is_active = self.active().is_some_and(|active| match source {
             RootSource::Supplied { .. } => active.certificate.trim() == next.certificate.trim(),
@@ -127,13 +130,13 @@ impl MeshCaRecord {
         }
     }
 
-    /// Replaces the settings. The key is stored only with its root.
+    /// Replaces the CA settings, and drops `PrivateKey` from them, because the key is stored only with its root.
     pub fn set_config(&mut self, mut config: Map<String, Value>) {
         config.remove(PRIVATE_KEY);
         self.config = config;
     }
 
-    /// The common name of a generated root, which also distinguishes it from a supplied one.
+    /// Returns the common name of a generated root. The name also distinguishes a generated root from a supplied root.
     fn generated_name(&self, serial: u64) -> String {
         format!("lictor mesh {serial} {}", self.short_id())
     }
@@ -157,7 +160,7 @@ pub fn check_validity(valid_ms: Range<UnixMs>, now_ms: UnixMs) -> Result<(), Roo
 mod tests {
     use super::*;
 
-    /// A root whose certificate is just its common name.
+    /// Returns a fake root whose certificate text is just its common name.
     fn root(name: &str, key: &str) -> Root {
         Root {
             certificate: name.to_owned(),

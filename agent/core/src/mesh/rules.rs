@@ -11,7 +11,7 @@ use super::routing::{HeaderChanges, RequestMatch, RoutePolicy};
 use super::{gateway, intention, unsupported};
 use crate::filter::{Family, Filter};
 
-/// The sum of the weights of a splitter.
+/// The required sum of the weights of a splitter.
 const TOTAL_WEIGHT: f64 = 100.0;
 
 /// Validates an entry and normalizes it for storage.
@@ -122,7 +122,7 @@ fn router(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the service that part of an entry refers to, defaulting to the entry's own.
+/// Returns the service that part of an entry refers to. The default is the service that the entry is named after.
 fn service_of<'a>(part: &'a Value, entry: &'a Entry) -> &'a str {
     match text_in(part, "Service") {
         "" => &entry.name,
@@ -149,7 +149,7 @@ fn splitter(entry: &mut Entry) -> Result<(), String> {
         }
         sum += weight;
     }
-    // Differences below 0.01 are lost in rounding.
+    // Rounding ignores differences below 0.01.
     match ((sum - TOTAL_WEIGHT) * 100.0).round() == 0.0 {
         true => Ok(()),
         false => Err(format!("the sum of all split weights must be 100, not {sum:.6}")),

@@ -29,22 +29,23 @@ pub(super) enum Shape {
     Object(&'static [FieldShape]),
 }
 
-/// A field: its name, its type, and whether it is included when empty.
+/// The schema of a field: its name, its type, and whether the decoded result includes the field when it is empty.
 pub(super) struct FieldShape(pub &'static str, pub Shape, pub FieldVisibility);
 
 /// When a field is included in the result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FieldVisibility {
-    /// Always.
+    /// The field is always included.
     Always,
-    /// Only when it is not empty.
+    /// The field is included only when it is not empty.
     IfSet,
 }
 
 /// Decodes a value.
 ///
 /// # Errors
-/// Lists the problems in Consul's format. Type errors take precedence over unknown fields.
+/// The value does not match the schema. The message lists the problems in Consul's format. Type errors take precedence
+/// over unknown fields.
 pub(super) fn read(value: &Value, members: &'static [FieldShape]) -> Result<Map<String, Value>, String> {
     let mut reader = Reader::default();
     let found = reader.object(value, members, "");
@@ -104,7 +105,7 @@ fn zero_value(shape: &Shape) -> Value {
     }
 }
 
-/// Whether a value is equivalent to unset. An empty object counts as set, because it was written explicitly.
+/// Whether a value is equivalent to an absent field. An empty object counts as set, because it was written explicitly.
 fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -259,7 +260,8 @@ fn number(value: &Value) -> Result<Value, String> {
         }
         other => return Err(mismatch(other, "float32")),
     };
-    // Consul and its snapshots store weights such as 33.33 as `float32`.
+    // Consul and its snapshots store weights such as 33.33 as `float32`, so recover the short decimal form of such a
+    // value.
     let half = number as f32;
     let number = if f64::from(half) == number { half.to_string().parse().unwrap_or(number) } else { number };
     Ok(compact_number(number))

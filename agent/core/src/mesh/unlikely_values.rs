@@ -1,4 +1,5 @@
-//! Warnings about values that are valid but unlikely to be meant. Version 0.6 accepted them, so they are not errors.
+//! Warnings about values that are valid but probably unintended. Version 0.6 accepted these values, so they are not
+//! errors.
 
 use std::time::Duration;
 
@@ -17,10 +18,10 @@ use crate::state::State;
 
 const PROTOCOLS: [&str; 3] = ["Protocol", "Config.Protocol", "UpstreamConfig.*.Protocol"];
 
-/// The blocks that configure retries.
+/// The paths of the blocks that configure retries.
 const RETRIES: [&str; 3] = ["Routes.Destination", "Rules.Filters.RetryFilter", "Rules.Services.Filters.RetryFilter"];
 
-/// Fields with a fixed set of values, beside the protocols and retry conditions.
+/// The fields with a fixed set of values, other than protocols and retry conditions, each with its valid values.
 const CHOICES: [(&str, &[&str]); 2] = [
     ("LoadBalancer.Policy", &["round_robin", "random", "least_request", "ring_hash", "maglev"]),
     ("LoadBalancer.HashPolicies.Field", &["header", "cookie", "query_parameter"]),
@@ -34,7 +35,7 @@ const MILLISECONDS: [&str; 5] = [
     "UpstreamConfig.*.ConnectTimeoutMs",
 ];
 
-/// A malformed limit counts as 0.
+/// The paths of the limit fields. A malformed limit counts as 0.
 const LIMITS: [&str; 4] = [
     "Config.MaxInboundConnections",
     "UpstreamConfig.*.Limits.MaxConnections",
@@ -47,7 +48,7 @@ const PERCENTAGES: [&str; 2] = [
     "UpstreamConfig.*.PassiveHealthCheck.EnforcingConsecutive5xx",
 ];
 
-/// Paths that are compared with those of requests.
+/// The fields whose value is a URL path that is compared with request paths.
 const PATHS: [&str; 4] = [
     "Routes.Match.HTTP.PathExact",
     "Routes.Match.HTTP.PathPrefix",
@@ -68,7 +69,7 @@ const DURATIONS: [&str; 10] = [
     "UpstreamConfig.*.PassiveHealthCheck.BaseEjectionTime",
 ];
 
-/// The mistakes in the fields of an entry, or of a registration that is laid out like one.
+/// Returns warnings about the fields of an entry, or of a registration that has the layout of an entry.
 pub(super) fn of_fields(fields: &Value) -> Vec<String> {
     let checks: [fn(&Value) -> Vec<String>; 5] = [names, numbers, retries, paths, incomplete_blocks];
     checks.iter().flat_map(|check| check(fields)).collect()
@@ -200,7 +201,7 @@ fn incomplete_blocks(fields: &Value) -> Vec<String> {
     warnings
 }
 
-/// The effects of an entry on other entries.
+/// Returns warnings about the effects of an entry on other entries.
 pub(super) fn conflicts(entry: &Entry, state: &State) -> Vec<String> {
     let find = |kind: &str, name: &str| Entry::find(state, kind, name);
     let has_subsets = |resolver: &Entry| !resolver.select("Subsets.*").is_empty();
@@ -219,7 +220,8 @@ pub(super) fn conflicts(entry: &Entry, state: &State) -> Vec<String> {
     }
 }
 
-/// The effects of deleting the `service-defaults` of a service. `after` no longer finds that entry.
+/// Returns warnings about the effects of deleting the `service-defaults` entry of a service. `after` looks up entries
+/// as they are after the deletion.
 pub(super) fn without_defaults(service: &str, state: &State, after: &EntryLookup<'_>) -> Vec<String> {
     let was_tcp = is_tcp(&protocol(&|kind, name| Entry::find(state, kind, name), service));
     if !was_tcp && is_tcp(&protocol(after, service)) { http_dependents(service, state) } else { Vec::new() }
@@ -233,7 +235,7 @@ fn unused_subsets(service: &str) -> String {
     format!("the Subsets of {service:?} filter its terminating gateways, not the instances behind them")
 }
 
-/// The entries that expect a TCP service to speak HTTP.
+/// Returns warnings about the entries that expect a service to speak HTTP, although its protocol is TCP.
 fn http_dependents(service: &str, state: &State) -> Vec<String> {
     let checks_requests =
         |entry: Entry| unsupported::requires_jwt(&entry) || !entry.select("Sources.Permissions").is_empty();
@@ -264,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_mistake_has_one_warning_and_its_correction_has_none() {
+    fn each_unlikely_value_causes_one_warning_and_the_corrected_value_causes_none() {
         type Layout = fn(Value) -> Value;
         let cases: [(Layout, Value, Value, &str); 15] = [
             (|v| json!({"Config": {"max_inbound_connections": v}}), json!("ten"), json!("10"), "allows no traffic"),

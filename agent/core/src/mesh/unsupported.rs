@@ -1,7 +1,8 @@
 //! Restrictions in config entries that proxies cannot enforce.
 //!
-//! An intention with such a condition is stored and denies, because rejecting it could leave the destination open.
-//! Other restrictions are rejected by [`check`]. The tests classify every field of the kinds that configure sidecars.
+//! An intention with an unenforceable condition is stored and denies connections, because rejecting the intention could
+//! leave the destination open. Other restrictions are rejected by [`check`]. The tests classify every field of the
+//! kinds that configure sidecars.
 
 use serde_json::Value;
 
@@ -16,7 +17,8 @@ const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
 /// Envoy extensions that can reject requests.
 const FILTERS: [&str; 4] = [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
-/// Rejected fields: the path, the values that restrict nothing, and the remedy.
+/// The fields that are rejected. Each has its path, the values that are accepted because they restrict nothing, and the
+/// remedy.
 const REJECTED: [(&str, &[&str], &str); 4] = [
     ("RateLimits.InstanceLevel.*", &[], "remove the field and limit the rate in the service"),
     ("Config.BindAddress", &["0.0.0.0", "::"], "set proxy.config.bind_address in each service definition"),
@@ -24,7 +26,8 @@ const REJECTED: [(&str, &[&str], &str); 4] = [
     ("Failover.*.SamenessGroup", &[], "list the peers in Targets instead"),
 ];
 
-/// Objects that name a routing target. Dropping its namespace or partition would send traffic to the wrong service.
+/// The paths of the objects that name a routing target. Ignoring a target's namespace or partition would send traffic
+/// to the wrong service.
 const TARGETS: [&str; 5] = ["Routes.Destination", "Splits", "Redirect", "Failover.*", "Failover.*.Targets"];
 
 const CONNECTION_LIMITS: [&str; 3] =
@@ -82,7 +85,7 @@ pub fn check_extensions(extensions: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// The field by which an intention names a source that lictor cannot identify.
+/// Returns the field by which an intention names a source that lictor cannot identify, such as `Partition`.
 pub(super) fn foreign_source(source: &Value) -> Option<&'static str> {
     let fields = [
         ("Partition", !matches!(text_in(source, "Partition"), "" | "default")),
@@ -96,7 +99,8 @@ pub(super) fn requires_jwt(entry: &Entry) -> bool {
     entry.select("JWT").into_iter().any(|jwt| !jwt.is_object() || !select(jwt, "*").is_empty())
 }
 
-/// Why all connections to a service are denied, if an entry stored by an earlier version delegates their authorization.
+/// Returns the reason for denying all connections to a service, if an entry stored by an earlier version delegates
+/// their authorization to an Envoy extension.
 pub(super) fn external_authorization(find: &EntryLookup<'_>, service: &str) -> Option<String> {
     let delegates =
         |entry: &Entry| entry.select("EnvoyExtensions.Name").iter().any(|name| *name == EXTERNAL_AUTHORIZATION);

@@ -1,9 +1,9 @@
-//! Decides what a definition may make the agent do.
+//! Decides which actions a service or check definition is permitted to make the agent perform.
 //!
 //! The agent runs checks and proxies with its own credentials, plugin grants and network position. Each definition
 //! therefore records its [`Origin`], and [`Policy::authorize`] decides whether that origin may cause an [`Effect`].
-//! `local::permits` derives the effects of a definition. It does so at registration, and again before each run, because a
-//! reload can withdraw a permission.
+//! `local::permits` derives the effects of a definition at registration, and again before each run, because a reload
+//! can withdraw a permission.
 
 mod ports;
 mod users;
@@ -19,7 +19,7 @@ use crate::secret::reference::REFERENCES_MAX;
 pub use ports::PortRanges;
 pub use users::Users;
 
-/// The header with which an HTTP check tells any agent that it runs on behalf of another party.
+/// The request header that tells an agent's API that an HTTP check sent the request on behalf of another party.
 pub const HEADER: &str = "X-Lictor-Origin";
 
 /// The author of a definition.
@@ -30,12 +30,13 @@ pub enum Origin {
     File,
     /// An API caller whose token has `agent:write` on this node.
     Administrator,
-    /// Any other API caller. A registration that 0.7 has stored counts as this until its token has been resolved.
+    /// Any other API caller. A registration stored by version 0.7 has this origin until its token has been resolved.
     #[default]
     Token,
     /// The desired state from a hub.
     Hub,
-    /// A `discover` block. The operator writes its checks, but a device chooses their address.
+    /// A `discover` block. The operator defines the block's checks, but a discovered device chooses the address that
+    /// they connect to.
     Discoverer,
     /// The labels and environment of a container.
     Container,
@@ -56,7 +57,8 @@ pub struct Author<'a> {
     pub service: &'a str,
 }
 
-/// An action that uses a permission of the agent. Connecting to an ordinary address is none: every origin may do that.
+/// An action that uses a permission of the agent. Connecting to an ordinary address is not an effect, because every
+/// origin may do so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect<'a> {
     /// Runs a program on the host or in a container.
@@ -71,13 +73,14 @@ pub enum Effect<'a> {
     CopyCheckOutput,
     /// Sends HTTP requests to an agent's API.
     CallApi,
-    /// Gets an agent's default token for those requests.
+    /// Uses an agent's default token for requests to that agent's API.
     UseDefaultToken,
     /// Connects to a port of this agent's API with a protocol that cannot carry [`HEADER`].
     ConnectToApi(u16),
-    /// Connects to the local port behind another service's proxy, or to one of its upstreams. Both bypass intentions.
+    /// Connects to the local port behind another service's proxy, or to one of that proxy's upstreams. Both bypass
+    /// intentions.
     BypassProxy(u16),
-    /// Publishes a local port other than the service's own, without mTLS.
+    /// Publishes a local port other than the service's own port, without mTLS.
     ExposePort(u16),
 }
 
@@ -90,14 +93,15 @@ pub struct ScriptPolicy {
     pub from_api: bool,
 }
 
-/// Who may use a declared plugin.
+/// The settings that decide which origins may use a declared plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PluginAccess {
-    /// Whether its config can reach anything outside the sandbox.
+    /// Whether the plugin has grants, through which a check's config can reach resources outside the sandbox.
     pub has_grants: bool,
-    /// The API callers that may use it. The default is the administrators, or every caller if it has no grants.
+    /// The API callers that may use the plugin. The default is the administrators, or every caller if the plugin has no
+    /// grants.
     pub usable_by: Option<Users>,
-    /// Whether the `fleet` block lets the hub use its grants.
+    /// Whether the `fleet` block lets the hub use the plugin's grants.
     pub is_usable_by_hub: bool,
 }
 
@@ -106,11 +110,11 @@ pub struct PluginAccess {
 pub struct SecretFile {
     /// The file that contains the value.
     pub path: PathBuf,
-    /// The authors that may refer to it, in addition to configuration files.
+    /// The authors that may refer to the secret, in addition to configuration files.
     pub usable_by: Users,
 }
 
-/// The settings of a node that limit definitions. The default permits the least.
+/// The settings of a node that limit what definitions may do. The default is the most restrictive policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     /// The sources of script checks.
@@ -121,11 +125,11 @@ pub struct Policy {
     pub api_ports: Vec<u16>,
     /// The address that this agent advertises.
     pub own_address: Option<IpAddr>,
-    /// `fleet.allow_agent_api`.
+    /// Whether checks from the hub may call the agent's API (`fleet.allow_agent_api`).
     pub hub_may_call_api: bool,
     /// Whether this agent runs the proxies that are registered with it.
     pub runs_proxies: bool,
-    /// `shared_ports`.
+    /// The ports that every origin may connect to or expose (`shared_ports`).
     pub shared_ports: PortRanges,
     /// The `secret` blocks, by name.
     pub secrets: BTreeMap<String, SecretFile>,
@@ -136,10 +140,10 @@ pub struct Policy {
 /// Why a definition may not cause an effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denial {
-    /// See [`Effect::RunCommand`].
+    /// Running a command is denied. See [`Effect::RunCommand`].
     #[error("Scripts are disabled on this agent")]
     Command,
-    /// See [`Effect::UsePlugin`].
+    /// Using a plugin is denied. See [`Effect::UsePlugin`].
     #[error(
         "Permission denied: this check may not use the plugin {plugin:?}: define the check in a \
          configuration file, or add {remedy}"
@@ -147,47 +151,47 @@ pub enum Denial {
     Plugin {
         /// The plugin.
         plugin: String,
-        /// The setting that would permit it.
+        /// The setting that would permit the use of the plugin.
         remedy: String,
     },
-    /// See [`Effect::ReadSecret`].
+    /// Reading a secret is denied. See [`Effect::ReadSecret`].
     #[error("Permission denied: this check may not use the secret {secret:?}: {remedy}")]
     Secret {
         /// The name in the reference.
         secret: String,
-        /// What would permit it.
+        /// The change that would permit the use of the secret.
         remedy: String,
     },
     /// A reference names no `secret` block.
     #[error("this agent has no secret block named {0:?}: add the block, or correct the reference")]
     UnknownSecret(String),
-    /// See [`Effect::ConnectToApi`].
+    /// Connecting to this port of the agent's API is denied. See [`Effect::ConnectToApi`].
     #[error(
         "Permission denied: port {0} belongs to the agent's API: define the service in a configuration file, or add \
          the port to shared_ports"
     )]
     ApiPort(u16),
-    /// See [`Effect::BypassProxy`].
+    /// Connecting to this port of another service's proxy is denied. See [`Effect::BypassProxy`].
     #[error(
         "Permission denied: port {0} belongs to another service of the mesh: deregister that service, or add the \
          port to shared_ports"
     )]
     ProxiedPort(u16),
-    /// A new proxy would close a port that the check of another service uses.
+    /// A new proxy would block access to a port that the HTTP check of another service uses.
     #[error(
         "Permission denied: an HTTP check of another service uses port {0}: deregister that check, or add the port to \
          shared_ports"
     )]
     CheckedPort(u16),
-    /// See [`Effect::ExposePort`].
+    /// Exposing this port is denied. See [`Effect::ExposePort`].
     #[error(
         "LocalPathPort {0} is not the service's own port: add it to shared_ports, or to -shared-port of `connect proxy`"
     )]
     ExposedPort(u16),
-    /// A check has too many references.
+    /// A check has too many references to secrets.
     #[error("a check can have at most {REFERENCES_MAX} references to secrets")]
     TooManyReferences,
-    /// The definition runs without this effect.
+    /// The effect is denied, but the definition is accepted and runs without the effect.
     #[error("Permission denied")]
     Withheld,
 }
@@ -196,7 +200,7 @@ impl Policy {
     /// Decides whether a definition may cause an effect.
     ///
     /// # Errors
-    /// It may not. The message names the setting that would permit it.
+    /// The effect is not permitted. The message names the setting that would permit the effect.
     pub fn authorize(&self, author: Author<'_>, effect: Effect<'_>) -> Result<(), Denial> {
         use Origin::{Administrator, Container, Discoverer, File, Hub, Token};
         let origin = if author.origin == Token && self.is_api_open { Administrator } else { author.origin };
@@ -231,7 +235,7 @@ impl Policy {
         if is_allowed { Ok(()) } else { Err(self.denial(author, effect)) }
     }
 
-    /// As [`Policy::authorize`], without the reason.
+    /// Whether a definition may cause an effect. Like [`Policy::authorize`], but without the reason for a denial.
     pub fn allows(&self, author: Author<'_>, effect: Effect<'_>) -> bool {
         self.authorize(author, effect).is_ok()
     }
@@ -264,10 +268,10 @@ impl Policy {
     }
 }
 
-/// What an agent's API grants to a request of an HTTP check, from the most to the least.
+/// The access that an agent's API grants to a request from an HTTP check, ordered from most to least.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ApiAccess {
-    /// As to any other request.
+    /// The same access as for any other request.
     #[default]
     Full,
     /// Only the permissions of the request's own token, or else of the anonymous token.
@@ -277,7 +281,7 @@ pub enum ApiAccess {
 }
 
 impl ApiAccess {
-    /// The value of [`HEADER`].
+    /// Returns the value of [`HEADER`] that requests this access; `None` if no header is needed.
     pub fn header(self) -> Option<&'static str> {
         match self {
             ApiAccess::Full => None,
@@ -286,22 +290,22 @@ impl ApiAccess {
         }
     }
 
-    /// Reads the values of [`HEADER`]. The strictest applies, because a check can add headers of its own.
+    /// Reads the values of [`HEADER`]. The strictest value applies, because a check can add headers of its own.
     pub fn of_headers<'a>(values: impl Iterator<Item = &'a [u8]>) -> ApiAccess {
         let access = |value: &[u8]| if value == b"api" { ApiAccess::OwnToken } else { ApiAccess::StatusOnly };
         values.map(access).max().unwrap_or_default()
     }
 }
 
-/// The limits of one run of a check. The default is that of a configuration file without secrets.
+/// The restrictions on one run of a check. The default suits a check from a configuration file that uses no secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permit {
     /// Whether the check must not present the agent's certificate.
     pub withholds_certificate: bool,
-    /// What an agent's API grants to its HTTP requests.
+    /// The access that an agent's API grants to the check's HTTP requests.
     pub api: ApiAccess,
-    /// The ports of this host to which it must not connect.
+    /// The ports of this host to which the check must not connect.
     pub closed_ports: Vec<u16>,
-    /// The files of the secrets that it refers to, by name.
+    /// The files of the secrets that the check refers to, by secret name.
     pub secrets: BTreeMap<String, PathBuf>,
 }

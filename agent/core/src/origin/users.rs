@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 
 use super::{Author, Origin};
 
-/// Every API caller.
+/// The `usable_by` entry for every API caller.
 const API: &str = "api";
 
-/// Followed by a name: the API callers that register checks for that service.
+/// The prefix of a `usable_by` entry `service:NAME`, which covers the API callers that register checks for that
+/// service.
 const SERVICE: &str = "service:";
 
 const HUB: &str = "hub";
 
-/// The checks of `discover` blocks.
+/// The `usable_by` entry for the checks of `discover` blocks.
 const DISCOVER: &str = "discover";
 
 /// The authors that may use a plugin or a secret.
@@ -20,7 +21,7 @@ const DISCOVER: &str = "discover";
 pub struct Users(BTreeSet<String>);
 
 impl Users {
-    /// Reads the setting of a `plugin` block.
+    /// Parses the `usable_by` setting of a `plugin` block.
     ///
     /// # Errors
     /// Names the first invalid entry.
@@ -28,7 +29,7 @@ impl Users {
         Users::parse(entries, &[API])
     }
 
-    /// Reads the setting of a `secret` block.
+    /// Parses the `usable_by` setting of a `secret` block.
     ///
     /// # Errors
     /// Names the first invalid entry.
@@ -50,7 +51,8 @@ impl Users {
         }
     }
 
-    /// The narrowest entry that includes an author. No entry includes a container, which chooses its own service name.
+    /// Returns the narrowest `usable_by` entry that includes an author. No entry includes a container, because a
+    /// container chooses its own service name.
     pub(super) fn entry_for(author: Author<'_>) -> Option<String> {
         match author.origin {
             Origin::Administrator | Origin::Token if author.service.is_empty() => Some(API.to_owned()),

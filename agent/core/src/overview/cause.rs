@@ -1,5 +1,5 @@
-//! Groups failures by cause. An unreachable node is one cause for all its services, and so is one failure on many
-//! nodes.
+//! Groups failures by cause. An unreachable node is a single cause for the failures of all its services. The same check
+//! failure on many nodes is also a single cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +9,13 @@ use super::condition::Condition;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::{Check, UnixMs};
 
-/// The maximum number of causes listed. The rest are only counted.
+/// The maximum number of causes listed. Further causes are only counted.
 pub(super) const CAUSES_LISTED_MAX: usize = 6;
 
 /// The maximum number of nodes or services listed per cause.
 const NAMED_MAX: usize = 3;
 
-/// The maximum output length in characters, about 3 lines.
+/// The maximum length of a cause's check output in characters, about 3 lines.
 const OUTPUT_CHARACTERS_MAX: usize = 500;
 
 /// A check that needs an operator's attention.
@@ -50,11 +50,12 @@ pub struct Cause {
     pub node_count: usize,
     /// For a node check, the first few services on the node.
     pub services: Vec<String>,
-    /// The total number of those services.
+    /// For a node check, the total number of services on the node.
     pub service_count: usize,
 }
 
-/// Replaces each number in an output with `0`, because outputs of the same failure differ in addresses and times.
+/// Replaces each number in a check's output with `0`, because outputs of the same failure differ in addresses and
+/// times.
 fn mask_numbers(output: &str) -> String {
     let mut text = String::with_capacity(output.len());
     for letter in output.trim().chars() {

@@ -64,7 +64,7 @@ impl Condition {
     }
 }
 
-/// The number of items in each condition. Greater compares as worse.
+/// The number of items in each condition. Worse health compares as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Counts([u32; ALL.len()]);
 
@@ -75,8 +75,8 @@ impl Counts {
         counts
     }
 
-    /// Returns the condition of a service with these instance counts. It is failing only if at least half of its
-    /// instances are, because across 300 sites a few are always down.
+    /// Returns the condition of a service with these instance counts. The service is failing only if at least half of
+    /// its instances are failing, because across 300 sites a few instances are always down.
     pub(super) fn of_service(&self) -> Condition {
         let Counts([failing, ..]) = self;
         let all: u32 = self.0.iter().sum();
@@ -101,7 +101,7 @@ mod tests {
     use Condition::{Failing, Maintenance, Passing, Unchecked, Warning};
 
     #[test]
-    fn a_service_fails_once_half_of_its_instances_do() {
+    fn a_service_is_failing_once_half_of_its_instances_are_failing() {
         for (instances, expected) in [
             (vec![Failing, Passing], Failing),
             (vec![Failing, Passing, Passing], Warning),

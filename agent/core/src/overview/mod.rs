@@ -36,13 +36,13 @@ pub type Visibility<'a> = &'a dyn Fn(Resource<'_>) -> bool;
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Overview {
-    /// When history recording started; zero if it has not.
+    /// When history recording started; zero if recording has not started.
     pub since: UnixMs,
     /// The first few failure causes, most severe first.
     pub causes: Vec<Cause>,
     /// The total number of causes.
     pub cause_count: usize,
-    /// All services except the servers' own, sorted by name.
+    /// All services except the servers' `consul` service, sorted by name.
     pub services: Vec<ServiceRow>,
     /// All nodes, sorted by name.
     pub nodes: Vec<NodeRow>,
@@ -57,7 +57,7 @@ pub struct Overview {
 pub struct ServiceRow {
     /// The service name.
     pub name: String,
-    /// The tags of all its instances.
+    /// The tags of all instances of the service.
     pub tags: BTreeSet<String>,
     /// The current condition.
     pub condition: Condition,
@@ -91,8 +91,8 @@ pub fn index(state: &State) -> Index {
     indexes.checks.max(indexes.service_names).max(indexes.nodes).max(1)
 }
 
-/// Combines an instance's checks and its node's checks into one timeline. The condition is unknown until the instance's
-/// first own check exists.
+/// Combines an instance's checks and its node's checks into one timeline. The condition is unknown until the instance
+/// has at least one check of its own.
 fn instance(of_node: &[Timeline<Condition>], own: Vec<Timeline<Condition>>, since_ms: UnixMs) -> Timeline<Condition> {
     let own_count = own.len();
     let all = [own, of_node.to_vec()].concat();
@@ -190,7 +190,7 @@ impl<'a> OverviewBuilder<'a> {
         }
     }
 
-    /// Records a check if it needs attention.
+    /// Records a check as a failing check if it needs an operator's attention.
     fn note(&mut self, check: &'a Check, services: BTreeSet<&'a str>) {
         let condition = Condition::of_check(check, Some(check.status));
         if condition.needs_attention() {

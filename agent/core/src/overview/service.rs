@@ -18,7 +18,7 @@ use crate::state::tables::{Check, UnixMs};
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceDetail {
-    /// When history recording started; zero if it has not.
+    /// When history recording started; zero if recording has not started.
     pub since: UnixMs,
     /// The current condition.
     pub condition: Condition,
@@ -51,7 +51,7 @@ pub struct InstanceDetail {
     pub is_away: bool,
     /// The history of the instance's condition.
     pub story: Timeline<Counts>,
-    /// The checks that determine the condition: the instance's and the node's.
+    /// The checks that determine the condition: the instance's checks and the node's checks.
     pub checks: Vec<CheckDetail>,
 }
 

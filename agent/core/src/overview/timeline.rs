@@ -4,7 +4,7 @@ use super::condition::{Condition, Counts};
 use crate::history::History;
 use crate::state::tables::{Check, UnixMs};
 
-/// A timeline of conditions, each with its start time. The last one is current.
+/// A timeline of conditions, each with its start time. The last entry is the current condition.
 pub type Timeline<T> = Vec<(UnixMs, T)>;
 
 /// The time span of a chart, in milliseconds.
@@ -18,7 +18,7 @@ pub(super) fn of_check(history: &History, check: &Check) -> Timeline<Condition> 
     history.of(check).into_iter().map(|(at, status)| (at, Condition::of_check(check, status))).collect()
 }
 
-/// Merges several timelines, calling `combine` on their conditions whenever one of them changes.
+/// Merges several timelines, calling `combine` on their conditions whenever any timeline changes.
 pub(super) fn combined<T: PartialEq>(
     parts: &[Timeline<Condition>],
     since_ms: UnixMs,
@@ -44,7 +44,7 @@ pub(super) fn combined<T: PartialEq>(
     story
 }
 
-/// Trims a timeline to a chart's time span. If it has too many steps, keeps the worst of each minute.
+/// Trims a timeline to a chart's time span. If the timeline has too many steps, keeps the worst step of each minute.
 pub(super) fn trim_for_chart(mut story: Timeline<Counts>, latest_ms: UnixMs) -> Timeline<Counts> {
     let from = latest_ms.saturating_sub(CHART_SPAN_MS);
     let begins = story.iter().rposition(|(at, _)| *at <= from).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Decides whether a cluster is accepted as a peer, and what is stored about it.
+//! Decides whether a cluster is accepted as a peer, and which data is stored about that cluster.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +18,7 @@ pub enum AdmissionError {
     /// The secret does not match the current token.
     #[error("the peering token was used already or replaced by a newer one: generate a new token")]
     InvalidSecret,
-    /// The cluster claims a trust domain that is not its own.
+    /// The cluster claims a trust domain that this cluster or another peer already uses.
     #[error("the trust domain {0} is already used by this cluster or another peer")]
     TrustDomainInUse(String),
 }
@@ -28,12 +28,12 @@ pub enum AdmissionError {
 pub struct Admission {
     /// The local name of the peer.
     pub name: String,
-    /// The write that must succeed first, if anything changed.
+    /// The write that must succeed before the peer is accepted; `None` if the stored peering is up to date.
     pub change: Option<DocumentOp>,
 }
 
 impl StoredPeering {
-    /// The write that stores `now`, unless it is already stored.
+    /// Returns the write that stores `now` as the peering's content; `None` if that content is already stored.
     fn change_to(&self, now: Peer) -> Option<DocumentOp> {
         let is_news = now != self.content.known;
         let content = Content { known: now, others: self.content.others.clone() };
@@ -42,8 +42,8 @@ impl StoredPeering {
 }
 
 impl State {
-    /// Accepts a cluster that presents an unused token, or that has redeemed one before. The caller must have
-    /// authenticated the server against the CA in `who`.
+    /// Accepts a cluster that presents an unused token, or that has already redeemed a token. The caller must have
+    /// authenticated the cluster's server against the CA in the handshake `who`.
     ///
     /// # Errors
     /// The peering does not exist, the token is invalid, or the trust domain is in use.
@@ -62,7 +62,7 @@ impl State {
             peer_id: who.from.clone(),
             authority,
             server_name: who.server_name.clone(),
-            // The peer dials.
+            // No addresses are needed, because the peer dials this cluster.
             addresses: Vec::new(),
             datacenter,
             trust_domain,
@@ -92,7 +92,7 @@ impl State {
         Ok(Peer { datacenter, trust_domain, ..Peer::default() })
     }
 
-    /// The write that stores a peer's description of itself, if it changed.
+    /// Returns the write that stores a peer's description of itself; `None` if the description has not changed.
     ///
     /// # Errors
     /// As [`State::validate_peer_info`].

@@ -1,6 +1,7 @@
 //! Why a connection between peers ended.
 //!
-//! The protocol carries the reason as text, so two fixed texts are part of it. They are decoded only here.
+//! The protocol sends the reason as a string, so two fixed strings are part of the protocol. Only this module decodes
+//! them.
 
 const DELETED: &str = "the peering was deleted there";
 const INTRODUCED: &str = "the peers know each other";
@@ -8,10 +9,10 @@ const INTRODUCED: &str = "the peers know each other";
 /// Why a connection to a peer was closed or could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Disconnect {
-    /// The peering no longer exists on the other side.
+    /// The peering no longer exists in the other cluster.
     #[error("the peering was deleted in the other cluster")]
     Deleted,
-    /// The connection that redeemed the token is done. Permanent connections follow.
+    /// The connection that redeemed the token has finished. The peers then open permanent connections.
     #[error("the peering token was accepted; reconnecting to the peer")]
     Introduced,
     /// Any other failure.
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reasons_of_earlier_releases_are_recognized() {
+    fn disconnect_reasons_from_earlier_releases_are_recognized() {
         for (text, expected) in [
             ("closed by peer: the peering was deleted there (code 0)", Disconnect::Deleted),
             ("the peers know each other", Disconnect::Introduced),

@@ -11,7 +11,7 @@ use crate::Instant;
 /// The number of runs that are kept.
 pub const RUNS_MAX: usize = 120;
 
-/// The number of series that are kept for one check. A run can report this many values.
+/// The maximum number of series that are kept for one check, and of values that one run can report.
 pub const SERIES_MAX: usize = 32;
 
 /// One value of a run.
@@ -40,7 +40,7 @@ struct Series {
     name: String,
     labels: Vec<(String, String)>,
     is_counter: bool,
-    /// One value for each entry of `times`; NaN if that run did not report it.
+    /// One value for each entry of `times`; NaN if that run reported no value for this series.
     values: VecDeque<f32>,
     /// The last run's value at full precision.
     current: Option<f64>,
@@ -64,11 +64,11 @@ pub struct MeasuredSeries {
     pub name: String,
     /// The metric's labels.
     pub labels: std::collections::BTreeMap<String, String>,
-    /// `gauge`, or `counter` if each value is the increase since the previous run.
+    /// The metric's type: `gauge`, or `counter` if each value is the increase since the previous run.
     pub kind: &'static str,
-    /// The last run's value, if it reported one.
+    /// The last run's value; `None` if that run reported no value.
     pub current: Option<f64>,
-    /// One value for each run, if it reported one.
+    /// One value for each run; `None` for a run that reported no value.
     pub values: Vec<Option<f32>>,
 }
 
@@ -78,7 +78,7 @@ impl History {
         self.series.len()
     }
 
-    /// Adds a run, which may create up to `new_series_max` series. A run without a value leaves a gap in that series.
+    /// Adds a run, which may create up to `new_series_max` series. A series for which the run has no value gets a gap.
     pub fn record<'a>(&mut self, now: Instant, samples: impl Iterator<Item = Sample<'a>>, new_series_max: usize) {
         push(&mut self.times, seconds(now));
         for series in &mut self.series {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_that_never_repeat_stay_within_the_limits() {
+    fn the_number_of_series_is_bounded_even_if_labels_never_repeat() {
         let mut history = History::default();
         for run in 0..3 * RUNS_MAX {
             let labels = [("run".to_owned(), run.to_string())];

@@ -12,7 +12,7 @@ pub enum Event {
     Failure,
     /// The alert ended.
     Recovery,
-    /// A sample that an operator requested.
+    /// An operator requested a sample notification.
     Test,
 }
 
@@ -41,22 +41,22 @@ pub struct AffectedCheck {
     pub output: String,
 }
 
-/// One message.
+/// One notification about an alert.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notification {
-    /// The same in every delivery attempt.
+    /// The notification's ID, which is the same in every delivery attempt.
     pub id: String,
-    /// The same for a failure and its recovery.
+    /// The alert's ID, which is the same for a failure and its recovery.
     pub alert_id: String,
-    /// What happened.
+    /// The event that caused the notification.
     pub event: Event,
     /// How serious the failure is or was.
     pub severity: Severity,
-    /// The severity in the alert's previous message, if there was one.
+    /// The severity in the alert's previous notification, if there was a previous notification.
     pub previous_severity: Option<Severity>,
     /// A one-line summary.
     pub title: String,
-    /// What the alert is about. The same for a failure and its recovery.
+    /// The labels that identify the subject of the alert. They are the same for a failure and its recovery.
     pub labels: BTreeMap<String, String>,
     /// When the alert started, in milliseconds since 1970.
     pub started_at_ms: u64,
@@ -67,7 +67,7 @@ pub struct Notification {
 }
 
 impl Notification {
-    /// A sample for testing a notifier.
+    /// Returns a sample notification for testing a notifier.
     pub fn sample(datacenter: &str, node: &str, now_ms: u64) -> Notification {
         let check = AffectedCheck {
             id: "example".to_owned(),

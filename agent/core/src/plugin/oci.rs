@@ -10,7 +10,7 @@ const REFERENCE_BYTES_MAX: usize = 512;
 /// An artifact in a registry: `HOST[:PORT]/REPOSITORY[:TAG][@sha256:DIGEST]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reference {
-    /// The registry's host, with its port if the reference has one.
+    /// The registry's host, with the port if the reference includes a port.
     pub registry: String,
     /// The repository, such as `acme/ping`.
     pub repository: String,
@@ -24,7 +24,8 @@ impl Reference {
     /// Parses a reference, with or without the prefix `oci://`. There is no default registry.
     ///
     /// # Errors
-    /// The message names the invalid part. It does not repeat the text, which may contain a password by mistake.
+    /// The reference is invalid. The message names the invalid part, but does not quote the input, which may contain a
+    /// password by mistake.
     pub fn parse(text: &str) -> Result<Reference, String> {
         let invalid = |cause: &str| {
             format!("invalid OCI reference: {cause}. The format is HOST[:PORT]/REPOSITORY[:TAG][@sha256:DIGEST]")
@@ -86,9 +87,9 @@ fn is_tag(tag: &str) -> bool {
 /// The authentication that a registry requests in a `WWW-Authenticate` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Challenge {
-    /// A user name and password with each request.
+    /// Basic authentication: a user name and password with each request.
     Basic,
-    /// A token from a token service.
+    /// Bearer authentication: a token from a token service.
     Bearer {
         /// The URL of the token service.
         realm: String,
@@ -140,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_print_as_they_are_parsed() {
+    fn references_round_trip_through_parse_and_display() {
         let pinned = format!("ghcr.io/acme/ping:1.0@{}", Digest::of(b"manifest"));
         for text in ["localhost/ping", "127.0.0.1:5000/a/b_c/d-e:V1.0_x", "[::1]:5000/ping:1", &pinned] {
             assert_eq!(Reference::parse(text).unwrap().to_string(), text);
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_reference_names_the_invalid_part() {
+    fn the_error_for_an_invalid_reference_names_the_invalid_part() {
         for (text, cause) in [
             ("ping", "the registry host is missing"),
             ("acme/ping:1", "the registry host is missing"),

@@ -1,8 +1,8 @@
 //! Plugin releases: a component together with its precompiled variants, by engine version and CPU architecture.
 //!
-//! The component is stored under the plugin's name, as in 0.6. The release file is stored as an ordinary plugin file
-//! under a second name, [`store_name`], with the component's digest as its version. Servers of any version therefore
-//! store and prune releases by the same rules, and releases need no Raft command of their own.
+//! The component is stored under the plugin's name, as in version 0.6. The release file is stored as an ordinary plugin
+//! file under a second name, [`store_name`], with the component's digest as its version. Servers of any version
+//! therefore store and prune releases by the same rules, and releases need no Raft command of their own.
 //!
 //! ```text
 //! release file: "lictor-release-1", the Manifest in postcard, then each variant's compressed code in manifest order
@@ -20,13 +20,14 @@ use super::signature::{self, PublicKey, Signature, SignatureError, SigningKey};
 use crate::digest::Digest;
 use crate::state::plugin::{FILE_BYTES_MAX, NAME_BYTES_MAX, SUMMARY_BYTES_MAX, VERSION_BYTES_MAX};
 
-/// The first bytes of a release file. Running agents must read the releases of later versions, so this never changes.
+/// The first bytes of a release file. Running agents must read the releases of later versions, so these bytes never
+/// change.
 const MAGIC: &[u8] = b"lictor-release-1";
 
 /// The suffix of the name under which a plugin's releases are stored.
 const NAME_SUFFIX: &str = "--release";
 
-/// The manifest ends within this many bytes from the start of a release file.
+/// The maximum offset from the start of a release file at which the manifest ends, in bytes.
 pub const MANIFEST_BYTES_MAX: u64 = 8 << 10;
 
 /// The maximum number of variants in a release.
@@ -46,7 +47,7 @@ pub fn store_name(plugin: &str) -> String {
     with_suffix(plugin, NAME_SUFFIX)
 }
 
-/// A valid plugin name that consists of `plugin`, shortened if necessary, and `suffix`.
+/// Returns a valid plugin name that consists of `plugin`, shortened if necessary, and `suffix`.
 pub(crate) fn with_suffix(plugin: &str, suffix: &str) -> String {
     if plugin.len() + suffix.len() <= NAME_BYTES_MAX {
         return format!("{plugin}{suffix}");
@@ -61,7 +62,7 @@ pub(crate) fn with_suffix(plugin: &str, suffix: &str) -> String {
 pub struct EngineVersion {
     /// The major version of wasmtime.
     pub wasmtime: u32,
-    /// Counts changes to lictor's compiler settings within that major version.
+    /// The revision of lictor's compiler settings within that major version of wasmtime.
     pub revision: u32,
 }
 
@@ -93,12 +94,12 @@ pub struct Variant {
     pub digest: Digest,
     /// The size of the compressed code, in bytes.
     pub size: u64,
-    /// Covers the component's digest, the engine version, the target and the code's digest.
+    /// The signature, which covers the component's digest, the engine version, the target and the code's digest.
     pub signature: Signature,
 }
 
 impl Variant {
-    /// Describes and signs the compressed `code` that was compiled from `component`.
+    /// Creates a signed variant for the compressed `code` that was compiled from `component`.
     pub fn sign(component: &Digest, engine: EngineVersion, target: &str, code: &[u8], key: &SigningKey) -> Variant {
         let digest = Digest::of(code);
         let signature = key.sign(&statement(component, engine, target, &digest));
@@ -127,7 +128,8 @@ impl fmt::Display for Variant {
     }
 }
 
-/// The digest that a variant's signature covers. The hashed text is not a loadable plugin file.
+/// Returns the digest that a variant's signature covers. The hashed text is not a loadable plugin file, so the
+/// signature cannot be used for a plugin file.
 fn statement(component: &Digest, engine: EngineVersion, target: &str, code: &Digest) -> Digest {
     Digest::of(format!("lictor plugin variant v1\n{component}\n{engine}\n{code}\n{target}").as_bytes())
 }
@@ -197,8 +199,9 @@ impl Manifest {
         Ok(())
     }
 
-    /// The positions of the variants that an agent downloads: first the one that it runs, then one for each newer
-    /// engine version, so that the agent can be upgraded while no server is reachable. Native code is preferred.
+    /// Returns the positions of the variants that an agent downloads: first the variant that the agent runs, then a
+    /// variant for each newer engine version, so that the agent can be upgraded while no server is reachable. Native
+    /// code is preferred.
     ///
     /// # Errors
     /// The agent cannot run any variant.
@@ -257,8 +260,8 @@ impl Release {
         self.insert(variant, code);
     }
 
-    /// Copies the variants of an earlier release of the same component, except those that this release replaces. If the
-    /// result would cover too many engine versions, the oldest ones are not copied.
+    /// Copies the variants of an earlier release of the same component, except the variants that this release replaces.
+    /// If the result would cover too many engine versions, the variants for the oldest engine versions are not copied.
     pub fn inherit(&mut self, earlier: Release) {
         if earlier.manifest.component != self.manifest.component {
             return;
@@ -281,7 +284,7 @@ impl Release {
         found.ok_or_else(|| variants.iter().take_while(|other| (other.engine, &other.target) < key).count())
     }
 
-    /// Keeps the variants sorted, so that the same variants always give the same file.
+    /// Inserts or replaces a variant. The variants stay sorted, so that the same variants always give the same file.
     fn insert(&mut self, variant: Variant, code: Vec<u8>) {
         match self.position(&variant) {
             Ok(position) => (self.manifest.variants[position], self.code[position]) = (variant, code),
@@ -292,7 +295,7 @@ impl Release {
         }
     }
 
-    /// The release file.
+    /// Encodes the release as a release file.
     ///
     /// # Errors
     /// The release exceeds a limit.

@@ -3,9 +3,9 @@
 /// The input of a renderer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RenderRequest {
-    /// The config as a JSON object. Validate it against the plugin's schema first.
+    /// The config as a JSON object. The caller must first validate it against the plugin's schema.
     pub config: String,
-    /// The template's text; empty for renderers that need none.
+    /// The template's text; empty for renderers that need no template.
     pub template: String,
     /// The name of the rendering node.
     pub node: String,
@@ -23,42 +23,42 @@ pub struct File {
     pub content: Vec<u8>,
 }
 
-/// A dependency of a renderer. A change to it triggers a new render.
+/// Data that a renderer depends on. A change to that data triggers a new render.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Read {
     /// The instances of a service.
     Instances {
         /// The service.
         service: String,
-        /// The tag to filter by, unless empty.
+        /// The tag to filter by; empty for no filter.
         tag: String,
         /// Whether to include only passing instances.
         passing: bool,
-        /// The datacenter; empty for the local one.
+        /// The datacenter; empty for the local datacenter.
         datacenter: String,
     },
     /// The names and tags of all services.
     Services {
-        /// The datacenter; empty for the local one.
+        /// The datacenter; empty for the local datacenter.
         datacenter: String,
     },
     /// All nodes.
     Nodes {
-        /// The datacenter; empty for the local one.
+        /// The datacenter; empty for the local datacenter.
         datacenter: String,
     },
     /// One key.
     Key {
         /// The full key.
         path: String,
-        /// The datacenter; empty for the local one.
+        /// The datacenter; empty for the local datacenter.
         datacenter: String,
     },
     /// All keys with a prefix.
     Tree {
         /// The key prefix.
         prefix: String,
-        /// The datacenter; empty for the local one.
+        /// The datacenter; empty for the local datacenter.
         datacenter: String,
     },
 }

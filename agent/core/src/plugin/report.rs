@@ -12,7 +12,7 @@ use crate::digest::Digest;
 use crate::state::plugin::{PLUGINS_MAX, check_name};
 use crate::state::tables::UnixMs;
 
-/// The maximum length of each text in a report, in bytes.
+/// The maximum length of each string in a report, in bytes.
 const TEXT_BYTES_MAX: usize = 400;
 
 /// How long a report stays current after its agent's last request.
@@ -28,20 +28,20 @@ pub struct PluginStatus {
     pub version: String,
     /// The source of the active version: `published`, `path` or `bundled`.
     pub source: String,
-    /// The code that runs: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
+    /// The form of the running code: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
     pub code: String,
     /// The digest of the version that is being loaded or tested.
     pub candidate: String,
     /// The digest of the rejected version.
     pub rejected: String,
-    /// Why that version was rejected.
+    /// Why the version in `rejected` was rejected.
     pub reason: String,
     /// Why the agent cannot get the selected version.
     pub error: String,
 }
 
 impl PluginStatus {
-    /// Shortens each text and replaces its control characters, so that it prints as one line.
+    /// Shortens each string field and replaces its control characters, so that the field prints as one line.
     #[must_use]
     pub fn sanitized(mut self) -> PluginStatus {
         let PluginStatus { digest, version, source, code, candidate, rejected, reason, error } = &mut self;
@@ -61,9 +61,9 @@ pub type Report = BTreeMap<String, PluginStatus>;
 pub enum NodeState {
     /// No version is active.
     Failed,
-    /// The selected version was rejected, and an earlier one is active.
+    /// The selected version was rejected, and an earlier version is active.
     Rejected,
-    /// The agent cannot get the selected version, and an earlier one is active.
+    /// The agent cannot get the selected version, and an earlier version is active.
     UpdateFailed,
     /// A version is being loaded or tested.
     Updating,
@@ -78,7 +78,7 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    /// The name in the API.
+    /// Returns the state's name in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             NodeState::Failed => "failed",
@@ -130,7 +130,8 @@ struct Entry {
 pub struct Reports(BTreeMap<String, Entry>);
 
 impl Reports {
-    /// Stores a node's report. Returns the report's index, which depends only on its content and is never zero.
+    /// Stores a node's report. Returns the report's index, which depends only on the report's content and is never
+    /// zero.
     ///
     /// # Errors
     /// The report has too many plugins or an invalid plugin name.
@@ -147,7 +148,7 @@ impl Reports {
         Ok(index)
     }
 
-    /// The index of a node's report, or zero if there is none.
+    /// Returns the index of a node's report, or zero if the node has no report.
     pub fn index(&self, node: &str) -> u64 {
         self.0.get(node).map_or(0, |entry| entry.index)
     }
@@ -173,7 +174,8 @@ impl Reports {
         }
     }
 
-    /// The state of a plugin on a node, and the reported status. An unreachable node has its last report, if any.
+    /// Returns the state of a plugin on a node, and the status that the node reported. For an unreachable node, the
+    /// status comes from its last report, if any.
     pub fn status(&self, node: Node<'_>, plugin: &str, now_ms: UnixMs) -> (NodeState, Option<&PluginStatus>) {
         let entry = self.0.get(node.name);
         let status = entry.and_then(|entry| entry.report.get(plugin));
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_follows_from_the_report_and_from_gossip() {
+    fn a_nodes_plugin_state_is_derived_from_its_report_and_from_gossip() {
         for (report, node, expected) in [
             (report("a", "", ""), NODE, NodeState::Active),
             (report("a", "b", ""), NODE, NodeState::Rejected),

@@ -23,12 +23,12 @@ pub enum Input<V> {
     Tried {
         /// The version.
         version: V,
-        /// The reason to reject the version, if the trial found one.
+        /// The reason to reject the version; `None` if the trial passed.
         fault: Option<String>,
     },
     /// The operator cleared the rejection, so the version is loaded again when it is next wanted.
     Retry {
-        /// Whether to activate the version without comparing it with the active one.
+        /// Whether to activate the version without comparing it with the active version.
         force: bool,
     },
 }
@@ -38,7 +38,7 @@ pub enum Input<V> {
 pub enum Output<V> {
     /// Load the version.
     Load(V),
-    /// Run every check once with this version and with the active one, without reporting the results.
+    /// Run every check once with this version and with the active version, without reporting the results.
     Try(V),
     /// Activate the version.
     Serve(V),
@@ -70,7 +70,8 @@ pub struct Rollout<V> {
 }
 
 impl<V: Clone + PartialEq> Rollout<V> {
-    /// Starts with the active version, if any. A version that replaces another must pass `trials` trials first.
+    /// Creates a rollout with the active version, if any. A version that replaces another must first pass `trials`
+    /// trials.
     pub fn new(serving: Option<V>, trials: u32) -> Self {
         Rollout { trials, serving, candidate: None, refused: None, forced: None }
     }
@@ -81,7 +82,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
         Rollout { refused, ..self }
     }
 
-    /// Lets `version` skip its trials.
+    /// Sets the version that skips its trials.
     #[must_use]
     pub fn with_forced(self, forced: Option<V>) -> Self {
         Rollout { forced, ..self }
@@ -135,7 +136,8 @@ impl<V: Clone + PartialEq> Rollout<V> {
         }
     }
 
-    /// A rejected version is not tested again until another version has been wanted, or the operator retries it.
+    /// Handles the selection of `version` by the plugin's source. A rejected version is not tested again until another
+    /// version has been selected, or the operator retries the rejected version.
     fn want(&mut self, version: V) -> Option<Output<V>> {
         self.forced.take_if(|forced| *forced != version);
         if self.serving.as_ref() == Some(&version) {
@@ -182,8 +184,9 @@ pub fn fault(check: &str, serving: Result<Status, String>, candidate: Result<Sta
     }
 }
 
-/// The reason to reject a candidate after both versions have run the same discoverer. Each result is a number of
-/// services. Discovery protocols lose packets, so the numbers may differ.
+/// Returns the reason to reject a candidate after both versions have run the same discoverer. Each result is the number
+/// of services found. Discovery protocols lose packets, so the numbers may differ: a candidate is rejected only if it
+/// fails or finds nothing where the active version does not.
 pub fn discovery_fault(
     block: &str,
     serving: Result<usize, String>,
@@ -211,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_discoverer_or_notifier_is_rejected_only_if_the_active_version_does_better() {
+    fn a_new_discoverer_or_notifier_is_rejected_only_if_the_active_version_does_better() {
         fn failed<T>() -> Result<T, String> {
             Err("crashed".to_owned())
         }
@@ -309,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worse_status_than_the_active_version_is_a_fault() {
+    fn a_candidate_with_a_worse_check_status_than_the_active_version_is_rejected() {
         use Status::{Critical, Passing, Warning};
         let failed = || Err("trapped".to_owned());
         for (serving, candidate, faulty) in [

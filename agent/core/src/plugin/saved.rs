@@ -1,6 +1,7 @@
 //! The rollout state that an agent saves for each plugin: the last good version and the last rejection.
 //!
-//! A saved file carries its signature, and is verified against the current `plugin_trust` every time it is loaded.
+//! A saved plugin file is stored with its signature, and is verified against the current `plugin_trust` every time it
+//! is loaded.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,7 @@ pub enum Provenance {
     Path,
     /// The directory of bundled plugins. These files are not copied, because they are upgraded with the agent.
     Bundled,
-    /// The file that was published, with its signature if it has one.
+    /// The file that was published, with the file's signature, if any.
     Published(Option<Signature>),
     /// A variant from the release of a published component. The file is compressed.
     Variant(Variant),
@@ -45,7 +46,8 @@ pub struct Trust<'a> {
 }
 
 impl Artifact {
-    /// Decides whether this file of `version` may be loaded, and returns whether it may be loaded as native code.
+    /// Checks that this file of `version` may be loaded at all, and returns whether the file may be loaded as native
+    /// code.
     ///
     /// # Errors
     /// The file needs a trusted signature and has none.
@@ -54,7 +56,7 @@ impl Artifact {
         match &self.provenance {
             Provenance::Bundled => Ok(true),
             Provenance::Path if trust.has_path => Ok(true),
-            // The block no longer names the file, so the file counts as unsigned.
+            // The plugin block no longer has a `path`, so the file counts as unsigned.
             Provenance::Path => signature::check(&self.digest, None, trust.keys).map(|()| false),
             Provenance::Published(signed) => {
                 signature::check(&self.digest, signed.as_ref(), trust.keys).map(|()| has_keys)
@@ -64,7 +66,8 @@ impl Artifact {
         }
     }
 
-    /// Whether the file may run on `platform`. Only the engine can confirm this for a precompiled file outside a release.
+    /// Whether the file may run on `platform`. For a precompiled file that is not part of a release, only the engine
+    /// can confirm compatibility.
     pub fn suits(&self, platform: &Platform) -> bool {
         match &self.provenance {
             Provenance::Variant(variant) => variant.runs_on(platform),
@@ -73,7 +76,7 @@ impl Artifact {
     }
 }
 
-/// A plugin version and the files that an agent has of it.
+/// A plugin version, with the files of that version that an agent has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
     /// Identifies the version. For a release, this is the digest of the component.
@@ -102,7 +105,8 @@ pub struct Rejection {
     pub version: Digest,
     /// The reason, for operators.
     pub reason: String,
-    /// A fingerprint of the plugin block and the agent version. With another fingerprint, the version is tested again.
+    /// A fingerprint of the plugin block and the agent version. When the fingerprint changes, the rejected version is
+    /// tested again.
     pub conditions: Digest,
 }
 
@@ -114,7 +118,7 @@ pub struct SavedState {
     pub origin: String,
     /// The last good version.
     pub active: Option<Version>,
-    /// The last rejection, while the source still offers that version.
+    /// The last rejection, for as long as the source still offers the rejected version.
     pub rejection: Option<Rejection>,
     /// Whether the plugin was removed from the servers. The active version then runs only until the agent restarts.
     pub is_removed: bool,
@@ -153,8 +157,8 @@ impl SavedState {
         serde_json::to_vec(self).expect("the state has no maps or floats, so it always serializes")
     }
 
-    /// The state that applies when the agent starts. A removed plugin, or one whose source was changed while the agent
-    /// was stopped, starts without a previous version.
+    /// Returns the state that applies when the agent starts. A plugin starts without a previous version if it was
+    /// removed, or if its source was changed while the agent was stopped.
     pub fn at_start(self, origin: &str, conditions: &Digest) -> SavedState {
         match self.origin == origin && !self.is_removed {
             true => self.at_reload(origin, conditions),
@@ -203,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_plugin_block_decides_what_survives_a_restart() {
+    fn editing_the_plugin_block_clears_the_saved_rejection_or_version_at_restart() {
         let (block, edited) = (Digest::of(b"block"), Digest::of(b"edited block"));
         let state = SavedState {
             active: Some(Version { digest: Digest::of(b"good"), artifacts: Vec::new() }),
@@ -218,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_rejected() {
+    fn a_state_file_with_a_newer_format_is_rejected() {
         let newer = SavedState { format: FORMAT + 1, ..SavedState::new("a") };
         assert!(SavedState::decode(&newer.encode()).unwrap_err().contains("has format 2"));
     }

@@ -1,8 +1,9 @@
 //! The subset of JSON Schema (draft 2020-12) listed in `wit/about.wit`. Parsing is strict, so no constraint is ignored.
 //!
-//! Parsing bounds a schema's size, depth and weight. Validation costs at most the weight times the number of values.
-//! Annotations (`title`, `description`, `default`, `examples`, `$schema`) are skipped. Any other unknown keyword is an
-//! error, reported with its JSON pointer (RFC 6901).
+//! Parsing bounds a schema's size, depth and weight (see `WEIGHT_MAX`). The cost of validating a config is at most the
+//! schema's weight times the number of values in the config. Annotations (`title`, `description`, `default`,
+//! `examples`, `$schema`) are skipped. Any other unknown keyword is an error, reported with its JSON pointer (RFC
+//! 6901).
 
 mod check;
 mod parse;
@@ -54,7 +55,7 @@ pub struct SchemaError {
 /// A schema or subschema. An absent keyword imposes no constraint.
 #[derive(Clone, Debug, Default)]
 struct Rule {
-    /// The schema `false`.
+    /// Whether this is the schema `false`, which rejects every value.
     never: bool,
     types: Option<BTreeSet<Type>>,
     properties: BTreeMap<String, Rule>,

@@ -23,12 +23,12 @@ const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublicKey(pub [u8; 32]);
 
-/// A signature and its claimed signer. It must be verified before it is trusted.
+/// A signature and its claimed signer. The signature must be verified before the signer is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signature {
     /// The claimed signer.
     pub key: PublicKey,
-    /// The two halves of the 64 bytes: R and S of RFC 8032.
+    /// The two 32-byte halves of the signature: R and S of RFC 8032.
     pub halves: [[u8; 32]; 2],
 }
 
@@ -54,7 +54,7 @@ impl Signature {
         }
     }
 
-    /// The 64 bytes.
+    /// Returns the 64 bytes of the signature.
     pub fn bytes(&self) -> [u8; 64] {
         let mut bytes = [0; 64];
         bytes[..32].copy_from_slice(&self.halves[0]);
@@ -83,7 +83,7 @@ pub enum SignatureError {
 /// must be signed by one of those keys.
 ///
 /// # Errors
-/// [`SignatureError`].
+/// The file is not trusted, for the reason in [`SignatureError`].
 pub fn check(digest: &Digest, signature: Option<&Signature>, trusted: &[PublicKey]) -> Result<(), SignatureError> {
     match signature {
         Some(signature) if !signature.verifies(digest) => Err(SignatureError::Forged),
@@ -99,7 +99,7 @@ pub fn check(digest: &Digest, signature: Option<&Signature>, trusted: &[PublicKe
 pub struct SigningKey(Ed25519KeyPair);
 
 impl SigningKey {
-    /// Derives a key from a secret, random 32-byte seed. Also returns its PKCS#8 encoding (RFC 8410).
+    /// Derives a key from a secret, random 32-byte seed. Also returns the key's PKCS#8 encoding (RFC 8410).
     pub fn from_seed(seed: &[u8; 32]) -> (SigningKey, Vec<u8>) {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a valid Ed25519 seed");
         (SigningKey(pair), [&PKCS8_PREFIX[..], seed].concat())

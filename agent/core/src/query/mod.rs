@@ -1,6 +1,6 @@
 //! Prepared queries: named service lookups with a failover policy.
 //!
-//! They are stored as documents with the fields of Consul's API.
+//! Prepared queries are stored as documents with the fields of Consul's API.
 
 mod template;
 
@@ -17,12 +17,12 @@ use crate::state::tables::{Collection, Document, Index, Status};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Query {
-    /// A UUID.
+    /// The query's ID, a UUID.
     #[serde(rename = "ID")]
     pub id: String,
     /// The query's name; empty if it can be executed only by ID.
     pub name: String,
-    /// The session that the query is bound to. The query is deleted when it ends.
+    /// The session that the query is bound to. The query is deleted when the session ends.
     pub session: String,
     /// The ACL token that the query runs with; empty to use the caller's token.
     pub token: String,
@@ -39,11 +39,11 @@ pub struct Query {
     pub modify_index: Index,
 }
 
-/// The settings that make a query match every name that has its name as a prefix.
+/// The template settings. A template matches every requested name that starts with the query's name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Template {
-    /// `name_prefix_match`, or empty if the query is not a template.
+    /// The template type: `name_prefix_match`, or empty if the query is not a template.
     #[serde(rename = "Type")]
     pub kind: String,
     /// The regular expression whose capture groups `${match(N)}` refers to.
@@ -65,7 +65,7 @@ pub struct ServiceQuery {
     /// The IDs of checks to ignore.
     #[serde(rename = "IgnoreCheckIDs")]
     pub ignore_check_ids: Option<Vec<String>>,
-    /// The node to sort instances by distance from.
+    /// The reference node for sorting: instances are sorted by their distance from this node.
     pub near: String,
     /// The required tags. A `!` prefix excludes a tag.
     pub tags: Option<Vec<String>>,
@@ -83,7 +83,7 @@ pub struct ServiceQuery {
 pub struct Failover {
     /// The number of nearest datacenters to try.
     pub nearest_n: i64,
-    /// The datacenters to try after the nearest ones.
+    /// The datacenters to try after the `nearest_n` nearest datacenters.
     pub datacenters: Option<Vec<String>>,
     /// The peer to query exclusively. Used only by DNS lookups, which are not stored queries.
     #[serde(skip)]
@@ -206,7 +206,7 @@ impl Query {
         }
     }
 
-    /// Returns the DNS TTL in seconds, if the query sets one.
+    /// Returns the DNS TTL in seconds, if the query sets a TTL.
     #[must_use]
     pub fn ttl_s(&self) -> Option<u32> {
         let ttl_ms = duration::parse_ms(&self.dns.ttl).ok().filter(|_| !self.dns.ttl.is_empty())?;

@@ -67,7 +67,7 @@ pub(super) fn rendered(query: &Query, asked: &str) -> Query {
     let found = pattern(&query.template.regexp).ok().and_then(|pattern| pattern.captures(asked));
     let mut query = query.clone();
     for (_, text) in interpolated_fields(&mut query.service) {
-        // A string that cannot be interpolated was written by a newer version. Leave it unchanged.
+        // A string that cannot be interpolated was written by a newer version. Leave that string unchanged.
         if let Ok(filled) = fill(text, |variable| value(variable, asked, &query.name, found.as_ref())) {
             *text = filled;
         }

@@ -43,7 +43,7 @@ pub struct KeyChanges {
     deleted: Vec<String>,
     /// The created or modified keys.
     changed: Vec<Entry>,
-    /// Whether ACLs filtered the response. If so, a missing key has not necessarily been deleted.
+    /// Whether ACLs filtered the response. In a filtered response, a missing key has not necessarily been deleted.
     #[serde(skip)]
     pub is_partial: bool,
 }
@@ -77,14 +77,14 @@ impl Rule {
         Some(format!("{}{rest}", self.destination()))
     }
 
-    /// Whether the keys that select plugin versions may be replicated under their own names.
+    /// Whether this rule can replicate keys that select plugin versions, without renaming those keys.
     #[must_use]
     pub fn covers_plugins(&self) -> bool {
         let overlaps = KEY_PREFIX.starts_with(&self.source) || self.source.starts_with(KEY_PREFIX);
         overlaps && self.destination() == self.source && !self.excludes(KEY_PREFIX)
     }
 
-    /// Whether the key that selects this plugin's version is replicated under its own name.
+    /// Whether this rule replicates the key that selects this plugin's version, without renaming the key.
     #[must_use]
     pub fn covers_plugin(&self, name: &str) -> bool {
         self.local_key(&plugin::key(name)) == Some(plugin::key(name))

@@ -1,6 +1,6 @@
 //! Plans the replication of ACL records and config entries from the primary datacenter.
 //!
-//! A replica names its source datacenter. Locally created records are never changed.
+//! A replicated record (a replica) stores the name of its source datacenter. Locally created records are never changed.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Command, QueryResult, State};
 
-/// The replicated ACL collections. Roles refer to policies, and tokens to both. Until a referenced record arrives, they
-/// grant less.
+/// The replicated ACL collections. Roles refer to policies, and tokens refer to both. Until a referenced record
+/// arrives, a role or token grants fewer permissions.
 pub const ACCESS: &[Collection] = &[Collection::AclPolicy, Collection::AclRole, Collection::AclToken];
 
 /// The replicated mesh collections: config entries, including intentions.
@@ -26,7 +26,7 @@ pub(crate) const SOURCE: &str = "SourceDatacenter";
 /// The maximum total document size per command, in bytes. A single larger document gets its own command.
 const TEXT_BYTES: usize = 256 << 10;
 
-/// A set of record changes. Datacenters running adjacent versions exchange it, so only append fields.
+/// A set of record changes. Datacenters that run adjacent versions exchange this type, so fields may only be appended.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RecordChanges {
     /// The IDs of all records, or `None` if this is an incremental update without deletions.
@@ -35,7 +35,7 @@ pub struct RecordChanges {
     changed: Vec<Document>,
 }
 
-/// Returns the changes to these collections since an index. Topics: those of the collections.
+/// Returns the changes to these collections since an index. A blocking query watches the topics of the collections.
 #[must_use]
 pub fn record_changes_since(state: &State, collections: &[Collection], since: Index) -> QueryResult<RecordChanges> {
     let lists: Vec<_> = collections.iter().map(|collection| state.document_list(*collection)).collect();
@@ -50,7 +50,7 @@ pub fn record_changes_since(state: &State, collections: &[Collection], since: In
     QueryResult { index, value: RecordChanges { all, changed } }
 }
 
-/// Local tokens and the private keys of gateways stay in their datacenter.
+/// Whether a document is replicated to other datacenters. Local tokens and the private keys of gateways are not.
 fn is_replicated(document: &Document) -> bool {
     let has_key =
         document.collection == Collection::ConfigEntry && document.id.split('/').next() == Some(INLINE_CERTIFICATE);
@@ -97,7 +97,8 @@ pub fn plan(
         if known.is_some_and(|known| !is_copy(&known) || is_same(&known)) {
             continue;
         }
-        // A name may have moved to another record. Its previous holder has then changed too, and is rewritten.
+        // A name may have moved to another record. The record that previously had the name has then changed too, and is
+        // rewritten.
         let holder = copy.names.first().and_then(|name| state.document_named(document.collection, name).value);
         match holder.filter(|holder| holder.id != document.id) {
             Some(holder) if !is_copy(&holder) => in_the_way.push(describe(&record)),
@@ -110,7 +111,7 @@ pub fn plan(
     let mut ops: Vec<DocumentOp> =
         gone.into_iter().map(|(collection, id)| DocumentOp::Delete { collection, id, cas: None }).collect();
     ops.extend(written);
-    // With replicated tokens, a bootstrap token is not needed and must not be issued.
+    // A datacenter with replicated tokens needs no bootstrap token and must not issue one, so mark it as bootstrapped.
     if collections == ACCESS && !ops.is_empty() && !is_bootstrapped(state) {
         let marker = Document::new(Collection::Setting, BOOTSTRAP_ID, "{}".into());
         ops.push(DocumentOp::Put { document: Box::new(marker), cas: None });

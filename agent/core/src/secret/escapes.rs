@@ -1,25 +1,25 @@
-//! The forms in which a value appears in a request, or in a response that quotes it.
+//! The escaped forms in which a secret value can appear in a request, or in a response that quotes the request.
 
 use agent_compat::go::{escape_query, unescape_path};
 use serde_json::Value;
 
-/// A value for the user information or the query of a URL, or for a form.
+/// Escapes a value for the user information or the query of a URL, or for a form body.
 pub(super) fn in_query(value: &str) -> String {
     escape_query(value).replace('+', "%20")
 }
 
-/// A value for the path of a URL, where it may have several segments.
+/// Escapes a value for the path of a URL. Slashes are kept, so the value may span several segments.
 pub(super) fn in_path(value: &str) -> String {
     in_query(value).replace("%2F", "/")
 }
 
-/// A value for a JSON string, without the quotation marks.
+/// Escapes a value for a JSON string, without the quotation marks.
 pub(super) fn in_json(value: &str) -> String {
     let quoted = Value::from(value).to_string();
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-/// The value itself, and the value as the common libraries for URLs, JSON and HTML escape it.
+/// Returns the value itself, and the value as the common libraries for URLs, JSON and HTML escape it.
 pub(super) fn escaped_forms(value: &str) -> [String; 13] {
     let json = in_json(value);
     let ascii = with_unicode_escapes(&json, |one| !one.is_ascii());

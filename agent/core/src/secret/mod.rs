@@ -8,10 +8,10 @@ use std::fmt;
 
 pub use redactor::{Redactor, has_credentials, is_credential_name, url_origin, url_without_credentials};
 
-/// Replaces a secret in a message.
+/// The placeholder that replaces a secret in a message.
 pub const HIDDEN: &str = "<hidden>";
 
-/// A secret. It implements neither `Display` nor `Serialize`, and `Debug` does not show it.
+/// A secret value. The type implements neither `Display` nor `Serialize`, and `Debug` does not show the value.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(pub String);
 

@@ -1,7 +1,8 @@
 //! Finds the secrets in a definition, and removes them from output.
 //!
-//! A target or a plugin may quote any part of a request, so the output is searched for the values themselves. Only the
-//! name and the shape of a value tell whether it is secret. A value from a `secret` block always is.
+//! A check's target or a plugin may quote any part of a request, so the output is searched for the secret values
+//! themselves. Only the name and the shape of a value indicate whether the value is secret. A value from a `secret`
+//! block is always secret.
 
 use std::cmp::Reverse;
 
@@ -14,22 +15,23 @@ use super::escapes::escaped_forms;
 use super::{HIDDEN, Secret};
 use crate::health::spec::CheckKind;
 
-/// A shorter value occurs in ordinary text, so it is hidden only together with its name.
+/// The minimum length of a value that is hidden wherever it occurs. A shorter value can occur in ordinary text, so it
+/// is hidden only together with its name.
 const BYTES_MIN: usize = 4;
 
-/// The most strings that one redactor searches for.
+/// The maximum number of strings that one redactor searches for.
 const REPLACEMENTS_MAX: usize = 512;
 
-/// A name that contains one of these is that of a credential.
+/// Substrings that mark a name as the name of a credential.
 const NAME_PARTS: [&str; 7] = ["passw", "passphrase", "secret", "token", "credential", "authorization", "cookie"];
 
-/// So is a name that ends with one of these.
+/// Suffixes that mark a name as the name of a credential.
 const NAME_ENDINGS: [&str; 8] = ["key", "pass", "pwd", "pw", "auth", "community", "signature", "sig"];
 
 /// The headers whose values are long, but never secret.
 const PUBLIC_HEADERS: [&str; 5] = ["accept", "content-type", "host", "origin", "user-agent"];
 
-/// Whether the name of a field, header, parameter or variable says that its value is a credential.
+/// Whether the name of a field, header, parameter or variable indicates that its value is a credential.
 pub fn is_credential_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_location = ["_env", "_file", "_path"].iter().any(|ending| name.ends_with(ending));
@@ -44,7 +46,8 @@ fn looks_generated(value: &str) -> bool {
     !value.contains(' ') && (value.len() >= 16 || value.len() >= 8 && has_digit && has_letter)
 }
 
-/// The parts of a URL that may be secret. Parsing is lenient, because an invalid URL is quoted in its error.
+/// The parts of a URL that may be secret. Parsing is lenient, because the error message for an invalid URL quotes that
+/// URL.
 struct Url<'a> {
     scheme: &'a str,
     user: Option<&'a str>,
@@ -57,7 +60,7 @@ impl<'a> Url<'a> {
     fn parse(text: &'a str) -> Url<'a> {
         let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
         let authority = |text: &'a str| &text[..text.find(['/', '?', '#']).unwrap_or(text.len())];
-        // A password with a slash makes its own beginning look like a port.
+        // If a password contains a slash, the part before the slash looks like an invalid port.
         let has_bad_port = authority(rest).rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
         let user_end = authority(rest).rfind('@').or_else(|| rest.rfind('@').filter(|_| has_bad_port));
         let (user, rest) = user_end.map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
@@ -71,13 +74,13 @@ impl<'a> Url<'a> {
     }
 }
 
-/// The scheme and host of a URL, which are safe to log.
+/// Returns the scheme and host of a URL, which are safe to log.
 pub fn url_origin(url: &str) -> String {
     let Url { scheme, host, .. } = Url::parse(url);
     if scheme.is_empty() { host.to_owned() } else { format!("{scheme}://{host}") }
 }
 
-/// A URL or a relative reference without its user information and query.
+/// Returns a URL or a relative reference without its user information and query.
 pub fn url_without_credentials(url: &str) -> String {
     let Url { user, query, path, .. } = Url::parse(url);
     if user.is_none() && query.is_empty() { url.to_owned() } else { url_origin(url) + path }
@@ -93,7 +96,7 @@ pub fn has_credentials(value: &str) -> bool {
 /// Replaces known secrets in text.
 #[derive(Clone, Debug, Default)]
 pub struct Redactor {
-    /// Each secret with its replacement, the longest first, because one may contain another.
+    /// Each secret with its replacement, the longest first, because one secret may contain another.
     replacements: Vec<(Secret, String)>,
 }
 
@@ -110,7 +113,8 @@ impl Redactor {
         self.replacements.iter().fold(text, replace)
     }
 
-    /// For text that was truncated to `bytes_max`: hides the part of a secret that the cut may have left at either end.
+    /// Hides partial secrets in text that was truncated to `bytes_max`. Truncation may leave part of a secret at either
+    /// end of the text.
     pub fn without_fragments(&self, mut text: String, bytes_max: usize) -> String {
         if text.len() + BYTES_MIN < bytes_max {
             return text;
@@ -129,7 +133,8 @@ impl Redactor {
         text
     }
 
-    /// Adds a secret as it is, and as it appears in a URL, in JSON and in HTML.
+    /// Adds a secret with its replacement `shown`, both literally and as the secret is escaped in a URL, in JSON and in
+    /// HTML.
     fn replace(&mut self, secret: &str, shown: &str) {
         if self.replacements.len() >= REPLACEMENTS_MAX {
             return;
@@ -149,7 +154,7 @@ impl Redactor {
         }
     }
 
-    /// Adds the value of a `secret` block, however short it is. It may be a whole URL or header.
+    /// Adds the value of a `secret` block, regardless of its length. The value may be a whole URL or header.
     pub fn add_value(&mut self, Secret(value): &Secret) {
         self.replace(value, HIDDEN);
         self.add(&STANDARD.encode(value));
@@ -169,7 +174,7 @@ impl Redactor {
         self.add_parameters(url.parameters());
     }
 
-    /// As [`Redactor::add_url`], for a URL whose path is secret too, such as that of a webhook.
+    /// Like [`Redactor::add_url`], but for a URL whose path is also secret, such as the URL of a webhook.
     pub fn add_whole_url(&mut self, url: &str) {
         self.add_url(url);
         self.add(Url::parse(url).path.trim_start_matches('/'));
@@ -215,7 +220,7 @@ impl Redactor {
     fn add_field(&mut self, name: &str, value: &Value, is_header: bool) {
         match value {
             Value::String(text) if name == "body" => self.add_document(text),
-            // In a config, `key` usually names a record.
+            // In a config, a field named `key` usually identifies a record and is not a credential.
             Value::String(text) if is_header || name != "key" && is_credential_name(name) => self.add_named(name, text),
             Value::String(text) if text.contains("://") || has_credentials(text) => {
                 self.add_url(text);
@@ -251,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_lose_their_credentials_and_keep_the_rest() {
+    fn only_the_credentials_are_removed_from_urls() {
         for (url, shown) in [
             ("http://h/health?full=1&check=readiness", "http://h/health?full=1&check=readiness"),
             ("http://h:80/a@b", "http://h:80/a@b"),
@@ -269,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quoted_request_loses_its_credentials_in_every_encoding() {
+    fn credentials_in_a_quoted_request_are_hidden_in_every_encoding() {
         let mut redactor = Redactor::default();
         redactor.add_document(
             r#"{"url": "http://u:p%40ss@h/", "password": "a\"b c", "password_env": "PGPASSWORD", "key": "queue",
@@ -284,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_hidden_as_common_libraries_escape_it() {
+    fn a_secret_is_hidden_in_the_escaped_forms_that_common_libraries_produce() {
         let mut redactor = Redactor::default();
         redactor.add_value(&Secret("ä/\"<'&x".into()));
         for form in [
@@ -301,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn common_words_in_a_query_stay_in_the_response() {
+    fn common_words_from_a_url_query_are_not_hidden_in_the_response() {
         let mut redactor = Redactor::default();
         redactor.add_url("http://h/?auth=true&key=default");
         assert_eq!(redactor.apply("key=default: default pool true".into()), "key=<hidden>: default pool true");
@@ -316,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_with_too_many_candidates_hides_its_whole_output() {
+    fn the_whole_output_is_hidden_if_a_definition_has_too_many_possible_secrets() {
         let mut redactor = Redactor::default();
         redactor.add_url(&(0..100_000).fold("http://h/?".to_owned(), |url, number| url + &format!("key={number:08}&")));
         assert!(redactor.apply("00099999".into()).starts_with("the output is hidden"));

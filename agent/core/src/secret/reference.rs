@@ -1,6 +1,7 @@
-//! `${secret:NAME}` in the URL, headers and body of an HTTP check, and in the strings of a plugin check's config.
+//! References to secrets: `${secret:NAME}` in the URL, headers and body of an HTTP check, and in the strings of a
+//! plugin check's config.
 //!
-//! A definition is stored and replicated with its references. They are resolved on the node, for each run.
+//! A definition is stored and replicated with its references unresolved. The node resolves the references for each run.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use crate::health::spec::CheckKind;
 
 const START: &str = "${secret:";
 
-/// The most references in one check, which bounds its size once they are resolved.
+/// The maximum number of references in one check, which bounds the check's size once the references are resolved.
 pub const REFERENCES_MAX: usize = 32;
 
 /// The values of secrets, by name.
@@ -40,7 +41,7 @@ pub fn parts(mut text: &str) -> Vec<Part<'_>> {
     parts
 }
 
-/// The text of a reference.
+/// Formats a reference to the secret `name`.
 pub fn to(name: &str) -> String {
     format!("{START}{name}}}")
 }
@@ -56,7 +57,7 @@ pub fn names(kind: &CheckKind) -> Vec<String> {
     texts.into_iter().flat_map(|text| parts(text)).filter_map(name).collect()
 }
 
-/// A check with the values in place of its references.
+/// Returns a copy of a check with its references replaced by the secret values.
 pub fn resolve(kind: &CheckKind, values: &Values) -> CheckKind {
     let mut kind = kind.clone();
     match &mut kind {
@@ -72,7 +73,7 @@ pub fn resolve(kind: &CheckKind, values: &Values) -> CheckKind {
     kind
 }
 
-/// A plugin's config with the values in place of its references.
+/// Returns a plugin's config with its references replaced by the secret values.
 pub fn resolve_config(config: &str, values: &Values) -> String {
     fn walk(value: &mut Value, values: &Values) {
         match value {
@@ -87,7 +88,8 @@ pub fn resolve_config(config: &str, values: &Values) -> String {
     parsed.to_string()
 }
 
-/// In a form and in JSON, a value is escaped, so that it cannot end its field.
+/// Resolves the references in a request body. In a form and in JSON, each value is escaped so that it cannot end its
+/// field.
 fn resolve_body(body: &str, is_form: bool, values: &Values) -> String {
     let is_json = serde_json::from_str::<Value>(body).is_ok();
     substitute(body, values, |value, before, _| {
@@ -101,7 +103,8 @@ fn resolve_body(body: &str, is_form: bool, values: &Values) -> String {
     })
 }
 
-/// In the user information, the path and the query of a URL, a value is percent-encoded, so that it cannot end that part.
+/// Resolves the references in a string. In the user information, the path or the query of a URL, each value is
+/// percent-encoded so that it cannot end that part of the URL.
 fn resolve_text(text: &str, values: &Values) -> String {
     let is_scheme = |scheme: &str| scheme.trim().bytes().all(|byte| byte.is_ascii_alphanumeric());
     substitute(text, values, |value, before, after| {
@@ -114,7 +117,8 @@ fn resolve_text(text: &str, values: &Values) -> String {
     })
 }
 
-/// Replaces each known reference. `encode` gets its value, and the text before and after the reference.
+/// Replaces each reference to a known secret. `encode` receives the secret's value, and the text before and after the
+/// reference.
 fn substitute(text: &str, values: &Values, encode: impl Fn(&str, &str, &str) -> String) -> String {
     let (mut resolved, mut rest) = (String::new(), text);
     for part in parts(text) {
@@ -138,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_encoded_for_their_position() {
+    fn secret_values_are_escaped_according_to_where_the_reference_appears() {
         let values = [("a", "p@ss w&\"d/"), ("url", "https://h/T1/x?y")];
         let values = values.map(|(name, value)| (name.to_owned(), Secret(value.to_owned()))).into();
         for (text, expected) in [

@@ -9,7 +9,8 @@ use super::write::Write;
 
 /// Applies `proposal` at log index `index`. A pure function of its arguments.
 ///
-/// A rejected command changes only [`State::index`]. `changes` is deduplicated and sorted by [`crate::watch::Topic`].
+/// A rejected command changes only [`State::index`]. The result's `changes` are deduplicated and sorted by
+/// [`crate::watch::Topic`].
 pub fn apply(state: &mut State, index: Index, proposal: &Proposal) -> ApplyResult {
     state.index = index;
     let mut write = Write::new(state, index, proposal.now_ms);

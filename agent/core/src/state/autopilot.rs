@@ -1,6 +1,6 @@
 //! The replicated autopilot configuration and its write rules.
 //!
-//! [`crate::leader::autopilot`] interprets it, and the leader writes the initial value.
+//! [`crate::leader::autopilot`] interprets the configuration, and the leader writes its initial value.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::write::Write;
 
 /// The autopilot settings (`operator autopilot set-config`). There is at most one record.
 ///
-/// Durations are in nanoseconds. Consul accepts negative ones, which autopilot treats as zero.
+/// Durations are in nanoseconds. Consul accepts negative durations, which autopilot treats as zero.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AutopilotConfig {
     /// Whether dead servers are removed automatically.
@@ -22,15 +22,15 @@ pub struct AutopilotConfig {
     pub last_contact_threshold_ns: i64,
     /// The maximum number of log entries by which a healthy server may lag.
     pub max_trailing_logs: u64,
-    /// No dead server is removed when fewer voters than this would remain.
+    /// The minimum number of voters. A dead voter is not removed if fewer voters would remain.
     pub min_quorum: u64,
     /// How long a server must be healthy before it is promoted to voter.
     pub server_stabilization_time_ns: i64,
-    /// Stored for API compatibility only. Redundancy zones are not supported.
+    /// The redundancy zone tag, stored for API compatibility only. Redundancy zones are not supported.
     pub redundancy_zone_tag: String,
-    /// Stored for API compatibility only. Upgrade migration is not supported.
+    /// Whether upgrade migration is disabled, stored for API compatibility only. Upgrade migration is not supported.
     pub disable_upgrade_migration: bool,
-    /// Stored for API compatibility only.
+    /// The upgrade version tag, stored for API compatibility only.
     pub upgrade_version_tag: String,
     /// The Raft index at which the record was created.
     pub create_index: Index,

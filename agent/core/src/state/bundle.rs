@@ -12,16 +12,16 @@ use crate::fleet::applied::item_id;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::ItemKind;
 
-/// A part of [`super::Command::ApplyBundle`]. Variants are only appended.
+/// One operation of [`super::Command::ApplyBundle`]. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BundleOp {
-    /// Changes or tests a document.
+    /// Writes or deletes a document, or checks its modify index.
     Document(DocumentOp),
     /// Sets a key to the content of a blob.
     PutKey(String, BlobRef),
     /// Deletes a key.
     DeleteKey(String),
-    /// Deletes the keys below a prefix that are not recorded as items.
+    /// Deletes the keys under a prefix that are not recorded as items of the applied desired state.
     PrunePrefix(String),
     /// Copies a blob into the plugin store, and publishes it under a name.
     PutPlugin(String, Box<PluginVersion>),
@@ -30,7 +30,8 @@ pub enum BundleOp {
 }
 
 impl Write<'_> {
-    /// Performs all operations or none. Returns false if a condition fails or a blob is missing.
+    /// Applies all operations atomically. Replies false, and changes nothing, if a condition fails or a blob is
+    /// missing.
     pub(super) fn apply_bundle(&mut self, ops: &[BundleOp]) -> Reply {
         let done = self.all_or_nothing(|draft| ops.iter().try_for_each(|op| draft.bundle_op(op)));
         done.map_or_else(|stopped| stopped, |()| Reply::Bool(true))
@@ -65,7 +66,7 @@ impl Write<'_> {
     }
 
     fn put_plugin(&mut self, name: &str, version: &PluginVersion, content: &[u8]) -> Result<(), Refusal> {
-        // An unfinished upload under this digest may have other content.
+        // Discard an unfinished upload with this digest, because its chunks may have different content.
         if self.state.plugin_files.get(&version.digest).is_some_and(|file| !file.is_complete()) {
             self.state.plugin_files.remove(&version.digest);
         }

@@ -1,8 +1,8 @@
 //! The commands of the replicated log, and their results.
 //!
 //! A [`Proposal`] contains everything that servers must agree on: the command, the proposer's wall time and a unique
-//! ID. It is stored as `[version][postcard]`. Variants and fields are only appended, and `tests/golden.rs` pins the
-//! bytes.
+//! ID. A proposal is stored as `[version][postcard]`. Variants and fields are only appended, and `tests/golden.rs` pins
+//! the bytes.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub const COMMAND_VERSION: u8 = 1;
 /// A command with the ID and timestamp that its proposer assigned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// A random, unique ID that distinguishes a retried write from a new one.
+    /// A random, unique ID that distinguishes a retried write from a new write.
     pub id: u128,
     /// The proposer's wall clock.
     pub now_ms: UnixMs,
@@ -55,7 +55,7 @@ pub enum Command {
     Kv(KvOp),
     /// Create a session. The proposer chooses the ID.
     SessionCreate(Box<Session>),
-    /// Destroy a session. Its keys are released or deleted, and its lock delay applies to them.
+    /// Destroy a session. The session's keys are released or deleted, and its lock delay applies to those keys.
     SessionDestroy {
         /// The session.
         id: SessionId,
@@ -95,7 +95,7 @@ pub enum Command {
         /// The expected modify index. Zero means that the record must not exist.
         cas: Option<Index>,
     },
-    /// Remove a plugin's record, its key, and the files that no other record refers to.
+    /// Remove a plugin's record, its KV key, and the files that no other record refers to.
     PluginRemove {
         /// The plugin.
         name: String,
@@ -104,8 +104,8 @@ pub enum Command {
     Documents(Vec<DocumentOp>),
     /// A chunk of a snapshot. The last chunk replaces the state with the snapshot.
     Restore(RestoreChunk),
-    /// Like [`Command::Restore`], but for larger snapshots, and without locking out the agents and tokens of either
-    /// state.
+    /// Like [`Command::Restore`], but for larger snapshots, and without locking out the agents and tokens of either the
+    /// snapshot or the running state.
     Recover(RestoreChunk),
     /// Atomically apply the desired state from a hub.
     ApplyBundle(Vec<BundleOp>),
@@ -190,8 +190,8 @@ pub struct ApplyResult {
 pub enum Reply {
     /// An unconditional command succeeded.
     Done,
-    /// Whether a conditional write (`Cas`, `Lock`, `Unlock`, `DeleteCas`, `Autopilot` and `PluginSet` with an index,
-    /// `Documents`) happened.
+    /// Whether a conditional write took effect. The conditional writes are `Cas`, `Lock`, `Unlock`, `DeleteCas`,
+    /// `Documents`, and `Autopilot` and `PluginSet` with an expected index.
     Bool(bool),
     /// The results of a transaction, in order. Deletions have no result.
     Txn(Vec<TxnResult>),

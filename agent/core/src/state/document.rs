@@ -1,10 +1,10 @@
 //! Documents: JSON records of all collections, in one table.
 //!
-//! The header has a fixed format, but the JSON body is extensible: a collection can gain fields without a format
-//! change, and [`Content`] preserves unknown ones. The body is opaque here; callers validate it before proposing it. A
-//! write is an atomic list of operations, so [`DocumentOp::Expect`] can make it conditional on what the proposer read.
-//! Readers must check [`Document::expires_ms`] themselves; the leader's [`crate::leader::document_timer`] only deletes
-//! expired documents.
+//! A document's header has a fixed format, but its JSON body is extensible: a collection can gain fields without a
+//! format change, and [`Content`] preserves unknown fields. This module treats the body as opaque; callers validate a
+//! body before proposing it. A write is an atomic list of operations, so [`DocumentOp::Expect`] can make the write
+//! conditional on the documents that the proposer read. Readers must check [`Document::expires_ms`] themselves; the
+//! leader's [`crate::leader::document_timer`] only deletes expired documents.
 
 mod content;
 
@@ -38,7 +38,8 @@ pub const NAME_BYTES_MAX: usize = 512;
 /// The maximum number of names per document.
 pub const NAMES_MAX: usize = 16;
 
-/// The type of a document. Variants are only appended, and a new one raises the feature level of commands that use it.
+/// The type of a document. Variants are only appended, and a new variant raises the feature level of the commands that
+/// use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Collection {
     /// Datacenter-wide settings.
@@ -147,7 +148,7 @@ pub struct Document {
 }
 
 impl Document {
-    /// A document without names that never expires.
+    /// Creates a document that has no names and never expires.
     pub fn new(collection: Collection, id: &str, text: Arc<str>) -> Document {
         let (id, names) = (id.to_owned(), Vec::new());
         Document { collection, id, names, text, expires_ms: 0, create_index: 0, modify_index: 0 }
@@ -159,7 +160,7 @@ impl Document {
 }
 
 impl fmt::Debug for Document {
-    /// Omits the body and names, which may be secrets.
+    /// Formats the document without its body and names, which may be secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Document { collection, id, names, text, expires_ms, create_index, modify_index } = self;
         write!(f, "{collection:?} {id:?} of {} bytes with {} names, ", text.len(), names.len())?;
@@ -220,7 +221,7 @@ pub struct Documents {
     expiries: OrdMap<(UnixMs, Key), ()>,
     /// The change indexes of each collection that has ever changed.
     indexes: OrdMap<Collection, DocumentIndexes>,
-    /// The index of the last change that affects permissions. Cached, because every request reads it.
+    /// The index of the last change that affects permissions. It is cached, because every request reads this index.
     permissions_index: Index,
 }
 
@@ -253,8 +254,8 @@ impl Documents {
         Some(document)
     }
 
-    /// Carries over the documents that determine datacenter membership from `before`: its settings and, if it has a CA,
-    /// its CAs, invitations and revocations.
+    /// Carries over the documents that determine datacenter membership from `before`: the settings and, if `before` has
+    /// a CA, the CAs, invitations and revocations.
     pub(super) fn keep_membership(&mut self, before: &Documents) {
         let of_certificates = [Collection::Authority, Collection::Invitation, Collection::Revocation];
         let has_any = before.records.keys().any(|(collection, _)| *collection == Collection::Authority);
@@ -280,7 +281,7 @@ impl Documents {
         }
     }
 
-    /// Adds a document, and removes those that have its ID or one of its names.
+    /// Adds a document, and removes any documents that have the same ID or share one of its names.
     pub(super) fn overwrite(&mut self, document: Arc<Document>) {
         self.remove(&document.key());
         for name in &document.names {
@@ -338,7 +339,7 @@ impl Documents {
 }
 
 impl Topic {
-    /// A document with an expiry time was written.
+    /// The topic that signals that a document with an expiry time was written.
     pub const EXPIRIES: Topic = Topic::Table("expiries");
 
     /// The topic for changes to any document in a collection.
@@ -408,7 +409,7 @@ impl State {
 }
 
 impl Write<'_> {
-    /// Applies the operations atomically, and replies whether all conditions held.
+    /// Applies the operations atomically, and replies whether all their conditions were met.
     pub(super) fn documents(&mut self, ops: &[DocumentOp]) -> Reply {
         if let Err(refusal) = check_sizes(ops) {
             return Reply::Refused(refusal);
@@ -451,7 +452,7 @@ impl Write<'_> {
         for (place, name) in written.names.iter().enumerate() {
             let is_taken = self.state.documents.names.contains_key(&(written.collection, name.clone()));
             if is_taken || written.names[..place].contains(name) {
-                // The name itself may be a secret.
+                // The error omits the name, which may be a secret.
                 return Err(Refusal::Other(format!(
                     "could not store record {:?} because its name is already in use: choose another name",
                     written.id
@@ -473,7 +474,8 @@ impl Write<'_> {
         }
     }
 
-    /// `is_gone` means that the document can no longer be found by its ID or by one of its names.
+    /// Marks a document as changed. `is_gone` means that the document can no longer be found by its ID or by one of its
+    /// names.
     fn mark_document(&mut self, collection: Collection, id: &str, is_gone: bool) {
         let before = self.state.document_indexes(collection);
         let extinction = if is_gone { self.index } else { before.extinction };

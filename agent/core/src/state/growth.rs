@@ -1,4 +1,5 @@
-//! Whether a command enlarges the state. A server that is short of disk space or memory rejects growth first.
+//! Classifies commands by whether they enlarge the state. A server that is short of disk space or memory rejects the
+//! commands that enlarge the state first.
 
 use super::bundle::BundleOp;
 use super::command::{CatalogVerb, DocumentOp, KvOp, Register, TxnOp};
@@ -63,7 +64,7 @@ fn of_register(Register { node, service, checks, .. }: &Register, state: &State)
     if !service.iter().all(|service| has_service(state, &node.name, service)) {
         return Growth::Data;
     }
-    // An agent must be able to join, and the leader to record that a node has failed.
+    // Not `Growth::Data`: an agent must be able to join, and the leader must be able to record that a node has failed.
     let is_known = |check: &Check| has_check(state, &node.name, check);
     if state.nodes.contains_key(&fold(&node.name)) && checks.iter().all(is_known) {
         Growth::Steady

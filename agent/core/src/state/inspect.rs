@@ -25,7 +25,7 @@ pub fn for_each_record(from: &mut impl Read, mut each: impl FnMut(&SnapshotRecor
 }
 
 impl SnapshotRecord {
-    /// The name of the record's type. It is Consul's name where Consul has the same type.
+    /// Returns the name of the record's type. Where Consul has the same type, this is Consul's name.
     pub fn type_name(&self) -> String {
         let name = match &self.0 {
             Record::Document(document) => return collection_name(document.collection),

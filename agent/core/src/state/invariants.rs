@@ -1,13 +1,13 @@
 //! State invariants, checked by tests and the simulator.
 //!
-//! Each record type's invariants are in its own file. `INVARIANTS` lists them.
+//! Each record type's invariants are in that type's file. `INVARIANTS` lists them all.
 
 use super::tables::{INVARIANTS, Index, State};
 
 /// Checks all invariants of a state.
 ///
 /// # Errors
-/// Describes the first violated invariant and the offending record.
+/// An invariant is violated. The message describes the first violation and the offending record.
 pub fn check(state: &State) -> Result<(), String> {
     for invariants in INVARIANTS {
         invariants(state)?;
@@ -35,7 +35,7 @@ pub(super) fn indexes_in_order(
     Ok(())
 }
 
-/// Checks that no table is newer than the state.
+/// Checks that no table's index is greater than the state's index.
 fn no_index_from_the_future(state: &State) -> Result<(), String> {
     let tables = &state.indexes;
     let newest = [

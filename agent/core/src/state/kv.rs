@@ -1,8 +1,8 @@
 //! The KV store: its rules and queries.
 //!
-//! Owns `kv`, `tombstones`, `kv_directories`, `session_keys` and `lock_delays`. A query for a deleted key returns its
-//! tombstone's index. The newest reaped index is the minimum for queries of missing keys and prefixes, so no query
-//! index ever decreases.
+//! This module owns the tables `kv`, `tombstones`, `kv_directories`, `session_keys` and `lock_delays`. A query for a
+//! deleted key returns the index of the key's tombstone. Queries for missing keys and prefixes return at least the
+//! index of the newest reaped tombstone, so no query index ever decreases.
 
 mod directories;
 mod keys;
@@ -27,7 +27,8 @@ use crate::watch::Topic;
 /// The largest value accepted by default, in bytes (Consul's `kv_max_value_size`).
 pub const VALUE_BYTES_MAX: usize = 512 * 1024;
 
-/// The maximum number of tombstones that one [`super::Command::TombstoneReap`] removes. The next one continues.
+/// The maximum number of tombstones that one [`super::Command::TombstoneReap`] removes. The next such command removes
+/// the remainder, up to the same limit.
 const REAPED_MAX: usize = 100_000;
 
 /// The maximum lock delay, in milliseconds, from Consul's session documentation. Longer delays are capped.
@@ -39,7 +40,7 @@ impl State {
         self.lock_delays.values().any(|until_ms| is_lock_delay_active(*until_ms, now_ms))
     }
 
-    /// Looks up a key. The index is that of its last change or deletion. Topic: `KvKey`.
+    /// Looks up a key. The result's index is the index of the key's last change or deletion. Topic: `KvKey`.
     pub fn kv_get(&self, key: &str) -> QueryResult<Option<Arc<KvEntry>>> {
         let QueryResult { index, value } = self.kv_get_ref(key);
         QueryResult { index, value: value.cloned() }
@@ -81,8 +82,8 @@ impl State {
         QueryResult { index: self.kv_prefix_index(prefix), value: names.map(str::to_owned).collect() }
     }
 
-    /// The index of every query about the keys under `prefix`. It visits those keys unless the prefix is empty or a
-    /// tracked directory.
+    /// Returns the index of every query about the keys under `prefix`. This scans those keys, unless the prefix is
+    /// empty or is a directory that `kv_directories` tracks.
     pub fn kv_prefix_index(&self, prefix: &str) -> Index {
         if prefix.is_empty() {
             return self.indexes.kv.max(1);
@@ -121,7 +122,7 @@ pub(super) enum KvOutcome {
     StaleIndex,
     /// Another session has the lock.
     LockHeld,
-    /// The session that had the lock was invalidated too recently.
+    /// The lock delay of the session that last held the lock has not ended.
     LockDelay,
     /// The session does not have the lock.
     NotHolder,
@@ -178,7 +179,7 @@ impl Write<'_> {
         self.state.kv.get(key).map_or(0, |entry| entry.modify_index)
     }
 
-    /// Writes a key without locking it. As in Consul, this keeps the lock holder but resets the lock index.
+    /// Writes a key without locking it. As in Consul, the write keeps the lock holder but resets the lock index.
     fn kv_set(&mut self, write: &KvWrite) {
         let session = self.state.kv.get(&write.key).map(|entry| entry.session.clone()).unwrap_or_default();
         self.kv_put(write, Holder { session, lock_index: 0 });
@@ -321,8 +322,8 @@ impl Write<'_> {
     }
 }
 
-/// Whether a lock delay is active. A remaining time above the maximum means that the clock has been set back. Such a
-/// delay is ignored, or it would block the lock for the length of the jump.
+/// Whether a lock delay is active. A remaining time above the maximum lock delay means that the clock has been set
+/// back. Such a delay is ignored, because it would block the lock for as long as the clock was set back.
 fn is_lock_delay_active(until_ms: u64, now_ms: u64) -> bool {
     until_ms > now_ms && until_ms - now_ms <= LOCK_DELAY_MS_MAX
 }

@@ -1,9 +1,9 @@
 //! The replicated plugin store: retention and version selection.
 //!
 //! Files are immutable and identified by SHA-256. They are uploaded in ordered chunks, and the digest is verified after
-//! the last one. Publishing names a complete file and writes its digest to the key `lictor/plugins/<name>`. That key
-//! selects the version that agents run, so `kv put` with an earlier digest rolls back. Without the key, the newest
-//! version runs.
+//! the last chunk. Publishing gives a complete file a plugin name and writes the file's digest to the key
+//! `lictor/plugins/<name>`. That key selects the version that agents run, so `kv put` with an earlier digest rolls
+//! back. Without the key, the newest version runs.
 //!
 //! Each plugin retains its last 3 files. Unpublished files are uploads in progress, limited to 4. A full store evicts
 //! the oldest uploads first, then the oldest files that are neither selected nor newest.
@@ -26,7 +26,7 @@ use crate::digest::Digest;
 use crate::plugin::signature::Signature;
 use crate::watch::Topic;
 
-/// The size of every chunk but the last of a file, in bytes.
+/// The size of every chunk of a file except the last chunk, in bytes.
 pub const CHUNK_BYTES: u64 = 256 << 10;
 
 /// The maximum file size, in bytes.
@@ -132,7 +132,7 @@ pub struct ResolvedPlugin {
 }
 
 impl ResolvedPlugin {
-    /// Returns the selected version, if it exists.
+    /// Returns the selected version, if the plugin has that version.
     pub fn version(&self) -> Option<&PluginVersion> {
         match self.wanted {
             VersionSelector::Version(at) => self.plugin.versions.get(at),
@@ -184,7 +184,7 @@ impl State {
 }
 
 impl Write<'_> {
-    /// Publishes a file. Returns whether the `cas` condition held.
+    /// Publishes a file. Returns whether the `cas` condition was met.
     pub(super) fn plugin_set(
         &mut self,
         name: &str,
@@ -221,7 +221,8 @@ impl Write<'_> {
         self.state.plugins[name].versions[0].digest
     }
 
-    /// Returns a plugin's versions with the selected one first, because it is the likeliest rollback target.
+    /// Returns a plugin's versions with the selected version first, because that version is the likeliest rollback
+    /// target.
     fn plugin_versions(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
         let mut versions = plugin.versions.clone();
         if let VersionSelector::Version(at) = self.state.plugin_found(plugin).wanted {
@@ -253,7 +254,7 @@ impl Write<'_> {
         self.plugin_sweep(&dropped);
     }
 
-    /// Removes a plugin with its key.
+    /// Removes a plugin and its KV key.
     pub(super) fn plugin_remove(&mut self, name: &str) {
         let Some(plugin) = self.state.plugins.remove(name) else { return };
         self.mark_plugin(name);

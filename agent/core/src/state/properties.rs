@@ -6,8 +6,8 @@
 //! - when a query's result changes, its index advances and a touched topic wakes its blocking queries;
 //! - a snapshot decodes to the original state, and corrupt input never causes a panic.
 //!
-//! A family with its own commands checks them with [`no_change_is_missed`] and [`read_damaged`] in its own tests, as
-//! plugins do.
+//! A record family with its own commands checks those commands with [`no_change_is_missed`] and [`read_damaged`] in its
+//! own tests, as the plugin family does.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ pub fn one_of(texts: &'static [&'static str]) -> impl Strategy<Value = String> {
     prop::sample::select(texts).prop_map(str::to_string)
 }
 
-/// Generates an index that often matches a record's.
+/// Generates an index that often matches the modify index of a record.
 pub fn index() -> impl Strategy<Value = Index> {
     prop_oneof![Just(0), 10..40u64]
 }
@@ -197,7 +197,7 @@ fn queries(state: &State) -> Vec<Query> {
     all
 }
 
-/// Applies commands and runs the queries after each.
+/// Applies commands and runs the queries after each command.
 ///
 /// # Errors
 /// An index decreased, or a blocking query would miss a change.
@@ -250,7 +250,7 @@ pub fn read_damaged(command: Command, damage: &Damage) {
 
 proptest! {
     #[test]
-    fn no_change_is_missed_and_no_index_decreases(commands in prop::collection::vec(command(), 1..40)) {
+    fn blocking_queries_miss_no_change_and_no_index_decreases(commands in prop::collection::vec(command(), 1..40)) {
         no_change_is_missed(commands, queries)?;
     }
 
@@ -276,7 +276,7 @@ proptest! {
     }
 }
 
-/// Applies an operation to the model, a plain map. It has no sessions, so locks are rejected.
+/// Applies an operation to the model, a plain map. The model has no sessions, so it rejects locks.
 fn model_apply(model: &mut BTreeMap<String, (KvWrite, Index)>, now: Index, op: KvOp) -> Reply {
     let modified = |model: &BTreeMap<String, (KvWrite, Index)>, key: &str| model.get(key).map(|(_, index)| *index);
     let put = |model: &mut BTreeMap<String, (KvWrite, Index)>, write: KvWrite| {

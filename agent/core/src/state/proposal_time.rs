@@ -1,15 +1,16 @@
 //! Proposal timestamps that tolerate wall clock steps.
 //!
-//! A device without a real-time clock boots in 1970 and is corrected later. Lock delays end at a replicated wall time,
-//! and a clock step must not change their length. While a lock delay is active, proposals therefore continue on the old
-//! timeline.
+//! A device without a real-time clock boots in 1970, and its clock is corrected later. Lock delays end at a replicated
+//! wall time, and a clock step must not change their length. While a lock delay is active, proposal timestamps
+//! therefore continue from the time before the step.
 
 use std::time::Duration;
 
 use super::tables::UnixMs;
 use crate::Instant;
 
-/// The largest clock deviation that is adopted immediately, because it is an adjustment rather than a step.
+/// The largest clock deviation that is adopted immediately, because such a small deviation is an adjustment rather than
+/// a step.
 const ADJUSTED_MS_MAX: u64 = 1_000;
 
 /// Wall time that does not jump while a lock delay is active.

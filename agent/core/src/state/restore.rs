@@ -1,4 +1,4 @@
-//! Replaces the state with a saved one.
+//! Replaces the state with a saved snapshot.
 //!
 //! The snapshot goes through the log in chunks, which are staged. The last chunk replaces all tables at once, at the
 //! same log index on every server. Every record counts as written at that index, so no index goes back and every
@@ -24,20 +24,21 @@ use crate::watch::Topic;
 /// The size of every chunk except the last, in bytes.
 pub const PIECE_BYTES: u64 = 256 << 10;
 
-/// The largest snapshot, in bytes: the most that the size field of a tar header can express.
+/// The maximum snapshot size, in bytes: the largest value that the size field of a tar header can hold.
 pub const SIZE_BYTES_MAX: u64 = (1 << 36) - 1;
 
 /// The largest snapshot for [`super::Command::Restore`], in bytes.
 pub const ORIGINAL_SIZE_BYTES_MAX: u64 = 1 << 30;
 
-/// This many staged chunks are joined into one allocation. The allocator returns a large allocation to the system at
-/// once. A small one that another thread frees may stay resident, which would double the peak memory of a restore.
+/// The number of staged chunks that are joined into one allocation. The allocator returns a large allocation to the
+/// system at once. A small allocation that another thread frees may stay resident, which would double the peak memory
+/// of a restore.
 const CHUNKS_PER_BLOCK: usize = 65;
 
-/// [`PIECE_BYTES`] as a length.
+/// [`PIECE_BYTES`] as a `usize`.
 pub const CHUNK_LENGTH: usize = PIECE_BYTES as usize;
 
-/// The rules of a restore. Old logs must replay with the rules that they were written for.
+/// The version of the restore rules. An old log must be replayed with the rules that applied when it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rules {
     /// The rules of [`super::Command::Restore`].
@@ -46,13 +47,13 @@ pub(super) enum Rules {
     Recovery,
 }
 
-/// How long to wait for the next chunk before discarding the staged ones.
+/// How long to wait for the next chunk before discarding the staged chunks.
 const CHUNK_TIMEOUT_MS: u64 = 600_000;
 
 /// A chunk of a snapshot that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreChunk {
-    /// A random ID shared by all chunks of a snapshot. Starting a new restore cancels the previous one.
+    /// A random ID shared by all chunks of a snapshot. Starting a new restore cancels the previous restore.
     pub id: u128,
     /// The size of the whole snapshot, in bytes.
     pub size: u64,
@@ -95,7 +96,7 @@ impl RestoreDraft {
     }
 }
 
-/// Reads staged chunks, and frees each one that has been read.
+/// A reader over staged chunks that frees each chunk after reading it.
 struct StagedChunkReader {
     pieces: VecDeque<Arc<[u8]>>,
     at: usize,
@@ -148,12 +149,12 @@ impl Write<'_> {
         }
     }
 
-    /// Stages a chunk. After the last one, the snapshot replaces the state.
+    /// Stages a chunk. After the last chunk, the snapshot replaces the state.
     pub(super) fn restore(&mut self, piece: &RestoreChunk, rules: Rules) -> Result<(), Refusal> {
         let RestoreChunk { id, size, offset, bytes } = piece;
         let (staged, size_max) = match rules {
             Rules::Original => (self.state.restoring.take(), ORIGINAL_SIZE_BYTES_MAX),
-            // A late chunk of a superseded restore must not cancel its successor.
+            // A late chunk of a superseded restore must not cancel the newer restore.
             Rules::Recovery => (self.state.restoring.take_if(|draft| draft.id == *id || *offset == 0), SIZE_BYTES_MAX),
         };
         let mut draft = match staged.filter(|draft| draft.id == *id) {
@@ -266,7 +267,7 @@ mod tests {
         assert_eq!(written, Reply::Bool(true));
     }
 
-    /// Returns a state with many record types that is larger than one chunk.
+    /// Returns a state that has many record types and whose snapshot is larger than one chunk.
     fn filled() -> StateHarness {
         let mut trial = StateHarness::new();
         let checks = vec![check("c1", "web", Status::Passing)];
@@ -313,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_chunks_are_stored_and_restored_like_single_ones() {
+    fn chunks_joined_into_one_block_are_stored_and_restored_like_separate_chunks() {
         let mut saved = StateHarness::new();
         for number in 0..CHUNKS_PER_BLOCK + 2 {
             saved.set(&format!("k/{number}"), &format!("{number:04}").repeat(CHUNK_LENGTH / 4));
@@ -329,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_recovery_command_accepts_more_than_a_gibibyte() {
+    fn only_the_recover_command_accepts_a_snapshot_larger_than_a_gibibyte() {
         let bytes: Arc<[u8]> = vec![0; CHUNK_LENGTH].into();
         let chunk = |id, offset| RestoreChunk { id, size: ORIGINAL_SIZE_BYTES_MAX + 1, offset, bytes: bytes.clone() };
         let mut trial = StateHarness::new();
@@ -340,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_keeps_the_current_cas_and_revocations() {
+    fn a_restore_keeps_the_current_certificate_authorities_and_revocations() {
         let bytes = snapshot::encode(&filled().state);
         let mut trial = StateHarness::new();
         put(&mut trial, Collection::Authority, "a2", r#"{"of":"new"}"#);

@@ -1,8 +1,8 @@
 //! Sessions, the leases behind locks: their rules and queries.
 //!
-//! Owns `sessions` and `node_sessions`. `Write::session_end` handles every invalidation: destruction, expiration,
-//! removal of the node or a check, and a critical check. It releases or deletes the session's keys, which cannot be
-//! acquired again during the lock delay.
+//! This module owns the tables `sessions` and `node_sessions`. `Write::session_end` handles every invalidation:
+//! destruction, expiration, removal of the node or a check, and a critical check. That method releases or deletes the
+//! session's keys, which cannot be acquired again during the lock delay.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub enum SessionBehavior {
 /// A lease for holding locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// UUID in text form.
+    /// The session's ID, a UUID in text form.
     pub id: SessionId,
     /// Human-readable name.
     pub name: String,
@@ -43,7 +43,7 @@ pub struct Session {
     pub node_checks: Vec<CheckId>,
     /// Service checks that invalidate the session when critical.
     pub service_checks: Vec<CheckId>,
-    /// How long the session's keys cannot be acquired after it is invalidated.
+    /// How long the session's keys cannot be acquired after the session is invalidated.
     pub lock_delay_ms: u64,
     /// The effect of invalidation on the session's keys.
     pub behavior: SessionBehavior,

@@ -1,9 +1,8 @@
 //! The snapshot format: the whole state as a stream of records.
 //!
-//! `[SNAPSHOT_VERSION]`, then frames `[u32 little-endian length][postcard Record]`,
-//! the last of which is `Record::End` with the number of frames before it. Only
-//! what cannot be derived is stored; reading rebuilds the secondary tables.
-//! Records are only ever appended, and `tests/golden.rs` pins the bytes.
+//! A snapshot is `[SNAPSHOT_VERSION]`, followed by frames `[u32 little-endian length][postcard Record]`. The last frame
+//! is `Record::End`, with the number of frames before it. Only data that cannot be derived is stored; reading rebuilds
+//! the secondary tables. Record variants are only ever appended, and `tests/golden.rs` pins the bytes.
 
 use std::io::{self, Read, Write};
 
@@ -13,7 +12,7 @@ use super::tables::{Record, Restore, State};
 /// The version byte in front of every snapshot.
 pub const SNAPSHOT_VERSION: u8 = 1;
 
-/// The maximum record size, in bytes. It is far above the largest configurable KV value.
+/// The maximum record size, in bytes. This limit is far above the largest configurable KV value.
 pub const RECORD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A generous allowance for the memory of a record beyond its stored size: its struct, allocations and index entries.
@@ -69,7 +68,7 @@ pub fn decode(mut bytes: &[u8]) -> Result<State, DecodeError> {
     if bytes.is_empty() { Ok(state) } else { Err(malformed(format!("{} unexpected trailing bytes", bytes.len()))) }
 }
 
-/// Decodes a snapshot from a reader, one record at a time. Reads nothing past its end.
+/// Decodes a snapshot from a reader, one record at a time. Reads nothing past the end of the snapshot.
 ///
 /// # Errors
 /// [`DecodeError`] if the snapshot is from a newer version, truncated or corrupt, or if reading fails.
@@ -90,7 +89,7 @@ pub(super) fn read_transformed(
 /// Checks that every record can be decoded, without building the state. Returns the number of records.
 ///
 /// # Errors
-/// As [`read`].
+/// The same errors as [`read`].
 pub fn check(from: &mut impl Read) -> Result<u64, DecodeError> {
     read_records(from, |_| Ok(()))
 }
@@ -100,7 +99,7 @@ pub fn memory_estimate(size_bytes: u64, records: u64) -> u64 {
     size_bytes.saturating_add(records.saturating_mul(RECORD_OVERHEAD_BYTES))
 }
 
-/// [`memory_estimate`] of an existing state.
+/// Returns the [`memory_estimate`] of an existing state.
 pub fn memory_estimate_of(state: &State) -> u64 {
     memory_estimate(size(state), state.records().count() as u64)
 }

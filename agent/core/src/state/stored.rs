@@ -55,7 +55,7 @@ impl Proposal {
     }
 }
 
-/// Checks the version byte and returns what follows it.
+/// Checks the version byte and returns the bytes that follow it.
 pub(super) fn after_version<'a>(what: &'static str, bytes: &'a [u8], known: u8) -> Result<&'a [u8], DecodeError> {
     match bytes.split_first() {
         None => Err(DecodeError::Empty { what }),
@@ -83,7 +83,7 @@ pub(super) fn from_postcard<T: DeserializeOwned>(what: &'static str, bytes: &[u8
     }
 }
 
-/// Serializes a byte slice in one call instead of byte by byte. The encoding is the same.
+/// Serde helpers that serialize a byte slice in one call instead of byte by byte. Both ways produce the same encoding.
 pub(super) mod shared_bytes {
     use std::fmt;
     use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The schema: every replicated table with its key and record type.
 //!
-//! Records are defined next to their rules. They are the storage and snapshot format; the HTTP layer converts them to
-//! API types. Postcard is positional, so adding a field would make old records unreadable. `tests/golden.rs` pins the
-//! bytes.
+//! Each record type is defined next to its rules. The record types are the storage and snapshot format; the HTTP layer
+//! converts them to API types. Postcard is positional, so adding a field would make old records unreadable.
+//! `tests/golden.rs` pins the bytes.
 
 use std::sync::Arc;
 
@@ -47,13 +47,13 @@ pub struct TableIndexes {
     pub kv: Index,
     /// The last change to any session.
     pub sessions: Index,
-    /// The last time a service lost its last instance.
+    /// The index at which a service last lost its only remaining instance.
     pub service_extinction: Index,
-    /// The last time a node was removed or lost its ID.
+    /// The index at which a node was last removed or lost its ID.
     pub node_extinction: Index,
-    /// The index of the newest reaped tombstone. Queries for missing keys return at least this.
+    /// The index of the newest reaped tombstone. Queries for missing keys return at least this index.
     pub tombstones_reaped: Index,
-    /// The last time an instance was added, removed, renamed or retagged.
+    /// The index at which an instance was last added, removed, renamed or retagged.
     pub service_names: Index,
     /// The last invalidation of a session.
     pub session_extinction: Index,
@@ -84,7 +84,7 @@ pub struct State {
     pub index: Index,
     /// Nodes by case-folded name.
     pub nodes: OrdMap<NodeName, Arc<Node>>,
-    /// Case-folded node names by case-folded node ID, for the nodes that have one.
+    /// Case-folded node names by case-folded node ID, for the nodes that have an ID.
     pub node_ids: OrdMap<String, NodeName>,
     /// Instances by case-folded node name and ID.
     pub services: NodeTable<Service>,
@@ -110,13 +110,13 @@ pub struct State {
     pub node_sessions: OrdMap<(NodeName, SessionId), ()>,
     /// Locked keys by session.
     pub session_keys: OrdMap<(SessionId, String), ()>,
-    /// The end of each key's lock delay, which starts when the session holding it is invalidated.
+    /// The end of each key's lock delay, which starts when the session that holds the key's lock is invalidated.
     pub lock_delays: OrdMap<String, UnixMs>,
     /// The last change to each service's instances, their nodes or their checks. Covers only services with instances.
     pub service_indexes: OrdMap<ServiceName, Index>,
     /// The last change to each node, its services or its checks.
     pub node_indexes: OrdMap<NodeName, Index>,
-    /// The autopilot configuration; `None` until the first leader writes it.
+    /// The autopilot configuration; `None` until the first leader writes the configuration.
     pub autopilot: Option<Arc<AutopilotConfig>>,
     /// Plugins by name.
     pub plugins: OrdMap<String, Arc<Plugin>>,
@@ -175,7 +175,7 @@ pub(super) enum Record {
     PluginFile { digest: Digest, size: u64, create_index: Index },
     /// A chunk of the preceding plugin file.
     PluginChunk(Chunk),
-    /// The change indexes of the plugin table. Omitted if it has never changed.
+    /// The change indexes of the plugin table. Omitted if that table has never changed.
     PluginIndexes(PluginIndexes),
     /// A document.
     Document(Arc<Document>),
@@ -191,7 +191,8 @@ pub(super) enum Record {
 pub(super) struct Chunk(#[serde(with = "super::stored::shared_bytes")] pub Arc<[u8]>);
 
 impl State {
-    /// The index of the last change of any data. Unlike [`State::index`], it ignores commands that had no effect.
+    /// Returns the index of the last change to any data. Unlike [`State::index`], this index ignores commands that had
+    /// no effect.
     pub fn last_change(&self) -> Index {
         let TableIndexes { nodes, services, checks, kv, sessions, .. } = self.indexes;
         let autopilot = self.autopilot.as_ref().map_or(0, |config| config.modify_index);
@@ -199,7 +200,7 @@ impl State {
         [nodes, services, checks, kv, sessions].into_iter().chain(others).fold(0, Index::max)
     }
 
-    /// Returns the snapshot records: the tables that cannot be derived from others.
+    /// Returns the snapshot records, which cover the tables that cannot be derived from other tables.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
         let start = Record::Start { index: self.index, indexes: self.indexes };
         std::iter::once(start)

@@ -57,7 +57,7 @@ fn lag_or_lost_contact_restarts_the_stabilization_period() {
 }
 
 #[test]
-fn a_server_that_moved_is_added_again() {
+fn a_server_with_a_new_address_is_added_to_raft_again() {
     let moved = GossipServer { address: address(9), ..known(2, Presence::Alive) };
     let pool = [known(1, Presence::Alive), moved.clone()];
     let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true)]);
@@ -65,7 +65,7 @@ fn a_server_that_moved_is_added_again() {
 }
 
 #[test]
-fn a_server_with_another_name_is_added_again() {
+fn a_renamed_server_is_added_to_raft_again() {
     let renamed = GossipServer { name: "other".to_owned(), ..known(2, Presence::Alive) };
     let pool = [known(1, Presence::Alive), renamed.clone()];
     let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true)]);
@@ -73,7 +73,7 @@ fn a_server_with_another_name_is_added_again() {
 }
 
 #[test]
-fn a_moved_leader_updates_its_address_unless_it_is_alone() {
+fn a_leader_updates_its_raft_address_unless_it_is_the_only_server() {
     let elsewhere = GossipServer { address: address(9), ..known(1, Presence::Alive) };
     let pool = [elsewhere.clone(), known(2, Presence::Alive)];
     assert_eq!(look(&mut Autopilot::default(), at(0), &pool[..1], &[peer(1, true)]), None);
@@ -81,7 +81,7 @@ fn a_moved_leader_updates_its_address_unless_it_is_alone() {
     assert_eq!(step, Some(Step::Add(elsewhere)));
 }
 
-/// Of 3 servers, the second lost its disk and returns with the same name and a new ID.
+/// The second of 3 servers lost its disk and returns with the same name and a new ID.
 #[test]
 fn a_server_that_lost_its_disk_replaces_its_old_entry() {
     let back = GossipServer { id: id(12), ..known(2, Presence::Alive) };
@@ -114,7 +114,7 @@ fn a_server_long_missing_from_gossip_and_raft_counts_as_dead() {
 }
 
 #[test]
-fn a_left_server_is_removed_immediately_but_an_unknown_one_is_kept() {
+fn a_server_that_left_is_removed_but_a_server_unknown_to_gossip_is_kept() {
     let pool = [known(1, Presence::Alive), known(2, Presence::Gone)];
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
     assert_eq!(look(&mut Autopilot::default(), at(0), &pool, &peers), Some(Step::Remove(id(2))));
@@ -125,7 +125,7 @@ fn a_left_server_is_removed_immediately_but_an_unknown_one_is_kept() {
 fn dead_voters_are_removed_only_if_a_majority_remains() {
     use Presence::{Alive, Failed};
     let cases = [
-        // voters, dead voters, whether one is removed
+        // voters, dead voters, whether a dead voter is removed
         (3, 1, false),
         (4, 1, true),
         (4, 2, false),

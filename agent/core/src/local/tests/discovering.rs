@@ -1,4 +1,4 @@
-//! Discoverers against the local state machine and a catalog.
+//! Tests of discoverers against the local state machine and a catalog.
 
 use proptest::prelude::*;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::discovery::{self, AddressRule, CheckTemplate, Plan, Policy, Reconciler, Rejection};
 use crate::plugin::discovery::DiscoveredService;
 
-/// One `discover` block.
+/// A simulated discoverer: the policy and reconciler of one `discover` block.
 struct Discoverer {
     policy: Policy,
     reconciler: Reconciler,
@@ -20,7 +20,7 @@ impl Discoverer {
         Discoverer { policy, reconciler: Reconciler::default() }
     }
 
-    /// Returns the reasons for all results that were not registered.
+    /// Applies the results of one discovery run, and returns the reason for each result that was not registered.
     fn run(&mut self, world: &mut World, results: &[DiscoveredService]) -> Vec<String> {
         let plan = self.reconciler.found(world.now, &self.policy, "token", world.local.view(), results);
         perform(world, plan)
@@ -69,7 +69,7 @@ fn ids(world: &World) -> Vec<&str> {
 }
 
 #[test]
-fn unchanged_results_write_nothing() {
+fn unchanged_discovery_results_cause_no_writes() {
     let (mut world, mut lan) = (started(), Discoverer::new("lan"));
     let tagged = |tags: [&str; 2]| DiscoveredService { tags: tags.map(String::from).into(), ..device("a") };
     lan.run(&mut world, &[tagged(["x", "y"]), device("b")]);
@@ -86,7 +86,7 @@ fn unchanged_results_write_nothing() {
 }
 
 #[test]
-fn a_missing_device_stays_for_the_grace_period() {
+fn a_missing_device_stays_registered_for_the_grace_period() {
     let (mut world, mut lan) = (started(), Discoverer::new("lan"));
     lan.run(&mut world, &[device("a"), device("b")]);
     // Failed runs do not start the grace period.
@@ -104,7 +104,7 @@ fn a_missing_device_stays_for_the_grace_period() {
 }
 
 #[test]
-fn new_ids_cannot_displace_registered_services() {
+fn new_devices_do_not_displace_registered_services_at_the_service_limit() {
     let (mut world, mut lan) = (started(), Discoverer::new("lan"));
     lan.run(&mut world, &[device("y"), device("z")]);
     let reasons = lan.run(&mut world, &[device("a"), device("a"), device("b"), device("z")]);
@@ -113,7 +113,7 @@ fn new_ids_cannot_displace_registered_services() {
 }
 
 #[test]
-fn records_of_the_operator_and_of_other_discoverers_are_protected() {
+fn a_discoverer_cannot_change_records_of_the_operator_or_of_other_discoverers() {
     let (mut world, mut lan, mut lab) = (started(), Discoverer::new("lan"), Discoverer::new("lab"));
     lab.run(&mut world, &[device("a")]);
     world.add_service("discover:lan:A", Vec::new());
@@ -134,7 +134,7 @@ fn records_of_the_operator_and_of_other_discoverers_are_protected() {
 }
 
 #[test]
-fn a_new_policy_applies_without_a_run_and_keeps_the_operators_checks() {
+fn a_new_discovery_policy_applies_at_once_and_keeps_the_operators_checks() {
     let (mut world, mut lan) = (started(), Discoverer::new("lan"));
     lan.run(&mut world, &[device("a"), DiscoveredService { address: "10.1.0.7".into(), ..device("b") }]);
     world.add_check(CheckSpec { service_id: "discover:lan:a".into(), ..ttl("toner", 9) });
@@ -146,7 +146,7 @@ fn a_new_policy_applies_without_a_run_and_keeps_the_operators_checks() {
 }
 
 #[test]
-fn check_targets_get_the_address_and_port() {
+fn check_templates_are_filled_with_the_address_and_port_of_the_device() {
     let (mut world, mut lan) = (started(), Discoverer::new("lan"));
     let plugin = |config: &str| CheckKind::Plugin { plugin: "probe".into(), config: config.into() };
     let config = r#"{"a":"${address}","b":["http://${address}/","http://${address}:${port}"],"c":"${port}"}"#;
@@ -160,7 +160,7 @@ fn check_targets_get_the_address_and_port() {
 }
 
 #[test]
-fn names_and_addresses_are_restricted() {
+fn the_policy_restricts_the_names_and_addresses_of_discovered_services() {
     let mut policy = Discoverer::new("lan").policy;
     let admits = |policy: &Policy, name: &str, address: &str| {
         policy.admit(&DiscoveredService { name: name.into(), address: address.into(), ..device("a") }).is_ok()
@@ -197,7 +197,7 @@ fn invalid_tags_and_metadata_are_dropped_and_the_owner_cannot_be_forged() {
 
 proptest! {
     #[test]
-    fn any_results_stay_bounded_and_settle(
+    fn arbitrary_discovery_results_respect_the_service_limit_and_converge(
         runs in prop::collection::vec(
             (prop::collection::vec(("[aAb: ]{0,2}", "web|cam|consul|\\PC{0,2}", "10\\.0\\.0\\.[12]|\\PC{0,3}"), 0..6), 0..50_u32),
             1..6,

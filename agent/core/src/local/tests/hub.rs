@@ -1,4 +1,4 @@
-//! Services and checks from a hub.
+//! Tests for services and checks from a hub.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ fn is_settled(world: &World) -> bool {
 }
 
 #[test]
-fn a_revision_settles_only_when_the_catalog_has_a_new_result() {
+fn a_hub_revision_is_settled_only_when_the_catalog_has_a_new_check_result() {
     let mut world = World::new();
     let check = CheckSpec { failures_before_warning: 1, failures_before_critical: 2, ..tcp("port") };
     world.step(Input::Hub(from_hub(vec![check.clone()])));
@@ -29,7 +29,7 @@ fn a_revision_settles_only_when_the_catalog_has_a_new_result() {
     world.finish_run(Status::Passing, "open");
     assert!(is_settled(&world));
 
-    // The run that is in flight has used the previous plugin or files.
+    // A check run that is already in flight used the previous plugin or files, so its result does not count.
     world.pass(Duration::from_secs(11));
     let (id, run) = world.runs.pop().unwrap();
     world.step(Input::Hub(from_hub(vec![check])));
@@ -48,7 +48,7 @@ fn a_revision_settles_only_when_the_catalog_has_a_new_result() {
 }
 
 #[test]
-fn a_changed_ttl_check_settles_with_its_next_update() {
+fn a_hub_revision_that_changes_a_ttl_check_is_settled_by_the_next_ttl_update() {
     let mut world = World::new();
     for seconds in [100, 200] {
         world.step(Input::Hub(from_hub(vec![ttl("beat", seconds)])));
@@ -63,7 +63,7 @@ fn a_changed_ttl_check_settles_with_its_next_update() {
 }
 
 #[test]
-fn a_local_definition_wins_for_as_long_as_it_exists() {
+fn a_local_definition_overrides_the_hub_definition_until_it_is_removed() {
     let mut world = World::with(|settings| settings.hub = from_hub(vec![ttl("beat", 100)]));
     world.step(Input::Load { config: Definitions::default(), persisted: Default::default() });
     world.step(Input::Reload(Definitions::default()));

@@ -1,4 +1,5 @@
-//! The policy applies to checks that are already registered. `agent-api` has the table of origins and effects.
+//! Tests that the origin policy applies to checks that are already registered. `agent-api` has the table of origins and
+//! effects.
 
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ fn a_check_stops_running_when_its_permission_is_withdrawn() {
 }
 
 #[test]
-fn a_stored_check_that_is_no_longer_permitted_stays_and_fails() {
+fn a_stored_check_that_is_no_longer_permitted_stays_registered_and_fails() {
     let mut world = world(false);
     assert!(matches!(world.add_check(plugin_check()), Some(Err(Refusal::NotPermitted(_)))));
     let persisted = PersistedState { checks: vec![plugin_check()], ..PersistedState::default() };

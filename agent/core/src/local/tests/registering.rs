@@ -61,7 +61,7 @@ fn error_messages_match_consul() {
 }
 
 #[test]
-fn local_scripts_may_come_from_files_only() {
+fn enable_local_script_checks_allows_scripts_only_from_config_files() {
     let mut world = World::with(|s| Arc::make_mut(&mut s.policy).scripts.from_config = true);
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
     let from = |source| Input::AddCheck { spec: Box::new(script.clone()), source };

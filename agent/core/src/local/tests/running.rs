@@ -25,7 +25,7 @@ fn a_ttl_check_that_was_never_updated_expires_without_a_note() {
 }
 
 #[test]
-fn a_long_note_is_truncated() {
+fn a_long_note_in_a_ttl_update_is_truncated() {
     let mut world = World::new();
     world.add_check(ttl("c", 10));
     world.ttl("c", Passing, &"x".repeat(5000));
@@ -35,7 +35,7 @@ fn a_long_note_is_truncated() {
 }
 
 #[test]
-fn the_first_run_is_staggered_and_later_runs_start_an_interval_after_the_last() {
+fn a_check_first_runs_at_a_random_time_and_then_one_interval_after_each_run() {
     let mut world = World::new();
     world.add_check(tcp("c"));
     world.pass(10 * SECOND);
@@ -103,7 +103,7 @@ fn output_only_changes_are_deferred_but_status_changes_are_not() {
 }
 
 #[test]
-fn output_can_be_discarded() {
+fn discard_check_output_discards_the_output_of_checks() {
     let mut world = World::with(|s| s.discard_check_output = true);
     world.add_check(ttl("c", 10));
     world.ttl("c", Passing, "secret");
@@ -111,7 +111,7 @@ fn output_can_be_discarded() {
 }
 
 #[test]
-fn discarding_output_can_be_enabled_at_runtime() {
+fn discard_check_output_can_be_enabled_at_runtime() {
     let mut world = World::new();
     world.add_check(ttl("c", 10));
     world.ttl("c", Passing, "kept");
@@ -157,7 +157,8 @@ fn maintenance_is_a_critical_check_with_a_reason() {
     assert_eq!((world.local.view().checks.len(), world.catalog.checks.len()), (0, 0));
 }
 
-/// With ACLs, an alias copies the other check's output only for an administrator.
+/// Returns an agent without ACLs. With ACLs, an alias check copies its target's output only if an administrator defined
+/// the alias.
 fn without_acls() -> World {
     World::with(|settings| settings.policy = Policy { is_api_open: true, ..Policy::default() }.into())
 }

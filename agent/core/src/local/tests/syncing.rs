@@ -138,7 +138,7 @@ fn a_failed_sync_is_retried_after_a_backoff() {
 }
 
 #[test]
-fn a_new_leader_cancels_the_backoff() {
+fn a_new_leader_cancels_the_backoff_after_a_failed_sync() {
     let mut world = World::new();
     world.is_reachable = false;
     world.add_service("web", vec![]);
@@ -159,7 +159,7 @@ fn a_failed_read_is_retried_immediately_if_a_leader_appeared_meanwhile() {
 }
 
 #[test]
-fn a_change_during_a_write_is_synced_afterward() {
+fn a_local_change_during_a_catalog_write_is_synced_afterward() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 1000)]);
     let now = world.now;
@@ -186,7 +186,7 @@ fn deregister_node_command() -> Command {
 }
 
 #[test]
-fn records_reported_missing_are_restored_within_three_seconds() {
+fn records_deleted_from_the_catalog_are_restored_within_three_seconds() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 10_000)]);
     assert_eq!(world.introductions, 0);
@@ -210,7 +210,7 @@ fn sync_is_retried_quickly_while_new_servers_have_no_leader() {
 }
 
 #[test]
-fn an_expected_catalog_change_does_not_trigger_a_full_sync() {
+fn a_catalog_update_that_matches_the_local_state_triggers_no_full_sync() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 10_000)]);
     let before = world.local.deadline();
@@ -250,7 +250,7 @@ fn a_rejected_write_is_retried_if_the_catalog_changed_meanwhile() {
 }
 
 #[test]
-fn repairs_back_off_when_the_records_keep_being_changed() {
+fn syncs_back_off_when_the_catalog_records_keep_being_changed_externally() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     let before = world.writes.len();

@@ -1,7 +1,7 @@
 //! The intentions of one destination, compiled so that its proxy authorizes connections and requests without a server.
 //!
-//! [`ServiceIntentions::access`] decides a connection. If the decision depends on the request, the proxy calls
-//! [`RequestRules::authorize`] for every request. A rule that cannot be read denies.
+//! [`ServiceIntentions::access`] authorizes a connection. If the decision depends on the request, the proxy calls
+//! [`RequestRules::authorize`] for every request. A rule that cannot be parsed denies access.
 
 mod request;
 #[cfg(test)]
@@ -22,38 +22,38 @@ use super::unsupported;
 pub use request::{Denial, RequestRules};
 pub(super) use request::{JwtRequirement, Permission, canonical_permissions};
 
-/// The decision for a connection.
+/// The authorization decision for a connection.
 #[derive(Clone)]
 pub enum Access {
     /// The connection and all its requests are allowed.
     Allow,
     /// The connection is denied, for this reason.
     Deny(String),
-    /// Each request must be authorized. A proxy that does not parse the connection as HTTP must reject it.
+    /// Each request must be authorized. A proxy that does not parse the connection as HTTP must reject the connection.
     PerRequest(Arc<RequestRules>),
 }
 
-/// The providers that the intentions name and that exist, by lowercase name.
+/// The existing JWT providers that the intentions refer to, by lowercase name.
 type Providers = BTreeMap<String, Provider>;
 
 /// All intentions that apply to one destination service.
 pub struct ServiceIntentions {
-    /// The entries for the service and for the wildcards, the most specific first.
+    /// The `service-intentions` entries for the service and for the wildcards, the most specific first.
     entries: Vec<EntryRules>,
     providers: Arc<Providers>,
-    /// Why every connection is denied.
+    /// The reason for denying every connection, if the service is closed to all sources.
     closed: Option<String>,
 }
 
 struct EntryRules {
-    /// Applies to every source, including those that the entry does not list.
+    /// The entry's JWT requirement. It applies to every source, including sources that the entry does not list.
     jwt: Result<Option<Arc<JwtRequirement>>, String>,
     sources: Vec<Source>,
 }
 
 struct Source {
     intention: Intention,
-    /// The members of a sameness group are unknown, so any peer may be one.
+    /// Whether the source names a sameness group. The members of such a group are unknown, so any peer may be a member.
     matches_any_peer: bool,
     rule: Rule,
 }
@@ -83,13 +83,14 @@ impl ServiceIntentions {
         ServiceIntentions { entries, providers: Arc::new(providers), closed }
     }
 
-    /// The key sets that the proxy must fetch.
+    /// Returns the remote JWT key sets that the proxy must fetch.
     #[must_use]
     pub fn remote_jwks(&self) -> Vec<RemoteJwks> {
         self.providers.values().filter_map(Provider::remote).cloned().collect()
     }
 
-    /// Decides a connection from a service. `peer` is empty for this cluster. `default` applies if nothing matches.
+    /// Authorizes a connection from the service `source`. `peer` is empty for this cluster. `default` applies if no
+    /// intention matches.
     #[must_use]
     pub fn access(&self, source: &str, peer: &str, default: &Decision) -> Access {
         if let Some(reason) = &self.closed {
@@ -112,7 +113,8 @@ impl ServiceIntentions {
             Some(Rule::Permissions(permissions)) => Some(Arc::clone(permissions)),
             Some(Rule::Allow) | None => None,
         };
-        // The service trusts a payload header, so no caller may send one.
+        // The service trusts the header that carries the JWT payload, so the proxy must remove that header from every
+        // caller's requests.
         let forwards_payload = self.providers.values().any(|provider| provider.payload_header.is_some());
         if permissions.is_none() && required.is_empty() && !forwards_payload {
             return Access::Allow;
@@ -144,7 +146,8 @@ impl EntryRules {
         own.chain(permissions.filter_map(|permission| permission.jwt.as_ref())).flat_map(JwtRequirement::providers)
     }
 
-    /// The rule of the matching source with the highest precedence. The stricter rule wins a tie.
+    /// Returns the rule of the matching source with the highest precedence. At equal precedence, the stricter rule
+    /// wins.
     fn best_match(&self, source: &Namespaced, peer: &str) -> Option<&Rule> {
         let matching = self.sources.iter().filter(|one| {
             one.intention.source.covers(source)

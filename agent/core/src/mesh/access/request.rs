@@ -37,41 +37,42 @@ const PERMISSION: &[FieldShape] =
 /// Why a request is not forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denial {
-    /// 401 if the request lacks a valid JWT, and otherwise 403.
+    /// The HTTP status: 401 if the request lacks a valid JWT, and otherwise 403.
     pub status: u16,
-    /// The reason. It contains no part of a token.
+    /// The reason for the denial. It contains no part of a token.
     pub reason: String,
 }
 
 /// The rules for the requests of one source service.
 pub struct RequestRules {
     pub(super) required: Vec<Arc<JwtRequirement>>,
-    /// The first one that matches decides.
+    /// The permissions, in order. The first permission that matches a request decides.
     pub(super) permissions: Arc<[Permission]>,
     pub(super) allows_unmatched: bool,
     pub(super) providers: Arc<Providers>,
 }
 
-/// One item of `Permissions`.
+/// One item of an intention's `Permissions`.
 pub(in crate::mesh) struct Permission {
     allows: bool,
     http: RequestMatch,
-    /// The same conditions with the escapes in the path decoded, if it has any.
+    /// The conditions of `http` with the escapes in the path decoded; `None` if the path has no escapes.
     decoded: Option<RequestMatch>,
     pub jwt: Option<JwtRequirement>,
 }
 
-/// A `JWT` block. A request satisfies it with a token of any one provider.
+/// A `JWT` block of an intention. A request satisfies the block with a token from any of the listed providers.
 pub(in crate::mesh) struct JwtRequirement(Vec<ProviderClaims>);
 
 struct ProviderClaims {
-    /// In lowercase.
+    /// The provider's name, in lowercase.
     provider: String,
     /// The path and the value of each claim that the token must have.
     claims: Vec<(Vec<String>, String)>,
 }
 
-/// The permissions of a source under the field names of the API. They are stored as written.
+/// Returns the permissions of an intention source with the field names of the API. The stored permissions keep the
+/// spelling in which they were written.
 pub(in crate::mesh) fn canonical_permissions(source: &Value) -> Result<Vec<Value>, String> {
     let read = |(place, written)| {
         shape::read(written, PERMISSION).map(Value::Object).map_err(|why| format!("Permissions[{place}]: {why}"))
@@ -80,7 +81,7 @@ pub(in crate::mesh) fn canonical_permissions(source: &Value) -> Result<Vec<Value
 }
 
 impl Permission {
-    /// Reads the permissions of a source, of which there may be none.
+    /// Reads the permissions of an intention source. The list may be empty.
     pub fn of_source(source: &Value) -> Result<Vec<Permission>, String> {
         let written = canonical_permissions(source)?;
         if !written.is_empty() && !text_in(source, "Action").is_empty() {
@@ -96,7 +97,7 @@ impl Permission {
             "deny" => false,
             _ => return Err("Action must be allow or deny".to_owned()),
         };
-        // A deny with such a path would never match.
+        // Reject a path that no request can match, because a deny with that path would have no effect.
         for field in ["PathExact", "PathPrefix"] {
             let Some(path) = fields["HTTP"][field].as_str() else { continue };
             if !path.starts_with('/') {
@@ -166,8 +167,8 @@ impl RequestRules {
             tokens.satisfy(requirement)?;
         }
         self.permit(&|one| one.http.matches(request), &mut tokens)?;
-        // Many servers read `//admin` and `/public/..%2Fadmin` as `/admin`, and `/%40me` as `/@me`, so that reading
-        // must be allowed too.
+        // Many servers interpret `//admin` and `/public/..%2Fadmin` as `/admin`, and `/%40me` as `/@me`, so the
+        // permissions must also allow the path in that interpretation.
         let lenient = lenient_reading(request.path());
         if lenient.is_some() || request.path().contains('%') || self.permissions.iter().any(|one| one.decoded.is_some())
         {
@@ -204,7 +205,7 @@ fn forbidden(reason: String) -> Denial {
     Denial { status: 403, reason }
 }
 
-/// The tokens of one request. Each provider verifies at most one signature.
+/// The JWTs of one request, with cached verification results so that at most one signature is verified per provider.
 struct Tokens<'a> {
     providers: &'a Providers,
     request: &'a dyn RequestHead,
@@ -241,13 +242,14 @@ impl Tokens<'_> {
             changes.remove.extend(provider.payload_header.clone());
             changes.set.extend(provider.payload_header.clone().zip(token.map(|token| token.payload.clone())));
         }
-        // A header that is set is replaced anyway, so the order in which the changes are applied does not matter.
+        // Setting a header replaces it anyway. Dropping its removal makes the order in which the changes are applied
+        // irrelevant.
         changes.remove.retain(|name| changes.set.iter().all(|(set, _)| set != name));
         changes
     }
 }
 
-/// A request with another path.
+/// A view of a request with its path replaced.
 struct WithPath<'a> {
     request: &'a dyn RequestHead,
     path: &'a str,

@@ -1,4 +1,4 @@
-//! Decisions for connections and requests, with real signatures.
+//! Tests of authorization decisions for connections and requests, with real JWT signatures.
 
 use std::borrow::Cow;
 
@@ -14,7 +14,7 @@ use crate::state::{Command, State};
 
 const NOW_S: u64 = 1_800_000_000;
 
-/// `METHOD TARGET` and the headers.
+/// A test request: its request line (`METHOD TARGET`) and its headers.
 pub struct Request<'a>(pub &'a str, pub &'a [(&'a str, &'a str)]);
 
 impl RequestHead for Request<'_> {
@@ -35,7 +35,7 @@ impl RequestHead for Request<'_> {
     }
 }
 
-/// A state with entries that were stored without validation, as by an earlier version.
+/// Returns a state with entries that were stored without validation, as an earlier version stored them.
 fn stored(entries: &[Value]) -> State {
     let mut trial = StateHarness::new();
     let put = |entry| Entry::read(entry).expect("a well-formed entry").put(None);
@@ -56,7 +56,7 @@ fn authorize(state: &State, source: &str, default: bool, request: &Request<'_>) 
     }
 }
 
-/// 200 for an allowed request, and 0 for a denied connection.
+/// Returns the HTTP status of a request from `web`: 200 if it is allowed, and 0 if the whole connection is denied.
 fn status(state: &State, default: bool, request: &Request<'_>) -> u16 {
     authorize(state, "web", default, request).err().unwrap_or(200)
 }
@@ -88,7 +88,7 @@ fn requiring_jwt(claims: Value) -> Value {
 }
 
 #[test]
-fn the_first_matching_permission_decides_and_then_the_default() {
+fn the_first_matching_permission_decides_or_else_the_default_policy() {
     let permissions = json!([
         {"action": "deny", "http": [{"path_prefix": "/admin"}]},
         {"Action": "allow", "HTTP": {"PathRegex": "/items/[0-9]+", "Methods": ["GET"]}},
@@ -135,14 +135,14 @@ fn a_deny_matches_every_spelling_of_its_path() {
 }
 
 #[test]
-fn a_deny_for_a_query_denies_the_source() {
+fn a_deny_permission_with_a_query_in_its_path_denies_the_whole_connection() {
     let permission = json!({"Action": "deny", "HTTP": {"PathExact": "/admin?x=1"}});
     let state = stored(&[intentions("db", json!({"Name": "web", "Permissions": permission}))]);
     assert_eq!(status(&state, true, &Request("GET /admin?x=1", &[])), 0);
 }
 
 #[test]
-fn an_escape_neither_evades_a_jwt_nor_widens_an_allow() {
+fn percent_encoding_neither_evades_a_jwt_requirement_nor_widens_an_allow_rule() {
     let jwt = json!({"Providers": [{"Name": "idp"}]});
     let permissions = json!([
         {"Action": "allow", "HTTP": {"PathPrefix": "/@me"}, "JWT": jwt},
@@ -190,7 +190,7 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
 }
 
 #[test]
-fn a_required_jwt_must_be_signed_current_and_have_the_claims() {
+fn a_jwt_must_be_signed_unexpired_and_have_the_required_claims() {
     let entries = [
         provider(json!({"Issuer": "us", "Audiences": ["db"]})),
         requiring_jwt(json!([{"Path": ["perms", "roles"], "Value": "admin"}])),
@@ -224,7 +224,7 @@ fn a_required_jwt_must_be_signed_current_and_have_the_claims() {
 }
 
 #[test]
-fn the_default_policy_does_not_replace_the_jwt_of_a_permission() {
+fn the_default_policy_does_not_bypass_the_jwt_requirement_of_a_permission() {
     let permission =
         json!({"Action": "allow", "HTTP": {"PathPrefix": "/admin"}, "JWT": {"Providers": {"Name": "idp"}}});
     let state = stored(&[
@@ -238,7 +238,7 @@ fn the_default_policy_does_not_replace_the_jwt_of_a_permission() {
 }
 
 #[test]
-fn only_a_verified_payload_reaches_the_service() {
+fn only_a_verified_jwt_payload_is_forwarded_to_the_service() {
     let forwarding = provider(json!({"Forwarding": {"HeaderName": "X-Payload", "PadForwardPayloadHeader": true}}));
     let sources = json!([
         {"Name": "web", "Permissions": {"Action": "allow", "JWT": {"Providers": {"Name": "idp"}}}},
@@ -254,7 +254,7 @@ fn only_a_verified_payload_reaches_the_service() {
 }
 
 #[test]
-fn a_key_set_that_cannot_be_trusted_as_written_is_not_fetched() {
+fn a_remote_key_set_is_not_fetched_if_its_trusted_ca_is_invalid_or_a_file() {
     let fetched = |trusted: Value| {
         let remote =
             json!({"URI": "https://idp.test/keys", "JWKSCluster": {"TLSCertificates": {"TrustedCA": trusted}}});

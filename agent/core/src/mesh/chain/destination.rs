@@ -9,7 +9,7 @@ pub struct Destination {
     pub service: String,
     /// The datacenter; empty for a peer's service.
     pub datacenter: String,
-    /// The peer that exports the service; empty for none.
+    /// The peer that exports the service; empty if the service is not a peer's.
     pub peer: String,
     /// A filter expression; empty for all instances.
     pub filter: String,

@@ -13,7 +13,7 @@ use crate::mesh::shape::compact_number;
 pub struct Chain {
     /// The service.
     pub service_name: String,
-    /// Always `default`.
+    /// The namespace, which is always `default`.
     pub namespace: String,
     /// The datacenter in which the service is resolved.
     pub datacenter: String,
@@ -25,7 +25,7 @@ pub struct Chain {
     pub nodes: BTreeMap<String, Node>,
     /// The targets, by ID.
     pub targets: BTreeMap<String, Target>,
-    /// Identifies the overrides that affected the chain, if any did.
+    /// A hash that identifies the overrides that affected the chain; `None` if no override did.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub customization_hash: Option<String>,
 }
@@ -38,7 +38,7 @@ pub enum Node {
     Router {
         /// The service and namespace.
         name: String,
-        /// The routes in order. The last one matches every request.
+        /// The routes in order. The last route matches every request.
         routes: Vec<Route>,
     },
     /// Selects the next node by weight.
@@ -85,7 +85,7 @@ pub struct Route {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Split {
-    /// The `RequestHeaders` and `ResponseHeaders` of the split; null if it has neither.
+    /// The `RequestHeaders` and `ResponseHeaders` of the split; null if the split has neither.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub definition: Value,
     /// The percentage of requests.
@@ -109,7 +109,7 @@ pub struct Resolver {
     pub default: bool,
     /// The ID of the primary target.
     pub target: String,
-    /// The targets to try next.
+    /// The targets to try if the primary target has no instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
 }
@@ -134,11 +134,11 @@ pub struct Target {
     /// The name of the subset; empty for all instances.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub service_subset: String,
-    /// Always `default`.
+    /// The namespace, which is always `default`.
     pub namespace: String,
     /// The datacenter; empty for a peer's service.
     pub datacenter: String,
-    /// The peer that exports the service; empty for none.
+    /// The peer that exports the service; empty if the service is not a peer's.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub peer: String,
     /// The gateway setting for a remote datacenter.
@@ -151,7 +151,7 @@ pub struct Target {
     /// The TLS server name.
     #[serde(rename = "SNI")]
     pub sni: String,
-    /// The unique name within the trust domain.
+    /// The target's unique name within the trust domain.
     pub name: String,
 }
 
@@ -159,7 +159,7 @@ pub struct Target {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MeshGateway {
-    /// `none`, `local` or `remote`; empty if unset.
+    /// The mode: `none`, `local` or `remote`; empty if unset.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mode: String,
 }
@@ -176,7 +176,7 @@ pub struct Subset {
     pub only_passing: bool,
 }
 
-/// Go prints whole numbers without a fraction.
+/// Serializes a float as Go does, which prints whole numbers without a fraction.
 fn go_float<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     compact_number(*number).serialize(serializer)
 }

@@ -98,7 +98,7 @@ pub(super) fn check_route(entry: &mut Entry) -> Result<(), String> {
     }
 }
 
-/// Reads a certificate entry. An error never contains the key.
+/// Reads a certificate entry. An error never contains the private key.
 pub(super) fn certificate(entry: &Value) -> Result<Certificate, String> {
     let [chain, key] = ["Certificate", "PrivateKey"].map(|field| text_in(entry, field).to_owned());
     if entry["Kind"] == FILE_CERTIFICATE {
@@ -107,7 +107,7 @@ pub(super) fn certificate(entry: &Value) -> Result<Certificate, String> {
             false => Err("Certificate and PrivateKey must be the paths of files".to_owned()),
         };
     }
-    // Unlike PrivateKey, this field is visible to every reader of the entry.
+    // Unlike `PrivateKey`, `Certificate` is visible to every reader of the entry, so it must not contain a key.
     if !chain.contains("-----BEGIN CERTIFICATE-----") || chain.contains("PRIVATE KEY-----") {
         return Err("Certificate must contain only certificates in PEM format".to_owned());
     }
@@ -125,7 +125,8 @@ fn tls_parameters(listener: &Value) -> Result<TlsParameters, String> {
     TlsParameters::for_any_key(&fields).map_err(|why| format!("TLS.{}", why.replace("TLSM", "M")))
 }
 
-/// A listener with a missing certificate stays closed: it must not fall back to plaintext.
+/// Returns the TLS settings of a listener. A missing certificate is an error, so that the listener stays closed instead
+/// of falling back to plaintext.
 fn tls(listener: &Value, find: &dyn Fn(&str, &str) -> Option<Value>) -> Result<Option<ListenerTls>, String> {
     let load = |reference: &Value| {
         let (kind, name) = (text_in(reference, "Kind"), text_in(reference, "Name"));
@@ -136,7 +137,7 @@ fn tls(listener: &Value, find: &dyn Fn(&str, &str) -> Option<Value>) -> Result<O
     Ok((!certificates.is_empty()).then_some(ListenerTls { parameters, certificates }))
 }
 
-/// Whether one of a route's parents selects a listener.
+/// Whether `parent`, an item of a route's `Parents`, selects this listener of the gateway.
 fn selects(parent: &Value, route: &Value, gateway: &Value, listener: &Value) -> bool {
     let (section, kind) = (text_in(parent, "SectionName"), text_in(route, "Kind"));
     text_in(parent, "Name").eq_ignore_ascii_case(text_in(gateway, "Name"))
@@ -174,7 +175,8 @@ fn closed(listener: &Value, why: &str) -> String {
     format!("listener {:?} stays closed: {why}", text_in(listener, "Name"))
 }
 
-/// The listeners, or why one stays closed. `entries` has the gateway's routes and certificates.
+/// Compiles the listeners of an API gateway. An `Err` item says why that listener stays closed. `entries` has the
+/// gateway's routes and certificates.
 pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listener, String>> {
     let find = |kind: &str, name: &str| {
         entries.iter().find(|one| one["Kind"] == kind && text_in(one, "Name").eq_ignore_ascii_case(name)).cloned()
@@ -188,7 +190,7 @@ pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listen
 
 fn routes(listener: &Value, bound: &[&Value]) -> Result<Routes, String> {
     if listener["Protocol"] != "http" {
-        // A second route does not take the listener from the first.
+        // The oldest route keeps the listener when a second route names it.
         let oldest = bound.iter().min_by_key(|route| route["CreateIndex"].as_u64());
         let service = oldest.and_then(|route| list(route, "Services").first()).ok_or("no tcp-route names it")?;
         return Ok(Routes::Tcp(Box::new(Backend { service: service_name(service)?, ..Backend::default() })));
@@ -226,7 +228,7 @@ pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<Strin
     problems
 }
 
-/// Why a parent of a route selects no listener; `None` if it selects one.
+/// Returns the reason why a parent of a route selects no listener; `None` if the parent selects a listener.
 fn why_unbound(parent: &Value, route: &Value, gateway: Option<&Value>) -> Option<String> {
     let (name, section) = (text_in(parent, "Name"), text_in(parent, "SectionName"));
     let Some(gateway) = gateway else { return Some(format!("the api-gateway entry {name:?} does not exist")) };
@@ -246,7 +248,7 @@ fn why_unbound(parent: &Value, route: &Value, gateway: Option<&Value>) -> Option
     Some(format!("the route selects no listener of {name:?} with {missing}"))
 }
 
-/// Reports the listeners at which an older `tcp-route` applies instead of this one.
+/// Reports the listeners at which an older `tcp-route` applies instead of `entry`.
 pub(in crate::mesh) fn shadowed_listeners(entry: &Entry, state: &State) -> Vec<String> {
     let (route, mut warnings) = (entry.view(), Vec::new());
     for gateway in state.entries_of(API) {
@@ -264,7 +266,7 @@ pub(in crate::mesh) fn shadowed_listeners(entry: &Entry, state: &State) -> Vec<S
     warnings
 }
 
-/// Reports a TCP service behind an HTTP listener.
+/// Returns a warning if a service behind an HTTP listener has the protocol `tcp`.
 pub(super) fn protocol_problem(find: &EntryLookup<'_>, service: &str) -> Option<String> {
     (protocol(find, service) == "tcp").then(|| {
         format!(

@@ -12,12 +12,13 @@ const METHODS: [&str; 9] = ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATC
 
 pub(super) const NO_JWT: &str = "JWT is not supported at a gateway: require the JWT in the service's intentions";
 
-/// One rule for each match of the route.
+/// Compiles an `http-route` entry. Each item of a rule's `Matches` becomes one `Rule`, as does a rule without
+/// `Matches`.
 pub(super) fn rules(route: &Value) -> Result<Vec<Rule>, String> {
     let mut rules = Vec::new();
     for (place, fields) in list(route, "Rules").iter().enumerate() {
         let at = |part: &str, index: usize, why: String| format!("Rules[{place}].{part}[{index}]: {why}");
-        // Also covers a rule without services.
+        // Validate the rule's filters here, because the rule may have no services.
         policy(fields, &Value::Null).map_err(|why| format!("Rules[{place}]: {why}"))?;
         let services = list(fields, "Services").iter().enumerate();
         let backends = services.map(|(index, one)| backend(fields, one).map_err(|why| at("Services", index, why)));
@@ -49,7 +50,7 @@ fn backend(rule: &Value, service: &Value) -> Result<Backend, String> {
     })
 }
 
-/// The filters of a service override those of its rule.
+/// Builds the route policy for one service of a rule. The service's filters override the rule's filters.
 fn policy(rule: &Value, service: &Value) -> Result<RoutePolicy, String> {
     if [rule, service].iter().any(|parent| !select(parent, "Filters.JWT.*").is_empty()) {
         return Err(format!("Filters.{NO_JWT}"));

@@ -29,7 +29,8 @@ const TLS: &[FieldShape] = &[
 
 const NO_SDS: &str = "TLS.SDS is not supported: use an api-gateway entry with your own certificate";
 
-/// The listeners, or why one stays closed. `links` has the services that the wildcards stand for.
+/// Compiles the listeners of an ingress gateway. An `Err` item says why that listener stays closed. `links` has the
+/// services that the wildcards stand for.
 pub(super) fn listeners(gateway: &Value, links: &[Link]) -> Vec<Result<Listener, String>> {
     let compile = |(place, fields)| {
         listener(gateway, fields, links).map_err(|why| format!("Listeners[{place}] stays closed: {why}"))
@@ -70,7 +71,8 @@ fn backend(gateway: &Value, service: &Value) -> Result<Backend, String> {
     if !select(service, "TLS.SDS.*").is_empty() {
         return Err(NO_SDS.to_owned());
     }
-    // The limits are beside the passive health check here, and in a block of their own in an upstream.
+    // An ingress entry has the limits next to `PassiveHealthCheck`, but `UpstreamSettings` expects them in a `Limits`
+    // block.
     let settings = |fields: &Value| {
         UpstreamSettings::read(&json!({"Limits": fields, "PassiveHealthCheck": select(fields, "PassiveHealthCheck")}))
     };
@@ -82,7 +84,7 @@ fn backend(gateway: &Value, service: &Value) -> Result<Backend, String> {
     })
 }
 
-/// A listener's settings override those of the gateway, but cannot disable TLS.
+/// Returns the TLS settings of a listener. They override the gateway's settings, but cannot disable TLS.
 fn tls(gateway: &Value, listener: &Value) -> Result<Option<ListenerTls>, String> {
     let read = |parent: &Value| shape::read(&parent["TLS"], TLS).map_err(|why| format!("TLS: {why}"));
     let mut fields = read(gateway)?;

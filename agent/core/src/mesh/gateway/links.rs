@@ -1,4 +1,4 @@
-//! Which services a gateway serves, and which gateways serve a service. Links are derived when they are read.
+//! Links between gateways and the services that they serve. Links are not stored, but derived on each read.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Collection, Index, ServiceName, fold};
 use crate::watch::Topic;
 
-/// One service of a gateway.
+/// A link from a gateway to one of its services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Link {
@@ -22,11 +22,12 @@ pub struct Link {
     pub service: String,
     /// The port of the listener; zero at a terminating gateway.
     pub port: u16,
-    /// The protocol of the listener. In the snapshot of a terminating gateway, that of the service.
+    /// The protocol of the listener. In the snapshot of a terminating gateway, this is the protocol of the service.
     pub protocol: String,
     /// The hosts that the listener routes to the service.
     pub hosts: Vec<String>,
-    /// The CAs with which a terminating gateway verifies the service. Without them it does not use TLS.
+    /// The file of CAs with which a terminating gateway verifies the service. If it is empty, the gateway does not use
+    /// TLS.
     pub ca_file: String,
     /// The client certificate that a terminating gateway presents.
     pub cert_file: String,
@@ -36,25 +37,26 @@ pub struct Link {
     pub sni: String,
     /// Whether the entry names the service only by `*`.
     pub from_wildcard: bool,
-    /// When the gateway's entry was created and last changed.
+    /// The create index and the modify index of the gateway's entry.
     #[serde(skip)]
     pub indexes: [Index; 2],
 }
 
-/// The item of `Services` that names a service, if any, and otherwise the wildcard.
+/// Returns the item of `Services` that names a service, or else the wildcard item.
 fn item_for<'a>(parent: &'a Value, service: &str) -> Option<&'a Value> {
     let named =
         |name: &str| list(parent, "Services").iter().find(|one| text_in(one, "Name").eq_ignore_ascii_case(name));
     named(service).or_else(|| named(ALL)).filter(|item| check_tenancy(item).is_ok())
 }
 
-/// The listeners of an ingress gateway. A terminating gateway lists its services in the entry itself.
+/// Returns the objects that have a `Services` list: the listeners of an ingress gateway, or the entry itself for a
+/// terminating gateway.
 fn service_lists(gateway: &Value) -> &[Value] {
     if gateway["Kind"] == TERMINATING { std::slice::from_ref(gateway) } else { list(gateway, "Listeners") }
 }
 
 impl State {
-    /// The services of a gateway, by name and port. Topics: [`Topic::gateway_links`].
+    /// Returns the services of a gateway, sorted by name and port. A blocking query watches [`Topic::gateway_links`].
     #[must_use]
     pub fn gateway_links(&self, kind: &str, name: &str) -> Vec<Link> {
         let Some(entry) = self.gateway_entry(kind, name) else { return Vec::new() };
@@ -66,12 +68,13 @@ impl State {
         links
     }
 
-    /// Entry IDs fold Unicode case, while ACLs fold only ASCII, so another name can address the same entry.
+    /// Looks up a gateway's entry, if the entry's name matches `name` ignoring only ASCII case. Entry IDs fold Unicode
+    /// case, while ACLs fold only ASCII, so a different name could otherwise address the same entry.
     pub(super) fn gateway_entry(&self, kind: &str, name: &str) -> Option<Entry> {
         Entry::find(self, kind, name).filter(|entry| entry.name.eq_ignore_ascii_case(name))
     }
 
-    /// When the links of any gateway last changed, or later.
+    /// Returns an index that is at least the index of the last change to any gateway's links.
     #[must_use]
     pub fn gateway_links_index(&self) -> Index {
         self.documents_changed(Collection::ConfigEntry).max(self.indexes.services).max(1)
@@ -149,7 +152,7 @@ impl State {
         first.is_some_and(|((of, ..), ())| *of == service)
     }
 
-    /// Whether a service is registered, and has no way into the mesh other than a terminating gateway.
+    /// Whether a service is registered, and can be reached from the mesh only through a terminating gateway.
     fn is_external(&self, service: &str) -> bool {
         let instances = self.instances(&fold(service));
         !service.eq_ignore_ascii_case(SERVER_SERVICE)
@@ -157,14 +160,15 @@ impl State {
             && instances.is_some_and(|instances| instances.iter().any(|one| one.service.kind.is_empty()))
     }
 
-    /// The folded names of the ingress or terminating gateways of a service.
+    /// Returns the lowercase names of the ingress or terminating gateways of a service.
     #[must_use]
     pub fn gateways_of(&self, kind: &str, service: &str) -> BTreeSet<ServiceName> {
         let serves = |gateway: &Value| service_lists(gateway).iter().any(|one| self.link(one, service).is_some());
         self.entries_of(kind).filter(serves).map(|gateway| fold(text_in(&gateway, "Name"))).collect()
     }
 
-    /// When an entry of one kind last changed, or later; zero if no entry was ever written or deleted.
+    /// Returns an index that is at least the index of the last change to an entry of `kind`; zero if no entry was ever
+    /// written or deleted.
     #[must_use]
     pub fn entries_index(&self, kind: &str) -> Index {
         let documents = self.documents_below(Collection::ConfigEntry, format!("{kind}/"));
@@ -180,7 +184,7 @@ impl State {
         instances.filter(|one| one.service.kind == INGRESS).collect()
     }
 
-    /// The topics and the index of [`State::ingress_instances`].
+    /// Returns the topics and the index for a blocking query on [`State::ingress_instances`].
     #[must_use]
     pub fn ingress_changes(&self, service: &str) -> (Vec<Topic>, Index) {
         let gateways = self.gateways_of(INGRESS, service);

@@ -12,7 +12,7 @@ pub struct Listener {
     pub port: u16,
     /// How TLS is terminated; `None` for plaintext.
     pub tls: Option<ListenerTls>,
-    /// Where traffic goes.
+    /// The routes from the listener to services.
     pub routes: Routes,
 }
 
@@ -21,7 +21,8 @@ pub struct Listener {
 pub struct ListenerTls {
     /// The allowed versions and cipher suites.
     pub parameters: TlsParameters,
-    /// A client gets the first one that is valid for its server name, or else the first one.
+    /// The certificates. A client gets the first certificate that is valid for the requested server name, or else the
+    /// first in the list.
     pub certificates: Vec<Certificate>,
 }
 
@@ -50,7 +51,7 @@ pub enum Certificate {
 pub enum Routes {
     /// Every connection goes to one service.
     Tcp(Box<Backend>),
-    /// Each request is routed by its host and then by the rules of that host.
+    /// Each request is routed by its host name and then by the rules for that host.
     Http(VirtualHosts),
 }
 
@@ -63,7 +64,7 @@ pub struct Backend {
     pub settings: UpstreamSettings,
     /// The rewrite, header changes, timeouts and retries.
     pub policy: RoutePolicy,
-    /// Whether a wildcard added the service. Most of those never receive a request.
+    /// Whether a wildcard added the service. Most services added by a wildcard never receive a request.
     pub from_wildcard: bool,
     pub(super) weight: u32,
 }
@@ -90,13 +91,14 @@ impl Routes {
 }
 
 impl VirtualHosts {
-    /// Adds a rule after those that are at least as specific.
+    /// Adds a rule for a host pattern, after the existing rules that are at least as specific.
     pub(super) fn add(&mut self, pattern: &str, rule: Rule) {
         let rules = self.0.entry(host_name(pattern)).or_default();
         rules.insert(rules.partition_point(|earlier| earlier.rank() <= rule.rank()), rule);
     }
 
-    /// Selects the backend of a request and, if the route rewrites it, the new path. `random` selects by weight.
+    /// Selects the backend of a request, and returns it with the new path if the route rewrites the path. `random`
+    /// selects among weighted backends.
     #[must_use]
     pub fn route(&self, request: &dyn RequestHead, random: u64) -> Option<(&Backend, Option<String>)> {
         let rules = self.rules(&host_name(&request.header("host").unwrap_or_default()))?;
@@ -108,7 +110,8 @@ impl VirtualHosts {
         }
     }
 
-    /// The rules of the most specific pattern. A request never falls through to those of another host.
+    /// Returns the rules of the most specific pattern that matches `host`. A request never falls through to the rules
+    /// of another pattern.
     fn rules(&self, host: &str) -> Option<&Vec<Rule>> {
         let suffixes = host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..]));
         let prefixes = host.rmatch_indices('.').map(|(dot, _)| format!("{}*", &host[..=dot]));
@@ -117,11 +120,11 @@ impl VirtualHosts {
     }
 }
 
-/// The longest DNS name.
+/// The maximum length of a DNS name, in bytes.
 const HOST_BYTES_MAX: usize = 253;
 
 impl Rule {
-    /// The precedence of the Kubernetes Gateway API; the lowest rank wins.
+    /// Returns the rule's rank by the precedence rules of the Kubernetes Gateway API. The lowest rank wins.
     fn rank(&self) -> Reverse<(u8, usize, bool, usize, usize)> {
         let RequestMatch { path, methods, headers, query, .. } = &self.conditions;
         let (kind, length) = match path {
@@ -143,7 +146,8 @@ impl Rule {
         })
     }
 
-    /// Replaces the matched prefix. The proxy rejects a result with a dot segment, which `/api../x` can produce.
+    /// Replaces the matched prefix of a path. A path such as `/api../x` can produce a result with a dot segment, which
+    /// the proxy rejects.
     fn rewrite(&self, path: &str, replacement: &str) -> Option<String> {
         let prefix = match &self.conditions.path {
             Some(TextMatch::Exact(_) | TextMatch::Regex(_)) => path,

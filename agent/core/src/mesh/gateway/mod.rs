@@ -51,7 +51,7 @@ pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
     }
 }
 
-/// The parts of an entry that a gateway does not serve, given the other entries.
+/// Returns a warning for each part of an entry that a gateway does not serve, given the other entries.
 pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     match entry.kind {
         INGRESS => ingress::problems(entry, find),
@@ -61,7 +61,7 @@ pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     }
 }
 
-/// The DNS names in the leaf certificate of an ingress gateway. There are none unless a listener uses TLS.
+/// Returns the DNS names for the leaf certificate of an ingress gateway. The list is empty unless a listener uses TLS.
 #[must_use]
 pub fn certificate_names(entry: &Entry, datacenter: &str) -> Vec<String> {
     ingress::certificate_names(&entry.view(), datacenter)
@@ -80,7 +80,8 @@ fn port(listener: &Value) -> Result<u16, String> {
     port.filter(|port| *port > 0).ok_or_else(|| "Port must be between 1 and 65535".to_owned())
 }
 
-/// Rejects a reference to another namespace or partition, which must not reach the local service of that name.
+/// Rejects a reference to another namespace or partition, because its traffic must not reach the local service with the
+/// same name.
 fn check_tenancy(reference: &Value) -> Result<(), String> {
     match ["Namespace", "Partition"].into_iter().find(|field| !matches!(text_in(reference, field), "" | "default")) {
         Some(field) => Err(format!("{field} is not supported: remove the field or use \"default\"")),

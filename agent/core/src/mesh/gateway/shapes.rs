@@ -13,7 +13,8 @@ const REFERENCES: Shape = List(&Object(&[
     FieldShape("Partition", Text, IfSet),
 ]));
 
-/// Clients send it back with an entry that they have read. It is not stored.
+/// The `Status` field, which is accepted because clients send it back with an entry that they have read. It is not
+/// stored.
 const STATUS: FieldShape = FieldShape("Status", Any, IfSet);
 
 const LISTENER_TLS: Shape = Object(&[

@@ -11,7 +11,7 @@ use crate::state::tables::Collection;
 use crate::state::{QueryResult, State};
 use crate::watch::Topic;
 
-/// The configuration of one gateway. It can contain private keys, and so has no `Debug`.
+/// The configuration of one gateway. It can contain private keys, so the type does not implement `Debug`.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Snapshot {
@@ -26,7 +26,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The listeners of an ingress or API gateway, or why one stays closed.
+    /// Compiles the listeners of an ingress or API gateway. An `Err` item says why that listener stays closed.
     #[must_use]
     pub fn listeners(&self) -> Vec<Result<Listener, String>> {
         match text_in(&self.gateway, "Kind") {
@@ -42,7 +42,8 @@ impl Snapshot {
         Normalization::read(&self.mesh)
     }
 
-    /// The names for which an ingress gateway needs a certificate from the mesh CA. Another list needs a new one.
+    /// Returns the names for which an ingress gateway needs a certificate from the mesh CA. When the list changes, the
+    /// gateway needs a new certificate.
     #[must_use]
     pub fn certificate_names(&self) -> Vec<String> {
         if self.gateway["Kind"] == INGRESS { ingress::certificate_names(&self.gateway, "") } else { Vec::new() }
@@ -50,7 +51,7 @@ impl Snapshot {
 }
 
 impl State {
-    /// The configuration of a gateway. Topics: [`State::gateway_topics`].
+    /// Returns the configuration of a gateway. A blocking query watches [`State::gateway_topics`].
     #[must_use]
     pub fn gateway_snapshot(&self, kind: &str, name: &str) -> QueryResult<Snapshot> {
         let view = |kind: &str, name: &str| Entry::find(self, kind, name).as_ref().map(Entry::view);
@@ -74,7 +75,8 @@ impl State {
         QueryResult { index, value: Snapshot { gateway, mesh, entries, links } }
     }
 
-    /// The topics of a gateway's configuration. Only a gateway with a wildcard depends on the catalog.
+    /// Returns the topics that signal a change to a gateway's configuration. Only a gateway with a wildcard depends on
+    /// the catalog.
     #[must_use]
     pub fn gateway_topics(&self, kind: &str, name: &str) -> Vec<Topic> {
         match self.has_wildcard(kind, name) {

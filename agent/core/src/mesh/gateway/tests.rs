@@ -1,4 +1,4 @@
-//! Validation, routing and links of gateways.
+//! Tests for the validation, routing and links of gateways.
 
 use serde_json::json;
 
@@ -24,13 +24,14 @@ fn state(entries: &[Value]) -> State {
     trial.state
 }
 
-/// The listeners of `gw`, after its snapshot has traveled to an agent.
+/// Returns the listeners of the gateway `gw`, after serializing and parsing its snapshot as if it were sent to an
+/// agent.
 fn listeners(kind: &str, entries: &[Value]) -> Vec<Result<Listener, String>> {
     let sent = serde_json::to_vec(&state(entries).gateway_snapshot(kind, "gw").value).expect("plain data");
     serde_json::from_slice::<Snapshot>(&sent).expect("the same data").listeners()
 }
 
-/// The service and any new path; empty if nothing matches.
+/// Routes a request, and returns the selected service and any rewritten path; empty if no rule matches.
 fn route(listener: &Result<Listener, String>, host: &str, line: &str, random: u64) -> String {
     let Ok(Listener { routes: Routes::Http(hosts), .. }) = listener else { panic!("not an open HTTP listener") };
     let routed = hosts.route(&Request(line, &[("host", host), ("x-version", "2")]), random);
@@ -69,7 +70,7 @@ fn an_ingress_gateway_selects_the_most_specific_host() {
 }
 
 #[test]
-fn an_ingress_listener_that_cannot_be_served_as_written_stays_closed_and_is_reported() {
+fn an_invalid_or_unsupported_ingress_listener_stays_closed_and_is_reported() {
     for (tls, service, expected) in [
         (json!({"SDS": {"ClusterName": "a"}}), json!({"Name": "web"}), "TLS.SDS is not supported"),
         (json!({"Enabld": true}), json!({"Name": "web"}), "invalid config key"),
@@ -130,7 +131,7 @@ fn the_most_specific_rule_of_the_host_applies() {
 }
 
 #[test]
-fn invalid_and_unenforceable_entries_are_rejected_by_field() {
+fn invalid_and_unenforceable_entries_are_rejected_with_the_field_name() {
     let jwt = json!({"JWT": {"Providers": [{"Name": "idp"}]}});
     let listener = |field: &str, value: Value| gateway(API, json!({"Name": "a", "Port": 80, field: value}));
     let inline = |chain: &str, key: &str| json!({"Kind": INLINE_CERTIFICATE, "Name": "c", "Certificate": chain, "PrivateKey": key});

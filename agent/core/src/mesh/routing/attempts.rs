@@ -1,10 +1,10 @@
-//! Decides which instances one request or connection may still try, and whether it tries again.
+//! Decides which instances a proxy may still try for one request or connection, and whether the proxy retries.
 
 use std::time::Duration;
 
 use super::{Outcome, RetryPolicy};
 
-/// How many unreachable instances of a destination are tried before its failover destinations.
+/// How many unreachable instances of a destination are tried before the proxy fails over to the next destination.
 const TRIES: usize = 3;
 
 /// An instance of one of a route table's destinations.
@@ -16,10 +16,10 @@ pub struct InstanceKey {
     pub id: u64,
 }
 
-/// What follows an attempt.
+/// The proxy's next step after an attempt to send a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterAttempt {
-    /// The instance has not received the request, so another one gets it at once.
+    /// The instance has not received the request, so the proxy sends it to another instance immediately.
     OtherInstance,
     /// The route's policy sends the request again after this backoff.
     Retry(Duration),
@@ -31,7 +31,7 @@ pub enum AfterAttempt {
 #[derive(Debug, Default)]
 pub struct AttemptHistory {
     unreachable: Vec<InstanceKey>,
-    /// The instances that a retry avoids if there are others.
+    /// The instances that a retry avoids if other instances are available.
     avoided: Vec<u64>,
     retries: usize,
 }
@@ -43,13 +43,13 @@ impl AttemptHistory {
         self.unreachable.is_empty() && self.avoided.is_empty()
     }
 
-    /// Whether the failover destinations take over from this one.
+    /// Whether so many instances of `destination` were unreachable that the proxy fails over to the next destination.
     #[must_use]
     pub fn is_exhausted(&self, destination: usize) -> bool {
         self.unreachable.iter().filter(|key| key.destination == destination).count() >= TRIES
     }
 
-    /// Keeps those instances of a destination that the next attempt may use.
+    /// Removes from `instances` the instances of a destination that the next attempt must not use.
     pub fn narrow<T>(&self, destination: usize, instances: &mut Vec<T>, id: impl Fn(&T) -> u64) {
         instances.retain(|one| !self.unreachable.contains(&InstanceKey { destination, id: id(one) }));
         if instances.iter().any(|one| !self.avoided.contains(&id(one))) {
@@ -62,7 +62,8 @@ impl AttemptHistory {
         self.unreachable.push(instance);
     }
 
-    /// Records an attempt of a request that could be sent again. `instance` is `None` if none was left to try.
+    /// Records an attempt to send a request that can be sent again, and returns the next step. `instance` is `None` if
+    /// no instance was left to try.
     pub fn step(
         &mut self,
         instance: Option<InstanceKey>,

@@ -22,16 +22,17 @@ enum Policy {
     #[default]
     RoundRobin,
     Random,
-    /// The least busy of this many random instances.
+    /// Selects the least busy of this many randomly chosen instances.
     LeastRequest(usize),
-    /// `ring_hash` and `maglev`. Both use rendezvous hashing, which moves as few keys and needs no table.
+    /// `ring_hash` and `maglev`. Both are implemented as rendezvous hashing, which remaps as few keys as those
+    /// algorithms do and needs no lookup table.
     Hash(Vec<HashPolicy>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct HashPolicy {
     input: HashInput,
-    /// Whether later policies are skipped if this one has a value.
+    /// Whether later hash policies are skipped if the request has a value for this policy.
     terminal: bool,
 }
 
@@ -39,7 +40,7 @@ struct HashPolicy {
 enum HashInput {
     Header(String),
     Parameter(String),
-    /// The name, and the attributes of the cookie that the proxy creates if the request has none.
+    /// The cookie's name, and the attributes with which the proxy creates the cookie if the request lacks it.
     Cookie(String, Option<String>),
     SourceAddress,
 }
@@ -47,26 +48,26 @@ enum HashInput {
 /// An instance that may be selected.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate {
-    /// The [`stable_hash`] of its address.
+    /// The [`stable_hash`] of the instance's address.
     pub id: u64,
-    /// Its share of the traffic, relative to the others.
+    /// The instance's share of the traffic, relative to the other candidates.
     pub weight: u32,
-    /// Its requests and connections in flight.
+    /// The number of the instance's requests and connections in flight.
     pub active: usize,
 }
 
 /// The inputs of one selection.
 #[derive(Clone, Copy, Debug)]
 pub struct Draw {
-    /// Increases by one with each selection.
+    /// A counter that increases by one with each selection.
     pub turn: u64,
     /// A random number.
     pub random: u64,
-    /// The hash of the request, if it has one.
+    /// The hash of the request, if a hash policy applies.
     pub hash: Option<u64>,
 }
 
-/// Ties a request to an instance.
+/// The session affinity of a request: the hash that ties the request to an instance, and any cookies to set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Affinity {
     /// The hash of the request; `None` if no hash policy applies.
@@ -76,7 +77,7 @@ pub struct Affinity {
 }
 
 impl LoadBalancer {
-    /// Reads the block in any spelling.
+    /// Reads a `LoadBalancer` block, with field names in any spelling.
     #[must_use]
     pub fn read(block: &Value) -> LoadBalancer {
         let policy = match text(block, "Policy") {
@@ -117,7 +118,7 @@ impl LoadBalancer {
         affinity
     }
 
-    /// The index of the selected candidate; `None` if there are none.
+    /// Selects a candidate and returns its index; `None` if there are no candidates.
     #[must_use]
     pub fn pick(&self, candidates: &[Candidate], draw: Draw) -> Option<usize> {
         let first = candidates.first()?;
@@ -128,7 +129,7 @@ impl LoadBalancer {
             (Policy::RoundRobin, _) => by_weight(candidates, draw.turn.wrapping_mul(GOLDEN)),
             (Policy::LeastRequest(choices), _) => {
                 let start = by_weight(candidates, draw.random)?;
-                // Each step reaches another candidate, so two instances are always compared with each other.
+                // Each step selects a different candidate, so that an instance is never compared with itself.
                 let others = candidates.len() - 1;
                 let offset = mix(draw.random) as usize % others.max(1);
                 let rest = (0..others.min(choices - 1)).map(|step| start + 1 + (offset + step) % others);
@@ -181,7 +182,8 @@ fn weight(candidate: &Candidate) -> u64 {
     candidate.weight.max(1).into()
 }
 
-/// Divides all `u64` values among the candidates by weight.
+/// Returns the index of the candidate whose range contains `point`, where the `u64` values are divided among the
+/// candidates by weight.
 fn by_weight(candidates: &[Candidate], point: u64) -> Option<usize> {
     let total: u64 = candidates.iter().map(weight).sum();
     let (target, mut sum) = (((u128::from(point) * u128::from(total)) >> 64) as u64, 0);
@@ -191,7 +193,7 @@ fn by_weight(candidates: &[Candidate], point: u64) -> Option<usize> {
     })
 }
 
-/// Maps a number to the range from 0 to 1, both excluded.
+/// Maps a `u64` to a fraction strictly between 0 and 1.
 pub(super) fn fraction(number: u64) -> f64 {
     ((number >> 12) as f64 + 0.5) / (1_u64 << 52) as f64
 }

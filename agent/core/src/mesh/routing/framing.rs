@@ -1,13 +1,13 @@
 //! Finds HTTP/1.1 requests that have both `Content-Length` and `Transfer-Encoding`.
 //!
 //! Servers disagree about where such a request ends, which allows request smuggling. hyper follows `Transfer-Encoding`
-//! and hides the other header, so the proxy needs the raw bytes to reject the request. The scanner only adds that
-//! rejection: it never decides where a forwarded message ends.
+//! and hides `Content-Length`, so the proxy needs the raw bytes to reject the request. The scanner only detects
+//! requests to reject: it never decides where a forwarded message ends.
 
-/// The bytes of a line that are kept. Both header names and any length fit.
+/// The number of bytes kept from the start of each line. This is enough for either header name and any length value.
 const LINE_BYTES: usize = 64;
 
-/// Follows the requests on one connection.
+/// A scanner that tracks the boundaries of the HTTP/1.1 requests on one connection.
 #[derive(Debug, Default)]
 pub struct FramingScanner {
     part: Part,
@@ -21,7 +21,7 @@ pub struct FramingScanner {
     first_ambiguous: Option<u64>,
 }
 
-/// What the next line is.
+/// The part of a request that the scanner expects on the next line.
 #[derive(Clone, Copy, Debug, Default)]
 enum Part {
     #[default]
@@ -33,7 +33,7 @@ enum Part {
 }
 
 impl FramingScanner {
-    /// Whether the request with this number, counted from 0, or an earlier one is ambiguous.
+    /// Whether request number `request` (counted from 0) or an earlier request has both length headers.
     #[must_use]
     pub fn is_ambiguous(&self, request: u64) -> bool {
         self.first_ambiguous.is_some_and(|first| first <= request)
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_head_with_both_headers_is_ambiguous_however_the_bytes_arrive() {
+    fn only_a_request_with_both_length_headers_is_ambiguous_however_it_is_split() {
         let both = "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\ncontent-LENGTH: 5\r\n\r\n";
         let length = both.len();
         let bytes = format!(

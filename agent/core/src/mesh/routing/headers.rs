@@ -11,15 +11,15 @@ const MODIFIERS: &[FieldShape] = &[
     FieldShape("Remove", Shape::List(&Shape::Text), IfSet),
 ];
 
-/// Headers that delimit messages or describe one connection. Only the proxy sets them.
+/// Headers that delimit messages or describe one connection. Only the proxy may set them.
 const RESERVED: [&str; 5] = ["connection", "content-length", "te", "transfer-encoding", "upgrade"];
 
 /// Header changes, which apply in the order `remove`, `set`, `add`. Names are in lowercase.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeaderChanges {
-    /// Values that are appended to any existing ones.
+    /// Headers whose value is appended to any existing values.
     pub add: Vec<(String, String)>,
-    /// Values that replace any existing ones.
+    /// Headers whose value replaces any existing values.
     pub set: Vec<(String, String)>,
     /// Headers that are removed.
     pub remove: Vec<String>,
@@ -41,7 +41,8 @@ impl HeaderChanges {
         Ok(HeaderChanges { add: pairs("Add")?, set: pairs("Set")?, remove })
     }
 
-    /// Combines the changes of nested splitters. The inner splitter's value for a header wins.
+    /// Merges these changes of an inner splitter with the changes of the `outer` splitter. The inner splitter's value
+    /// for a header wins.
     #[must_use]
     pub fn within(self, outer: &HeaderChanges) -> HeaderChanges {
         let merge = |mut inner: Vec<(String, String)>, outer: &[(String, String)]| {
@@ -54,7 +55,7 @@ impl HeaderChanges {
         HeaderChanges { add: merge(self.add, &outer.add), set: merge(self.set, &outer.set), remove }
     }
 
-    /// The block as the API shows it; null if nothing changes.
+    /// Returns the changes in the API's format; null if there are no changes.
     #[must_use]
     pub fn view(&self) -> Value {
         let object = |pairs: &[(String, String)]| -> Map<String, Value> {

@@ -10,7 +10,7 @@ use crate::mesh::shape::FieldVisibility::IfSet;
 use crate::mesh::shape::Shape::{Flag, List, Object, Text};
 use crate::mesh::shape::{self, FieldShape};
 
-/// The most memory for one compiled regular expression.
+/// The maximum size of one compiled regular expression, in bytes.
 const REGEX_BYTES_MAX: usize = 1 << 20;
 
 const CONDITION: &[FieldShape] = &[
@@ -77,7 +77,8 @@ impl TextMatch {
     /// The expression is invalid or too large.
     pub fn regex(pattern: &str) -> Result<TextMatch, String> {
         let build = |pattern: &str| RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
-        // Compiling the pattern by itself rejects one that would close the group, such as `a)|(b`.
+        // Compile the pattern by itself first, to reject a pattern such as `a)|(b` that would close the anchoring
+        // group.
         let anchored = build(pattern).and_then(|_| build(&format!("^(?:{pattern})$")));
         anchored.map(TextMatch::Regex).map_err(|error| format!("invalid regular expression {pattern:?}: {error}"))
     }
@@ -104,7 +105,8 @@ impl TextMatch {
         }
     }
 
-    /// Reads the one condition among the fields whose names start with `prefix`.
+    /// Reads the condition from the fields whose names start with `prefix`, such as `PathExact`. At most one of those
+    /// fields may be set.
     fn read(fields: &Value, prefix: &str) -> Result<Option<TextMatch>, String> {
         let given = |name: &str| fields[format!("{prefix}{name}")].as_str().map(str::to_owned);
         let conditions = [
@@ -151,7 +153,8 @@ impl HeaderMatch {
         })
     }
 
-    /// A host matches in any case, and with or without its port and final dot.
+    /// Whether a header's value satisfies the condition. The host header matches in any case, and with or without its
+    /// port and final dot.
     fn accepts_header(&self, value: Option<&str>, splits_values: bool) -> bool {
         match value {
             Some(host) if matches!(self.name.as_str(), "host" | ":authority") => {
@@ -184,7 +187,8 @@ pub struct RequestMatch {
     pub methods: Vec<String>,
     /// The conditions on headers.
     pub headers: Vec<HeaderMatch>,
-    /// Whether one of a header's comma-separated values is enough, so that repeating the header cannot evade a match.
+    /// Whether a header matches if any one of its comma-separated values does, so that a client cannot evade a match by
+    /// repeating the header.
     pub splits_header_values: bool,
     /// The conditions on query parameters.
     pub query: Vec<HeaderMatch>,
@@ -226,7 +230,8 @@ impl RequestMatch {
             && self.query.iter().all(|parameter| parameter.accepts(request.parameter(&parameter.name)))
     }
 
-    /// Replaces the matched prefix of a path that satisfies the conditions. `None` if the match has no prefix.
+    /// Replaces the matched prefix of a path that satisfies the conditions. Returns `None` unless the path condition is
+    /// a prefix or an exact path.
     #[must_use]
     pub fn rewrite(&self, path: &str, replacement: &str) -> Option<String> {
         let (TextMatch::Exact(prefix) | TextMatch::Prefix(prefix)) = self.path.as_ref()? else { return None };

@@ -1,4 +1,5 @@
-//! The routing decisions of a proxy: which route a request takes, which instance serves it, and whether it is retried.
+//! The routing decisions of a proxy: which route a request takes, which instance serves the request, and whether the
+//! request is retried.
 //!
 //! A [`RouteTable`] is compiled once for each version of a discovery chain. Random numbers and the time are inputs.
 
@@ -43,7 +44,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Reads a protocol name; `None` if it is empty. An unknown protocol is forwarded as TCP.
+    /// Parses a protocol name; `None` if the name is empty. An unknown protocol is forwarded as TCP.
     #[must_use]
     pub fn parse(name: &str) -> Option<Protocol> {
         match name.to_ascii_lowercase().as_str() {
@@ -55,29 +56,30 @@ impl Protocol {
     }
 }
 
-/// The string at a path; empty if there is none.
+/// Returns the string at a dotted field path; empty if there is no string.
 pub(super) fn text<'a>(value: &'a Value, path: &str) -> &'a str {
     select(value, path).into_iter().find_map(Value::as_str).unwrap_or_default()
 }
 
-/// Whether the flag at a path is set.
+/// Whether the flag at a dotted field path is set.
 pub(super) fn flag(value: &Value, path: &str) -> bool {
     select(value, path).into_iter().any(|flag| *flag == true || *flag == "true")
 }
 
-/// The positive number at a path.
+/// Returns the positive number at a dotted field path.
 pub(super) fn number(value: &Value, path: &str) -> Option<usize> {
     select(value, path).into_iter().find_map(super::proxy_policy::count).filter(|number| *number > 0)
 }
 
-/// The positive duration at a path, written as a string or in nanoseconds. It is capped so that no deadline overflows.
+/// Returns the positive duration at a dotted field path, written as a string or in nanoseconds. The duration is capped
+/// so that no deadline overflows.
 pub(super) fn duration_at(value: &Value, path: &str) -> Option<Duration> {
     let nanoseconds = |value: &Value| value.as_i64().or_else(|| duration::parse(value.as_str()?).ok());
     let found = select(value, path).into_iter().find_map(nanoseconds)?;
     u64::try_from(found).ok().filter(|found| *found > 0).map(|found| Duration::from_nanos(found).min(DURATION_MAX))
 }
 
-/// The positive number of milliseconds at a path.
+/// Returns the duration at a dotted field path, written as a positive number of milliseconds.
 pub(super) fn milliseconds(value: &Value, path: &str) -> Option<Duration> {
     number(value, path).map(|ms| Duration::from_millis(ms as u64).min(DURATION_MAX))
 }

@@ -15,7 +15,8 @@ const EJECTION_MAX: Duration = Duration::from_secs(300);
 /// The `PassiveHealthCheck` of an upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PassiveHealthCheck {
-    /// Each period of this length without an ejection shortens the next ejection by one step.
+    /// The recovery interval. Each such interval without an ejection shortens the instance's next ejection by
+    /// `base_ejection`.
     interval: Duration,
     max_failures: usize,
     /// The probability of an ejection, in percent.
@@ -25,10 +26,10 @@ pub struct PassiveHealthCheck {
 }
 
 impl PassiveHealthCheck {
-    /// Reads the block in any spelling. Missing fields have Consul's defaults.
+    /// Reads a `PassiveHealthCheck` block, with field names in any spelling. Missing fields have Consul's defaults.
     #[must_use]
     pub fn read(block: &Value) -> PassiveHealthCheck {
-        // `select` skips zeros, which disable ejection in these fields.
+        // Read the percentages without `select`, which skips zeros: in these fields, zero disables ejection.
         let percent = |name: &str, default: usize| {
             let mut fields = block.as_object().into_iter().flatten();
             let written = fields.find(|(key, _)| key.replace('_', "").eq_ignore_ascii_case(name));
@@ -49,7 +50,8 @@ impl PassiveHealthCheck {
         select(settings, "PassiveHealthCheck").into_iter().next().map(PassiveHealthCheck::read)
     }
 
-    /// Whether one more of `total` instances may be ejected. The first one always may, unless the limit is 0%.
+    /// Whether one more of `total` instances may be ejected. The first ejection is always allowed, unless the limit is
+    /// 0%.
     #[must_use]
     pub fn may_eject(&self, ejected: usize, total: usize) -> bool {
         self.max_ejection_percent > 0
@@ -60,9 +62,9 @@ impl PassiveHealthCheck {
 /// The recent results of one instance.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InstanceHealth {
-    /// The consecutive failures.
+    /// The number of consecutive failures.
     failures: usize,
-    /// The multiple of the base time that the last ejection lasted.
+    /// The length of the last ejection, as a multiple of the base ejection time.
     steps: u32,
     ejected_until: Option<Instant>,
 }

@@ -9,7 +9,7 @@ use crate::backoff::Backoff;
 use crate::mesh::proxy_policy::count;
 use crate::mesh::shape::select;
 
-/// The most retries of one request, whatever is configured.
+/// The maximum number of retries of one request, regardless of the configuration.
 const RETRIES_MAX: usize = 16;
 
 /// The gRPC status codes that `RetryOn` can name.
@@ -19,9 +19,9 @@ const GRPC_CODES: [(&str, u8); 5] =
 /// How a route treats its requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutePolicy {
-    /// Replaces the matched prefix of the path.
+    /// The replacement for the matched prefix of the path.
     pub prefix_rewrite: Option<String>,
-    /// The time for the whole exchange, including retries and the response body.
+    /// The timeout for the whole exchange, including retries and the response body.
     pub request_timeout: Option<Duration>,
     /// The longest time without data in either direction.
     pub idle_timeout: Option<Duration>,
@@ -77,11 +77,11 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Whether the attempt counts against the instance and as an error of the upstream.
+    /// Whether the attempt counts as a failure of the instance and as an error of the upstream.
     #[must_use]
     pub fn is_failure(self) -> bool {
         match self {
-            // The gRPC codes that stand for a 5xx status.
+            // The listed gRPC codes correspond to a 5xx status.
             Outcome::Response { status, grpc_status, .. } => {
                 status >= 500 || matches!(grpc_status, Some(2 | 4 | 12..=15))
             }
@@ -90,14 +90,14 @@ impl Outcome {
     }
 }
 
-/// The configured retries. They apply to every method. The default retries nothing.
+/// The retry settings of a route. They apply to every HTTP method. The default retries nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RetryPolicy {
-    /// The most retries after the first attempt.
+    /// The maximum number of retries after the first attempt.
     pub retries: usize,
-    /// The conditions, by their names in `RetryOn`.
+    /// The conditions that trigger a retry, by their names in `RetryOn`.
     pub conditions: Vec<String>,
-    /// Further HTTP statuses that are retried.
+    /// The HTTP statuses that are retried in addition to `conditions`.
     pub statuses: Vec<u16>,
 }
 
@@ -137,7 +137,8 @@ impl RetryPolicy {
             && (is_listed || self.conditions.iter().any(|condition| is_met(condition, outcome)))
     }
 
-    /// The delay before a retry: a random part of 25 ms, doubled for each earlier retry, up to 250 ms.
+    /// Returns the delay before a retry: a random time up to a limit. The limit starts at 25 ms and doubles with each
+    /// earlier retry, up to 250 ms.
     #[must_use]
     pub fn backoff(retried: usize, random: u64) -> Duration {
         let backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(250));

@@ -1,5 +1,5 @@
-//! The settings of a proxy's two directions. A registration, `service-defaults` and `proxy-defaults` each provide some
-//! of them, in any spelling.
+//! A proxy's settings for inbound and upstream traffic. The proxy's registration, `service-defaults` and
+//! `proxy-defaults` each provide some of the settings, with field names in any spelling.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ pub struct UpstreamSettings {
     pub protocol: Option<Protocol>,
     /// Overrides the connect timeout of the discovery chain.
     pub connect_timeout: Option<Duration>,
-    /// The most open connections.
+    /// The maximum number of open connections.
     pub max_connections: Option<usize>,
-    /// The most requests that wait for a connection.
+    /// The maximum number of requests that wait for a connection.
     pub max_pending_requests: Option<usize>,
-    /// The most requests in flight.
+    /// The maximum number of requests in flight.
     pub max_concurrent_requests: Option<usize>,
-    /// Ejects failing instances.
+    /// The passive health check, which ejects failing instances.
     pub passive_health_check: Option<PassiveHealthCheck>,
 }
 
@@ -40,7 +40,7 @@ impl UpstreamSettings {
         }
     }
 
-    /// Takes the settings that are not set from `defaults`.
+    /// Fills in the unset settings from `defaults`.
     #[must_use]
     pub fn or(self, defaults: UpstreamSettings) -> UpstreamSettings {
         UpstreamSettings {
@@ -59,7 +59,7 @@ impl UpstreamSettings {
 pub struct InboundSettings {
     /// The protocol of the service.
     pub protocol: Option<Protocol>,
-    /// The most open connections from other services.
+    /// The maximum number of open connections from other services.
     pub max_connections: Option<usize>,
     /// How long a caller may take for the TLS handshake.
     pub handshake_timeout: Option<Duration>,
@@ -85,7 +85,7 @@ impl InboundSettings {
         }
     }
 
-    /// Takes the settings that are not set from `defaults`.
+    /// Fills in the unset settings from `defaults`.
     #[must_use]
     pub fn or(self, defaults: InboundSettings) -> InboundSettings {
         InboundSettings {

@@ -18,7 +18,8 @@ pub struct RouteTable {
     routes: Vec<Route>,
 }
 
-/// An invalid part fails the requests that reach it, because skipping it would send them to the wrong service.
+/// One route of the table. An invalid part is kept as an error and fails the requests that reach it, because skipping
+/// the part would send those requests to the wrong service.
 #[derive(Clone, Debug)]
 struct Route {
     conditions: Result<RequestMatch, String>,
@@ -26,13 +27,13 @@ struct Route {
     shares: Vec<Share>,
 }
 
-/// One alternative of a route.
+/// One weighted alternative of a route, from a splitter.
 #[derive(Clone, Debug)]
 pub struct Share {
     weight: f64,
-    /// The splitter's changes to the request and to the response.
+    /// The splitter's changes to the request headers and to the response headers.
     headers: Result<[HeaderChanges; 2], String>,
-    /// The instances.
+    /// The destinations that receive this share of the traffic.
     pub resolution: Resolution,
 }
 
@@ -43,9 +44,9 @@ pub struct Resolution {
     pub destinations: Vec<usize>,
     /// How long an instance may take to accept a connection.
     pub connect_timeout: Option<Duration>,
-    /// The timeout for routes that have none.
+    /// The request timeout for routes that do not set their own.
     pub request_timeout: Option<Duration>,
-    /// Selects the instance.
+    /// The load balancer, which selects the instance.
     pub balancer: LoadBalancer,
 }
 
@@ -56,11 +57,11 @@ pub struct Selection<'a> {
     pub policy: &'a RoutePolicy,
     /// The new path, if the route rewrites it.
     pub path: Option<String>,
-    /// The changes to the request, in order.
+    /// The changes to the request headers, in the order in which to apply them.
     pub request_headers: [&'a HeaderChanges; 2],
-    /// The changes to the response, in order.
+    /// The changes to the response headers, in the order in which to apply them.
     pub response_headers: [&'a HeaderChanges; 2],
-    /// The instances.
+    /// The destinations to send the request to.
     pub resolution: &'a Resolution,
 }
 
@@ -83,7 +84,8 @@ impl RouteTable {
         RouteTable { protocol: Protocol::parse(&chain.protocol).unwrap_or_default(), destinations, routes }
     }
 
-    /// The table of an upstream to which config entries do not apply: a peer's service or a prepared query.
+    /// Returns the route table of an upstream to which config entries do not apply: a peer's service or a prepared
+    /// query.
     #[must_use]
     pub fn direct(destination: Destination) -> RouteTable {
         let resolution = Resolution { destinations: vec![0], ..Resolution::default() };
@@ -106,7 +108,8 @@ impl RouteTable {
         for (index, route) in self.routes.iter().enumerate() {
             let invalid = |why: &String| format!("Routes[{index}] of the service-router is invalid: {why}");
             let conditions = route.conditions.as_ref().map_err(invalid)?;
-            // The last route also takes `OPTIONS *`, which has no path.
+            // The last route is the catch-all and is not matched, so that it also accepts `OPTIONS *`, which has no
+            // path.
             if index + 1 < self.routes.len() && !conditions.matches(request) {
                 continue;
             }
@@ -153,7 +156,7 @@ fn resolution(chain: &Chain, id: &str) -> Option<Resolution> {
     })
 }
 
-/// A share with weight 0 is never selected.
+/// Selects a share at random, by weight. A share with weight 0 is never selected.
 fn by_weight(shares: &[Share], random: u64) -> Option<&Share> {
     let mut remaining = fraction(random) * shares.iter().map(|share| share.weight).sum::<f64>();
     let selected = shares.iter().find(|share| {

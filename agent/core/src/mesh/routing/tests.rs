@@ -1,4 +1,4 @@
-//! Routing decisions, from config entries to the selected instance.
+//! Tests of routing decisions, from config entries to the selected instance.
 
 use std::borrow::Cow;
 
@@ -74,7 +74,7 @@ fn every_condition_of_a_match_must_hold() {
 }
 
 #[test]
-fn a_request_passes_the_router_the_splitters_and_the_resolver() {
+fn a_request_is_routed_through_the_router_the_splitters_and_the_resolver() {
     let set = |name: &str| json!({"set": {name: "1"}});
     let table = table(&[
         json!({"Kind": "service-router", "Name": "web", "Routes": [{
@@ -113,7 +113,7 @@ fn an_invalid_stored_route_fails_the_requests_that_reach_it() {
 }
 
 #[test]
-fn only_configured_conditions_are_retried() {
+fn a_request_is_retried_only_on_the_configured_conditions() {
     let status = |status, grpc_status| Outcome::Response { status, grpc_status, rate_limited: false };
     let outcomes =
         [Outcome::ConnectFailure, Outcome::Reset, status(500, None), status(503, None), status(200, Some(14))];
@@ -140,7 +140,7 @@ fn draw(turn: u64) -> Draw {
 }
 
 #[test]
-fn every_policy_follows_the_weights() {
+fn every_load_balancing_policy_respects_instance_weights() {
     for policy in ["round_robin", "random", "least_request", "maglev"] {
         let (balancer, candidates) = (LoadBalancer::read(&json!({"Policy": policy})), candidates(&[1, 3]));
         let light = (0..4000).filter(|turn| balancer.pick(&candidates, draw(*turn)) == Some(0)).count();
@@ -150,7 +150,7 @@ fn every_policy_follows_the_weights() {
 }
 
 #[test]
-fn least_request_avoids_a_busy_instance_and_a_hash_moves_only_with_its_instance() {
+fn least_request_avoids_busy_instances_and_hashing_remaps_only_removed_instances() {
     let mut all = candidates(&[1; 4]);
     all[2].active = 9;
     let [least, hash] = ["least_request", "ring_hash"].map(|policy| LoadBalancer::read(&json!({"Policy": policy})));
@@ -162,7 +162,7 @@ fn least_request_avoids_a_busy_instance_and_a_hash_moves_only_with_its_instance(
 }
 
 #[test]
-fn a_created_cookie_has_the_hash_of_the_request_that_returns_it() {
+fn a_request_that_returns_a_generated_cookie_gets_the_same_affinity_hash() {
     let policy = json!({"Field": "cookie", "FieldValue": "id", "CookieConfig": {"TTL": "1m", "Path": "/"}});
     let balancer = LoadBalancer::read(&json!({"Policy": "maglev", "HashPolicies": [policy]}));
     let first = balancer.affinity(Some(&Request("GET", "/", &[])), None, 255);

@@ -13,15 +13,15 @@ const IMPLEMENTED: &str = "Action Consumers Datacenter Datacenters DefaultSubset
     Name OnlyPassing Peer Protocol Redirect Routes Service ServiceSubset Services Sources Splits Subsets TLS Targets
     Type Weight";
 
-/// Fields whose restrictions are enforced, rejected, turned into a deny or reported by this module.
+/// Fields with restrictions that are enforced, rejected, turned into a deny, or reported by the `unsupported` module.
 const INSPECTED: &str = "Config EnvoyExtensions HTTP JWT Namespace Partition Permissions RateLimits RequestHeaders
     ResponseHeaders SamenessGroup TransparentProxy UpstreamConfig";
 
-/// Fields that can only relax what proxies always require.
+/// Fields that can only relax a requirement that proxies always enforce, so that ignoring them is safe.
 const RELAXING: &str = "AllowEnablingPermissiveMutualTLS Checks Expose ExternalSNI ListenerPort LocalPathPort
     MutualTLSMode ParsedFromCheck Path Paths";
 
-/// Routing, tuning and metadata.
+/// Fields for routing, tuning and metadata, which restrict nothing.
 const UNRESTRICTIVE: &str = "AccessLogs BalanceInboundConnections CaseInsensitive ConnectTimeout Contains Description
     Destination Exact FailoverPolicy Header IdleTimeout IgnoreCase Invert LegacyCreateTime LegacyID LegacyMeta
     LegacyUpdateTime LoadBalancer LocalConnectTimeoutMs LocalRequestTimeoutMs Match MeshGateway Methods Mode NumRetries
@@ -34,7 +34,7 @@ const OTHER_KINDS: &str =
     tcp-route terminating-gateway";
 
 #[test]
-fn every_field_is_classified() {
+fn every_field_is_classified_by_how_it_restricts_traffic() {
     let mut fields = BTreeSet::new();
     for (_, members) in KINDS.iter().filter(|(kind, _)| !OTHER_KINDS.split_whitespace().any(|other| other == *kind)) {
         collect(&Shape::Object(members), &mut fields);
@@ -45,7 +45,7 @@ fn every_field_is_classified() {
 }
 
 #[test]
-fn an_unenforceable_restriction_is_rejected_by_name() {
+fn an_unenforceable_restriction_is_rejected_with_the_field_name() {
     for (kind, field, value) in [
         ("service-defaults", "RateLimits", json!({"instance_level": {"requests_per_second": 5}})),
         ("service-defaults", "EnvoyExtensions", json!([{"name": "builtin/ext-authz"}])),

@@ -36,7 +36,7 @@ fn the_manifest_locates_each_variant_in_the_file() {
 }
 
 #[test]
-fn the_encoding_never_changes() {
+fn the_release_file_encoding_never_changes() {
     let file = release(&[(48, "aarch64")], &key(1)).encode().unwrap();
     assert_eq!(Digest::of(&file).hex(), "b2f1a9904f8a2ee23f7066cce5f55248a53c48455b28c55b41e0c0bfe032f210");
 }
@@ -50,7 +50,7 @@ fn a_truncated_or_modified_file_is_rejected() {
 }
 
 #[test]
-fn the_largest_manifest_fits_its_limit() {
+fn the_largest_valid_manifest_is_within_the_manifest_size_limit() {
     let [name, version, summary] = [NAME_BYTES_MAX, VERSION_BYTES_MAX, SUMMARY_BYTES_MAX].map(|max| "x".repeat(max));
     let mut release = Release::new(Digest::of(b"component"), &name, &version, &summary);
     for number in 0..VARIANTS_MAX {

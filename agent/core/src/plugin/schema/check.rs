@@ -147,7 +147,7 @@ fn any_of(rule_: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
     }
 }
 
-/// JSON Schema equality, under which 1 equals 1.0.
+/// Whether two values are equal by the rules of JSON Schema, under which 1 equals 1.0.
 pub(super) fn equal(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => compare(a, b) == Ordering::Equal,
@@ -159,7 +159,7 @@ pub(super) fn equal(a: &Value, b: &Value) -> bool {
     }
 }
 
-/// Compares integers exactly, because `f64` loses precision above 2^53.
+/// Compares two numbers. Integers are compared exactly, because `f64` loses precision above 2^53.
 fn compare(a: &Number, b: &Number) -> Ordering {
     match (a.as_i128(), b.as_i128()) {
         (Some(a), Some(b)) => a.cmp(&b),

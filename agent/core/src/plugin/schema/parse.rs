@@ -10,7 +10,7 @@ use super::{Bound, DEPTH_MAX, Rule, SchemaError, TEXT_BYTES_MAX, Type, WEIGHT_MA
 
 /// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256 << 10;
-/// The weight of a pattern. It allows 64 patterns, which take up to 16 MiB.
+/// The weight of a pattern. This weight limits a schema to 64 patterns, which take up to 16 MiB.
 const PATTERN_WEIGHT: usize = 16;
 
 pub(super) fn parse(text: &str) -> Result<Rule, SchemaError> {

@@ -95,7 +95,7 @@ fn an_empty_schema_accepts_any_object() {
 }
 
 #[test]
-fn schemas_and_messages_are_bounded() {
+fn schema_size_and_validation_messages_are_bounded() {
     let refused = |schema: String| Schema::parse(&schema).unwrap_err().to_string();
     assert!(refused(" ".repeat(TEXT_BYTES_MAX + 1)).contains("longer than 64 KiB"));
     let deep = (0..DEPTH_MAX + 1).fold(json!({}), |inner, _| json!({"items": inner}));

@@ -1,7 +1,8 @@
 //! The network coordinates that API clients set for nodes without an agent.
 //!
-//! Agents measure their own coordinates and gossip them. A monitor such as consul-esm measures those of external nodes.
-//! Each is stored as a document that expires, so that the coordinate of a removed node does not stay forever.
+//! Agents measure their own coordinates and gossip them. A monitor such as consul-esm measures the coordinates of
+//! external nodes. Each such coordinate is stored as a document that expires, so that the coordinate of a removed node
+//! does not stay forever.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ const LIFETIME_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    /// Distinguishes the node from a later one with the same name.
+    /// The node's create index, which distinguishes the node from a later node with the same name.
     node_create_index: Index,
     coordinate: Coordinate,
 }

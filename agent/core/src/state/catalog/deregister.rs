@@ -7,8 +7,8 @@ use crate::state::tables::{CheckId, NodeName, ServiceId};
 use crate::state::write::Write;
 
 impl Write<'_> {
-    /// Applies [`crate::state::Command::Deregister`]: removes the service if one is given, else the check if one is
-    /// given, else the node.
+    /// Applies [`crate::state::Command::Deregister`]: removes the service if `service_id` is set, else the check if
+    /// `check_id` is set, else the node.
     pub fn deregister(&mut self, node: &str, service_id: Option<&str>, check_id: Option<&str>) {
         let node = fold_name(node);
         match (service_id, check_id) {

@@ -10,7 +10,7 @@ use imbl::OrdMap;
 use super::{Check, HealthInstance, Node, Service, ServiceName, fold_name};
 use crate::state::tables::State;
 
-/// A service name as registered, with the tags of all instances that have it.
+/// A service name as registered, with the tags of all instances that have that name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceTags {
     /// The name. Names that differ in case are listed separately.
@@ -26,7 +26,7 @@ impl ServiceTags {
         self.tags.keys().map(|tag| &**tag)
     }
 
-    /// Adds (1) or subtracts (-1) an instance.
+    /// Updates the instance and tag counts for an instance that is added (`change` is 1) or removed (`change` is -1).
     fn count(&mut self, service: &Service, change: isize) {
         self.instances = self.instances.saturating_add_signed(change);
         for tag in service.tags.iter().map(String::as_str) {
@@ -126,7 +126,8 @@ impl State {
         Some(old)
     }
 
-    /// Shares tags and metadata with the adjacent instances of the service. This needs no pool of values to clean up.
+    /// Shares the memory of equal tags and metadata with the adjacent instances of the service. Unlike interning, this
+    /// needs no pool of values that must be cleaned up.
     fn share_fields(&self, name: &ServiceName, service: &mut Service) {
         let Some(instances) = self.instances.get(name) else { return };
         for neighbor in instances.around(&*service).into_iter().flatten() {
@@ -174,7 +175,8 @@ impl State {
         });
     }
 
-    /// Changes the indexed instance with an ID on a node, or all instances on the node if the ID is empty.
+    /// Applies `change` to the indexed instance with this ID on a node, or to all instances on the node if the ID is
+    /// empty.
     fn update_instances(&mut self, node: &str, id: &str, change: impl Fn(&mut HealthInstance)) {
         let update = |service: &Arc<Service>| {
             if let Some(instances) = self.instances.get_mut(&fold_name(&service.name))

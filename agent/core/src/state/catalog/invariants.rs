@@ -72,7 +72,7 @@ fn checks(state: &State) -> Result<(), String> {
     Ok(())
 }
 
-/// Each index equals the result of scanning the tables. Every instance is known to have a node.
+/// Checks that each derived index equals the result of scanning the tables. Assumes that every instance has a node.
 fn derived_indexes(state: &State) -> Result<(), String> {
     let mut instances: BTreeMap<String, Vec<HealthInstance>> = BTreeMap::new();
     let mut tags: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();

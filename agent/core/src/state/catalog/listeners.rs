@@ -1,14 +1,15 @@
 //! The named ports and the Unix socket of a service instance.
 //!
-//! [`Service`] cannot gain fields, so these are stored under one key of its JSON text. Older versions replicate that
-//! text unchanged and ignore the key. They see the default port, which is also stored as [`Service::port`].
+//! [`Service`] cannot gain fields, so the ports and the socket are stored under one key of the service's proxy JSON.
+//! Older versions replicate that JSON unchanged and ignore the key. Those versions see the default port, which is also
+//! stored as [`Service::port`].
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::Service;
 
-/// The key in [`Service::proxy_json`].
+/// The key in [`Service::proxy_json`] under which the listeners are stored.
 const KEY: &str = "Listeners";
 
 /// One port of a multi-port service.
@@ -27,7 +28,7 @@ pub struct NamedPort {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Listeners {
-    /// The named ports. If there are any, exactly one is the default.
+    /// The named ports. Unless the list is empty, exactly one port is the default.
     pub ports: Vec<NamedPort>,
     /// The path of a Unix socket; empty for none.
     pub socket_path: String,
@@ -48,7 +49,8 @@ impl Service {
         serde_json::from_str::<Stored>(&self.proxy_json).unwrap_or_default().listeners
     }
 
-    /// Adds named ports and a socket path to an instance whose [`Service::proxy_json`] is final.
+    /// Adds named ports and a socket path to an instance. Call this only after the last assignment to
+    /// [`Service::proxy_json`], which stores them.
     pub fn add_listeners(&mut self, listeners: &Listeners) {
         if *listeners == Listeners::default() {
             return;

@@ -18,9 +18,9 @@ use agent_gossip::coordinate::Coordinate;
 
 /// The selection criteria and permissions of one request.
 pub struct Listing<'a> {
-    /// The local datacenter, for filters that select on it.
+    /// The local datacenter, for filters that select by datacenter.
     pub datacenter: String,
-    /// The filter, compiled for the family of the listed records.
+    /// The filter, compiled for the type of the listed records.
     pub filter: Filter,
     /// The sort order.
     pub near: Near,
@@ -127,7 +127,8 @@ impl Listing<'_> {
         self.select_health(found, &[])
     }
 
-    /// Proxies are listed only to a token that may read their destination.
+    /// Returns the mesh-capable instances of a service, but only to a token that may read that service, so that proxies
+    /// are not listed without access to their destination.
     fn mesh_capable(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         if self.can_read_service(service) { state.mesh_instances(service) } else { Vec::new() }
     }
@@ -152,7 +153,8 @@ impl Listing<'_> {
         QueryResult { index, value: self.select_checks(state, value) }
     }
 
-    /// The checks in a state; none if the state is unknown. Topics: `Checks`, and `Nodes` with `node-meta`.
+    /// The checks with the status named by `word`; empty if the status is unknown. Topics: `Checks`, and `Nodes` with
+    /// `node-meta`.
     pub fn checks_in_state(&self, state: &State, word: &str) -> QueryResult<Vec<Arc<Check>>> {
         let found = CheckState::parse(word).map(|wanted| state.checks_in_state(wanted).value).unwrap_or_default();
         QueryResult { index: self.checks_in_state_index(state), value: self.select_checks(state, found) }
@@ -197,16 +199,16 @@ impl Listing<'_> {
     }
 }
 
-/// Sorts records by their estimated round-trip time from a node. The default preserves their order.
+/// The `near` sort order: by estimated round-trip time from a node. The default leaves the order of records unchanged.
 #[derive(Clone, Debug, Default)]
 pub struct Near {
     node: String,
-    /// Keyed by lowercase node name.
+    /// The coordinates of the nodes, by lowercase node name.
     coordinates: BTreeMap<String, Coordinate>,
 }
 
 impl Near {
-    /// Sorts by the distance from `node`, given the coordinates of all nodes.
+    /// Creates an order by distance from `node`, given the coordinates of all nodes.
     pub fn new(node: &str, coordinates: impl IntoIterator<Item = (impl AsRef<str>, Coordinate)>) -> Near {
         let coordinates = coordinates.into_iter().map(|(name, at)| (name.as_ref().to_ascii_lowercase(), at)).collect();
         Near { node: node.to_owned(), coordinates }
@@ -217,7 +219,8 @@ impl Near {
         !self.node.is_empty()
     }
 
-    /// Sorts the node's own records first, and those of nodes without a coordinate last.
+    /// Sorts records by distance. Records on the reference node come first, and records on nodes without a coordinate
+    /// come last.
     pub fn nearest_first<T>(&self, records: &mut [T], node: impl Fn(&T) -> &str) {
         if self.sorts() {
             records.sort_by_cached_key(|record| self.rank(node(record)));

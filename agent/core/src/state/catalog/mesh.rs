@@ -40,7 +40,7 @@ impl Service {
 }
 
 impl Topic {
-    /// An instance started or stopped serving a mesh service.
+    /// The topic that signals that an instance started or stopped serving a mesh service.
     pub const SPEAKERS: Topic = Topic::Table("speakers");
 }
 
@@ -57,13 +57,13 @@ impl State {
     /// Returns the topics to watch for changes to a service's mesh-capable instances.
     #[must_use]
     pub fn mesh_topics(&self, service: &str) -> Vec<Topic> {
-        // The wildcard of a terminating gateway covers a service while it is registered.
+        // The wildcard of a terminating gateway covers a service only while that service is registered.
         let links = [Topic::documents(Collection::ConfigEntry), Topic::ServiceInstances(fold_name(service))];
         self.mesh_names(service).into_iter().map(Topic::Service).chain([Topic::SPEAKERS]).chain(links).collect()
     }
 
-    /// Returns an upper bound for the index of the last change to a service's mesh-capable instances. It is not exact,
-    /// because any instance may start or stop serving the service.
+    /// Returns an upper bound for the index of the last change to a service's mesh-capable instances. The index is not
+    /// exact, because any instance may start or stop serving the service.
     #[must_use]
     pub fn mesh_index(&self, service: &str) -> Index {
         let names = self.mesh_names(service);

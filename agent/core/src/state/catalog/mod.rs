@@ -1,9 +1,9 @@
 //! Nodes, services and checks: their rules and queries.
 //!
-//! Node and service names are case-insensitive. A query's index is never zero and advances exactly when its result may
-//! have changed. The indexes of [`State::node_services`] and [`State::service_instances`] can also advance when a check
-//! changes. `queries` reads; `register` and `deregister` write through `indexes`. This file has their shared
-//! iteration and change tracking.
+//! Node and service names are case-insensitive. A query's index is never zero and advances exactly when the query's
+//! result may have changed. The indexes of [`State::node_services`] and [`State::service_instances`] can also advance
+//! when a check changes. The `queries` module reads the tables; `register` and `deregister` write them through
+//! `indexes`. This file has the iteration and change tracking that those modules share.
 
 mod coordinates;
 mod deregister;
@@ -42,7 +42,8 @@ use crate::watch::Topic;
 pub const SERF_HEALTH: &str = "serfHealth";
 
 impl Topic {
-    /// Any field of any service instance. Its index is [`super::tables::TableIndexes::services`].
+    /// The topic for changes to any field of any service instance. Its index is
+    /// [`super::tables::TableIndexes::services`].
     pub const INSTANCES: Topic = Topic::Table("instances");
 }
 
@@ -57,7 +58,8 @@ impl State {
         self.checks.on(node)
     }
 
-    /// Returns a service's instances with their health, or `None` if it has none. `service` must be case-folded.
+    /// Returns a service's instances with their health, or `None` if the service has no instances. `service` must be
+    /// case-folded.
     pub fn instances(&self, service: &str) -> Option<&NodeTable<HealthInstance>> {
         self.instances.get(service)
     }
@@ -98,7 +100,7 @@ impl Write<'_> {
         }
     }
 
-    /// Marks a node's record as changed, along with every result that includes it.
+    /// Marks a node's record as changed, along with every query result that includes the record.
     fn mark_node_record(&mut self, node: &NodeName) {
         self.state.indexes.nodes = self.index;
         self.touched.insert(Topic::Nodes);

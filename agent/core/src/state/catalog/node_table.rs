@@ -1,6 +1,7 @@
 //! A table of the records that belong to nodes: service instances or checks.
 //!
-//! Each record contains its key, so the table stores no second copy, and copying a tree node copies no strings.
+//! Each record contains its own key, so the table stores no second copy of the key, and copying a tree node copies no
+//! strings.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -43,9 +44,9 @@ impl OnNode for (&str, &str) {
     }
 }
 
-/// Records by folded node name and ID. `clone` is a snapshot and copies nothing.
+/// A table of records, keyed by case-folded node name and ID. `clone` takes a snapshot and copies no records.
 ///
-/// The record is also the map's value, because [`OrdMap::diff`] detects a replacement only by its value.
+/// The record is both the map's key and its value, because [`OrdMap::diff`] detects a replacement only by the value.
 pub struct NodeTable<T>(OrdMap<ByKey<T>, Arc<T>>);
 
 impl<T: OnNode> NodeTable<T> {
@@ -64,7 +65,7 @@ impl<T: OnNode> NodeTable<T> {
         self.0.get(&(node, id) as &dyn OnNode)
     }
 
-    /// As [`NodeTable::find`].
+    /// Returns the record with this key, like [`NodeTable::find`].
     pub fn get(&self, (node, id): &(NodeName, String)) -> Option<&Arc<T>> {
         self.find(node, id)
     }
@@ -79,7 +80,7 @@ impl<T: OnNode> NodeTable<T> {
         self.0.values()
     }
 
-    /// As [`NodeTable::iter`].
+    /// Iterates over all records, like [`NodeTable::iter`].
     pub fn values(&self) -> impl Iterator<Item = &Arc<T>> {
         self.iter()
     }
@@ -91,8 +92,8 @@ impl<T: OnNode> NodeTable<T> {
         records.map(|(_, record)| record).take_while(move |record| record.key().0.eq_ignore_ascii_case(node))
     }
 
-    /// The records that differ in `newer`, in order, each as its old and its new version. The cost is proportional to
-    /// the changes between two versions of a table.
+    /// Iterates over the records that differ in `newer`, in order, each as a pair of its old and its new version. The
+    /// cost is proportional to the number of changes between the two versions of the table.
     pub fn diff<'a>(&'a self, newer: &'a Self) -> impl Iterator<Item = (Option<&'a Arc<T>>, Option<&'a Arc<T>>)>
     where
         T: Eq,
@@ -104,12 +105,13 @@ impl<T: OnNode> NodeTable<T> {
         })
     }
 
-    /// The record with a key, or else the records before and after that key.
+    /// Returns the nearest records at or before `key` and at or after `key`. If a record has that key, it is returned
+    /// twice.
     pub(super) fn around(&self, key: &dyn OnNode) -> [Option<&Arc<T>>; 2] {
         [self.0.get_prev(key), self.0.get_next(key)].map(|entry| entry.map(|(_, record)| record))
     }
 
-    /// Stores a record, and returns the one that had its key.
+    /// Stores a record, and returns the previous record with the same key.
     pub(super) fn insert(&mut self, record: Arc<T>) -> Option<Arc<T>> {
         self.0.insert(ByKey(record.clone()), record)
     }
@@ -146,7 +148,7 @@ impl<T: OnNode + fmt::Debug> fmt::Debug for NodeTable<T> {
     }
 }
 
-/// A record, ordered by its key alone.
+/// A record, ordered only by its key.
 struct ByKey<T>(Arc<T>);
 
 impl<T> Clone for ByKey<T> {

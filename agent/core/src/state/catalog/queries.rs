@@ -17,7 +17,7 @@ pub struct Instance {
     pub service: Arc<Service>,
 }
 
-/// An instance with its node and the checks that determine its health: its own and the node's.
+/// An instance with its node and the checks that determine its health: the instance's checks and the node's checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthInstance {
     /// The instance's node.
@@ -29,13 +29,13 @@ pub struct HealthInstance {
 }
 
 impl HealthInstance {
-    /// Returns the service address, falling back to the node's.
+    /// Returns the service address, falling back to the node's address.
     #[must_use]
     pub fn address(&self) -> &str {
         if self.service.address.is_empty() { &self.node.address } else { &self.service.address }
     }
 
-    /// The checks of the instance, without those of its node.
+    /// Returns the checks of the instance, without the checks of its node.
     pub fn own_checks(&self) -> impl Iterator<Item = &Arc<Check>> {
         self.checks.iter().filter(|check| !check.service_id.is_empty())
     }
@@ -119,9 +119,9 @@ impl State {
 
     /// Returns a node with its instances, sorted by ID. Topic: `NodeServices`.
     ///
-    /// A change to the result advances both the node's index and `State::instances_index`. The former also advances
-    /// with checks, and the latter with other nodes. The lower of the two is used: it is the closest to the last
-    /// change, and never before it.
+    /// A change to the result advances both the node's index and `State::instances_index`. The node's index also
+    /// advances when a check changes, and `instances_index` when another node changes. The lower of the two indexes is
+    /// used, because it is closer to the last change of the result and never precedes that change.
     pub fn node_services(&self, name_or_id: &str) -> QueryResult<Option<(Arc<Node>, Vec<Arc<Service>>)>> {
         let QueryResult { index, value } = self.node(name_or_id);
         let value = value.map(|node| {
@@ -184,7 +184,7 @@ impl State {
     }
 
     /// Returns the index for queries about one node. A lookup by ID also includes the index of the last removal of any
-    /// node name or ID, so that it never decreases.
+    /// node name or ID, so that the returned index never decreases.
     fn node_index(&self, name_or_id: &str) -> Index {
         let folded = fold_name(name_or_id);
         let index = match self.node_indexes.get(&folded) {
@@ -197,8 +197,8 @@ impl State {
         index.max(1)
     }
 
-    /// The index of [`State::service_instances`], computed like that of [`State::node_services`]. `name` must be
-    /// case-folded.
+    /// Returns the index of [`State::service_instances`], computed in the same way as the index of
+    /// [`State::node_services`]. `name` must be case-folded.
     pub fn service_instances_index(&self, name: &ServiceName) -> Index {
         self.service_index(name).min(self.instances_index())
     }

@@ -22,7 +22,7 @@ pub type CheckId = String;
 /// A host in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// UUID in text form, or empty for nodes registered without one.
+    /// The node ID, a UUID in text form; empty for nodes registered without an ID.
     pub id: String,
     /// Name as registered.
     pub name: NodeName,
@@ -72,13 +72,13 @@ pub struct Service {
     pub id: ServiceId,
     /// The service's name.
     pub name: ServiceName,
-    /// Empty (an ordinary service), `connect-proxy`, `mesh-gateway` and so on.
+    /// The kind: empty for an ordinary service, or `connect-proxy`, `mesh-gateway` and so on.
     pub kind: String,
     /// Tags in registration order.
     pub tags: Shared<Vec<String>>,
-    /// The service address, or empty to use the node's.
+    /// The service address, or empty to use the node's address.
     pub address: String,
-    /// Port, zero when it has none.
+    /// The port; zero if the service has no port.
     pub port: u16,
     /// Addresses by purpose.
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
@@ -86,11 +86,12 @@ pub struct Service {
     pub meta: Shared<BTreeMap<String, String>>,
     /// DNS SRV weights.
     pub weights: Weights,
-    /// Whether the catalog's tags win over the agent's during anti-entropy.
+    /// Whether the catalog's tags override the agent's tags during anti-entropy.
     pub enable_tag_override: bool,
     /// `Connect.Native`: whether the application supports the mesh natively.
     pub connect_native: bool,
-    /// The `Proxy` field as the client sent it, in JSON; empty if none was sent. It also holds [`Service::listeners`].
+    /// The `Proxy` field as the client sent it, in JSON; empty if the client sent no such field. The JSON also holds
+    /// [`Service::listeners`].
     pub proxy_json: String,
     /// The Raft index at which the instance was created.
     pub create_index: Index,
@@ -131,7 +132,7 @@ impl Status {
     }
 }
 
-/// The definition of a catalog check, for external monitors such as consul-esm. The servers never run it.
+/// The definition of a catalog check, for external monitors such as consul-esm. The servers never run the check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckDefinition {
     /// URL, empty unless an HTTP check.
@@ -173,11 +174,11 @@ pub struct Check {
     pub output: String,
     /// The ID of the checked instance; empty for a node check.
     pub service_id: ServiceId,
-    /// Filled in by the state machine from the instance.
+    /// The name of the checked service. The state machine copies it from the instance.
     pub service_name: ServiceName,
-    /// Filled in by the state machine from the instance.
+    /// The tags of the checked service. The state machine copies them from the instance.
     pub service_tags: Shared<Vec<String>>,
-    /// `http`, `tcp`, `ttl` and so on; empty when unknown.
+    /// The check type: `http`, `tcp`, `ttl` and so on; empty when unknown.
     pub kind: String,
     /// The definition for external monitors.
     pub definition: Shared<CheckDefinition>,

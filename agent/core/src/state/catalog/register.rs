@@ -21,8 +21,9 @@ impl Write<'_> {
         self.all_or_nothing(|draft| draft.register(register))
     }
 
-    /// Whether a registration cannot fail, and so needs no draft. A draft shares its tables with the state, so each
-    /// write to it copies the affected parts, even if the same batch has already copied them.
+    /// Whether a registration cannot fail, and so needs no draft copy of the state for rollback. A draft shares its
+    /// tables with the state, so each write to the draft copies the affected parts, even if the same batch has already
+    /// copied those parts.
     fn cannot_fail(&self, register: &Register) -> bool {
         let Register { node, skip_node_update: _, service, checks } = register;
         let name = fold_name(&node.name);
@@ -46,7 +47,8 @@ impl Write<'_> {
             })
     }
 
-    /// Leaves partial changes behind on failure, so call it on a draft.
+    /// Registers the node, the service and the checks. A failure leaves partial changes behind, so call this method on
+    /// a draft of the state.
     fn register(&mut self, register: &Register) -> Result<(), Refusal> {
         let name = &register.node.name;
         if !register.skip_node_update || !self.state.nodes.contains_key(&fold_name(name)) {
@@ -112,7 +114,8 @@ impl Write<'_> {
         self.mark_node_record(&name);
     }
 
-    /// Returns the case-folded name under which the node's ID is registered, if it differs from the new name.
+    /// Returns the case-folded name under which the node's ID is registered, if that name differs from the node's new
+    /// name.
     fn renamed_from(&self, node: &Node) -> Option<NodeName> {
         if node.id.is_empty() {
             return None;
@@ -120,7 +123,7 @@ impl Write<'_> {
         self.state.node_ids.get(&fold_name(&node.id)).filter(|known| **known != fold_name(&node.name)).cloned()
     }
 
-    /// Fails if the name belongs to a live node, which is one with a non-critical `serfHealth` check.
+    /// Fails if the name belongs to a live node, meaning a node with a non-critical `serfHealth` check.
     fn reject_if_name_is_live(&self, node: &Node, who: &str, even_without_id: bool) -> Result<(), Refusal> {
         let name = fold_name(&node.name);
         let Some(holder) = self.state.nodes.get(&name) else { return Ok(()) };
@@ -233,7 +236,7 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// Fills in the name and tags of the instance a check belongs to.
+    /// Copies the name and tags of a check's service instance into the check.
     fn label(&self, node: &NodeName, check: &mut Check) -> Result<(), Refusal> {
         if check.service_id.is_empty() {
             check.service_name.clear();

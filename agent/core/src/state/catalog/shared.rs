@@ -12,7 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::CheckDefinition;
 
-/// A copy-on-write `T` that takes one pointer, and allocates nothing while it is empty. It is encoded like `T`.
+/// A copy-on-write `T` that has the size of one pointer, and allocates nothing while the value is empty. It is encoded
+/// like `T`.
 #[derive(Clone, Default)]
 pub struct Shared<T>(Option<Arc<T>>);
 
@@ -44,14 +45,14 @@ impl Shareable for CheckDefinition {
 }
 
 impl<T: Shareable> Shared<T> {
-    /// Uses the memory of `other` if the two are equal.
+    /// Shares the allocation of `other` if the two values are equal.
     pub(super) fn share_with(&mut self, other: &Self) {
         if self == other {
             *self = other.clone();
         }
     }
 
-    /// The value, copied if it is shared.
+    /// Returns the inner value, cloning it if it is shared.
     pub fn into_inner(self) -> T {
         self.0.map(Arc::unwrap_or_clone).unwrap_or_default()
     }

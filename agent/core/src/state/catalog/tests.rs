@@ -17,7 +17,8 @@ fn tagged(id: &str, name: &str, tags: &[&str]) -> Service {
     Service { tags: tags.iter().map(|tag| (*tag).to_string()).collect(), ..service(id, name) }
 }
 
-/// Node `n1` (index 10) with `w1` of `web`, its check `wc` and the node's check `serfHealth`; node `n2` (11) with `d1` of `db`.
+/// Returns a catalog with two nodes. Node `n1` (index 10) has the instance `w1` of `web`, that instance's check `wc`,
+/// and the node check `serfHealth`. Node `n2` (index 11) has the instance `d1` of `db`.
 fn world() -> StateHarness {
     let mut trial = StateHarness::new();
     let checks = vec![check("wc", "w1", Passing), check("serfHealth", "", Passing)];
@@ -32,7 +33,7 @@ fn refusal(reply: Reply) -> String {
 }
 
 #[test]
-fn registering_the_same_again_changes_nothing() {
+fn repeating_a_registration_changes_nothing() {
     let mut trial = world();
     let before = trial.state.clone();
     trial.add(registration(node("n1"), Some(tagged("w1", "web", &["A", "b"])), vec![check("wc", "w1", Passing)]));
@@ -90,7 +91,7 @@ fn nodes_with_ids() -> StateHarness {
 }
 
 #[test]
-fn another_id_cannot_take_a_live_nodes_name() {
+fn a_node_with_another_id_cannot_take_the_name_of_a_live_node() {
     let reserved = "reserved by node aaaaaaaa-0000-0000-0000-000000000000 with name alive (10.0.0.1)";
     let cases = [
         ("alive", 'c', format!("ID: \"{}\": Node name alive is {reserved}", id('c'))),
@@ -108,7 +109,7 @@ fn another_id_cannot_take_a_live_nodes_name() {
 }
 
 #[test]
-fn names_of_dead_nodes_and_of_nodes_without_id_are_free() {
+fn the_name_of_a_dead_node_or_of_a_node_without_an_id_can_be_taken_over() {
     for (name, letter) in [("dead", 'c'), ("plain", 'c'), ("ALIVE", 'a')] {
         let mut trial = nodes_with_ids();
         trial.add(registration(node_with_id(name, letter), None, vec![]));
@@ -230,7 +231,7 @@ fn check_changes_do_not_wake_a_node_services_query() {
 }
 
 #[test]
-fn lists_select_by_node_meta_and_by_state() {
+fn catalog_lists_are_filtered_by_node_meta_and_by_check_status() {
     let mut trial = world();
     let rack = BTreeMap::from([("rack".to_string(), "7".to_string())]);
     trial.add(registration(Node { meta: rack.clone(), ..node("n2") }, None, vec![check("bad", "", Critical)]));

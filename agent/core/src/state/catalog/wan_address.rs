@@ -8,7 +8,7 @@ use super::{Node, Service};
 pub const WAN_TAGS: [&str; 3] = ["wan", "wan_ipv4", "wan_ipv6"];
 
 impl Node {
-    /// Returns the node with its address replaced by its WAN address, if it has one.
+    /// Returns the node with its address replaced by its WAN address, if the node has a WAN address.
     pub fn at_wan_address(self: &Arc<Self>) -> Arc<Node> {
         let tagged = WAN_TAGS.iter().find_map(|tag| self.tagged_addresses.get(*tag));
         match tagged.filter(|address| **address != self.address) {
@@ -19,7 +19,8 @@ impl Node {
 }
 
 impl Service {
-    /// Returns the instance with its address and port replaced by its WAN ones, if it has them.
+    /// Returns the instance with its address and port replaced by its WAN address and port, if the instance has a WAN
+    /// address.
     pub fn at_wan_address(self: &Arc<Self>) -> Arc<Service> {
         let Some(tagged) = WAN_TAGS.iter().find_map(|tag| self.tagged_addresses.get(*tag)) else {
             return Arc::clone(self);

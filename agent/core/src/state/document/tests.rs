@@ -115,7 +115,7 @@ fn debug_output_omits_bodies_and_names() {
     assert!(!format!("{:?}", Command::Documents(vec![op])).contains("secret"));
 }
 
-/// Uses few IDs, names and times, so that operations collide.
+/// Generates document operations from a small set of IDs, names and times, so that operations collide.
 fn op() -> impl Strategy<Value = DocumentOp> {
     let collection = || prop::sample::select(vec![Collection::Setting, Collection::Authority]);
     let names = prop::collection::vec(one_of(&["x", "y", "z"]), 0..2);
@@ -157,7 +157,7 @@ fn queries(state: &State) -> Vec<Query> {
 
 proptest! {
     #[test]
-    fn no_change_of_a_document_is_missed(
+    fn blocking_queries_miss_no_change_of_a_document(
         commands in prop::collection::vec(prop_oneof![6 => command(), 1 => properties::command()], 1..40),
     ) {
         no_change_is_missed(commands, queries)?;

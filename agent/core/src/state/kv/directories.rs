@@ -9,14 +9,14 @@ use imbl::OrdMap;
 
 use crate::state::tables::{Index, State};
 
-/// The most directories that are tracked for one key.
+/// The maximum number of directory levels that are tracked for one key.
 const DEPTH_MAX: usize = 3;
 
-/// The longest tracked directory, in bytes.
+/// The maximum length of a tracked directory, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// The last change of a key or tombstone under each tracked directory. A directory is absent if that change is not
-/// newer than the last reaped tombstone, whose index is the minimum for every prefix.
+/// The index of the last change to a key or tombstone under each tracked directory. A directory is absent if that
+/// change is not newer than the last reaped tombstone, whose index is the minimum for every prefix.
 pub type Directories = OrdMap<Arc<str>, Index>;
 
 /// The tracked directories that contain a key.
@@ -47,12 +47,13 @@ impl State {
         }
     }
 
-    /// The entry of a prefix, or zero if it is absent; `None` if the prefix is not a tracked directory.
+    /// Returns the index of the last change under a tracked directory, or zero if the table has no entry for it.
+    /// Returns `None` if the prefix is not a tracked directory.
     pub(super) fn directory_index(&self, prefix: &str) -> Option<Index> {
         (directories(prefix).last()? == prefix).then(|| self.kv_directories.get(prefix).copied().unwrap_or(0))
     }
 
-    /// Whether the table equals one that is rebuilt from all keys and tombstones.
+    /// Whether the directory table equals a table that is rebuilt from all keys and tombstones.
     pub(super) fn has_exact_directories(&self) -> bool {
         let mut rebuilt = State { indexes: self.indexes, ..State::default() };
         self.kv.values().for_each(|entry| rebuilt.note_key_change(&entry.key, entry.modify_index));

@@ -1,7 +1,7 @@
 //! The KV table, with one pointer per key.
 //!
-//! Each entry contains its key, so the table stores no second copy. This saves tens of megabytes at 500,000 keys, and
-//! copying a tree node increments reference counts instead of copying strings.
+//! Each entry contains its own key, so the table stores no second copy of the key. This saves tens of megabytes at
+//! 500,000 keys, and copying a tree node increments reference counts instead of copying strings.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -111,7 +111,7 @@ impl Keys {
         })
     }
 
-    /// Inserts an entry, replacing any with the same key.
+    /// Inserts an entry, replacing any entry with the same key.
     pub(super) fn insert(&mut self, entry: Arc<KvEntry>) {
         self.0.insert(ByKey(entry), ());
     }
@@ -122,7 +122,7 @@ impl Keys {
     }
 }
 
-/// The first string after all those that start with `prefix`, if there is one.
+/// Returns the smallest string that sorts after every string that starts with `prefix`, if such a string exists.
 fn successor(prefix: &str) -> Option<String> {
     let mut stem = prefix.trim_end_matches(char::MAX).to_owned();
     let last = stem.pop()?;

@@ -1,4 +1,4 @@
-//! An entry of the key/value store, and the operations that write one.
+//! The entries of the key/value store, and the operations that write them.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub struct KvEntry {
     pub value: Arc<[u8]>,
     /// Opaque client flags. The lock helpers use them.
     pub flags: u64,
-    /// The session that holds the lock; empty when free.
+    /// The session that holds the lock; empty if the key is not locked.
     pub session: SessionId,
     /// The number of lock acquisitions since the last write without a lock, as in Consul.
     pub lock_index: u64,
@@ -64,7 +64,7 @@ pub enum KvOp {
         /// The expected modify index.
         index: Index,
     },
-    /// Remove every key that starts with a prefix; an empty prefix means all.
+    /// Remove every key that starts with a prefix; an empty prefix removes all keys.
     DeleteTree {
         /// The prefix.
         prefix: String,

@@ -13,7 +13,7 @@ fn entry(trial: &StateHarness, key: &str) -> Arc<KvEntry> {
     trial.state.kv_get(key).value.unwrap()
 }
 
-/// A node with the sessions `s1` and `s2`; the next command has index 13.
+/// Returns a state with one node and its sessions `s1` and `s2`. The next command has index 13.
 fn with_sessions() -> StateHarness {
     let mut trial = StateHarness::new();
     trial.add(registration(node("n1"), None, vec![]));
@@ -32,7 +32,7 @@ fn a_new_key_has_equal_create_and_modify_indexes() {
 }
 
 #[test]
-fn an_unchanged_write_keeps_the_index_and_touches_nothing() {
+fn an_unchanged_write_keeps_the_index_and_wakes_no_blocking_query() {
     let mut trial = StateHarness::new();
     trial.set("a", "1");
     trial.set("a", "1");
@@ -106,7 +106,7 @@ fn a_prefix_index_advances_only_with_keys_under_the_prefix() {
 }
 
 #[test]
-fn a_deleted_subtree_touches_one_topic() {
+fn deleting_a_subtree_notifies_only_the_topic_of_its_prefix() {
     let mut trial = StateHarness::new();
     trial.set("p/1", "1");
     trial.set("p/2", "1");
@@ -148,7 +148,7 @@ fn an_index_does_not_go_back_when_tombstones_are_reaped() {
 }
 
 #[test]
-fn a_lock_counts_acquisitions_and_not_writes_by_the_holder() {
+fn the_lock_index_counts_acquisitions_but_not_writes_by_the_holder() {
     let mut trial = with_sessions();
     assert_eq!(trial.lock("l", "s1"), Reply::Bool(true));
     trial.kv(KvOp::Lock { write: write("l", "new value"), session: "s1".to_string() });
@@ -161,7 +161,7 @@ fn a_lock_counts_acquisitions_and_not_writes_by_the_holder() {
 }
 
 #[test]
-fn the_same_write_by_the_holder_changes_nothing() {
+fn a_repeated_write_by_the_lock_holder_changes_nothing() {
     let mut trial = with_sessions();
     trial.lock("l", "s1");
     assert_eq!((trial.lock("l", "s1"), trial.changes.len()), (Reply::Bool(true), 0));
@@ -235,7 +235,7 @@ fn reaping_removes_expired_lock_delays() {
 }
 
 #[test]
-fn deleting_a_held_key_frees_it() {
+fn deleting_a_locked_key_releases_its_lock() {
     let mut trial = with_sessions();
     trial.lock("l", "s1");
     trial.kv(KvOp::Delete { key: "l".to_string() });

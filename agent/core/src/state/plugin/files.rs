@@ -109,8 +109,8 @@ impl Write<'_> {
         if file.is_complete() {
             let found = Digest::of_chunks(file.chunks.iter().map(|chunk| &chunk[..]));
             if found != *digest {
-                // The only rejection that changes the state: with corrupt earlier chunks, the upload could never
-                // complete.
+                // This is the only rejection that changes the state. The file is discarded, because an upload with
+                // corrupt earlier chunks could never complete.
                 self.state.plugin_files.remove(digest);
                 let why = format!(
                     "the uploaded file has digest {found} instead of {digest} and was discarded: upload it again"
@@ -125,7 +125,7 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// Evicts files to make space for a new upload. Evicts nothing if that would not free enough.
+    /// Evicts files to make space for a new upload. Evicts nothing if eviction would not free enough space.
     fn plugin_make_room(&mut self, digest: &Digest, size: u64) -> Result<(), Refusal> {
         // Restart an upload that declared a different size.
         self.state.plugin_files.remove(digest);
@@ -168,7 +168,7 @@ impl Write<'_> {
         self.state.plugin_bytes(|_| true) + size > STORE_BYTES_MAX
     }
 
-    /// Removes a file and all references to it. The file must not be any plugin's newest version.
+    /// Removes a file and all references to the file. The file must not be any plugin's newest version.
     fn evict_plugin_file(&mut self, digest: &Digest) {
         self.state.plugin_files.remove(digest);
         let naming = |plugin: &&Arc<Plugin>| plugin.versions.iter().any(|version| version.digest == *digest);

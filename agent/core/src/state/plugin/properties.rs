@@ -53,7 +53,7 @@ fn queries(state: &State) -> Vec<Query> {
 
 proptest! {
     #[test]
-    fn no_change_of_a_plugin_is_missed(
+    fn blocking_queries_miss_no_change_of_a_plugin(
         commands in prop::collection::vec(prop_oneof![4 => plugin_command(), 1 => properties::command()], 1..40),
     ) {
         no_change_is_missed(commands, queries)?;

@@ -21,7 +21,7 @@ fn version(digest: Digest) -> PluginVersion {
 }
 
 impl StateHarness {
-    /// Uploads chunks, starting at chunk `from`, until one is rejected. Returns the last reply.
+    /// Uploads chunks, starting at chunk `from`, until a chunk is rejected. Returns the last reply.
     fn upload_from(&mut self, bytes: &[u8], from: usize) -> Reply {
         let (digest, size) = (Digest::of(bytes), bytes.len() as u64);
         let chunk_bytes = usize::try_from(CHUNK_BYTES).unwrap();
@@ -110,7 +110,7 @@ fn an_upload_with_the_wrong_digest_is_discarded() {
 }
 
 #[test]
-fn sizes_are_bounded() {
+fn empty_and_oversized_plugin_files_are_rejected() {
     let mut trial = StateHarness::new();
     let first = file(b'a', CHUNK_BYTES);
     for (size, expected) in [
@@ -124,7 +124,7 @@ fn sizes_are_bounded() {
 }
 
 #[test]
-fn a_fifth_upload_drops_the_oldest() {
+fn a_fifth_unpublished_upload_evicts_the_oldest_upload() {
     let mut trial = StateHarness::new();
     let published = trial.push("p", b"published");
     for letter in b'a'..=b'e' {

@@ -1,8 +1,10 @@
-//! Decides which records of the running state survive a restore. Part of `apply`: a change needs a new command.
+//! Decides which records of the running state survive a restore. This code is part of `apply`, so changing its behavior
+//! requires a new command.
 //!
-//! Membership is the built-in CA, federated datacenters, sites with their policies, peers, invitations and revocations.
-//! A cluster that restores its own backup keeps its membership, which is newer. A replacement cluster adopts the
-//! backup's membership in addition to its own, and its CA becomes a former CA that stays trusted.
+//! A cluster's membership consists of the built-in CA, federated datacenters, sites with their policies, peers,
+//! invitations and revocations. A cluster that restores its own backup keeps its running membership, which is newer. A
+//! replacement cluster adopts the backup's membership in addition to its own, and the replacement's CA becomes a former
+//! CA that stays trusted.
 
 use std::sync::Arc;
 
@@ -28,34 +30,38 @@ const FORMER_PREFIX: &str = "former/";
 /// The setting that holds the [`Adoption`].
 const ADOPTION_ID: &str = "adopted-backup";
 
-/// The backup that this cluster took its membership from. It identifies a later backup of the same lost cluster.
+/// A record of the backup from which this cluster adopted its membership. The record is used to recognize a later
+/// backup of the same lost cluster.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Adoption {
     /// The ID of the restore.
     id: String,
-    /// The ID of the adoption in the backup; empty if it had none.
+    /// The ID of the `Adoption` that the backup contained; empty if the backup contained none.
     parent: String,
     /// The index of the backup.
     saved_index: Index,
 }
 
 impl State {
-    /// The built-in CAs that restores replaced. Agents that joined before such a restore still depend on them.
+    /// Returns the built-in CAs that restores replaced. Agents that joined before such a restore still depend on those
+    /// CAs.
     pub fn former_cas(&self) -> Vec<AgentCa> {
         let former = documents(self, &[Collection::Authority]).into_iter().filter(|document| is_former(document));
         former.filter_map(|document| Some(Content::parse(&document.text).ok()?.known)).collect()
     }
 }
 
-/// Completes `saved`, whose records already have the index of the restore. `saved_index` is its original index.
+/// Merges the surviving records of the running state `live` into the backup `saved`, whose records already have the
+/// index of the restore. `saved_index` is the backup's original index.
 pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Index) {
     let index = saved.index;
     let parent = adoption(saved).map(|(adoption, _)| adoption.id).unwrap_or_default();
     let next = Adoption { id: format!("{id:032x}"), parent, saved_index };
     merge_acls(saved, live);
     merge_alerts(saved, live);
-    // These describe the cluster that wrote the backup. The first would disable ACL enforcement here.
+    // These settings describe the cluster that wrote the backup. `UPGRADE_ID` would disable ACL enforcement in this
+    // cluster.
     for id in [UPGRADE_ID, ADOPTION_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
     }
@@ -72,11 +78,13 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     saved.restoring = None;
 }
 
-/// A backup from before the ACL bootstrap has no management token, so the running ACL records stay.
+/// Keeps the running ACL records if the backup is from before the ACL bootstrap, because such a backup has no
+/// management token.
 fn merge_acls(saved: &mut State, live: &State) {
     let has_tokens = documents(saved, &[Collection::AclToken]).iter().any(|token| token.id != ANONYMOUS_ID);
     if is_bootstrapped(live) && !(is_bootstrapped(saved) && has_tokens) {
-        // Any caller could grant it permissions while ACLs were not enforced.
+        // Drop the backup's anonymous token, because any caller could grant it permissions while ACLs were not
+        // enforced.
         saved.documents.remove(&(Collection::AclToken, ANONYMOUS_ID.to_owned()));
         copy(saved, documents(live, &ACLS));
     }
@@ -90,7 +98,8 @@ fn merge_alerts(saved: &mut State, live: &State) {
     copy(saved, merged);
 }
 
-/// `None` if the running membership stays. Otherwise the index of the adoption that this one supersedes, or zero.
+/// Decides whether the cluster adopts the backup's membership. Returns `None` if the running membership stays.
+/// Otherwise returns the index of the earlier adoption that `next` supersedes, or zero if there is none.
 fn superseded_adoption(saved: &State, live: &State, next: &Adoption) -> Option<Index> {
     let is_known = |ca: &AgentCa| live.authority().as_ref() == Some(ca) || live.former_cas().contains(ca);
     let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.documents_changed(*of) == 0);
@@ -109,7 +118,8 @@ fn keep_membership(saved: &mut State, live: &State) {
     copy(saved, documents(live, &MEMBERSHIP));
 }
 
-/// Running records with the index `superseded` came from an earlier backup, which this one supersedes.
+/// Adds the running membership to the backup's membership, and records the adoption. Running records with the index
+/// `superseded` are dropped, except for CAs, because they came from an earlier backup that this backup supersedes.
 fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &Adoption) {
     for document in documents(live, &MEMBERSHIP) {
         let is_ca = document.collection == Collection::Authority && document.id == AUTHORITY_ID;
@@ -125,7 +135,7 @@ fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption
     saved.documents.overwrite(Arc::new(Document { create_index: saved.index, modify_index: saved.index, ..marker }));
 }
 
-/// The last adoption and its index.
+/// Returns the last adoption and the index at which it was recorded.
 fn adoption(state: &State) -> Option<(Adoption, Index)> {
     let document = state.document(Collection::Setting, ADOPTION_ID).value?;
     Some((serde_json::from_str(&document.text).ok()?, document.modify_index))

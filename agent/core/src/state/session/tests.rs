@@ -5,7 +5,7 @@ use crate::state::tables::Status::{Critical, Passing, Warning};
 use crate::state::trial::{StateHarness, check, node, registration, service, session};
 use crate::watch::Topic;
 
-/// A node with a passing node check, a warning service check and a critical check.
+/// Returns a state with one node that has a passing node check, a warning service check and a critical check.
 fn world() -> StateHarness {
     let mut trial = StateHarness::new();
     let checks = vec![check("alive", "", Passing), check("web", "w", Warning), check("bad", "", Critical)];
@@ -49,7 +49,7 @@ fn creating_a_session_twice_changes_nothing() {
 }
 
 #[test]
-fn a_session_is_invalidated_with_its_node_or_checks() {
+fn a_session_is_invalidated_when_its_node_or_check_is_removed_or_fails() {
     type Act = fn(&mut StateHarness);
     let cases: [(&str, &str, Act, bool); 8] = [
         (

@@ -6,7 +6,7 @@ use super::*;
 use crate::filter::Family;
 use crate::state::trial::{StateHarness, check, node, registration, service};
 
-/// Hides one resource and records denials, like the authorizer of a request.
+/// A test authorizer that denies one resource and records denials, as the authorizer of a request does.
 struct Hiding {
     resource: Resource<'static>,
     has_denied: AtomicBool,
@@ -32,7 +32,8 @@ fn rack(name: &str) -> BTreeMap<String, String> {
     [("rack".to_owned(), name.to_owned())].into()
 }
 
-/// `web` passes on node `a` and warns on node `b`. Each node's name is also its rack and its instance's tag.
+/// Returns a catalog in which `web` is passing on node `a` and warning on node `b`. Each node's name is also its rack
+/// and its instance's tag.
 fn catalog() -> StateHarness {
     let mut trial = StateHarness::new();
     for (name, status) in [("a", Status::Passing), ("b", Status::Warning)] {
@@ -43,7 +44,7 @@ fn catalog() -> StateHarness {
     trial
 }
 
-/// One listing per criterion. Each selects only the instance on node `a`.
+/// Returns one listing per selection criterion. Each listing selects only the instance on node `a`.
 fn selecting_a(authorizer: &Hiding) -> [Listing<'_>; 4] {
     [
         Listing { passing: true, ..listing(authorizer) },
@@ -54,7 +55,7 @@ fn selecting_a(authorizer: &Hiding) -> [Listing<'_>; 4] {
 }
 
 #[test]
-fn each_criterion_selects_instances() {
+fn each_listing_criterion_selects_only_the_matching_instance() {
     let state = catalog().state;
     for listing in selecting_a(&hiding(Resource::Acl)) {
         let found = listing.health(&state, "web").value;
@@ -98,7 +99,7 @@ fn a_record_requires_access_to_its_node_and_its_service() {
 }
 
 #[test]
-fn a_node_metadata_change_advances_the_index_of_the_checks_that_it_selects() {
+fn a_node_metadata_change_advances_the_index_of_checks_filtered_by_node_meta() {
     let (mut trial, authorizer) = (catalog(), hiding(Resource::Acl));
     let listing = Listing { node_meta: rack("a"), ..listing(&authorizer) };
     let before = listing.checks_in_state(&trial.state, "warning");
@@ -110,7 +111,7 @@ fn a_node_metadata_change_advances_the_index_of_the_checks_that_it_selects() {
 }
 
 #[test]
-fn the_named_node_is_first_and_nodes_without_a_coordinate_are_last() {
+fn near_sorts_the_named_node_first_and_nodes_without_a_coordinate_last() {
     let at = |x: f64| Coordinate { vector: [x, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], ..Coordinate::default() };
     let mut nodes = ["unknown", "a", "b", "C"];
     Near::new("B", [("A", at(0.0)), ("b", at(0.3)), ("c", at(0.1))]).nearest_first(&mut nodes, |node| node);

@@ -1,4 +1,4 @@
-//! What survives a restore, in the same cluster and in a replacement.
+//! Tests of which records survive a restore, in the same cluster and in a replacement cluster.
 
 use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_ID, is_left_open};
@@ -9,7 +9,7 @@ use crate::state::trial::StateHarness;
 use crate::state::{Command, Reply, snapshot};
 
 #[test]
-fn a_replacement_adopts_the_ca_and_keeps_all_revocations() {
+fn a_replacement_cluster_adopts_the_ca_of_the_backup_and_keeps_all_revocations() {
     let lost = cluster(vec![store_initial_ca(ca("lost")), revoke("a"), site("dc2")]);
     let mut new = cluster(vec![store_initial_ca(ca("new")), revoke("b"), site("dc3")]);
     for _ in 0..2 {
@@ -21,7 +21,7 @@ fn a_replacement_adopts_the_ca_and_keeps_all_revocations() {
 }
 
 #[test]
-fn a_cluster_keeps_its_own_newer_membership() {
+fn restoring_a_clusters_own_backup_keeps_its_current_sites_and_revocations() {
     for authority in [vec![store_initial_ca(ca("own"))], Vec::new()] {
         let mut own = cluster([authority, vec![revoke("a"), site("dc2")]].concat());
         let backup = own.state.clone();
@@ -32,7 +32,7 @@ fn a_cluster_keeps_its_own_newer_membership() {
 }
 
 #[test]
-fn the_newest_backup_of_the_lost_cluster_decides_in_any_order() {
+fn a_replacement_cluster_gets_the_sites_of_the_newest_backup_in_any_restore_order() {
     let mut lost = cluster(vec![store_initial_ca(ca("lost")), site("dc2")]);
     let older = lost.state.clone();
     write(&mut lost, vec![revoke("a"), remove_site("dc2"), site("dc3")]);
@@ -50,7 +50,7 @@ fn the_newest_backup_of_the_lost_cluster_decides_in_any_order() {
 }
 
 #[test]
-fn running_tokens_survive_only_a_backup_from_before_the_bootstrap() {
+fn existing_tokens_survive_a_restore_only_if_the_backup_predates_the_acl_bootstrap() {
     let bootstrap = || put(Collection::Setting, BOOTSTRAP_ID, "{}");
     let token = |id| put(Collection::AclToken, id, "{}");
     let cases = [
@@ -70,7 +70,7 @@ fn running_tokens_survive_only_a_backup_from_before_the_bootstrap() {
 }
 
 #[test]
-fn a_backup_of_an_open_cluster_does_not_open_another() {
+fn restoring_a_backup_with_unenforced_acls_does_not_disable_acl_enforcement() {
     let open = cluster(vec![put(Collection::Setting, UPGRADE_ID, r#"{"Open":true}"#)]);
     let mut new = cluster(Vec::new());
     restore(&mut new, &open.state);
