@@ -28,18 +28,18 @@ const FETCHES_MAX: usize = 8;
 /// How long new queries are collected before their stream is reopened.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
 
-/// The delay between the failure of a stream and the requests that find its cause.
+/// The delay after a stream fails, before its queries send ordinary requests that reveal the cause.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 
-/// A stream without events for this long is dead: the agent sends a keepalive every 25 seconds.
+/// The idle timeout, after which a stream without events counts as dead. The agent sends a keepalive every 25 seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// The streams to one agent. See [`crate::Request::watch_over`].
+/// The `/v1/stream` connections to one agent, which blocking queries share. See [`crate::Request::watch_over`].
 pub struct ChangeStreams {
     transport: HttpTransport,
     /// Set once the agent turns out to have no `/v1/stream`, like Consul.
     is_unsupported: AtomicBool,
-    /// The members of each stream. A stream ends with its last subscription.
+    /// The queries of each stream. A stream ends when its last subscription is dropped.
     streams: Mutex<Vec<Weak<watch::Sender<Members>>>>,
     next_id: AtomicU64,
     fetches: Semaphore,
@@ -50,15 +50,15 @@ type Members = BTreeMap<u64, Member>;
 /// A query in a stream.
 #[derive(Clone)]
 struct Member {
-    /// The value of its `q` parameter.
+    /// The value of the query's `q` parameter.
     query: String,
-    /// The size of that parameter in the URL.
+    /// The size of the `q` parameter in the URL, in bytes.
     bytes: usize,
-    /// Its latest index.
+    /// The latest index of the query's result.
     index: watch::Sender<u64>,
 }
 
-/// Keeps a query in its stream.
+/// A guard that keeps a query in its stream until the guard is dropped.
 pub(crate) struct Subscription {
     id: u64,
     members: Arc<watch::Sender<Members>>,
@@ -72,7 +72,7 @@ impl Drop for Subscription {
 }
 
 impl ChangeStreams {
-    /// Opens no connection yet.
+    /// Creates an empty set of streams. Opens no connection yet.
     pub fn new(transport: HttpTransport) -> Arc<ChangeStreams> {
         Arc::new(ChangeStreams {
             transport,
@@ -110,7 +110,7 @@ impl ChangeStreams {
         !self.is_unsupported.load(Ordering::Relaxed)
     }
 
-    /// Limits the connections that fetch results.
+    /// Waits for a permit to fetch a result. The permits limit the number of connections.
     pub(crate) async fn fetch_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.fetches.acquire().await.ok()
     }
@@ -162,7 +162,7 @@ impl ChangeStreams {
                 }
                 Ok(true) | Err(_) => sleep(FAILURE_DELAY).await,
             }
-            // Dropping the senders wakes the queries. Those that still succeed subscribe again.
+            // Dropping the senders wakes the queries. Queries whose next request succeeds subscribe again.
             if let Some(tx) = tx.upgrade() {
                 tx.send_modify(|current| current.retain(|id, _| !members.contains_key(id)));
             }
@@ -187,7 +187,7 @@ impl ChangeStreams {
     }
 }
 
-/// The `q` parameter for a call. Its path is not escaped, so some paths cannot be expressed.
+/// Returns the `q` parameter for a call. The path in that parameter is not escaped, so some paths cannot be expressed.
 fn stream_query(call: &Call) -> Option<String> {
     let path = unescape_path(&call.path)?;
     let is_plain = !path.contains(|letter: char| letter == '?' || letter.is_control());

@@ -55,14 +55,14 @@ impl Error {
     }
 }
 
-/// For handlers that are called in process.
+/// Converts the error of an HTTP handler that was called in process.
 impl From<ApiError> for Error {
     fn from(error: ApiError) -> Error {
         Error::from_status(error.status().as_u16(), error.to_string().as_bytes())
     }
 }
 
-/// For callers that only display the error.
+/// Converts an error to its message, for callers that only display the error.
 impl From<Error> for String {
     fn from(error: Error) -> String {
         error.to_string()
@@ -96,7 +96,8 @@ pub enum Rejection {
     Other,
 }
 
-/// Messages that may follow a prefix such as `rpc error making call: `. The first match applies.
+/// Known error messages and their causes. A message may follow a prefix such as `rpc error making call: `. The first
+/// match applies.
 const MESSAGES: [(&str, Rejection); 7] = [
     ("Connect must be enabled", Rejection::MeshDisabled),
     ("SecretID is already in use", Rejection::SecretInUse),

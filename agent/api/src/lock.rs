@@ -12,10 +12,10 @@ use crate::kv::{Condition, KvEntry};
 use crate::session::{Behavior, NewSession};
 use crate::{Client, Error, Request};
 
-/// Marks the key of a lock.
+/// The KV flags that mark the key of a lock.
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 
-/// Marks the keys of a semaphore.
+/// The KV flags that mark the keys of a semaphore.
 const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
 /// The wait time of blocking queries.
@@ -66,13 +66,13 @@ struct Holders {
 /// The outcome of one attempt to acquire.
 enum Attempt {
     Acquired,
-    /// The keys will change before another attempt can succeed.
+    /// The lock is taken. Another attempt can succeed only after the lock's keys change.
     Contended,
-    /// The lock looked free. It may become available without a change of the keys.
+    /// The lock looked free but could not be acquired. It may become available without any change to its keys.
     Delayed,
 }
 
-/// A contender for a lock or semaphore. Poll [`Lock::keep_alive`] while acquiring and holding it.
+/// A contender for a lock or semaphore. Poll [`Lock::keep_alive`] while acquiring and holding the lock.
 pub struct Lock {
     client: Client,
     prefix: String,
@@ -98,7 +98,8 @@ impl Lock {
         format!("{}/.lock", self.prefix)
     }
 
-    /// Renews the session for as long as it is polled. Returns when the servers report that the session has ended.
+    /// Renews the session for as long as the future is polled. Returns when the servers report that the session has
+    /// ended.
     pub async fn keep_alive(&self) {
         loop {
             tokio::time::sleep(RENEW_INTERVAL).await;
@@ -157,7 +158,7 @@ impl Lock {
         released.and(self.end_session().await)
     }
 
-    /// Deletes the key if it has no holder. Returns whether it is gone.
+    /// Deletes the lock's key if the lock has no holder. Returns whether the key is gone.
     ///
     /// # Errors
     /// A request failed, or the key now has another use.
@@ -171,7 +172,7 @@ impl Lock {
         Ok(!is_in_use && self.client.kv().delete_cas(&entry.key, entry.modify_index).await?)
     }
 
-    /// Has no effect unless this session holds the lock.
+    /// Releases the lock's key. Has no effect unless this session holds the lock.
     async fn release_lock(&self) -> Result<(), LockError> {
         self.put(&self.key(), Vec::new(), Condition::Release(&self.session)).await?;
         Ok(())
@@ -241,7 +242,7 @@ impl Lock {
         }
     }
 
-    /// The key that records the holders, after checking that it has no other use.
+    /// Returns the entry of the key that records the holders. Fails if the key is used for another purpose.
     fn lock_entry<'k>(&self, keys: &'k [KvEntry]) -> Result<Option<&'k KvEntry>, LockError> {
         match find(keys, &self.key()) {
             Some(entry) if entry.flags != self.flags() => {

@@ -99,7 +99,7 @@ impl<T> Request<T> {
             let shared = Arc::clone(&shared);
             Box::pin(async move {
                 let (request, call, streams, subscription) = &*shared;
-                // Dropped on failure, because one rejected query ends the stream for all.
+                // The subscription is dropped on failure, because one rejected query ends the stream for all queries.
                 let mut slot = subscription.lock().await;
                 let mut subscription = slot.take();
                 let started = tokio::time::Instant::now();

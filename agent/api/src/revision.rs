@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 /// The status with which `PUT /v1/fleet/revision` returns a list of [`MissingBlob`].
 pub const BLOBS_MISSING: u16 = 412;
 
-/// The most content in one upload request, in bytes.
+/// The maximum size of the content in one upload request, in bytes.
 pub const UPLOAD_BYTES_MAX: usize = 5 * agent_core::fleet::blob::CHUNK_BYTES;
 
-/// The most blobs in one `PUT /v1/fleet/blobs`.
+/// The maximum number of blobs in one `PUT /v1/fleet/blobs`.
 pub const UPLOAD_BLOBS_MAX: usize = 256;
 
 /// The body of `PUT /v1/fleet/revision`. The response is a [`RevisionHeader`].
@@ -36,7 +36,7 @@ impl RevisionRequest {
     /// Validates the author and the message.
     ///
     /// # Errors
-    /// One of them is too long, or is not a single line.
+    /// The author or the message is too long, or is not a single line.
     pub fn check(&self) -> Result<(), String> {
         for (field, text, max) in [("author", &self.author, 128), ("message", &self.message, 1024)] {
             if text.len() > max || text.contains(char::is_control) {
@@ -47,12 +47,12 @@ impl RevisionRequest {
     }
 }
 
-/// A blob that the hub does not have completely.
+/// A blob that the hub lacks, entirely or in part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct MissingBlob {
     /// The blob.
     pub blob: BlobRef,
-    /// The byte at which its upload continues.
+    /// The byte offset at which the blob's upload continues.
     pub offset: u64,
 }

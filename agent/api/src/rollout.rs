@@ -24,7 +24,7 @@ pub struct RolloutRequest {
     /// The number or percentage of updated sites that may fail.
     #[serde(default)]
     pub failures: String,
-    /// `undo` or `halt`.
+    /// The action when the rollout fails: `undo` or `halt`.
     #[serde(default)]
     pub on_failure: String,
 }
@@ -63,7 +63,7 @@ pub struct RolloutView {
     pub failure: Option<String>,
     /// When the rollout started.
     pub started: String,
-    /// When its phase or stage last changed.
+    /// When the rollout's phase or stage last changed.
     pub changed: String,
     /// The number of sites whose desired state differs between the two revisions.
     pub affected: u32,
@@ -81,7 +81,7 @@ pub struct RolloutView {
     pub timeout: String,
     /// The number or percentage of updated sites that may fail.
     pub failures: String,
-    /// `undo` or `halt`.
+    /// The action when the rollout fails: `undo` or `halt`.
     pub on_failure: String,
     /// The first 100 sites that failed.
     pub failed_sites: Vec<FailedSite>,
@@ -93,7 +93,7 @@ pub struct RolloutView {
 pub struct StageView {
     /// The stage as it was requested, such as `10%`.
     pub name: String,
-    /// The number of sites in the stage. For a stage that has not started, the number that is expected.
+    /// The number of sites in the stage. For a stage that has not started, the expected number of sites.
     pub sites: u32,
     /// The sites by condition: `Updating`, `Healthy`, `Unhealthy`, `Silent` and `Failed`.
     #[serde(flatten)]
@@ -106,6 +106,6 @@ pub struct StageView {
 pub struct FailedSite {
     /// The name of the site.
     pub site: String,
-    /// Why it failed. This may quote the site's report.
+    /// Why the site failed. The reason may quote the site's report.
     pub reason: String,
 }

@@ -25,13 +25,13 @@ pub struct DeviceView {
     pub fingerprint: String,
     /// The node name of the server that connected.
     pub node: String,
-    /// That server's lictor version.
+    /// The lictor version of the server that connected.
     pub version: String,
-    /// The address from which it connected.
+    /// The address from which the device connected.
     pub address: SocketAddr,
     /// The ID of the device's invitation.
     pub invitation: Option<String>,
-    /// When the device was admitted, or began to wait.
+    /// When the device was admitted, or began to wait for approval.
     pub since: String,
 }
 
@@ -55,7 +55,7 @@ pub struct SiteView {
     pub hub_server: Option<String>,
     /// `quic` or `tcp`.
     pub transport: Option<String>,
-    /// How far the site's clock was ahead of the hub's when it connected.
+    /// How far the site's clock was ahead of the hub's clock when the site connected.
     pub clock_skew_ms: Option<i64>,
     /// The address of a second device that has recently presented the same key.
     pub duplicate: Option<SocketAddr>,
@@ -63,23 +63,24 @@ pub struct SiteView {
     pub health: Health,
     /// The revision that the site should run; `None` if the hub has no desired state.
     pub desired_revision: Option<RevisionId>,
-    /// Whether the site has not reported that it applied the desired revision.
+    /// Whether the site has yet to report that it applied the desired revision.
     pub behind: bool,
     /// The last report; `None` if the site has sent none.
     pub report: Option<ReportView>,
 }
 
-/// The last report of a site. The site wrote all of its strings, so show them as text.
+/// The last report of a site. All strings in the report come from the site, so display them only as plain text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ReportView {
     /// When the hub received the report. A site reports only changes, so an old report of an online site is current.
     pub received: String,
-    /// The time since then.
+    /// The time since the hub received the report.
     pub age_seconds: u64,
     /// The revision that the site has applied; 0 for none.
     pub applied_revision: RevisionId,
-    /// Whether every live node runs that revision, and the report includes the first results of its checks.
+    /// Whether every live node runs the applied revision, and the report includes the first results of that revision's
+    /// checks.
     pub converged: bool,
     /// The desired revision, if the site has rejected it.
     pub rejected: Option<RejectedRevision>,
@@ -92,7 +93,7 @@ pub struct ReportView {
     pub services: Vec<ServiceHealth>,
     /// The number of problems, including those that are not listed.
     pub problem_count: u32,
-    /// The first problems.
+    /// The first problems. `problem_count` is the total number.
     pub problems: Vec<Problem>,
 }
 
@@ -124,7 +125,7 @@ pub struct FleetSummary {
     pub causes: Vec<CauseView>,
 }
 
-/// One thing that is failing at one or more sites.
+/// A cause of failure that affects one or more sites.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CauseView {
@@ -133,29 +134,30 @@ pub struct CauseView {
     pub id: String,
     /// The type of the failing part.
     pub kind: CauseKind,
-    /// Its name; empty for `node`.
+    /// The name of the failing part; empty for the kind `node`.
     pub name: String,
     /// A sentence, such as `till is failing at 14 sites since revision 42`.
     pub text: String,
-    /// The number of sites.
+    /// The number of affected sites.
     pub site_count: usize,
-    /// The first 10 sites.
+    /// The first 10 affected sites.
     pub sites: Vec<String>,
     /// When the first of the sites reported the failure.
     pub since: String,
-    /// The revision after which the failure started at the most sites, if it started right after one.
+    /// The revision that directly preceded the failure at the most sites; `None` if the failure did not start right
+    /// after a revision.
     pub since_revision: Option<RevisionId>,
     /// The check output or error message at one of the sites.
     pub detail: String,
 }
 
-/// The body of `PUT /v1/operator/invitation`. Unset fields are omitted, because 0.6 rejects those it does not know.
+/// The body of `PUT /v1/operator/invitation`. Unset fields are omitted, because lictor 0.6 rejects unknown fields.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
 pub struct InvitationRequest {
     /// Invites a server of this datacenter.
     pub server: bool,
-    /// Invites an equal datacenter.
+    /// Invites another datacenter to join the WAN federation.
     pub wan: bool,
     /// Invites sites.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -163,16 +165,16 @@ pub struct InvitationRequest {
     /// The lifetime; empty for one hour.
     #[serde(rename = "TTL")]
     pub ttl: String,
-    /// The addresses to dial instead of the servers' own.
+    /// The addresses to dial instead of the servers' own addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
     /// The number of sites that may use the invitation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uses: Option<u32>,
-    /// The glob pattern that their names must match.
+    /// The glob pattern that the names of the invited sites must match.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub names: Option<String>,
-    /// The labels that they receive.
+    /// The labels that the invited sites receive.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
     /// Whether each site waits for approval.
@@ -193,7 +195,7 @@ pub struct InvitationView {
     pub expires: String,
     /// How often the invitation may be used.
     pub uses: u32,
-    /// How often it has been used.
+    /// How often the invitation has been used.
     pub used: u32,
     /// The pattern for site names.
     pub names: String,

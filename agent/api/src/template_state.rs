@@ -19,20 +19,20 @@ pub struct DataError {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TemplateState {
-    /// The file with the template, or the plugin that renders.
+    /// The template file, or the plugin that renders the output.
     pub source: String,
     /// The output file.
     pub destination: String,
-    /// When it was last rendered; empty before the first time.
+    /// When the template was last rendered; empty before the first rendering.
     pub rendered: String,
-    /// When a rendering last changed its file.
+    /// When a rendering last changed the output file.
     pub changed: String,
-    /// The data that it needs and does not have yet.
+    /// The data that the template needs and does not have yet.
     pub waits_for: Vec<String>,
-    /// Whether some of that data is in Vault.
+    /// Whether some of the data in `waits_for` is in Vault.
     #[serde(skip)]
     pub waits_for_vault: bool,
-    /// Why some of its data cannot be read. The file may be missing or outdated.
+    /// Why some of the template's data cannot be read. The output file may be missing or outdated.
     #[serde(skip)]
     pub data_error: Option<DataError>,
     /// Why the last rendering or the last command failed; empty if both succeeded.
@@ -40,7 +40,8 @@ pub struct TemplateState {
     /// Why the last command failed. The error outlives renderings that change nothing, until a retry succeeds.
     #[serde(skip)]
     pub command_error: String,
-    /// Whether the current runner has written the file and run its command, or has failed to.
+    /// Whether the current runner has finished an attempt, successful or not, to write the file and run the template's
+    /// command.
     #[serde(skip)]
     pub has_result: bool,
 }
@@ -55,8 +56,8 @@ impl TemplateState {
         }
     }
 
-    /// The error that a site reports to its hub. An outage is left out: no revision causes it, and its error lasts until
-    /// the next retry, so it would fail a rollout just after the site has recovered.
+    /// The error that a site reports to its hub. Errors from an outage are omitted. No revision causes an outage, and
+    /// such an error lasts until the next retry, so it would fail a rollout just after the site has recovered.
     pub fn site_problem(&self) -> Option<&str> {
         let denial = self.data_error.as_ref().filter(|data| data.fault == DataFault::Denied);
         Some(self.error.as_str()).filter(|error| !error.is_empty()).or(denial.map(|data| data.message.as_str()))
@@ -93,7 +94,8 @@ impl TemplateStates {
         });
     }
 
-    /// Marks all templates as not settled, before a runner with new settings starts. Their own errors stay.
+    /// Marks all templates as not settled, before a runner with new settings starts. Clears the data errors, but keeps
+    /// rendering and command errors.
     pub fn unsettle(&self) {
         self.states.send_modify(|states| {
             states.iter_mut().for_each(|state| (state.has_result, state.data_error) = (false, None))
@@ -113,8 +115,8 @@ impl TemplateStates {
         });
     }
 
-    /// Records the error that stopped a runner, for each template that has no result. If all have one and none has an
-    /// error, the first gets it.
+    /// Records the error that stopped a runner, for each template that has no result. If every template has a result
+    /// and none has an error, records the error for the first template.
     pub fn stopped(&self, reason: &str) {
         self.states.send_modify(|states| {
             let is_unexplained = states.iter().all(|state| state.has_result && state.error.is_empty());
@@ -136,7 +138,7 @@ impl TemplateStates {
         self.is_frozen.load(Ordering::SeqCst)
     }
 
-    /// Changes one state.
+    /// Applies `change` to the state of the template at position `place`.
     pub fn note(&self, place: usize, change: impl FnOnce(&mut TemplateState)) {
         self.states.send_if_modified(|states| states.get_mut(place).map(change).is_some());
     }
@@ -146,7 +148,7 @@ impl TemplateStates {
         self.states.borrow()
     }
 
-    /// Signals each later change.
+    /// Returns a receiver that is notified of each later change.
     pub fn changes(&self) -> watch::Receiver<Vec<TemplateState>> {
         self.states.subscribe()
     }

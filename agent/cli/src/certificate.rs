@@ -192,7 +192,7 @@ fn validity(run: &Invocation, default_days: u64) -> Result<Validity, Failure> {
     Ok(Validity { from_ms: now_ms.saturating_sub(BACKDATE_MS), until_ms: now_ms + days * DAY_MS })
 }
 
-/// Writes both files without overwriting existing ones. Only the owner can read the key.
+/// Writes the certificate file and the key file, without overwriting existing files. Only the owner can read the key.
 fn save(run: &mut Invocation, made: &CertificateWithKey, certificate: &str, key: &str) -> Result<(), Failure> {
     for (file, text, mode) in [(certificate, &made.certificate, 0o644), (key, &made.key, 0o600)] {
         let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);

@@ -18,7 +18,8 @@ use super::progress::Progress;
 /// How much of an uploaded file is read at a time.
 const UPLOAD_CHUNK_BYTES: usize = 256 << 10;
 
-/// Records whether a command's latest request could connect, for the hint after a failure. Clones share the record.
+/// A flag that records whether a command's latest request could connect, which decides the hint printed after a
+/// failure. Clones share the flag.
 #[derive(Clone, Default)]
 pub struct Reachability(Arc<AtomicBool>);
 
@@ -42,7 +43,8 @@ impl Transport for RecordingTransport {
     }
 }
 
-/// An API client with its own runtime. String errors are only for display: use [`Client::api`] for typed ones.
+/// A synchronous API client with its own runtime. Its string errors are only for display: use [`Client::api`] for typed
+/// errors.
 pub struct Client {
     api: agent_api::Client,
     http: HttpTransport,

@@ -8,7 +8,7 @@ use super::terminal;
 use agent_compat::goflag::{FlagSpec, ParsedFlags};
 use serde_json::Value;
 
-/// A row of the command table. A row without `run` only groups others.
+/// A row of the command table. A row without `run` only groups subcommands.
 pub struct Command {
     /// The full name, such as `kv get`.
     pub name: &'static str,
@@ -22,7 +22,7 @@ pub struct Command {
     pub examples: &'static [&'static str],
     /// The shared HTTP flags that the command accepts.
     pub http: Http,
-    /// Whether it accepts the namespace flags.
+    /// Whether the command accepts the namespace flags.
     pub namespaced: bool,
     /// The command's own flags.
     pub flags: &'static [FlagSpec],
@@ -46,7 +46,7 @@ pub const BASE: Command = Command {
     run: None,
 };
 
-/// A row that only groups others.
+/// The defaults for a row that only groups subcommands.
 pub const GROUP: Command = Command { arguments: "<subcommand> [options] [args]", http: Http::No, ..BASE };
 
 impl Command {

@@ -13,7 +13,7 @@ use super::command::{BASE, Command, Failure, Invocation};
 /// The exit code when the checks could not run.
 const UNKNOWN: u8 = 3;
 
-/// Covers the agent's probes and its wait for a server to resolve the token.
+/// The request timeout. It covers the agent's probes and the agent's wait for a server to resolve the token.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rows of the command table.

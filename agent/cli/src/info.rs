@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation, text};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "info",
     synopsis: "Show an agent's statistics",
@@ -14,7 +14,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `info`.
+/// Runs `info`.
 fn info(run: &mut Invocation) -> Result<(), Failure> {
     let answer = run.client()?.json(Call::new("GET", "/v1/agent/self"));
     let answer = answer.map_err(|error| Failure::new(format!("Error querying agent: {error}")))?;

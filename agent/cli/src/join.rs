@@ -6,7 +6,7 @@ use agent_compat::goflag::FlagSpec;
 use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "join",
     synopsis: "Join the agent to a cluster",
@@ -19,7 +19,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `join`.
+/// Runs `join`.
 fn join(run: &mut Invocation) -> Result<(), Failure> {
     if run.args().is_empty() {
         return Err(Failure::new(format!("At least one address to join must be specified.\n\n{}", run.help)));

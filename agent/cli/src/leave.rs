@@ -3,7 +3,7 @@
 use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "leave",
     synopsis: "Make an agent leave the cluster and stop",
@@ -12,7 +12,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `leave`.
+/// Runs `leave`.
 fn leave(run: &mut Invocation) -> Result<(), Failure> {
     if !run.args().is_empty() {
         let given = run.args().join(" ");

@@ -49,7 +49,7 @@ pub const COMMANDS: &[Command] = &[Command {
 /// The time that the child and its descendants have to exit after the lock is lost or a shutdown signal arrives.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// The interval for polling whether the child's descendants have exited, after the child itself has.
+/// The interval for polling whether the child's descendants have exited, after the child itself has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The parsed options of `lock`.
@@ -127,7 +127,7 @@ async fn hold_and_run(run: &mut Invocation<'_>, client: &Client, wish: &LockOpti
     }
     print_verbose(run, wish, "Attempting lock acquisition");
     if let Err(failure) = acquire(&keys, &mut signals, wish.timeout).await {
-        // If this fails, the session expires by its TTL.
+        // If abandoning the lock fails, the session expires by its TTL.
         let _ = keys.abandon().await;
         return Err(failure);
     }
@@ -171,8 +171,8 @@ async fn acquire(keys: &Lock, signals: &mut Signals, timeout: Option<Duration>) 
     }
 }
 
-/// Runs the child until it exits, the lock is lost, or a shutdown signal arrives. Returns whether it failed. A child
-/// that this command terminated has not failed.
+/// Runs the child until it exits, the lock is lost, or a shutdown signal arrives. Returns whether the child failed. A
+/// child that this command terminated does not count as failed.
 async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals, wish: &LockOptions) -> bool {
     print_verbose(run, wish, "Starting handler");
     let mut command = wish.script.command();

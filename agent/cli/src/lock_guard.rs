@@ -11,8 +11,8 @@ use tokio::process::Command;
 
 use super::process_tree::{self, ProcessTree};
 
-/// Reads either the process to kill (by default, the shell's own process group) or `done`. If the pipe closes before
-/// `done`, it terminates the target as `lock` would.
+/// The guard's shell script. Each input line is either the process to kill (by default, the shell's own process group)
+/// or `done`. If the pipe closes before `done`, the script terminates the target as `lock` would.
 const SCRIPT: &str = "trap '' HUP INT QUIT TERM ALRM USR1 USR2
 program=0
 while read -r line; do
@@ -73,7 +73,7 @@ mod tests {
         let mut program = Command::new("sleep");
         let mut guard = Guard::start(program.arg("1000")).expect("there is a shell");
         let mut child = program.spawn().expect("it can be started");
-        // This writes to the guard only in the foreground of a terminal.
+        // `set_child` writes to the guard only in the foreground of a terminal.
         guard.set_child(&ProcessTree::of(&child).expect("it runs"));
         // Simulates this process being killed.
         drop(guard);

@@ -7,7 +7,7 @@ use agent_compat::goflag::FlagSpec;
 
 use super::command::{BASE, Command, Failure, Invocation};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "maint",
     synopsis: "Manage maintenance mode",
@@ -29,7 +29,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// `maint`.
+/// Runs `maint`.
 fn maint(run: &mut Invocation) -> Result<(), Failure> {
     let (enable, disable) = (run.flags.bool("enable"), run.flags.bool("disable"));
     let reason = run.flags.last("reason").unwrap_or_default().to_owned();

@@ -99,7 +99,8 @@ fn row(member: &Value) -> Vec<String> {
     vec![name, address(member), status, kind.to_owned(), build, tag(member, "vsn"), tag(member, "dc"), segment(member)]
 }
 
-/// The default table keeps Consul's columns, in which `Build` is the API version.
+/// Returns a table row with the member's lictor version. The default table has no such column: it keeps Consul's
+/// columns, in which `Build` is the API version.
 fn version_row(member: &Value) -> Vec<String> {
     let version = Some(tag(member, "lictor")).filter(|version| !version.is_empty());
     vec![text(member, "Name"), address(member), status(member).to_owned(), version.unwrap_or_else(|| "<0.7".to_owned())]

@@ -51,7 +51,7 @@ async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Res
         pending.extend_from_slice(bytes);
         let incomplete = pending.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
         let lines: Vec<u8> = pending.drain(..pending.len() - incomplete).collect();
-        // The pipe's reader may exit first; the next signal then ends the command.
+        // Write errors are ignored. If the pipe's reader has exited, the next signal ends the command.
         let _ = out
             .write_all(crate::terminal::text(&String::from_utf8_lossy(&lines)).as_bytes())
             .and_then(|()| out.flush());

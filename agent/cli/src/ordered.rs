@@ -3,7 +3,8 @@
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
 
-/// A value whose objects have their members in an order; those that it does not name follow by name.
+/// A JSON value, and the order in which to serialize its fields. Fields that the order does not list come last, sorted
+/// by name.
 pub struct Ordered<'a>(pub &'a Value, pub &'a [&'a str]);
 
 impl Serialize for Ordered<'_> {

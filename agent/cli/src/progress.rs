@@ -1,4 +1,5 @@
-//! A progress line on standard error, for commands that may take long. Silent unless that is a terminal.
+//! A progress line on standard error, for commands that may take long. Nothing is drawn unless standard error is a
+//! terminal.
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::sync::Arc;
@@ -8,13 +9,13 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// How often the line is drawn. A command that finishes sooner shows none.
+/// How often the progress line is drawn. A command that finishes within this interval shows no progress line.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Draws the line until it is dropped, and then erases it.
+/// A guard that keeps the progress line on the screen. Dropping the guard erases the line.
 pub struct ProgressLine(Option<(SyncSender<()>, JoinHandle<()>)>);
 
-/// Updates the line. Clones share it.
+/// A handle for updating the progress line. Clones update the same line.
 #[derive(Clone, Default)]
 pub struct Progress(Arc<Mutex<Phase>>);
 
@@ -22,7 +23,7 @@ pub struct Progress(Arc<Mutex<Phase>>);
 struct Phase {
     label: &'static str,
     done: u64,
-    /// Zero if unknown.
+    /// The total units of work; zero if unknown.
     total: u64,
 }
 
@@ -37,7 +38,7 @@ impl Progress {
         (progress, ProgressLine(drawing))
     }
 
-    /// Starts a phase of `total` units of work; zero if that is unknown.
+    /// Starts a phase of `total` units of work. Pass zero if the total is unknown.
     pub fn start(&self, label: &'static str, total: u64) {
         *self.phase() = Phase { label, done: 0, total };
     }
@@ -59,7 +60,8 @@ impl Progress {
         self.0.lock()
     }
 
-    /// Write errors are ignored: a closed terminal must not stop the command.
+    /// Redraws the progress line until `stop` is closed. Write errors are ignored: a closed terminal must not stop the
+    /// command.
     fn draw(&self, stop: &Receiver<()>) {
         let (mut elapsed, mut width) = (Duration::ZERO, 0);
         while stop.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -86,7 +88,7 @@ impl Drop for ProgressLine {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.0.take() {
             drop(stop);
-            // A panic there has been reported already.
+            // A panic in the drawing thread has already been reported.
             let _ = thread.join();
         }
     }

@@ -122,14 +122,15 @@ impl Intent {
             return Control::Stop;
         }
         let is_kill = Some(signal) == settings.kill_signal;
-        // A stop signal cancels a reload, whatever the old child process does with it.
+        // A stop signal cancels a reload, however the old child process reacts to the signal.
         if is_kill || self.reload.load(Ordering::SeqCst) && STOP_SIGNALS.contains(&signal) {
             self.stop.store(true, Ordering::SeqCst);
         }
         if is_kill { Control::Stop } else { Control::Signal(signal) }
     }
 
-    /// Whether a new session follows. A stop takes precedence, in either order.
+    /// Whether a reload, and so a new session, follows. A stop signal takes precedence, whether it arrived before or
+    /// after the reload signal.
     fn reloads(&self) -> bool {
         self.reload.load(Ordering::SeqCst) && !self.stop.load(Ordering::SeqCst)
     }
@@ -206,7 +207,8 @@ async fn run_with_signals(
     Ok((ended, intent.reloads()))
 }
 
-/// The signals that are always handled. Without a child process, the runner ignores those that do not mean "stop".
+/// The signals that are always handled. Without a child process, the runner ignores all of them except the stop
+/// signals.
 const HANDLED: [Signal; 7] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2, Signal::WINCH];
 

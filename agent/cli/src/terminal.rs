@@ -5,7 +5,8 @@ fn is_unsafe(character: char) -> bool {
     character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// The form of an escape is JSON's, so a JSON document keeps its meaning.
+/// Escapes unsafe characters, except where `is_kept` accepts the remaining text. The escapes use JSON's syntax, so a
+/// JSON document keeps its meaning.
 fn escape(text: &str, is_kept: impl Fn(&str) -> bool) -> String {
     let mut escaped = String::with_capacity(text.len());
     for (at, character) in text.char_indices() {
@@ -17,12 +18,12 @@ fn escape(text: &str, is_kept: impl Fn(&str) -> bool) -> String {
     escaped
 }
 
-/// Escapes text, except its line breaks and tabs. All output of commands passes through this.
+/// Escapes text, except its line breaks and tabs. All output of commands passes through this function.
 pub fn text(text: &str) -> String {
     escape(text, |rest| rest.starts_with(['\n', '\t']) || rest.starts_with("\r\n"))
 }
 
-/// Escapes one item of a listing, which must not start another line.
+/// Escapes one item of a listing, including line breaks, so that the item cannot start another line.
 pub fn item(text: &str) -> String {
     escape(text, |rest| rest.starts_with('\t'))
 }

@@ -115,7 +115,7 @@ fn plan(run: &Invocation) -> Result<Plan, Failure> {
     Ok(plan)
 }
 
-/// Prints the current data, or runs the handler on every change until it fails. Stops on a shutdown signal.
+/// Prints the current data, or runs the handler on every change until the handler fails. Stops on a shutdown signal.
 async fn run_watch(
     run: &mut Invocation<'_>,
     client: &Client,

@@ -1,4 +1,4 @@
-//! The catalog as anti-entropy uses it, on servers and on client agents.
+//! The interface through which anti-entropy accesses the catalog, on servers and on client agents.
 
 use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::Remote;
@@ -17,22 +17,22 @@ pub trait Catalog: Send + Sync {
         vec![given.to_owned()]
     }
 
-    /// Reads the records of node `name` and their index, with the leader's freshness. Blocks until the index exceeds
-    /// `past`, unless these servers never had that index.
+    /// Reads the records of node `name` and their index. The result is as current as the leader's state. Blocks until
+    /// the index exceeds `past`, unless the servers' state has not reached the index `past`.
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>>;
 
     /// The number of known cluster members.
     fn members(&self) -> usize;
 
-    /// Announces this agent to the servers, which may be new and know no members. Servers do not need this.
+    /// Announces this agent to the servers, which may be new and know no members. Only client agents need to do so.
     fn introduce(&self) {}
 
-    /// Resolves when a server is available that may not have received this agent's writes; immediately if one already
-    /// is. `seen` holds state between calls, and starts at zero.
+    /// Resolves when a server is available that may not have received this agent's writes, or immediately if such a
+    /// server is already available. `seen` holds state between calls, and starts at zero.
     fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()>;
 }
 
-/// Converts the outcome of a write that ACLs did not deny.
+/// Converts the outcome of a write that ACLs did not deny to a result for anti-entropy.
 pub fn sync_result(outcome: Result<Reply, WriteError>) -> SyncResult {
     match outcome {
         Ok(Reply::Refused(refusal)) => SyncResult::Failed(refusal.to_string()),

@@ -14,25 +14,27 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
-/// Paths about the agent itself. They stay available under memory pressure, when monitoring needs them most.
+/// The API paths that concern the agent itself. They stay available under memory pressure, when monitoring needs them
+/// most.
 const OWN_PATHS: [&str; 2] = ["/v1/agent/", "/v1/status/"];
 
 /// Paths that free memory by removing records. `DELETE` requests are treated the same way.
 const FREEING_PATHS: [&str; 2] = ["/v1/catalog/deregister", "/v1/session/destroy/"];
 
-/// The divisor of the limit that gives the budget for incomplete request bodies (25%).
+/// The memory limit divided by this number is the budget for incomplete request bodies (25% of the limit).
 const BODIES_SHARE: u64 = 4;
 
-/// The divisor of the limit that gives the amount of input that triggers an immediate memory measurement (6.25%).
+/// The memory limit divided by this number is the amount of input that triggers an immediate memory measurement (6.25%
+/// of the limit).
 const UNMEASURED_INPUT_SHARE: u64 = 16;
 
-/// The timeout for receiving a body, which holds part of the shared budget in the meantime.
+/// The timeout for receiving a request body. The body occupies part of the shared budget while it arrives.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The memory for all request bodies whose token is not known to have a write permission, in bytes.
 const UNVERIFIED_BYTES_MAX: u32 = 8 << 20;
 
-/// How long such a body waits for its share.
+/// How long a request body whose token is not known to have a write permission waits for memory.
 const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The load shedding state, shared by all listeners.
@@ -128,8 +130,8 @@ impl LoadShedding {
         Ok(())
     }
 
-    /// Reserves memory for a body until the permit is dropped. A body larger than the whole budget is admitted only
-    /// alone.
+    /// Reserves memory for a request body until the permit is dropped. A body larger than the whole budget is admitted
+    /// only while no other body holds a reservation.
     ///
     /// # Errors
     /// 503: other bodies have exhausted the budget.
@@ -144,7 +146,7 @@ impl LoadShedding {
     /// Reserves memory for a body whose token is not known to have a write permission.
     ///
     /// # Errors
-    /// 429: other such bodies use all of it.
+    /// 429: other bodies with such tokens have exhausted the budget.
     pub async fn reserve_unverified(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BYTES_MAX);
         let permit = tokio::time::timeout(UNVERIFIED_TIMEOUT, self.unverified.acquire_many(bytes)).await;
@@ -159,8 +161,8 @@ impl LoadShedding {
         self.limited.is_some() && is_blocking_query(request)
     }
 
-    /// Runs a blocking query, or returns 503 once those are shed. The future is borrowed so that it is not stored
-    /// twice.
+    /// Runs a blocking query, or returns 503 once memory pressure requires blocking queries to end. The future is
+    /// borrowed so that it is not stored twice.
     pub async fn run_sheddable(&self, answer: Pin<&mut impl Future<Output = Response>>) -> Response {
         let Some(limited) = &self.limited else { return answer.await };
         let mut level = limited.level.subscribe();
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_share_a_quarter_of_the_limit() {
+    fn request_bodies_share_a_quarter_of_the_memory_limit() {
         let shedding = LoadShedding::with_limit(4000);
         let first = shedding.reserve_body(600).unwrap();
         assert!(shedding.reserve_body(401).is_err());

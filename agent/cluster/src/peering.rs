@@ -41,7 +41,7 @@ pub enum PeeringError {
     /// The other cluster is unreachable or rejects the token.
     #[error("{0}")]
     Handshake(String),
-    /// This cluster rejects the other one.
+    /// This cluster rejects the other cluster.
     #[error(transparent)]
     Rejected(#[from] AdmissionError),
     /// The state could not be read or written.
@@ -130,13 +130,14 @@ pub async fn admit(server: Server<'_>, handshake: &PeerHandshake, disabled: bool
 /// The trust domain belongs to another cluster, or the write failed.
 pub async fn learn(server: Server<'_>, name: &str, info: PeerInfo) -> Result<(), PeeringError> {
     if let Some(change) = server.read(|state| state.update_peer_info(name, info))? {
-        // A server that wins the race writes the same values.
+        // A failed check-and-set is ignored, because the server that wins the race writes the same values.
         server.write_documents(vec![change]).await?;
     }
     Ok(())
 }
 
-/// A peering with an ID and the new metadata, and the index for its check-and-set.
+/// Returns the stored peering, or a new peering, with an ID and the new metadata. Also returns the index for the
+/// check-and-set.
 fn stored_or_new(server: Server<'_>, name: &str, meta: Meta) -> (Content<Peer>, Index) {
     let (mut content, index) = match server.read(|state| state.peer(name)) {
         Some(stored) => (stored.content, stored.modify_index),
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_one_of_two_clusters_redeems_a_token() {
+    async fn only_one_of_two_clusters_can_redeem_a_peering_token() {
         let test = TestServer::start().await;
         let server = test.server();
         let first = invite(server, "east").await;
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reconnection_writes_only_what_changed_and_cannot_take_a_trust_domain() {
+    async fn a_reconnecting_peer_writes_only_changes_and_cannot_claim_a_used_trust_domain() {
         let test = TestServer::start().await;
         let server = test.server();
         let east = invite(server, "east").await;

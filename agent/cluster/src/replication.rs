@@ -90,7 +90,7 @@ struct ReplicationTask {
 enum ReplicatedData {
     /// Keys.
     Keys(Rule),
-    /// The plugin files that those keys select.
+    /// The plugin files that the replicated keys select.
     Plugins(Rule),
     /// The tokens, policies and roles of a datacenter.
     Acl(String),
@@ -102,7 +102,7 @@ enum ReplicatedData {
 struct Progress {
     /// The source datacenter's index up to which everything is replicated.
     index: u64,
-    /// The node IDs of the source's servers when it returned `index`.
+    /// The node IDs of the source datacenter's servers when that datacenter returned `index`.
     servers: BTreeSet<Arc<str>>,
     /// Since when the replica may be behind; `None` while it is known to be up to date.
     behind_since: Option<Instant>,
@@ -174,7 +174,7 @@ impl ReplicatedData {
                 news.is_partial = is_partial;
                 rule.plan(news, state)
             }
-            // Their commands depend on downloads: see `plugins`.
+            // The commands for plugins depend on downloads: see `plugins`.
             ReplicatedData::Plugins(_) => Ok(Vec::new()),
             ReplicatedData::Acl(datacenter) => Self::plan_records(news, records::ACCESS, datacenter, state),
             ReplicatedData::Entries(datacenter) => Self::plan_records(news, records::ENTRIES, datacenter, state),
@@ -285,7 +285,7 @@ impl ReplicationTask {
             tokio::select! {
                 biased;
                 () = restored => {}
-                // Another token may read other keys.
+                // Restart with a new replication token, which may be allowed to read other keys.
                 () = deps.access.token_changed(TokenUse::Replication) => {}
                 never = self.replicate_with_backoff(deps) => match never {},
             }
@@ -308,7 +308,8 @@ impl ReplicationTask {
     fn failed(&self, error: String, now_ms: UnixMs) {
         let mut progress = self.progress();
         progress.failures += 1;
-        // Do not warn at the first failure: a WAN connection that is opening or has just closed is back soon.
+        // Do not warn at the first failure: a WAN connection that is opening or has just closed is available again
+        // soon.
         if progress.failures == FAILURES_BEFORE_WARNING {
             let (datacenter, path) = (self.what.datacenter(), self.what.call().path);
             tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");
@@ -321,7 +322,7 @@ impl ReplicationTask {
     /// Waits for the next change and replicates it.
     async fn step(&self, deps: &Deps) -> Result<(), String> {
         let Progress { index: from, servers: known, failures, .. } = self.progress().clone();
-        // A blocking query would report the last failure until the source changes again.
+        // Do not block after a failure. Otherwise the failure would be reported until the source changes again.
         let (index, news, is_partial) = self.fetch_changes(deps, from, failures == 0).await?;
         let servers = deps.wan.server_ids(self.what.datacenter());
         if from > 0 && !servers.is_subset(&known) {
@@ -356,8 +357,8 @@ impl ReplicationTask {
         Ok(())
     }
 
-    /// Fetches the source's changes after index `from`. Returns the new index, the body, and whether ACLs filtered it.
-    /// Waits for a change if `blocks` is set and the index is not zero.
+    /// Fetches the source's changes after index `from`. Returns the new index, the body, and whether ACLs filtered the
+    /// body. Waits for a change if `blocks` is set and `from` is not zero.
     async fn fetch_changes(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
         let call = self.what.call().with("since", from.to_string());
         let call = if blocks { call.blocking(from, WAIT) } else { call };

@@ -26,7 +26,7 @@ pub struct Server<'a> {
     pub consensus: &'a Consensus,
     /// The feature level, which holds back commands that older agents do not support.
     pub levels: &'a FeatureLevels,
-    /// Counts and times writes.
+    /// The metrics registry, which counts and times writes.
     pub metrics: &'a Metrics,
 }
 
@@ -95,10 +95,11 @@ impl Server<'_> {
         Ok(applied.reply != Reply::Bool(false))
     }
 
-    /// As [`Server::write_documents`], for a caller that cannot continue after losing a race.
+    /// As [`Server::write_documents`], but a failed check-and-set is an error. Use this method if the caller cannot
+    /// continue after losing a race.
     ///
     /// # Errors
-    /// Also [`ServerError::Conflict`].
+    /// As [`Server::write_documents`], or [`ServerError::Conflict`] if a check-and-set failed.
     pub async fn update_documents(&self, ops: Vec<DocumentOp>) -> Result<(), ServerError> {
         if self.write_documents(ops).await? { Ok(()) } else { Err(ServerError::Conflict) }
     }

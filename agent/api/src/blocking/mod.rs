@@ -8,19 +8,19 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Error, Response};
 
-/// The default wait time, which is also the agent's.
+/// The default wait time of a blocking query, which equals the agent's default.
 const WAIT: Duration = Duration::from_secs(300);
 
-/// The default interval for endpoints that return no index.
+/// The default poll interval for endpoints that return no index.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The average interval between requests while the result changes constantly.
 const RATE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How far requests may run ahead of that rate, so that occasional changes are never delayed.
+/// How far requests may run ahead of the rate that `RATE_INTERVAL` sets, so that occasional changes are never delayed.
 const RATE_BURST: Duration = Duration::from_secs(1);
 
-/// The minimum interval if the agent responds early although the index is unchanged.
+/// The minimum interval between requests if the agent responds early although the index is unchanged.
 const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A read that yields its current result and then each change. Created by [`crate::Request::watch`].
@@ -39,12 +39,14 @@ pub struct BlockingQuery<T> {
     failures: u32,
     /// The start and length of the delay before the next request.
     delay: (Instant, Duration),
-    /// When the requests so far would have been sent at the average rate.
+    /// The rate limiter's clock: the time at which the next request would be due if requests were sent at the average
+    /// rate.
     rate_clock: Instant,
 }
 
 impl<T> BlockingQuery<T> {
-    /// A query over any source. `fetch` receives the last index, or 0, and the wait time.
+    /// Creates a blocking query that gets its results from `fetch`. `fetch` receives the last index, or 0, and the wait
+    /// time.
     pub fn from_fn(
         fetch: impl Fn(u64, Duration) -> BoxFuture<'static, Result<Response<T>, Error>> + Send + Sync + 'static,
     ) -> Self {
@@ -71,7 +73,7 @@ impl<T> BlockingQuery<T> {
         BlockingQuery { poll_interval, ..self }
     }
 
-    /// Sets the delay as a function of the number of consecutive failures, which starts at 1.
+    /// Sets the retry delay as a function of the number of consecutive failures, which starts at 1.
     pub fn backoff(self, backoff: fn(u32) -> Duration) -> Self {
         BlockingQuery { backoff, ..self }
     }
@@ -81,16 +83,17 @@ impl<T> BlockingQuery<T> {
         self.failures
     }
 
-    /// Counts a failure, so that the current result is fetched again after the backoff. For a caller that could not
-    /// process the last result.
+    /// Counts a failure, so that the current result is fetched again after the backoff. Call this method if the last
+    /// result could not be processed.
     pub fn retry(&mut self) {
         self.index = 0;
         self.failures = self.failures.saturating_add(1);
         self.delay = (Instant::now(), (self.backoff)(self.failures));
     }
 
-    /// Returns the current result at first and after an error, and otherwise waits until the index changes. The result
-    /// may equal the previous one. Dropping the future loses no change.
+    /// Returns the next result. The first call, and the first call after an error, return the current result. Other
+    /// calls wait until the index changes. The result may equal the previous result. Dropping the future loses no
+    /// change.
     ///
     /// # Errors
     /// The request failed. Call again to retry.

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::{Call, Client, RawResponse, Request, Transport};
 
-/// Responds immediately with the next index, or fails for `None`. The body is the request target. Stale responses lag by 5 s.
+/// A fake agent that responds immediately with the next index of its list, or fails for `None`. The response body is
+/// the request target. Stale responses lag by 5 s.
 struct Script(Vec<Option<u64>>, AtomicUsize);
 
 impl Transport for Script {
@@ -25,7 +26,7 @@ fn request(indexes: impl IntoIterator<Item = Option<u64>>) -> Request<String> {
     Client::new(Script(indexes.into_iter().collect(), AtomicUsize::new(0))).json(Call::get("/"))
 }
 
-/// The milliseconds until the next result, and its request target or error.
+/// Waits for the next result. Returns the elapsed milliseconds, and the request target or the error.
 async fn step(query: &mut BlockingQuery<String>) -> String {
     let started = Instant::now();
     let outcome = query.next().await.map_or_else(String::from, |response| response.value);
@@ -33,7 +34,7 @@ async fn step(query: &mut BlockingQuery<String>) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lower_index_is_a_change_and_replaces_the_higher_one() {
+async fn a_lower_index_counts_as_a_change_and_is_used_for_the_next_request() {
     let mut query = request([9, 3, 4].map(Some)).watch();
     for expected in ["0 /", "0 /?index=9&wait=300000ms", "0 /?index=3&wait=300000ms"] {
         assert_eq!(step(&mut query).await, expected);

@@ -15,13 +15,13 @@ use crate::{Call, Client, Request};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AgentInfo {
-    /// Its node name.
+    /// The agent's node name.
     pub node_name: String,
-    /// Its datacenter.
+    /// The agent's datacenter.
     pub datacenter: String,
-    /// Whether it is a server.
+    /// Whether the agent is a server.
     pub server: bool,
-    /// The Consul version that it reports.
+    /// The Consul version that the agent reports.
     pub version: String,
 }
 
@@ -29,14 +29,14 @@ pub struct AgentInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Member {
-    /// Its node name.
+    /// The member's node name.
     pub name: String,
-    /// Its gossip address.
+    /// The member's gossip address.
     #[serde(rename = "Addr")]
     pub address: String,
-    /// Its gossip port.
+    /// The member's gossip port.
     pub port: u16,
-    /// Its status.
+    /// The member's gossip status.
     pub status: MemberStatus,
     /// Tags such as `role`, `dc` and `build`.
     #[serde(deserialize_with = "wire::nullable")]
@@ -93,15 +93,15 @@ pub struct NewService {
     pub id: String,
     /// The service name.
     pub name: String,
-    /// Its address; empty to use the node's.
+    /// The instance's address; empty to use the node's address.
     pub address: String,
-    /// Its port; 0 for none.
+    /// The instance's port; 0 for none.
     pub port: u16,
-    /// Its tags.
+    /// The instance's tags.
     pub tags: Vec<String>,
     /// The service metadata.
     pub meta: BTreeMap<String, String>,
-    /// Its health checks.
+    /// The instance's health checks.
     pub checks: Vec<NewCheck>,
 }
 

@@ -17,9 +17,9 @@ pub struct Node {
     /// The node name.
     #[serde(rename = "Node")]
     pub name: String,
-    /// Its IP address or host name.
+    /// The node's IP address or host name.
     pub address: String,
-    /// Its datacenter.
+    /// The node's datacenter.
     pub datacenter: String,
     /// Additional addresses, such as `lan` and `wan`.
     #[serde(deserialize_with = "wire::nullable")]
@@ -39,20 +39,20 @@ pub struct Service {
     /// The service name.
     #[serde(rename = "Service")]
     pub name: String,
-    /// For example `connect-proxy`; empty for an ordinary service.
+    /// The kind of service, such as `connect-proxy`; empty for an ordinary service.
     pub kind: String,
-    /// Its address; empty if it uses the node's.
+    /// The instance's address; empty if the instance uses the node's address.
     pub address: String,
-    /// Its port; 0 for none.
+    /// The instance's port; 0 for none.
     #[serde(deserialize_with = "wire::port")]
     pub port: u16,
-    /// Its tags.
+    /// The instance's tags.
     #[serde(deserialize_with = "wire::nullable")]
     pub tags: Vec<String>,
     /// The service metadata.
     #[serde(deserialize_with = "wire::nullable")]
     pub meta: BTreeMap<String, String>,
-    /// Its load-balancing weights.
+    /// The instance's load-balancing weights.
     #[serde(deserialize_with = "wire::nullable")]
     pub weights: Weights,
 }
@@ -79,7 +79,7 @@ impl Default for Weights {
 pub struct NodeServices {
     /// The node.
     pub node: Node,
-    /// Its services by instance ID.
+    /// The node's services by instance ID.
     #[serde(deserialize_with = "wire::nullable")]
     pub services: BTreeMap<String, Service>,
 }

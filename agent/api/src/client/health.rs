@@ -68,18 +68,18 @@ pub struct ServiceEntry {
     pub node: Node,
     /// The instance.
     pub service: Service,
-    /// The checks of both.
+    /// The checks of the node and of the instance.
     #[serde(deserialize_with = "wire::nullable")]
     pub checks: Vec<Check>,
 }
 
 impl ServiceEntry {
-    /// The address to connect to: the instance's, or else the node's.
+    /// The address to connect to: the instance's address, or the node's address if the instance has none.
     pub fn address(&self) -> &str {
         if self.service.address.is_empty() { &self.node.address } else { &self.service.address }
     }
 
-    /// The worst status of its checks.
+    /// The worst status among the checks of the node and the instance.
     pub fn status(&self) -> CheckStatus {
         self.checks.iter().map(|check| check.status).max().unwrap_or(CheckStatus::Passing)
     }

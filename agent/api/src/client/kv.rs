@@ -21,7 +21,7 @@ pub struct KvEntry {
     pub session: Option<String>,
     /// How often the lock has been acquired.
     pub lock_index: u64,
-    /// The index of the creation.
+    /// The index at which the key was created.
     pub create_index: u64,
     /// The index of the last write, for [`Condition::Cas`].
     pub modify_index: u64,
@@ -32,7 +32,7 @@ pub struct KvEntry {
 pub enum Condition<'a> {
     /// Writes unconditionally.
     Always,
-    /// Writes if the key has this modify index, or for 0 if it does not exist.
+    /// Writes if the key has this modify index. With index 0, writes only if the key does not exist.
     Cas(u64),
     /// Writes if this session can acquire the lock, and acquires it.
     Acquire(&'a str),
@@ -54,7 +54,8 @@ impl Kv<'_> {
         self.0.request(call("GET", prefix).with("recurse", ""), |raw| raw.optional().map(Option::unwrap_or_default))
     }
 
-    /// Lists the names of keys with a prefix, each up to the next `separator` unless that is empty.
+    /// Lists the names of keys with a prefix. Unless `separator` is empty, each name is cut off after the first
+    /// `separator` that follows the prefix.
     pub fn keys(&self, prefix: &str, separator: &str) -> Request<Vec<String>> {
         let call = call("GET", prefix).with("keys", "").with("separator", separator);
         self.0.request(call, |raw| raw.optional().map(Option::unwrap_or_default))
@@ -85,7 +86,7 @@ impl Kv<'_> {
         })
     }
 
-    /// Deletes a key. It need not exist.
+    /// Deletes a key. A missing key is not an error.
     pub fn delete(&self, key: &str) -> Request<bool> {
         self.0.json(call("DELETE", key))
     }

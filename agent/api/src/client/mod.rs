@@ -104,7 +104,7 @@ impl Client {
     }
 }
 
-/// A call to a path that ends in a name chosen by the user.
+/// Builds a call to `path` followed by `name`, which the user chose and which is therefore escaped.
 fn named(method: &'static str, path: &str, name: &str) -> Call {
     Call::new(method, format!("{path}/{}", escape_path(name)))
 }

@@ -27,13 +27,13 @@ pub struct NewSession {
     /// How long the session is valid without renewal; `None` for no limit.
     #[serde(rename = "TTL", serialize_with = "wire::duration", skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Duration>,
-    /// How long its locks cannot be acquired after it ends; `None` for 15 seconds.
+    /// How long the session's locks cannot be acquired after the session ends; `None` for 15 seconds.
     #[serde(serialize_with = "wire::duration", skip_serializing_if = "Option::is_none")]
     pub lock_delay: Option<Duration>,
     /// The IDs of the checks whose failure ends the session; `None` for the node's gossip health.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_checks: Option<Vec<String>>,
-    /// What happens to its keys when it ends.
+    /// What happens to the locked keys when the session ends.
     pub behavior: Behavior,
 }
 
@@ -46,12 +46,12 @@ pub struct Session {
     pub id: String,
     /// A name for operators.
     pub name: String,
-    /// The node that it belongs to.
+    /// The node that the session belongs to.
     pub node: String,
     /// The TTL as it was given, such as `15s`.
     #[serde(rename = "TTL", deserialize_with = "wire::non_empty")]
     pub ttl: Option<String>,
-    /// What happens to its keys when it ends.
+    /// What happens to the locked keys when the session ends.
     pub behavior: Behavior,
 }
 
@@ -65,12 +65,12 @@ impl Sessions<'_> {
             .request(Call::new("PUT", "/v1/session/create").body(encode(session)), |raw| Ok(raw.json::<Session>()?.id))
     }
 
-    /// Restarts the TTL. `None` if the session has ended.
+    /// Restarts the TTL of a session. The result is `None` if the session has ended.
     pub fn renew(&self, id: &str) -> Request<Option<Session>> {
         self.0.first(named("PUT", "/v1/session/renew", id))
     }
 
-    /// Ends a session. It need not exist.
+    /// Ends a session. A missing session is not an error.
     pub fn destroy(&self, id: &str) -> Request<()> {
         self.0.execute(named("PUT", "/v1/session/destroy", id))
     }

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Go encodes an empty list or map as `null`.
+/// Deserializes `null` as the default value, because Go encodes an empty list or map as `null`.
 pub(super) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(input: D) -> Result<T, D::Error> {
     Option::deserialize(input).map(Option::unwrap_or_default)
 }
@@ -25,7 +25,8 @@ pub(super) fn duration<S: Serializer>(value: &Option<Duration>, output: S) -> Re
     value.map(|value| duration::format(i64::try_from(value.as_nanos()).unwrap_or(i64::MAX))).serialize(output)
 }
 
-/// Consul stores any integer as a port. One invalid instance must not make a whole list unreadable.
+/// Deserializes a port, or 0 if the number is out of range. Consul stores any integer as a port, and one invalid
+/// instance must not make a whole list unreadable.
 pub(super) fn port<'de, D: Deserializer<'de>>(input: D) -> Result<u16, D::Error> {
     Ok(u16::try_from(i64::deserialize(input)?).unwrap_or(0))
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{Proxy, Source, check, proxy, service};
 
-/// Accepted fields that no decoder reads, and why that drops no restriction.
+/// The accepted fields that no decoder reads, each with the reason why ignoring the field drops no restriction.
 const IGNORED: [(&str, &str); 10] = [
     ("Locality", "a routing hint"),
     ("Shell", "commands are always given as arguments"),
@@ -19,7 +19,7 @@ const IGNORED: [(&str, &str); 10] = [
 ];
 
 #[test]
-fn every_accepted_field_is_read_or_classified() {
+fn every_accepted_field_is_decoded_or_listed_as_ignored() {
     let decoders = [
         (service::FIELDS, concat!(include_str!("service.rs"), include_str!("listeners.rs"))),
         (check::FIELDS, include_str!("check.rs")),
@@ -28,7 +28,8 @@ fn every_accepted_field_is_read_or_classified() {
     ];
     for (fields, source) in decoders {
         for field in fields {
-            // One mention is the list of accepted fields.
+            // The list of accepted fields names each field once, so only a second occurrence shows that the field is
+            // read.
             let is_read = source.matches(&format!("{field:?}")).count() > 1;
             assert!(is_read || IGNORED.iter().any(|(name, _)| name == field), "{field} is not classified");
         }

@@ -225,7 +225,7 @@ impl RawCheck {
         Err(invalid(format!("Invalid check: {reason}")))
     }
 
-    /// Validates the check and applies defaults. The ID stays empty unless one was given.
+    /// Validates the check and applies defaults. The ID stays empty unless the definition sets an ID.
     pub(super) fn into_spec(self, initial_status: Option<Status>) -> Result<CheckSpec, DecodeError> {
         self.validate()?;
         if let Some(reason) = self.unsupported_reason() {
@@ -251,8 +251,8 @@ impl RawCheck {
         })
     }
 
-    /// Converts an unsupported check into one that never runs. It is critical because the service's health is unknown,
-    /// and its notes give the reason.
+    /// Converts an unsupported check into a check that never runs. The check is critical because the service's health
+    /// is unknown, and the check's notes give the reason.
     fn into_critical(self, reason: &str) -> CheckSpec {
         CheckSpec {
             id: self.id,

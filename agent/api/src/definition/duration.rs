@@ -21,7 +21,8 @@ pub(super) fn nanoseconds(value: &Value) -> Result<i64, DecodeError> {
     }
 }
 
-/// Whether a value is a number that is too small to be nanoseconds, so that it was read with another unit.
+/// Whether a value is a number that is too small to be meant as nanoseconds, and is therefore interpreted in a larger
+/// unit.
 pub fn lacks_unit(value: &Value) -> bool {
     value.as_number().is_some_and(|number| unit_of(number) != 1 && number.as_f64() != Some(0.0))
 }

@@ -24,8 +24,8 @@ fn fold(name: &str) -> String {
     name.chars().filter(|c| *c != '_').map(|c| c.to_ascii_lowercase()).collect()
 }
 
-/// Whether a field is equivalent to an absent one. Clients built for newer versions send every field they know, most of
-/// them empty.
+/// Whether a field is empty, and therefore treated as absent. Clients built for newer versions send every field they
+/// know, and most of those fields are empty.
 fn is_empty_field(name: &str, value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -34,7 +34,8 @@ fn is_empty_field(name: &str, value: &Value) -> bool {
             text.is_empty() || text == "default" && matches!(&*fold(name), "namespace" | "partition")
         }
         Value::Array(items) => items.is_empty(),
-        // `{}` is not empty: it may be the only content of a misspelled operation.
+        // `{}` does not count as empty, because ignoring it could hide a misspelled operation that has no other
+        // content.
         Value::Object(members) => {
             !members.is_empty() && members.iter().all(|(name, value)| is_empty_field(name, value))
         }

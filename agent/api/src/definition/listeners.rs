@@ -5,16 +5,17 @@ use serde_json::Value;
 
 use super::{DecodeError, Fields, invalid};
 
-/// The most ports of one instance.
+/// The maximum number of ports of one service instance.
 const PORTS_MAX: usize = 64;
 
-/// The longest port name, which DNS uses as a label.
+/// The maximum length of a port name in bytes, because DNS uses the name as a label.
 const NAME_BYTES_MAX: usize = 63;
 
 /// The longest path that Linux accepts.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// Decodes and validates the listeners of a service. Unless a port is marked as the default, the first one is.
+/// Decodes and validates the listeners of a service. If no port is marked as the default, the first port is the
+/// default.
 ///
 /// # Errors
 /// A field has the wrong type, or the ports conflict.
@@ -41,7 +42,7 @@ pub fn decode_listeners(service: &Fields<'_>) -> Result<Listeners, DecodeError> 
     let default_at = ports.iter().position(|port| port.default).unwrap_or(0);
     if let Some(default) = ports.get_mut(default_at) {
         default.default = true;
-        // Responses contain both fields, and clients register what they have read.
+        // API responses contain both `Port` and `Ports`, and clients may register a response unchanged.
         if ![0, i64::from(default.port)].contains(&service.integer("Port")?) {
             return Err(invalid_ports("Port and Ports are mutually exclusive: remove Port"));
         }

@@ -1,5 +1,5 @@
-//! Every effect of a service, check or proxy definition, with every origin. A new field must be added to a row or to
-//! [`WITHOUT_EFFECT`]. The manual has the same table in `docs/security.md`.
+//! Tests which effects a service, check or proxy definition may have, depending on the definition's origin. A new field
+//! must be added to a row or to [`WITHOUT_EFFECT`]. The manual has the same table in `docs/security.md`.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{Defaults, check, decode_services, proxy, service};
 
-/// The fields that use no permission of the agent.
+/// The definition fields that use none of the agent's privileges.
 const WITHOUT_EFFECT: &str = "
     ID Name Kind Tags Address TaggedAddresses Meta Ports SocketPath Weights EnableTagOverride Locality Checks Token
     Notes Status TTL Timeout SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical OutputMaxSize
@@ -20,8 +20,9 @@ const WITHOUT_EFFECT: &str = "
     MeshGateway Mode TransparentProxy MutualTLSMode EnvoyExtensions AccessLogs LocalServiceSocketPath DestinationType
     DestinationNamespace Datacenter DestinationPeer DestinationPartition LocalBindSocketPath LocalBindSocketMode";
 
-/// An effect, a definition that requests it, how to observe it, and the origins that get it: the initials of
-/// [`Origin::ALL`], with a dash for each that does not.
+/// A test case: the name of an effect, a definition that requests the effect, a function that detects the effect, and
+/// the origins that are granted the effect. The origins are the initials of [`Origin::ALL`], with a dash for each
+/// origin that is denied.
 type Row = (&'static str, Value, fn(&LocalView) -> bool, &'static str);
 
 fn permit(view: &LocalView) -> Option<Permit> {
@@ -112,7 +113,7 @@ fn policy() -> Policy {
     policy
 }
 
-/// An agent with the meshed service `db`, after `origin` has defined the service `web`.
+/// Returns the local state of an agent with the mesh service `db`, after `origin` has defined the service `web`.
 fn after(origin: Origin, mut definition: Value) -> Local {
     let policy = Arc::new(policy());
     let plugins = policy.plugins.keys().map(|name| (name.clone(), None)).collect();
@@ -142,7 +143,7 @@ fn after(origin: Origin, mut definition: Value) -> Local {
 }
 
 #[test]
-fn each_origin_gets_only_its_own_effects() {
+fn a_definition_has_only_the_effects_that_its_origin_permits() {
     for (effect, definition, is_granted, expected) in check_rows().into_iter().chain(proxy_rows()) {
         let initial = |origin: Origin| match is_granted(after(origin, definition.clone()).view()) {
             true => format!("{origin:?}")[..1].to_owned(),
@@ -153,7 +154,7 @@ fn each_origin_gets_only_its_own_effects() {
 }
 
 #[test]
-fn every_field_is_in_the_table() {
+fn every_definition_field_is_in_the_effects_table() {
     let rows: String = check_rows().into_iter().chain(proxy_rows()).map(|row| row.1.to_string()).collect();
     for field in [service::FIELDS, check::FIELDS, proxy::FIELDS, proxy::UPSTREAM_FIELDS].concat() {
         let is_listed = WITHOUT_EFFECT.split_whitespace().any(|listed| listed == field);

@@ -38,13 +38,13 @@ pub struct Proxy {
 pub struct Upstream {
     /// `service` or `prepared_query`.
     pub destination_type: String,
-    /// Empty for the default.
+    /// The namespace of the upstream service; empty for the default namespace.
     pub destination_namespace: String,
     /// The name of the upstream service or prepared query.
     pub destination_name: String,
     /// The upstream's datacenter.
     pub datacenter: String,
-    /// The peer that exports it; empty for none.
+    /// The cluster peer that exports the upstream service; empty for none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub destination_peer: String,
     /// The local address on which the proxy listens for the application.

@@ -81,7 +81,7 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
         proxy.local_service_port = parent.port.into();
     }
     raw.service.proxy_json = Proxy::to_json(&raw.proxy);
-    // A sidecar without a port is assigned one later, when the ports in use are known.
+    // A sidecar without a port is assigned a port later, when the ports in use are known.
     let is_free = raw.port == 0;
     raw.port += i64::from(is_free);
     raw.validate()?;

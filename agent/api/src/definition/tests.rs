@@ -123,7 +123,7 @@ fn invalid_service_checks_are_rejected_with_consuls_messages() {
     }
 }
 
-/// Newer clients send every field they know.
+/// Empty unknown fields must be accepted, because newer clients send every field they know.
 #[test]
 fn empty_unknown_fields_are_ignored() {
     let body = json!({"Name": "a", "A": null, "B": "", "C": 0, "D": false, "E": [], "F": {"G": {"H": 0.0}},
@@ -162,7 +162,7 @@ fn invalid_checks_are_rejected_with_consuls_messages() {
 }
 
 #[test]
-fn an_unsupported_check_is_rejected_with_an_alternative() {
+fn the_error_for_an_unsupported_check_suggests_an_alternative() {
     let service = check_error_text(json!({"Name": "x", "OSService": "c", "Interval": "10s"}));
     assert_eq!(service, "Invalid check: OSService checks are not supported; use a script check (Args) instead");
 }
@@ -214,7 +214,7 @@ fn an_invalid_sidecar_in_a_file_is_dropped_with_a_warning() {
 }
 
 #[test]
-fn a_duration_without_a_unit_is_inferred_with_a_warning() {
+fn a_missing_duration_unit_is_inferred_with_a_warning() {
     let check = json!({"name": "a", "http": "http://a", "interval": 10, "timeout": 2500,
         "deregister_critical_service_after": 90_000_000_000_i64});
     let spec = decode_check(&check, &Defaults::file()).expect("valid");
@@ -236,7 +236,7 @@ fn a_duration_without_a_unit_is_inferred_with_a_warning() {
 }
 
 #[test]
-fn a_service_gets_its_defaults() {
+fn omitted_service_fields_get_default_values() {
     let spec = decode_service(&json!({"name": "web", "enable_tag_override": true}), &Defaults::http()).expect("valid");
     assert_eq!((spec.service.id.as_str(), spec.service.name.as_str()), ("web", "web"));
     assert_eq!(spec.service.weights, Weights { passing: 1, warning: 1 });
@@ -245,7 +245,7 @@ fn a_service_gets_its_defaults() {
 }
 
 #[test]
-fn an_ip_address_is_tagged_unless_it_was_tagged_already() {
+fn a_service_ip_address_fills_in_missing_tagged_addresses() {
     let body = json!({"Name": "web", "Address": "1.1.1.1", "Port": 5,
         "TaggedAddresses": {"lan_ipv4": {"Address": "2.2.2.2", "Port": 6}}});
     let tagged = decode_service(&body, &Defaults::http()).expect("valid").service.tagged_addresses;
@@ -256,7 +256,7 @@ fn an_ip_address_is_tagged_unless_it_was_tagged_already() {
 }
 
 #[test]
-fn several_checks_are_numbered_with_the_single_one_first() {
+fn the_check_field_is_numbered_before_the_checks_list_in_a_request() {
     let body = json!({"Name": "m1", "Check": {"TTL": "20s"},
         "Checks": [{"TTL": "10s"}, {"TTL": "10s", "CheckID": "own"}, {"TTL": "10s", "Name": "named"}]});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");
@@ -272,7 +272,7 @@ fn several_checks_are_numbered_with_the_single_one_first() {
 }
 
 #[test]
-fn the_single_check_is_numbered_last_in_a_file() {
+fn the_check_field_is_numbered_after_the_checks_list_in_a_file() {
     let body = json!({"name": "m1", "check": [{"ttl": "20s", "name": "single"}], "checks": [{"ttl": "10s"}]});
     let spec = decode_service(&body, &Defaults::file()).expect("valid");
     let seen: Vec<_> = spec.checks.iter().map(|c| (c.id.as_str(), c.name.as_str())).collect();

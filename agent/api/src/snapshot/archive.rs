@@ -1,6 +1,7 @@
 //! The snapshot archive, read and written as a stream. It has Consul's layout, so existing tools can handle it.
 //!
-//! It is a gzipped tar with `meta.json`, `state.bin` (the state in lictor's own format) and `SHA256SUMS` of both.
+//! It is a gzipped tar with `meta.json`, `state.bin` (the state in lictor's own format) and `SHA256SUMS`, which has the
+//! checksums of the other two files.
 
 use std::io::{self, BufReader, ErrorKind, Read, Take, Write};
 
@@ -31,20 +32,21 @@ const STATE_FILE: &str = "state.bin";
 /// An archive whose checksums match.
 #[derive(Debug)]
 pub struct Archive<T> {
-    /// Consul's description: `ID`, `Index`, `Term`, `Version`, `Size`; and `Lictor`, the version that saved it.
+    /// The metadata: Consul's fields `ID`, `Index`, `Term`, `Version` and `Size`, and the field `Lictor` with the
+    /// lictor version that saved the archive.
     pub meta: Value,
     /// The result of reading the state.
     pub state: T,
 }
 
 impl<T> Archive<T> {
-    /// Whether lictor saved it. Consul's state has another format.
+    /// Whether lictor saved the archive. Consul's state has another format.
     pub fn is_ours(&self) -> bool {
         self.meta["Lictor"].is_string()
     }
 }
 
-/// Computes the digest of the bytes that pass through it.
+/// A reader or writer that computes the digest of the bytes that pass through it.
 struct Digested<S> {
     stream: S,
     digest: Context,
@@ -70,7 +72,7 @@ impl<W: Write> Write for Digested<W> {
     }
 }
 
-/// Packs a state. `term` is that of the leader, and `now_ms` the time.
+/// Writes an archive of `state` to `out`. `term` is the leader's Raft term, and `now_ms` is the current time.
 ///
 /// # Errors
 /// `out` failed, or the state is too large.
@@ -120,7 +122,8 @@ fn write_file(out: &mut impl Write, name: &str, bytes: &[u8]) -> io::Result<()> 
     write_padding(out, bytes.len() as u64)
 }
 
-/// `tar::Builder` is not used: it needs a reader or a seekable output, and the state is written to a stream.
+/// Writes the tar header of a file. `tar::Builder` is not used, because it needs a reader or a seekable output, and the
+/// state is written to a stream.
 fn write_header(out: &mut impl Write, name: &str, size: u64) -> io::Result<()> {
     let mut header = Header::new_ustar();
     header.set_path(name)?;
@@ -261,7 +264,8 @@ fn files<R: Read>(
     }))
 }
 
-/// A gzip stream whose end is an error: `tar` would accept an archive that is truncated between two files.
+/// A gzip reader that reports the end of the stream as an error. Otherwise `tar` would accept an archive that is
+/// truncated between two files.
 struct Decompressor<R> {
     gzip: MultiGzDecoder<BufReader<R>>,
     has_header: bool,
@@ -303,10 +307,10 @@ fn discard(from: &mut impl Read) -> Result<u64, String> {
     io::copy(from, &mut io::sink()).map_err(read_error)
 }
 
-/// Decompression errors match Consul's.
+/// Converts a read error to a message. The messages for decompression errors match Consul's.
 fn read_error(error: io::Error) -> String {
     match error.kind() {
-        // The messages of `tar` quote raw bytes of the input.
+        // The error is not included, because the messages of `tar` quote raw bytes of the input.
         ErrorKind::Other => "not a snapshot: the decompressed file is not a valid tar archive".to_owned(),
         ErrorKind::UnexpectedEof => "failed to decompress snapshot: unexpected EOF".to_owned(),
         _ => format!("failed to decompress snapshot: {error}"),

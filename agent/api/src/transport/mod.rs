@@ -68,7 +68,7 @@ impl Call {
         if index == 0 {
             return self;
         }
-        // The agent would replace zero by its default.
+        // The wait is at least 1 ms, because the agent would replace zero with its default wait time.
         let call = self.with("index", index.to_string()).with("wait", format!("{}ms", wait.as_millis().max(1)));
         Call { wait: Some(wait), ..call }
     }

@@ -116,7 +116,8 @@ impl HttpTarget {
         Ok(HttpTarget { url, method: method.unwrap_or_else(|| "POST".to_owned()), header, timeout, skip_verify })
     }
 
-    /// Builds the request that sends `body`, as an HTTP health check. A passing result means that it was delivered.
+    /// Builds the request that sends `body`, in the form of an HTTP health check. A passing result means that the body
+    /// was delivered.
     pub fn request(&self, index: u64, body: String) -> CheckSpec {
         let mut header = self.header.clone();
         header.insert("Content-Type".to_owned(), vec!["application/json".to_owned()]);
@@ -236,7 +237,7 @@ pub async fn feed(child: &mut Child, input: &[u8]) -> io::Result<ExitStatus> {
     status
 }
 
-/// Drains the stream so that the script never blocks, and stores only the start of it.
+/// Drains the output stream so that the script never blocks, and stores only the start of the output.
 async fn capture_prefix(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut chunk = [0; 1024];
@@ -270,7 +271,8 @@ mod tests {
         assert_eq!((ran.output.len(), ran.code), (OUTPUT_BYTES_MAX, Some(0)));
     }
 
-    /// Treats a zombie as gone: a killed orphan remains one until its new parent reaps it, which may never happen.
+    /// Whether a process has exited. A zombie counts as exited: a killed orphan remains a zombie until its new parent
+    /// reaps it, which may never happen.
     fn is_gone(pid: &str) -> bool {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
         stat.map_or(true, |stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))

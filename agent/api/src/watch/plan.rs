@@ -23,7 +23,7 @@ pub enum Kind {
     Nodes,
     /// The instances of a service.
     Service {
-        /// Its name.
+        /// The service name.
         name: String,
         /// The required tags.
         tags: Vec<String>,
@@ -46,7 +46,7 @@ pub enum Kind {
     Sites {
         /// Only the sites with this service; empty for all.
         service: String,
-        /// Only the sites that are failing, or where that service is failing.
+        /// Whether to include only the sites that are failing, or where `service` is failing.
         failing: bool,
     },
 }
@@ -58,7 +58,7 @@ pub struct Plan {
     pub kind: Kind,
     /// The datacenter; empty for the agent's own.
     pub datacenter: String,
-    /// The token; empty for the anonymous one.
+    /// The ACL token; empty for the anonymous token.
     pub token: String,
     /// Whether stale reads are allowed.
     pub stale: bool,
@@ -109,7 +109,7 @@ impl Plan {
             | Kind::ServiceChecks(_)
             | Kind::Checks(_)
             | Kind::Sites { .. } => fields.text("filter")?,
-            // The field remains, and is rejected as unknown.
+            // Other watch types leave `filter` unread, so it is rejected as an unknown field.
             _ => String::new(),
         };
         Ok(Plan { kind, datacenter, token, stale, filter })
@@ -180,7 +180,7 @@ impl Plan {
         client.request(self.call(), move |raw| plan.decode(&raw)).watch().backoff(backoff)
     }
 
-    /// The result stays JSON, because handlers receive every field.
+    /// Decodes a response. The result stays untyped JSON, because handlers receive every field.
     fn decode(&self, raw: &RawResponse) -> Result<Value, Error> {
         match self.kind {
             Kind::Key(_) | Kind::KeyPrefix(_) => raw.optional().map(Option::unwrap_or_default),
@@ -200,7 +200,8 @@ impl Plan {
     }
 }
 
-/// An agent's own service has a 64-bit content hash instead of an index. The hash serves as the index of the query.
+/// Fetches a service of the local agent. That endpoint has a 64-bit content hash instead of an index, so the hash
+/// serves as the index of the blocking query.
 async fn fetch_by_hash(client: Client, mut call: Call, hash: u64, wait: Duration) -> Result<Response<Value>, Error> {
     if hash != 0 {
         call = call.with("hash", format!("{hash:016x}")).with("wait", format!("{}ms", wait.as_millis()));
@@ -216,7 +217,8 @@ fn required(fields: &mut Fields, name: &str, missing: &str) -> Result<String, St
     Some(fields.text(name)?).filter(|text| !text.is_empty()).ok_or_else(|| missing.to_owned())
 }
 
-/// The age of a report differs in every response, which would run the handler although nothing has changed.
+/// Removes `AgeSeconds` from each site's report. The age differs in every response, so it would run the handler
+/// although nothing has changed.
 fn without_ages(mut sites: Value) -> Value {
     let reports = sites.as_array_mut().into_iter().flatten().filter_map(|site| site.get_mut("Report")?.as_object_mut());
     reports.for_each(|report| report.retain(|field, _| field != "AgeSeconds"));
@@ -231,7 +233,7 @@ fn with_session(mut entry: Value) -> Value {
     entry
 }
 
-/// Returns the events after the one with this index, so that each is delivered once.
+/// Returns the events that follow the event with index `seen`, so that each event is delivered once.
 fn newer_than(seen: u64, events: Vec<Value>) -> Value {
     let index = |event: &Value| {
         let id = event.get("ID").and_then(Value::as_str).and_then(|id| uuid::Uuid::parse_str(id).ok());

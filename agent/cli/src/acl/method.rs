@@ -188,7 +188,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
     METHOD.write(run, &client, "", &body)
 }
 
-/// The method that `-name` says.
+/// Reads the auth method that `-name` selects.
 fn find(run: &Invocation, client: &Client) -> Result<(String, Value), Failure> {
     let name = flag(run, "name");
     if name.is_empty() {

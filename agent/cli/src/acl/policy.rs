@@ -118,7 +118,7 @@ fn lines(policy: &Value, shown: Verbosity) -> String {
     lines.text
 }
 
-/// Takes rules and data centres from flags.
+/// Copies the policy's name, description, rules and datacenters from the flags to the request body.
 fn take_rules(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
     copy_flags_to_body(run, body, &[("name", "Name"), ("description", "Description")]);
     if run.flags.is_set("rules") {

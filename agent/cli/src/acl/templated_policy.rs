@@ -104,7 +104,7 @@ fn only_field(value: &Value) -> Option<(&String, &Value)> {
     }
 }
 
-/// Prints the templated policy that `call` returns. `rules` is the field that has its rules.
+/// Prints the templated policy that `call` returns. `rules` names the response field that contains the policy's rules.
 fn show(run: &mut Invocation, name: &str, call: Call, rules: &str) -> Result<(), Failure> {
     let policy: Value = run.client()?.json(call).map_err(failed)?;
     if as_json(run)? {

@@ -25,7 +25,7 @@ const FINGERPRINT: FlagSpec = FlagSpec::value(
 
 pub(crate) const NAMED: Command = Command { arguments: "[options] name", ..BASE };
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "site",
@@ -134,7 +134,8 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// Sends a request and decodes its response. `action` completes "Error ...".
+/// Sends a request and decodes its response. `action`, such as "approving the device", follows "Error" in the error
+/// message.
 pub(crate) fn request<T: DeserializeOwned>(run: &Invocation, action: &str, call: Call) -> Result<T, Failure> {
     let decoded =
         run.client()?.json(call).and_then(|body| serde_json::from_value(body).map_err(|error| error.to_string()));
@@ -156,7 +157,7 @@ pub(crate) fn print<T: Serialize>(
     Ok(())
 }
 
-/// The only argument.
+/// Returns the command's only positional argument.
 pub(crate) fn argument(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [only] if !only.is_empty() => Ok(only.clone()),

@@ -10,7 +10,7 @@ use crate::fleet::site::{FORMAT, NAMED, argument, call, labels_of, print, reques
 use crate::monitor;
 use crate::table::{columns, pairs};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "site list",
@@ -116,7 +116,7 @@ fn age(report: &ReportView) -> String {
     format!("{}{unit} ago", report.age_seconds / size)
 }
 
-/// The applied revision, and the desired one if it differs.
+/// Formats the applied revision, and also the desired revision if the two differ.
 fn revision(site: &SiteView) -> String {
     let applied = site.report.as_ref().map(|report| report.applied_revision).filter(|applied| *applied > 0);
     let applied = applied.map_or_else(|| "none".to_owned(), |applied| applied.to_string());
@@ -199,7 +199,7 @@ fn details(site: &SiteView) -> String {
     pairs(&rows.filter_map(|(key, value)| Some((format!("{key}:"), value?))).collect::<Vec<_>>())
 }
 
-/// A table, followed by the number of entries that it lacks. `None` if there are no entries.
+/// Formats a table, followed by the number of entries that are not listed. Returns `None` if there are no entries.
 fn table(header: &[&str], rows: Vec<Vec<String>>, total: usize) -> Option<String> {
     let unlisted = total.saturating_sub(rows.len());
     let rows: Vec<_> = [header.iter().map(|cell| (*cell).to_owned()).collect()].into_iter().chain(rows).collect();

@@ -17,10 +17,10 @@ use crate::client::{Call, Client};
 use crate::command::{list, text};
 use crate::progress::Progress;
 
-/// The most keys in one transaction.
+/// The maximum number of keys in one transaction.
 const BATCH_KEYS_MAX: usize = 64;
 
-/// The most bytes of keys and values in one transaction, before base64 encoding.
+/// The maximum size of the keys and values in one transaction, in bytes before base64 encoding.
 const BATCH_BYTES_MAX: usize = 128 << 10;
 
 /// A type of record that the API lists, creates and updates.
@@ -30,7 +30,7 @@ struct Kind {
     create_method: &'static str,
     /// The field that identifies a record in a path.
     id: &'static str,
-    /// The fields that identify an existing record with another ID.
+    /// The fields by which an imported record is matched to an existing record that has a different ID.
     unique: &'static [&'static str],
 }
 
@@ -60,7 +60,7 @@ impl Kind {
     }
 }
 
-/// Lines for the operator.
+/// The messages about an import that are printed for the operator.
 #[derive(Default)]
 pub struct Report {
     /// Differences that need no action.
@@ -69,7 +69,7 @@ pub struct Report {
     pub rejected: Vec<String>,
 }
 
-/// Imports everything.
+/// Imports all records of a Consul snapshot.
 ///
 /// # Errors
 /// The servers are unavailable, or the token lacks a permission.
@@ -93,7 +93,7 @@ pub fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Resu
 struct Writer<'a> {
     client: &'a Client,
     progress: &'a Progress,
-    /// The local ID of each record, by its path and its ID in Consul; `None` if it was rejected.
+    /// The local ID of each record, by the record's API path and its ID in Consul; `None` for a rejected record.
     ids: BTreeMap<(&'static str, String), Option<String>>,
     report: Report,
 }
@@ -129,7 +129,7 @@ impl Writer<'_> {
             [list(&existing), records].map(|records| records.iter().map(id).collect());
         let others = list(&existing).iter().filter(|record| !imported_ids.contains(&id(record)));
         let others: BTreeMap<_, _> = others.filter_map(|record| Some((kind.unique_key(record)?, id(record)))).collect();
-        // Updates come first, because a renamed record frees its name for a new one.
+        // Updates come first, because a renamed record frees its old name for a new record.
         let mut records: Vec<&Value> = records.iter().collect();
         records.sort_by_key(|record| !existing_ids.contains(&id(record)));
         for record in records {
@@ -147,7 +147,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Updates `target`, or creates the record. Returns its local ID unless it was rejected.
+    /// Updates the existing record with the ID `target`, or else creates the record. Returns the local ID, or `None` if
+    /// the record was rejected.
     fn record(&mut self, kind: &Kind, mut record: Value, target: Option<&String>) -> Result<Option<String>, String> {
         let label = kind.label(&record);
         if let Err(missing) = self.resolve_links(&mut record, &label) {
@@ -167,7 +168,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Replaces links with local IDs, and drops those to deleted records. The error names a rejected record.
+    /// Replaces the IDs in links with local IDs, and drops links to deleted records. Fails with the name of a linked
+    /// record that was rejected.
     fn resolve_links(&mut self, record: &mut Value, label: &str) -> Result<(), String> {
         for (field, kind) in [("Policies", POLICY), ("Roles", ROLE)] {
             let Some(links) = record.get_mut(field).and_then(Value::as_array_mut) else { continue };
@@ -202,7 +204,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Entries are validated against those that they refer to, so rejected ones are retried while others succeed.
+    /// Imports config entries. An entry is validated against the entries that it refers to, so rejected entries are
+    /// retried for as long as other entries succeed.
     fn config_entries(&mut self, entries: &[Value]) -> Result<(), String> {
         let kinds = ["proxy-defaults", "service-defaults", "service-resolver"];
         let mut pending: Vec<&Value> = entries.iter().collect();
@@ -238,7 +241,8 @@ impl Writer<'_> {
                 self.progress.advance(batch.len());
                 continue;
             }
-            // A key may be too large for a transaction, or be the reason why it failed.
+            // Write the keys one by one: a key may be too large for a transaction, or may have caused the transaction
+            // to fail.
             for Key { key, value, flags } in batch {
                 let call = Call::new("PUT", format!("/v1/kv/{}", escape_path(key))).with("flags", flags.to_string());
                 self.write(call.body(value.clone()), &format!("key {key:?}"))?;
@@ -247,7 +251,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes one record. `None` if the servers did not accept it.
+    /// Writes one record. Returns `None` if the servers did not accept the record.
     fn write(&mut self, call: Call, label: &str) -> Result<Option<RawResponse>, String> {
         self.progress.advance(1);
         let answer = self.client.send(call)?;

@@ -8,7 +8,7 @@ use super::read;
 use crate::command::{Failure, Invocation, too_many};
 use crate::{table, terminal};
 
-/// `kv get`.
+/// Runs `kv get`.
 pub fn get(run: &mut Invocation) -> Result<(), Failure> {
     let key = match run.args() {
         [] => "",

@@ -12,7 +12,7 @@ use crate::ordered::Ordered;
 
 const PATH: &str = "/v1/connect/ca/configuration";
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "connect",

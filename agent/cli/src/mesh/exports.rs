@@ -9,7 +9,7 @@ use crate::command::{BASE, Command, Failure, Invocation, list, text};
 use crate::options::Http;
 use crate::table;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "services export",

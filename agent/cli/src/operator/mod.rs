@@ -6,7 +6,7 @@ pub mod usage;
 
 use super::command::{Command, GROUP};
 
-/// `operator`, which groups the others.
+/// The command table entry for `operator`, which only groups subcommands.
 pub const COMMANDS: &[Command] = &[Command {
     name: "operator",
     synopsis: "Inspect and manage the server cluster",

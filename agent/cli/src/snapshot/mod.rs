@@ -16,7 +16,7 @@ use super::command::{BASE, Command, Failure, GROUP, Invocation, list, text, too_
 use super::options::Http;
 use super::progress::Progress;
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "snapshot",

@@ -9,11 +9,11 @@ use agent_core::state::tables::Index;
 /// The approximate size of an entry without its secret and permissions, in bytes.
 const ENTRY_BYTES: usize = 160;
 
-/// A cache of resolved tokens by secret. It is cleared when full.
+/// A cache of resolved tokens by secret. The cache is cleared when it is full.
 pub(super) struct ResolvedTokens {
     bytes_max: usize,
     bytes: usize,
-    /// The ACL state version for which the entries are valid. Any change invalidates all of them.
+    /// The ACL state version for which the entries are valid. Any change to the ACL state invalidates all entries.
     version: Index,
     /// The entries, keyed by the first 8 bytes of the secret, because integers compare quickly.
     found: BTreeMap<u64, Vec<Entry>>,
@@ -25,7 +25,8 @@ fn first_bytes(secret: &str) -> u64 {
     secret.as_bytes().first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
 }
 
-/// Compares 8 bytes at a time, because the libc of the static binaries compares byte by byte.
+/// Whether two secrets are equal. Compares 8 bytes at a time, because the libc of the static binaries compares byte by
+/// byte.
 fn is_same(one: &str, other: &str) -> bool {
     let ((one_words, one_rest), (other_words, other_rest)) =
         (one.as_bytes().as_chunks::<8>(), other.as_bytes().as_chunks::<8>());
@@ -82,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ten_thousand_tokens_stay_within_the_bound() {
+    fn the_cache_stays_within_its_byte_limit_with_ten_thousand_tokens() {
         let mut kept = ResolvedTokens::new(1 << 20);
         for number in 0..10_000 {
             let rules = vec![Rule::exact(Kind::Key, &format!("app/{number}"), Grant::Write)];

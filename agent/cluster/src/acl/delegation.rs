@@ -17,10 +17,11 @@ use parking_lot::MutexGuard;
 
 use super::{AccessControl, TokenPermissions, UnknownToken};
 
-/// A token with this prefix is never unrestricted, not even after it has been forwarded to another server.
+/// The prefix of a temporary token's secret. A token with this prefix is never unrestricted, not even after it has been
+/// forwarded to another server.
 const PREFIX: &str = "lictor-delegated:";
 
-/// The prefix for a request that started at a site.
+/// The prefix of a temporary token's secret if the request started at a site.
 const SITE_PREFIX: &str = "lictor-delegated:site:";
 
 /// Whether a token stands for a caller behind a site connection.
@@ -33,7 +34,7 @@ pub fn is_from_site(secret: &str) -> bool {
     secret.starts_with(SITE_PREFIX)
 }
 
-/// A temporary token, which is valid until this is dropped.
+/// A guard for a temporary token. The token is valid until the guard is dropped.
 pub(crate) struct Delegation<'a> {
     access: &'a AccessControl,
     secret: String,
@@ -76,7 +77,7 @@ impl AccessControl {
         secret: &str,
         datacenter: &str,
     ) -> Result<(Caller, UnixMs), UnknownToken> {
-        // A request that came over a site connection goes no further.
+        // A request that arrived over a site connection is not forwarded over another site connection.
         if is_delegated(secret) || self.is_of_primary(store, secret) {
             return Err(UnknownToken);
         }

@@ -36,7 +36,8 @@ pub use delegation::{is_delegated, is_from_site};
 pub use remote::Primary;
 pub use tokens::{AgentTokens, TokenUse};
 
-/// How long a request waits for a just upgraded server to learn whether its datacenter was left open.
+/// How long a request waits for a newly upgraded server to learn whether the previous version left ACLs unenforced in
+/// this datacenter.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The ACL settings of an agent.
@@ -100,13 +101,13 @@ impl AccessSettings {
         Some(self.primary.as_str()).filter(|primary| self.enabled && !self.copies && !primary.is_empty())
     }
 
-    /// Whether a datacenter that an earlier version left open may stay so. It may not if it has a management token,
-    /// configured or replicated, which any caller could read.
+    /// Whether ACLs may stay unenforced in a datacenter in which an earlier version did not enforce them. They may not
+    /// if the datacenter has a management token, configured or replicated, because any caller could read that token.
     pub fn may_stay_open(&self) -> bool {
         self.enabled && self.first_secret.0.is_empty() && self.replicated_from().is_none()
     }
 
-    /// Whether cached responses are served while the token that requested them cannot be checked.
+    /// Whether cached responses are served while the request's token cannot be checked.
     pub fn serves_cached(&self) -> bool {
         !self.enabled || self.down_policy != DownPolicy::Deny
     }
@@ -135,7 +136,7 @@ pub struct AccessControl {
     /// The temporary tokens of requests that came over site connections.
     delegations: Mutex<BTreeMap<String, Arc<ResolvedToken>>>,
     primary: OnceLock<Box<dyn Primary>>,
-    /// Whether this server was just upgraded and has yet to learn whether its datacenter was left open.
+    /// Whether this server was just upgraded and has yet to learn whether the previous version left ACLs unenforced.
     upgrading: watch::Sender<bool>,
     /// Whether ACLs are known to be bootstrapped, after which they are always enforced.
     holds: AtomicBool,
@@ -190,7 +191,8 @@ impl AccessControl {
         set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
     }
 
-    /// The tokens that anti-entropy tries for a command, in order. `given` is that of the service or check, or empty.
+    /// The tokens that anti-entropy tries for a command, in order. `given` is the token of the service or check, or
+    /// empty.
     ///
     /// Deregistration starts with the agent token, because the token of a service may be deleted before the service.
     pub fn tokens_for(&self, command: &Command, given: &str) -> Vec<String> {
@@ -252,7 +254,8 @@ impl AccessControl {
             })
     }
 
-    /// Holds requests back, or releases them, while it is not known whether the datacenter was left open.
+    /// Sets whether this server has yet to learn whether the previous version left ACLs unenforced. Requests are held
+    /// back while `upgrading` is true.
     pub fn set_upgrading(&self, upgrading: bool) {
         self.upgrading.send_replace(upgrading);
     }
@@ -278,7 +281,7 @@ impl AccessControl {
     }
 
     /// As [`AccessControl::resolve`], without waiting: a token of the primary datacenter has the permissions of its
-    /// last lookup, however old. Use it only after `resolve`, or where nothing is authorized.
+    /// last lookup, however old. Call this method only after `resolve`, or where the result authorizes nothing.
     ///
     /// # Errors
     /// [`UnknownToken`].
@@ -295,7 +298,7 @@ impl AccessControl {
             return self.delegated(secret);
         }
         if self.settings.enabled && store.is_behind() {
-            // The token may have been deleted since.
+            // The state is outdated, so the token may have been deleted in the meantime.
             return Err(UnknownToken);
         }
         if !self.enforces_acls(store) {
@@ -331,7 +334,7 @@ impl AccessControl {
     /// Resolves the tokens that [`AccessControl::for_dns`] uses.
     pub async fn prepare_dns(&self, store: &Store, token: &str) {
         if self.dns_must_wait(store, token) && self.resolve(store, token).await.is_err() {
-            // The result is read from the cache.
+            // The result is ignored here, because `for_dns` reads it from the cache.
             let _ = self.resolve(store, "").await;
         }
     }

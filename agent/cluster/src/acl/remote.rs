@@ -19,7 +19,7 @@ pub trait Primary: Send + Sync {
     /// Resolves a token at the primary. The timeout is shorter if the token `is_cached`.
     fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup>;
 
-    /// A local Raft index that no client has seen yet, so that blocking queries notice changed permissions.
+    /// Returns a local Raft index that no client has seen yet, so that blocking queries notice changed permissions.
     fn next_index(&self) -> BoxFuture<'_, Option<Index>>;
 }
 
@@ -33,8 +33,8 @@ impl AccessControl {
         self.primary.get_or_init(|| primary);
     }
 
-    /// Whether the primary datacenter resolves this token. A secondary that was bootstrapped keeps its own tokens,
-    /// including the anonymous one.
+    /// Whether the primary datacenter resolves this token. A secondary datacenter whose ACLs were bootstrapped resolves
+    /// its own tokens, including the anonymous token.
     pub fn is_of_primary(&self, store: &Store, secret: &str) -> bool {
         self.settings.resolved_at().is_some()
             && self.enforces_acls(store)
@@ -49,7 +49,7 @@ impl AccessControl {
         let Some(primary) = self.primary.get() else { return self.permissions(Lookup::Unreachable) };
         let lookup = match primary.lookup(secret, last.is_some()).await {
             Lookup::Found(token) => {
-                // The default policy is this datacenter's.
+                // Apply this datacenter's default policy instead of the primary's.
                 let local = ResolvedToken::new(token.rights.rules().collect(), self.settings.default, &token.accessor);
                 let index = match last {
                     Some(last) if last.mark == local.mark => Some(last.modify_index),
@@ -59,7 +59,7 @@ impl AccessControl {
                 let modify_index = index.unwrap_or_else(|| store.read(|state| state.index));
                 Lookup::Found(Arc::new(ResolvedToken { expires_ms: token.expires_ms, modify_index, ..local }))
             }
-            // The primary has ACLs disabled, or runs a version that resolves no tokens for others.
+            // The primary has ACLs disabled, or runs a version that does not resolve tokens for other datacenters.
             Lookup::Unknown if is_anonymous(secret) => {
                 self.local(store, secret)?.map_or(Lookup::Unknown, Lookup::Found)
             }
@@ -68,10 +68,11 @@ impl AccessControl {
         self.record(secret, lookup)
     }
 
-    /// A cached lookup that needs no refresh. An unknown token is always looked up again: it may have been created.
+    /// Returns the cached lookup of a token if it needs no refresh. An unknown token is always looked up again, because
+    /// the token may have been created since.
     ///
     /// # Errors
-    /// A lookup is due. Holds the token's last known permissions, if any.
+    /// A new lookup is due. The error contains the token's last known permissions, if any.
     pub fn fresh_or_last(&self, secret: &str) -> Result<Lookup, Option<Arc<ResolvedToken>>> {
         match self.last_lookup(secret) {
             Some((lookup @ (Lookup::Found(_) | Lookup::Unreachable), true)) => Ok(lookup),
@@ -80,7 +81,7 @@ impl AccessControl {
         }
     }
 
-    /// Caches a lookup and returns the permissions that follow from it and the down policy.
+    /// Caches a lookup, and returns the permissions that result from the lookup and the down policy.
     ///
     /// # Errors
     /// [`UnknownToken`].

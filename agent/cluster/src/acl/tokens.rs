@@ -57,7 +57,7 @@ impl AgentTokens {
         self.0.insert(wanted, Secret(token.to_owned()));
     }
 
-    /// Loads the tokens from a data directory. Blocks.
+    /// Loads the tokens from a data directory. Performs blocking I/O.
     pub fn load_from(folder: &Path) -> AgentTokens {
         let (file, mut tokens) = (file(folder), AgentTokens::default());
         let parse = |bytes: &[u8]| -> io::Result<Map<String, Value>> {
@@ -79,7 +79,7 @@ impl AgentTokens {
         tokens
     }
 
-    /// Stores the tokens in a data directory. Blocks.
+    /// Stores the tokens in a data directory. Performs blocking I/O.
     ///
     /// # Errors
     /// The file can't be written.
@@ -90,7 +90,8 @@ impl AgentTokens {
     }
 }
 
-/// The same path as in Consul, so that either can read the other's data directory.
+/// Returns the path of the token file. The path is the same as in Consul, so that lictor and Consul can read each
+/// other's data directory.
 fn file(folder: &Path) -> PathBuf {
     folder.join("acl-tokens.json")
 }

@@ -33,7 +33,8 @@ impl CertificateFile {
         CertificateFile { path: data_dir.join("tls").join("https.pem") }
     }
 
-    /// [`CertificateFile::load`] on a blocking thread, for a file that can be replaced. Logs a failure.
+    /// Runs [`CertificateFile::load`] on a blocking thread. A failure is only logged, so use this method for a
+    /// certificate that can be issued again.
     pub async fn load_or_warn(&self) -> Option<IssuedCertificate> {
         let file = self.clone();
         let loaded = tokio::task::spawn_blocking(move || file.load()).await.ok()?;
@@ -44,7 +45,7 @@ impl CertificateFile {
             .ok()?
     }
 
-    /// [`CertificateFile::store`] on a blocking thread. Logs a failure.
+    /// Runs [`CertificateFile::store`] on a blocking thread. Logs a failure.
     pub async fn save(&self, issued: IssuedCertificate) {
         let file = self.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.store(&issued)).await {

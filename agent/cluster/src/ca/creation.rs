@@ -26,7 +26,7 @@ pub enum CreationError {
     Server(#[from] ServerError),
 }
 
-/// The agent CA of the datacenter, which is created if there is none.
+/// Returns the agent CA of the datacenter, after creating the CA if none exists.
 ///
 /// # Errors
 /// See [`CreationError`].

@@ -1,5 +1,5 @@
-//! The applicant's side: requests a certificate with an invitation, with `auto_encrypt`, or with its previous
-//! certificate.
+//! The requesting agent's side of enrollment: requests a certificate with an invitation, with `auto_encrypt`, or with
+//! the agent's previous certificate.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub enum OnEarlyClock {
 pub struct Enrollee {
     /// The node name.
     pub node: String,
-    /// Whether it is a server.
+    /// Whether the agent is a server.
     pub server: bool,
     /// The name in a server's certificate, such as `server.dc1.consul`.
     pub server_name: String,
@@ -49,16 +49,16 @@ pub struct Enrollee {
 pub struct Credentials {
     /// The certificate for RPC.
     pub agent: IssuedCertificate,
-    /// The certificate for HTTPS, if one was requested. Servers of 0.6 issue none.
+    /// The certificate for HTTPS, if the agent requested it. Servers that run lictor 0.6 issue no HTTPS certificate.
     pub https: Option<IssuedCertificate>,
     /// The gossip keys; only for an invitation.
     pub gossip_keys: Vec<String>,
 }
 
-/// Redeems an invitation at one of the servers that it lists.
+/// Redeems an invitation at one of the servers that the invitation lists.
 ///
 /// # Errors
-/// A rejection, or each server's error.
+/// A server rejected the request, or all servers failed. In the second case, the message has each server's error.
 pub async fn accept(
     env: &Env,
     applicant: &Enrollee,
@@ -97,7 +97,7 @@ pub async fn accept(
 /// Requests a certificate without an invitation (`auto_encrypt`).
 ///
 /// # Errors
-/// A rejection, or each server's error.
+/// A server rejected the request, or all servers failed. In the second case, the message has each server's error.
 pub async fn request_auto_encrypt(
     env: &Env,
     applicant: &Enrollee,
@@ -133,7 +133,7 @@ enum Trust<'a> {
 /// Renews a certificate.
 ///
 /// # Errors
-/// A rejection, or each server's error.
+/// A server rejected the request, or all servers failed. In the second case, the message has each server's error.
 pub async fn renew(
     env: &Env,
     applicant: &Enrollee,

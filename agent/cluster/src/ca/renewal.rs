@@ -1,4 +1,5 @@
-//! Renews a client's certificate at half its lifetime and stores it. With `auto_encrypt`, also requests the first one.
+//! Renews a client agent's certificate at half its lifetime, and stores the new certificate. With `auto_encrypt`, also
+//! requests the agent's first certificate.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -42,11 +43,11 @@ pub struct Deps {
     pub access: Arc<AccessControl>,
     /// Where certificates are stored.
     pub data_dir: Option<PathBuf>,
-    /// The invitation that the agent was started with. A new one lets a revoked agent rejoin.
+    /// The invitation that the agent was started with. A new invitation lets a revoked agent rejoin.
     pub invitation: Option<Invitation>,
 }
 
-/// Renews `held` periodically. If it is `None`, first requests a certificate.
+/// Renews the certificate `held` periodically. If `held` is `None`, first requests a certificate.
 pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
     let env = &deps.env;
     let mut timer = RenewalTimer::start(env);
@@ -133,13 +134,14 @@ async fn alive_servers(deps: &Deps) -> Vec<SocketAddr> {
     }
 }
 
-/// Empty if the certificate cannot be parsed.
+/// Returns the validity period of a certificate. The period is empty if the certificate cannot be parsed.
 fn period(certificate: &IssuedCertificate) -> ValidityPeriod {
     let (from_ms, until_ms) = validity_of(&certificate.chain).unwrap_or_default();
     ValidityPeriod { from_ms, until_ms }
 }
 
-/// Rejects a certificate from a server whose clock is wrong, so that it does not replace one that works.
+/// Rejects a new certificate that is not valid now, so that a server with a wrong clock cannot replace a working
+/// certificate.
 fn check_dates(issued: Credentials, env: &Env) -> Result<Credentials, String> {
     match period(&issued.agent).contains(env.clock.wall_ms()) {
         true => Ok(issued),

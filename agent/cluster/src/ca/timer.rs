@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep_until};
 /// How often the wall clock is compared with the monotonic clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A reading of both clocks. Take it before the certificate is issued, so that no step goes unnoticed.
+/// A timer for the next renewal, based on a reading of the wall clock and the monotonic clock. Start the timer before
+/// the certificate is issued, so that no clock step goes unnoticed.
 pub struct RenewalTimer<'a> {
     env: &'a Env,
     started: Instant,

@@ -23,7 +23,7 @@ pub struct CachedResponse {
     body: Bytes,
 }
 
-/// The latest response to each query, bounded in bytes.
+/// A cache of the latest response to each query, bounded in bytes.
 pub struct SharedStaleCache<T> {
     env: Env,
     entries: Mutex<StaleCache<T>>,
@@ -70,7 +70,7 @@ impl StaleResponses {
         keep(&mut self.entries(), self.env.now(), question.as_bytes(), cached, size);
     }
 
-    /// Evicts the responses whose question ends with `suffix`.
+    /// Evicts the responses whose query ends with `suffix`.
     pub fn evict_ending_with(&self, suffix: &str) {
         self.entries().evict_by_suffix(suffix.as_bytes());
     }
@@ -87,8 +87,8 @@ impl StaleResponses {
 }
 
 impl StaleDnsAnswers {
-    /// Caches and returns a fresh answer. After an error, falls back to an answer that is `newer` than the given age,
-    /// or else to the cached one.
+    /// Caches and returns a fresh answer. After an error, calls `newer` with the age of the cached answer, so that the
+    /// caller can supply a more recent answer. If `newer` returns `None`, returns the cached answer.
     pub fn or_cached<E: fmt::Display>(
         &self,
         cache_key: &[u8],
@@ -131,7 +131,7 @@ impl CachedResponse {
         Some(CachedResponse { status: *status, headers: headers.clone(), body: body.clone() })
     }
 
-    /// The approximate memory of the response.
+    /// The approximate memory use of the response, in bytes.
     pub fn bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(name, value)| (name.as_str().len() + value.len()).max(64));
         self.body.len() + headers.sum::<usize>()
@@ -156,13 +156,13 @@ impl CachedResponse {
         Some(CachedResponse { status, headers: header_map(&headers, bytes), body: bytes.slice_ref(body) })
     }
 
-    /// Whether the token of its request has expired.
+    /// Whether the token that requested this response has expired.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         let expires_ms = self.headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
         expires_ms.is_some_and(|expires_ms| now_ms >= expires_ms)
     }
 
-    /// Its `X-Consul-Index`.
+    /// The value of the response's `X-Consul-Index` header.
     pub fn index(&self) -> Option<u64> {
         self.headers.get(&names::INDEX)?.to_str().ok()?.parse().ok()
     }

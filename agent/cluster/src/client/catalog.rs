@@ -20,7 +20,8 @@ use crate::acl::{DENIED, TokenUse, UnknownToken};
 use crate::catalog::{Catalog, sync_result};
 use crate::rpc::{CatalogHead, Head, Lane, Pool};
 
-/// The per-server timeout for a write or a non-blocking read. A server holds both while there is no leader.
+/// The per-server timeout for a write or a non-blocking read. A server holds either kind of request while there is no
+/// leader.
 const CATALOG_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The catalog as a client agent accesses it, through the servers.
@@ -106,7 +107,7 @@ impl Catalog for ServersCatalog {
     }
 }
 
-/// The catalog at one server, for another server that cannot use its own copy.
+/// Access to the catalog of one remote server, for a server that cannot use its own copy of the catalog.
 pub struct RemoteCatalog<'a> {
     /// The connections to other servers.
     pub pool: &'a Pool,
@@ -138,8 +139,8 @@ impl RemoteCatalog<'_> {
     }
 }
 
-/// Decodes a server's reply. The wire format has only a message for ACL denials, because older agents could not decode a
-/// new variant.
+/// Converts a server's reply to a sync result. An ACL denial is recognized by its message, because older agents could
+/// not decode a new variant in the wire format.
 fn classify(reply: Result<Reply, WriteError>) -> SyncResult {
     match reply {
         Ok(Reply::Refused(Refusal::Other(message)))

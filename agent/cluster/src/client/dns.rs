@@ -11,7 +11,8 @@ use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 /// The per-server timeout. It is short because servers answer from memory.
 const DNS_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When a server stops waiting for a remote datacenter, so that its cached answer reaches the client agent in time.
+/// How long a server waits for a remote datacenter before it uses its cached answer, so that the answer reaches the
+/// client agent in time.
 pub const DNS_STALE_AFTER: Duration = DNS_SERVER_TIMEOUT.saturating_sub(Duration::from_millis(250));
 
 impl Servers {
@@ -20,8 +21,8 @@ impl Servers {
         self.access.token(TokenUse::Dns)
     }
 
-    /// Forwards a query to a server. If none responds, returns the answer cached under `cache_key`, unless the caller
-    /// has one that is `newer` than its age.
+    /// Forwards a DNS query to a server. If no server responds, returns the answer cached under `cache_key`, unless
+    /// `newer`, which receives the age of that answer, returns a more recent answer.
     pub async fn dns(
         &self,
         question: &DnsQuestion,

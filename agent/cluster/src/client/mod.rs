@@ -49,7 +49,7 @@ pub use dns::DNS_STALE_AFTER;
 /// gossip reports it.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-/// The maximum number of servers that this agent announces itself to at once. Gossip informs the others.
+/// The maximum number of servers that this agent announces itself to at once. Gossip informs the remaining servers.
 const ANNOUNCE_SERVERS_MAX: usize = 8;
 
 /// A client agent's list of servers, shared by all its requests.
@@ -70,7 +70,7 @@ pub struct Servers {
     dns_cache: StaleDnsAnswers,
     /// The agent's own tokens.
     access: Arc<AccessControl>,
-    /// All servers understand messages with a token.
+    /// Whether all servers understand RPC messages that include a token.
     take_tokens: AtomicBool,
     rates: OnceLock<Arc<RateLimiter>>,
 }
@@ -84,7 +84,7 @@ struct ServerEvents {
     appeared: Count,
     /// A server failed, which changes the list's deadline.
     failed: Count,
-    /// The servers no longer knew this agent.
+    /// The servers had lost their record of this agent.
     forgotten: Count,
 }
 
@@ -116,7 +116,7 @@ pub enum ForwardError {
 }
 
 impl ForwardError {
-    /// Classifies a failed call: `Unknown` if it must not be retried.
+    /// Classifies a failed call. Returns `Unknown` if the call must not be retried.
     pub fn of(error: CallError, reads: bool) -> ForwardError {
         let (may_be_done, why) = match error {
             CallError::NotSent(why) | CallError::Refused(why) => (false, why),
@@ -130,7 +130,8 @@ impl ForwardError {
 }
 
 impl Servers {
-    /// Creates an empty list, which [`run`] fills. DNS gets 20% of the `seen_bytes_max` for cached responses.
+    /// Creates an empty server list, which [`run`] fills. `seen_bytes_max` limits the size of cached responses, and DNS
+    /// answers get 20% of that limit.
     pub fn new(
         env: Env,
         pool: Pool,
@@ -161,7 +162,7 @@ impl Servers {
         })
     }
 
-    /// Applies `limits.rpc_rate` to DNS queries and anti-entropy. The HTTP API applies it to its own requests.
+    /// Applies `limits.rpc_rate` to DNS queries and anti-entropy. The HTTP API applies the limit to its own requests.
     pub fn with_rate_limit(self: Arc<Self>, rates: Arc<RateLimiter>) -> Arc<Servers> {
         self.rates.get_or_init(|| rates);
         self
@@ -226,7 +227,7 @@ impl Servers {
         }
     }
 
-    /// Marks a server as failed, so the next request goes to another one.
+    /// Marks a server as failed, so that the next request goes to another server.
     pub fn fail(&self, address: SocketAddr) {
         self.step(Input::Failed(address));
         self.happened.failed.add_one();
@@ -309,7 +310,8 @@ impl Servers {
         }
     }
 
-    /// Resolves when this server stops being alive in gossip. Never resolves if it is not alive now.
+    /// Resolves when the server at `address` stops being alive in gossip. Never resolves if that server is not alive
+    /// now.
     async fn wait_until_gone(&self, address: SocketAddr) {
         let mut seen = self.happened.changed.get();
         if !self.list().is_alive(address) {

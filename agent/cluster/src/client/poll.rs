@@ -1,4 +1,4 @@
-//! Sends the polls of a client agent's views.
+//! Sends the requests with which a client agent polls for updates of its materialized views.
 
 use std::time::Duration;
 

@@ -50,7 +50,7 @@ fn lost() -> CallError {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreachable_server_is_skipped_and_moved_to_the_end() {
+async fn an_unreachable_server_is_skipped_and_moved_to_the_end_of_the_list() {
     let servers = three_servers();
     let first = servers.list().order().next().expect("there are three");
     let ask = async |to| if to == first { Err(unsent()) } else { Ok(to) };

@@ -14,7 +14,7 @@ pub async fn resolve(network: &dyn Network, hosts: &[String], default_port: u16)
     let (mut found, mut reasons) = (Vec::new(), Vec::new());
     for host in hosts {
         if let Some(name) = provider_name(host) {
-            // The rest of the entry may contain credentials.
+            // The error omits the rest of the entry, which may contain credentials.
             reasons.push(format!("Failed to resolve provider={name}: auto-join is supported only in retry_join"));
             continue;
         }
@@ -65,7 +65,7 @@ mod tests {
     use agent_runtime::env::Env;
 
     #[test]
-    fn addresses_need_no_lookup() {
+    fn ip_addresses_are_parsed_without_a_dns_lookup() {
         for (text, expected) in [
             ("10.0.0.1", Some("10.0.0.1:8301")),
             ("10.0.0.1:99", Some("10.0.0.1:99")),

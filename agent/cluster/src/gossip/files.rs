@@ -105,8 +105,8 @@ impl Files {
     }
 }
 
-/// Saves the peers on every change, until the channel closes. Losing all peers does not clear the file. Leaving does,
-/// unless `rejoin_after_leave` is set.
+/// Saves the peers on every change, until the channel closes. Losing all peers does not clear the file. A graceful
+/// leave clears the file, unless `rejoin_after_leave` is set.
 pub(super) async fn persist_peers(files: Files, mut changed: watch::Receiver<Arc<Peers>>, rejoin_after_leave: bool) {
     let mut written = None;
     loop {

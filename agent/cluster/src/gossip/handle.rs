@@ -21,7 +21,7 @@ use super::user_events::ReceivedEvents;
 /// A snapshot of the gossip members.
 #[derive(Clone, Debug, Default)]
 pub struct Roster {
-    /// Increases with every change; never zero.
+    /// The version of the roster, which increases with every change and is never zero.
     pub version: u64,
     /// All members, including this agent, sorted by name.
     pub members: Vec<Member>,
@@ -106,7 +106,7 @@ impl GossipHandle {
         self.limits.refused.load(Ordering::Relaxed)
     }
 
-    /// The current members. Updated when one joins, changes, fails, leaves or is reaped.
+    /// The current members. The roster is updated when a member joins, changes, fails, leaves or is reaped.
     pub fn roster(&self) -> Arc<Roster> {
         self.roster.get()
     }
@@ -126,7 +126,7 @@ impl GossipHandle {
         self.heard.wait_for(|heard| heard.version != seen).await
     }
 
-    /// Runs `look` on the gossip state machine. It must return quickly.
+    /// Runs `look` on the gossip state machine. `look` must return quickly.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
@@ -143,7 +143,8 @@ impl GossipHandle {
         .await
     }
 
-    /// Joins through these hosts (names or addresses, with or without a port). Returns how many responded, at least 1.
+    /// Joins through these hosts (names or addresses, with or without a port). Returns the number of hosts that
+    /// responded, which is at least 1.
     ///
     /// # Errors
     /// No host responded. The messages match Consul's.
@@ -184,7 +185,8 @@ impl GossipHandle {
         self.requests.send(Request::SetTags { tags }).await.map_err(|_| GossipError::Stopped)
     }
 
-    /// Fires a user event, which must be within the size limit ([`BoundedEvent::within`]). This agent receives it too.
+    /// Fires a user event, which must be within the size limit ([`BoundedEvent::within`]). This agent also receives the
+    /// event.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].

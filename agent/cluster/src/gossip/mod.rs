@@ -115,7 +115,8 @@ pub struct Deps {
     pub local: Box<dyn Fn() -> Arc<LocalView> + Send + Sync>,
 }
 
-/// Loads the gossip files and spawns the gossip tasks in `tasks`. They end when it is dropped or `stop` becomes true.
+/// Loads the gossip files and spawns the gossip tasks in `tasks`. The tasks end when `tasks` is dropped or `stop`
+/// becomes true.
 ///
 /// # Errors
 /// [`StartError::File`] if the keyring cannot be used.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 
-/// The newest value. Clones share it.
+/// A handle to the latest published value. Clones share the value.
 pub(super) struct Latest<T> {
     shared: Arc<Shared<T>>,
 }
@@ -32,7 +32,7 @@ impl<T> Latest<T> {
         self.shared.value.load_full()
     }
 
-    /// Stores the value before waking subscribers, so that they see it.
+    /// Publishes a value. Stores the value before waking subscribers, so that the subscribers read the new value.
     pub fn set(&self, value: T) {
         self.shared.value.store(Arc::new(value));
         self.shared.changed.notify_waiters();

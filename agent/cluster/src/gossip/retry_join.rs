@@ -22,12 +22,12 @@ const JOIN_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// Queries an auto-join provider for addresses.
 pub type Discover = fn(Provider) -> BoxFuture<'static, Result<Vec<String>, String>>;
 
-/// The [`Discover`] of an agent that must not use the host's network, as in the simulator.
+/// The [`Discover`] function that always fails, for an agent that must not use the host's network, as in the simulator.
 pub const NO_PROVIDERS: Discover = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
 
-/// Retries joining until a member responds, and again after losing all needed members. Returns if there are no
-/// addresses. With an attempt limit, each attempt takes its full interval, and only those before the first success
-/// count.
+/// Retries joining until a member responds, and again after losing all needed members. Returns immediately if there are
+/// no addresses. With an attempt limit, each attempt takes its full interval, and only the attempts before the first
+/// success count toward the limit.
 ///
 /// # Errors
 /// The attempt limit was reached. The message matches Consul's.
@@ -41,7 +41,7 @@ pub async fn maintain_membership(
     }
     tracing::info!(cluster = "LAN", "Joining cluster...");
     join_first(&pool, &wanted, discover).await?;
-    // This fails only after the agent has stopped.
+    // `inspect` fails only after the agent has stopped.
     while let Ok(me) = pool.inspect(|machine| machine.me()).await {
         let roster = pool.roster();
         if !is_lost(&me, &roster) || rejoin_cluster(&pool, &wanted, discover).await == RejoinOutcome::Pointless {
@@ -77,7 +77,8 @@ enum RejoinOutcome {
     Pointless,
 }
 
-/// Retries joining until the pool has the members that this agent needs, whichever side reconnected.
+/// Retries joining until the pool has the members that this agent needs, whether this agent or another member
+/// reconnected.
 async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> RejoinOutcome {
     let mut backoff = Backoff::new(JOIN_BACKOFF_MIN, wanted.interval);
     loop {
@@ -93,7 +94,8 @@ async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: Disco
     }
 }
 
-/// The entries, with each provider replaced by the addresses that it returns. A failed provider does not affect the others.
+/// Returns the join entries, with each provider replaced by the addresses that it returns. A failed provider does not
+/// affect the other entries.
 async fn expand(entries: &[String], discover: Discover) -> Vec<String> {
     let mut addresses = Vec::new();
     for entry in entries {
@@ -134,8 +136,8 @@ async fn join(pool: &GossipHandle, entries: &[String], discover: Discover) -> bo
     }
 }
 
-/// Whether this agent has lost the members that it needs. A client needs a server. A server needs one of the servers
-/// that it knew, or any member if it knew none.
+/// Whether this agent has lost the members that it needs. A client agent needs a live server. A server needs one of the
+/// other servers that it knew, or any member if it knew no other server.
 fn is_lost(me: &Member, roster: &Roster) -> bool {
     let datacenter = me.profile.tags.get("dc").unwrap_or_default();
     let mut servers = roster::servers(roster, datacenter);
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_needs_a_server_and_a_server_needs_its_known_peers() {
+    fn an_agent_counts_as_disconnected_without_the_live_servers_that_it_needs() {
         let (client, server) = (|status| member(1, false, status), |status| member(2, true, status));
         let (alive, failed, left) = (Status::Alive, Status::Failed, Status::Left);
         for (who, is_server, others, expected) in [

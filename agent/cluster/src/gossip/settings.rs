@@ -46,7 +46,7 @@ pub struct MemberIdentity {
     pub level: Level,
     /// The feature level that the member requests for the datacenter; zero for none.
     pub wants: Level,
-    /// The port for WAN connections from other datacenters, once it accepts them.
+    /// The port for WAN connections from other datacenters, once the member accepts such connections.
     pub wan_port: Option<u16>,
 }
 

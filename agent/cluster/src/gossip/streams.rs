@@ -43,7 +43,7 @@ pub(super) enum StreamOutcome {
         from: SocketAddr,
         /// The body of the frame.
         bytes: Vec<u8>,
-        /// Sends the response. Dropping it closes the stream.
+        /// The channel for the response. Dropping the sender closes the stream.
         answer: oneshot::Sender<Vec<u8>>,
     },
     /// An incomplete or invalid frame.
@@ -72,7 +72,7 @@ impl Default for Limits {
     }
 }
 
-/// Creates the channel for inbound frames. Streams wait when it is full.
+/// Creates the channel for inbound frames. Streams wait when the channel is full.
 pub(super) fn channel() -> (mpsc::Sender<StreamOutcome>, mpsc::Receiver<StreamOutcome>) {
     mpsc::channel(INCOMING_MAX)
 }

@@ -19,7 +19,8 @@ use super::published::Latest;
 use super::streams::{self, Limits, StreamOutcome};
 use super::user_events::{ReceivedEvents, UserEventFilter};
 
-/// The size of the receive buffer. Valid datagrams are shorter, so one that fills it is rejected as truncated.
+/// The size of the receive buffer. Valid datagrams are shorter, so a datagram that fills the buffer is rejected as
+/// truncated.
 const BUFFER_BYTES: usize = DATAGRAM_BYTES_MAX + 1;
 
 /// The inputs of the gossip task.
@@ -113,7 +114,7 @@ pub(super) async fn run(parts: Parts, published: Publishers, mut stop: watch::Re
             received = task.socket.receive(&mut buffer) => match received {
                 Ok((size, from)) => Wake::Datagram(from, buffer[..size].to_vec()),
                 Err(error) => {
-                    // For example, an ICMP error for an earlier datagram.
+                    // The cause may be an ICMP error for an earlier datagram.
                     tracing::trace!(%error, "could not receive a gossip packet");
                     Wake::Nothing
                 }
@@ -209,7 +210,8 @@ impl Task {
         }
     }
 
-    /// Publishes an event or replies to the request that awaits it. The caller may have dropped the receiver.
+    /// Publishes a gossip event, or sends it as the reply to the request that awaits the event. The caller may have
+    /// dropped the receiver.
     async fn handle_event(&mut self, event: Event) {
         match event {
             Event::UserEvent(event) => {

@@ -46,7 +46,7 @@ async fn wait_for_status(pool: &GossipHandle, name: &str, status: Status) -> Arc
 }
 
 #[tokio::test]
-async fn a_lone_member_has_no_deadline() {
+async fn a_lone_member_schedules_no_timer() {
     let alone = pool("alone").await;
     assert_eq!(alone.handle.inspect(|pool| pool.deadline()).await, Ok(None));
     assert_eq!(alone.handle.roster().members.len(), 1);

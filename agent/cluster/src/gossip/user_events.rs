@@ -31,7 +31,7 @@ impl ReceivedEvents {
         ReceivedEvents { version: self.version + 1, events }
     }
 
-    /// The events with this name, or all events if it is empty, oldest first.
+    /// The events with this name, oldest first. An empty name selects all events.
     pub fn named(&self, name: &str) -> Vec<Arc<UserEvent>> {
         let wanted = |event: &&Arc<UserEvent>| name.is_empty() || event.fired.name == name;
         self.events.iter().filter(wanted).cloned().collect()

@@ -1,8 +1,8 @@
 //! The datacenter's feature level: whether a level is reached, requested, or blocked by older agents.
 //!
 //! The rules are in [`agent_core::level`]. Only the leader raises the level, in the loop that also adds servers, so an
-//! older server cannot join in between. A request is a gossip tag, which older leaders ignore and later leaders also
-//! see. Nothing is written until a level is requested.
+//! older server cannot join while the level is being raised. A server requests a level with a gossip tag, which leaders
+//! of older versions ignore and future leaders also see. Nothing is written until a level is requested.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -25,7 +25,7 @@ pub struct FeatureLevels {
     looked: Notify,
 }
 
-/// Some agents are not known to support the requested level. Nothing was written.
+/// The error that some agents are not known to support the requested level. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this operation requires lictor {} or later on every agent; the following agents run an older version or have \
@@ -36,7 +36,7 @@ pub struct FeatureLevels {
 pub struct OutdatedAgents {
     /// The requested level.
     pub level: Level,
-    /// The names of the agents.
+    /// The names of the agents that block the level.
     pub agents: Vec<String>,
 }
 
@@ -57,7 +57,7 @@ impl FeatureLevels {
         self.now() >= level
     }
 
-    /// Requests `level`. The leader raises it once all agents support it.
+    /// Requests `level`. The leader raises the datacenter to that level once all agents support it.
     pub fn want(&self, level: Level) {
         if self.wanted.fetch_max(level, Ordering::Relaxed) < level {
             // The view from an earlier request may be outdated.
@@ -105,7 +105,7 @@ impl FeatureLevels {
         }
     }
 
-    /// The index of the state.
+    /// The Raft index of this server's state.
     pub(crate) fn index(&self) -> Index {
         self.store.read(|state| state.index)
     }

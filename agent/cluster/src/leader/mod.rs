@@ -33,10 +33,12 @@ use crate::leader::levels::FeatureLevels;
 /// How often the leader reconciles the catalog with the members and checks for deleted keys.
 const RECONCILE_INTERVAL: Duration = tombstone_timer::GRANULARITY;
 
-/// The delay before reconciling after a node change, which restores an agent's removed node and its health.
+/// The delay between a node change and the next reconciliation. That reconciliation restores the node and its health if
+/// a live agent's node was removed.
 const RECONCILE_AFTER_NODE_CHANGE: Duration = Duration::from_secs(1);
 
-/// How long a new leader keeps the nodes of agents that are not in its gossip pool. They need time to find it.
+/// How long a new leader keeps the nodes of agents that are not in its gossip pool. Those agents need time to find the
+/// new leader.
 const UNKNOWN_NODE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The dependencies of the leader loop.
@@ -55,7 +57,7 @@ pub struct Deps {
     pub datacenter: String,
     /// The gossip pool.
     pub gossip: GossipHandle,
-    /// Sessions that clients renewed.
+    /// The channel that receives the IDs of the sessions that clients have renewed.
     pub renewed: mpsc::Receiver<SessionId>,
     /// The metrics registry.
     pub metrics: Arc<Metrics>,
@@ -150,7 +152,8 @@ struct Duties {
     sessions: SessionTimer,
     tombstones: TombstoneTimer,
     documents: DocumentTimer,
-    /// The sessions known to the timer. Holding the whole state would keep deleted keys in memory.
+    /// The sessions known to the timer. Only the sessions are stored, because a snapshot of the whole state would keep
+    /// deleted keys in memory.
     known: OrdMap<SessionId, Arc<Session>>,
     /// The roster version of the last reconciliation.
     members: u64,

@@ -18,10 +18,12 @@ use parking_lot::Mutex;
 
 use crate::leader::levels::FeatureLevels;
 
-/// How long a command waits for the leader to raise the datacenter's feature level. The request travels by gossip.
+/// How long a command waits for the leader to raise the datacenter's feature level. The request for the level reaches
+/// the leader by gossip.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// [`Consensus::write`] with metrics. A command that some agent is too old to read is rejected.
+/// Proposes a command with [`Consensus::write`], and records metrics. A command that some agent is too old to read is
+/// rejected.
 ///
 /// # Errors
 /// [`WriteError`].
@@ -90,11 +92,12 @@ fn timer(command: &Command) -> Option<Timer> {
     }
 }
 
-/// Generates the ID and wall time of each proposal. While a lock delay is active, the time ignores clock steps.
+/// Returns the function that generates the ID and wall time of each proposal. While a lock delay is active, the time
+/// ignores clock steps.
 pub fn stamp(env: Env, store: Arc<Store>) -> Stamp {
     let time = Mutex::new(ProposalTime::default());
     Arc::new(move || {
-        // Every server logs the upper half as the request ID.
+        // Every server logs the upper 64 bits of the proposal ID as the request ID.
         let request = RequestId::current().unwrap_or(RequestId(env.random.u64()));
         let id = (u128::from(request.0) << 64) | u128::from(env.random.u64());
         let matters = |now_ms| store.read(|state| state.has_lock_delay(now_ms));

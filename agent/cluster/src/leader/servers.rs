@@ -49,9 +49,9 @@ pub struct Deps {
     pub metrics: Arc<Metrics>,
     /// The datacenter's feature level.
     pub levels: Arc<FeatureLevels>,
-    /// Set to the cluster ID once this server is a member of a cluster.
+    /// The cluster ID, which is set once this server is a member of a cluster.
     pub cluster: Arc<OnceLock<u128>>,
-    /// The port for WAN connections from other datacenters, once this server accepts them.
+    /// The port for WAN connections from other datacenters, once this server accepts such connections.
     pub wan_port: watch::Receiver<Option<u16>>,
 }
 
@@ -139,7 +139,7 @@ async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
     }
 }
 
-/// Bootstraps a cluster once the expected number of servers, on which all must agree, is present.
+/// Bootstraps a cluster once the expected number of servers is present. All servers must agree on that number.
 async fn maybe_bootstrap(deps: &Deps, candidates: &[autopilot::Candidate], warned: &mut String) {
     if deps.expect < 2 || !deps.consensus.servers().is_empty() {
         return;
@@ -164,8 +164,8 @@ async fn maybe_bootstrap(deps: &Deps, candidates: &[autopilot::Candidate], warne
     }
 }
 
-/// Stores the configured autopilot settings if none are stored yet. After that only the API changes them, because the
-/// servers' configuration files may differ.
+/// Stores the configured autopilot settings if no settings are stored yet. After that, only the API changes the stored
+/// settings, because the servers' configuration files may differ.
 async fn init_autopilot_config(deps: &Deps) {
     if deps.store.snapshot().autopilot.is_some() {
         return;

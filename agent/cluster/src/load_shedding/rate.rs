@@ -1,4 +1,5 @@
-//! Request rate limits: `limits.rpc_rate` where a request enters, `limits.request_limits` on the server that gets it.
+//! Request rate limits: `limits.rpc_rate` on the agent that a client calls, and `limits.request_limits` on the server
+//! that handles the request.
 
 use std::fmt;
 
@@ -15,12 +16,12 @@ const BURST_SECONDS: f64 = 10.0;
 /// What a server does with requests above `limits.request_limits`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// Serves them.
+    /// Serves the excess requests.
     #[default]
     Disabled,
-    /// Counts, logs and serves them.
+    /// Counts, logs and serves the excess requests.
     Permissive,
-    /// Counts, logs and rejects them.
+    /// Counts, logs and rejects the excess requests.
     Enforcing,
 }
 
@@ -39,10 +40,10 @@ pub struct RateLimits {
     pub rpc_burst: f64,
 }
 
-/// One of the limits.
+/// The rate limit that a request counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Budget {
-    /// Requests that this agent makes to a server, which may be itself.
+    /// Requests that this agent makes to a server, including to itself.
     Rpc,
     /// Reads that this server receives.
     Read,
@@ -50,11 +51,11 @@ pub enum Budget {
     Write,
 }
 
-/// A request was rejected before it had any effect.
+/// The error for a request that exceeded a rate limit. The request was rejected before it had any effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateExceeded(Budget);
 
-/// The limits of one agent and their recent use.
+/// The rate limits of one agent, with the token buckets that track recent requests.
 #[derive(Debug, Default)]
 pub struct RateLimiter {
     limits: RateLimits,
@@ -67,7 +68,7 @@ impl RateLimiter {
         RateLimiter { limits, ..RateLimiter::default() }
     }
 
-    /// The limit of a budget, if it has one.
+    /// The rate limit of a budget; `None` if the budget is unlimited.
     pub fn rate(&self, budget: Budget) -> Option<Rate> {
         let RateLimits { mode, read_rate, write_rate, rpc_rate, rpc_burst } = self.limits;
         let with_burst = |per_second: f64| Rate { per_second, burst: (per_second * BURST_SECONDS).ceil() };

@@ -20,7 +20,7 @@ pub(super) struct Issuer {
     url: Url,
     client: Client,
     cache: Mutex<KeyCache>,
-    /// Held during a fetch.
+    /// The lock that is held during a fetch.
     fetching: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -35,7 +35,8 @@ impl Issuer {
         Ok(Issuer { source, url, client, cache: Mutex::new(KeyCache::new(MAX_AGE)), fetching: Arc::default() })
     }
 
-    /// The keys that decide whether `token` is valid. They are fetched unless a fresh key has signed the token.
+    /// Returns the keys with which to verify `token`. Fetches the issuer's keys, unless a fresh cached key has signed
+    /// the token.
     pub(super) async fn keys_for(
         self: Arc<Self>,
         env: &Env,
@@ -56,7 +57,8 @@ impl Issuer {
         }
         let due = self.cache().next_fetch(arrived, env.now());
         if let Some(due) = due {
-            // In a task, so that a client that disconnects cannot cancel the fetch and evade the backoff.
+            // The fetch runs in its own task, so that a client that disconnects cannot cancel the fetch and evade the
+            // backoff.
             let (issuer, env, method) = (Arc::clone(&self), env.clone(), method.to_owned());
             let refresh = tokio::spawn(async move {
                 issuer.refresh(&env, &method, due).await;

@@ -1,4 +1,5 @@
-//! Has a Kubernetes API server review service account tokens. Results are not cached, so a revocation applies at once.
+//! Verifies service account tokens with a token review at a Kubernetes API server. Results are not cached, so a
+//! revocation applies at once.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use url::Url;
 /// The time limit of a review, including the wait for a slot.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most reviews in flight for one auth method.
+/// The maximum number of token reviews in flight for one auth method.
 const REVIEWS_MAX: usize = 8;
 
 /// The shortest interval between two warnings about one auth method.
@@ -23,7 +24,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 enum Failure {
     /// The token is invalid. The client receives the reason.
     Rejected(String),
-    /// The API server gave no decision. The log receives the reason.
+    /// The API server did not decide whether the token is valid. The reason is logged.
     Unavailable(String),
 }
 
@@ -71,7 +72,7 @@ impl Reviewer {
         account.with_annotations(&object).map_err(Failure::Rejected)
     }
 
-    /// The body of an error response is dropped, because it may repeat a token.
+    /// Sends a request to the API server. The body of an error response is dropped, because it may repeat a token.
     async fn call(&self, env: &Env, path: &str, body: Option<String>) -> Result<Bytes, Failure> {
         let response = self.client.send(env, &below(&self.url, path), Some(&self.token), body).await;
         let response = response.map_err(Failure::Unavailable)?;

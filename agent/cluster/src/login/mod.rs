@@ -1,6 +1,6 @@
 //! Authenticates logins, with requests to a JWT issuer or a Kubernetes API server where the auth method needs them.
 //!
-//! Login needs no token, so errors sent to the client omit addresses and causes. Those go to the server's log.
+//! Login needs no token, so errors sent to the client omit addresses and causes. The server logs those details instead.
 
 mod issuer;
 mod kubernetes;
@@ -43,18 +43,19 @@ impl Verifier {
     }
 }
 
-/// Validates the settings of an auth method. It contacts no issuer, so a method can be created before its issuer runs.
+/// Validates the settings of an auth method. Contacts no issuer, so a method can be created before its issuer runs.
 ///
 /// # Errors
-/// The invalid setting.
+/// A setting is invalid. The message names the setting.
 pub fn validate(kind: &str, settings: &Map<String, Value>) -> Result<(), String> {
     Verifier::new(kind, settings).map(drop)
 }
 
 struct CacheEntry {
-    /// Any change to the method evicts its keys.
+    /// The modify index of the auth method. Any change to the method evicts its cached keys.
     modify_index: Index,
-    /// A restore can repeat an index with other settings.
+    /// The settings of the auth method. They are compared too, because a restore can repeat an index with other
+    /// settings.
     settings: Map<String, Value>,
     verifier: Verifier,
 }
@@ -69,7 +70,7 @@ impl Authenticator {
     /// Verifies a bearer token with an auth method.
     ///
     /// # Errors
-    /// Why the token is rejected, or that it could not be verified.
+    /// The token is rejected, or could not be verified. The message gives the reason.
     pub async fn authenticate(
         &self,
         env: &Env,

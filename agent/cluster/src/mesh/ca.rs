@@ -29,7 +29,7 @@ pub enum CaError {
     /// The mesh is not enabled. Clients match on the first part of the message, which is Consul's.
     #[error("Connect must be enabled in order to use this endpoint: set connect {{ enabled = true }} on the servers")]
     Disabled,
-    /// The agent's configuration yields no root.
+    /// No root certificate could be created from the agent's configuration.
     #[error("could not create the mesh root certificate from connect.ca_config: {0}")]
     InitialConfig(RootError),
     /// New settings were rejected.
@@ -74,7 +74,7 @@ pub struct MeshCa<'a> {
 }
 
 impl MeshCa<'_> {
-    /// The stored CA, which is created if there is none.
+    /// Returns the stored CA, after creating the CA if none exists.
     ///
     /// # Errors
     /// The mesh is disabled, or the CA could not be created.
@@ -101,8 +101,8 @@ impl MeshCa<'_> {
         Ok(ca)
     }
 
-    /// Replaces the settings. A new key or certificate rotates the root, and only then does `cluster_id` replace the
-    /// trust domain.
+    /// Replaces the CA settings. A new key or certificate rotates the root. `cluster_id` replaces the trust domain only
+    /// if the root is rotated.
     ///
     /// # Errors
     /// The settings are invalid or could not be stored.
@@ -148,7 +148,7 @@ impl MeshCa<'_> {
         Ok(SignedLeaf { chain, uri, from_ms, until_ms, ca_index: stored.modify_index, signed_ms: now_ms })
     }
 
-    /// Renews the root or warns of its expiry, for as long as it is polled.
+    /// Renews the root certificate or warns of its expiry, for as long as the future is polled.
     pub async fn maintain(self) {
         loop {
             let changed = self.server.store.watch(&[Topic::documents(Collection::MeshAuthority)]);
@@ -168,14 +168,14 @@ impl MeshCa<'_> {
         let Some(source) = ca.due_renewal(now_ms, issue::mesh::common_name) else { return Ok(stored) };
         let next = new_root(ca, source, &ca.config, now_ms)?;
         ca.activate(next, now_ms);
-        // If several servers try at once, the index lets one succeed.
+        // If several servers try at once, the check-and-set lets only one of them succeed.
         if self.server.write_documents(vec![put(&stored.content, stored.modify_index)]).await? {
             tracing::info!("renewed the mesh root certificate");
         }
         self.stored()
     }
 
-    /// The CA after a write. Only a concurrent restore can have removed it.
+    /// Reads the CA after a write. The CA can be missing only because of a concurrent restore.
     fn stored(&self) -> Result<StoredCa, CaError> {
         self.server.read(State::mesh_ca_record).ok_or(CaError::Server(ServerError::Conflict))
     }

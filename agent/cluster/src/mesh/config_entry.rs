@@ -60,8 +60,8 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
     Ok(is_written)
 }
 
-/// Rejects an entry that an older agent would ignore. Replication does not wait for this level, because an entry that
-/// it held back would also hold back every later intention.
+/// Rejects a config entry that an older agent would ignore. Replication does not wait for the entry's feature level,
+/// because a delayed entry would also delay every later intention.
 async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
     if entry.level() <= level::MESH || server.levels.reached(entry.level()) {
         return Ok(());
@@ -70,7 +70,7 @@ async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerEr
     reached.map_err(|_| WriteError::NoLeader)?.map_err(|older| ServerError::Refused(Refusal::Other(older.to_string())))
 }
 
-/// The parts of an entry that do not behave as written.
+/// Returns a warning for each part of a config entry that does not behave as written.
 pub fn warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
     let mut warnings = server.read(|state| report::in_state(entry, state));
     let validity = (entry.kind == INLINE_CERTIFICATE).then(|| agent_tls::validity_of(entry.text("Certificate")));

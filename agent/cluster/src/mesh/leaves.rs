@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Access to the mesh CA: direct on a server, and by RPC on a client agent.
 pub trait LeafIssuer {
-    /// The index of the roots, once it exceeds `after` or `wait` is over.
+    /// Returns the index of the CA roots, once that index exceeds `after` or `wait` has elapsed.
     fn roots_index(&self, after: Index, wait: Duration) -> impl Future<Output = Result<Index, ApiError>> + Send;
 
     /// Signs the public key of a service.
@@ -39,11 +39,11 @@ impl LeafCertificates {
         self.cache().expiries()
     }
 
-    /// The certificate of a service, once its index exceeds `after` or `wait` is over. The cache is shared by all
-    /// tokens, so the caller must have checked `service:write`.
+    /// Returns the leaf certificate of a service, once the certificate's index exceeds `after` or `wait` has elapsed.
+    /// The cache is shared by all tokens, so the caller must have checked `service:write`.
     ///
     /// # Errors
-    /// Those of the issuer.
+    /// The issuer returned an error.
     pub async fn get(
         &self,
         env: &Env,

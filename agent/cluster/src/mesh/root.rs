@@ -8,7 +8,7 @@ use agent_tls::issue::{CertificateWithKey, Validity};
 use agent_tls::validity_of;
 use serde_json::{Map, Value};
 
-/// The next root of a CA. `config` determines the lifetime of a generated one.
+/// Builds the next root certificate of a CA. If the certificate is generated, `config` determines its lifetime.
 pub(super) fn new_root(
     ca: &MeshCaRecord,
     source: RootSource<'_>,

@@ -14,7 +14,7 @@ use super::CaError;
 #[derive(Default)]
 pub struct SigningLimits {
     bucket: Mutex<TokenBucket>,
-    /// Every signature in flight holds a clone.
+    /// A reference count of the signing operations in flight, each of which holds a clone.
     in_flight: Arc<()>,
 }
 
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_limits_apply() {
+    fn signing_is_limited_by_both_concurrency_and_rate() {
         let (limits, config) = (SigningLimits::default(), json!({"CSRMaxConcurrent": 1, "CSRMaxPerSecond": 2}));
         let admit = || limits.admit(config.as_object().unwrap(), Instant::START).map_err(|error| error.to_string());
         let permit = admit().unwrap();

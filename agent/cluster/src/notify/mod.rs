@@ -38,15 +38,15 @@ pub trait NotificationSender: Send + Sync {
 /// The delivery attempts of one notifier since this server started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attempts {
-    /// The receiver accepted the message.
+    /// The number of attempts in which the receiver accepted the message.
     pub delivered: u64,
-    /// The attempt failed.
+    /// The number of attempts that failed.
     pub failed: u64,
 }
 
 #[derive(Default)]
 struct Activity {
-    /// Empty on a follower.
+    /// The progress of each notifier, by name. Empty on a follower.
     progress: BTreeMap<String, Progress>,
     attempts: BTreeMap<String, Attempts>,
     /// Why no notifier can run yet.
@@ -103,7 +103,7 @@ impl Notifiers {
         })
     }
 
-    /// The totals of the notifier `name`.
+    /// The numbers of successful and failed delivery attempts of the notifier `name`.
     pub fn attempts(&self, name: &str) -> Attempts {
         self.activity().attempts.get(name).copied().unwrap_or_default()
     }

@@ -19,10 +19,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::supervisor::{Deps, RETRY_AFTER};
 
-/// The least time between two passes over all sites.
+/// The minimum time between two passes over all sites.
 const SITES_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Resolves at or after `earliest`, once a site's record, connection or report has changed. Cancelling it is safe.
+/// Resolves at or after `earliest`, once a site's record, connection or report has changed. The future is safe to
+/// cancel.
 async fn sites_changed(sites: &mut watch::Receiver<u64>, records: &mut Watch, earliest: Instant) {
     sleep_until(earliest).await;
     tokio::select! {
@@ -79,7 +80,8 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
 }
 
 async fn deliver(deps: Arc<Deps>, name: String, leadership: Leadership, message: Notification) -> Result<(), String> {
-    // A former leader could otherwise send a failure after the new leader has sent its recovery.
+    // Confirm the leadership first. A former leader could otherwise report a failure after the new leader has reported
+    // the recovery.
     if deps.consensus.barrier(ReadMode::Quorum).await.is_err() || deps.consensus.leadership() != leadership {
         return Err("this server could not confirm that it is still the leader".to_owned());
     }

@@ -47,7 +47,7 @@ pub struct Deps {
     pub consensus: Consensus,
     /// The feature level.
     pub levels: Arc<FeatureLevels>,
-    /// Counts and times writes.
+    /// The metrics registry, which counts and times writes.
     pub metrics: Arc<Metrics>,
 }
 
@@ -58,7 +58,7 @@ impl Deps {
     }
 }
 
-/// The state of one leadership term. Dropping it stops its tasks.
+/// The state of one leadership term. Dropping the value stops the term's notifier tasks.
 #[derive(Default)]
 struct Term {
     leadership: Leadership,
@@ -104,7 +104,8 @@ pub async fn run(deps: Deps) {
 }
 
 impl Term {
-    /// Cancelling this is safe, because every write is a check-and-set.
+    /// Records this server's `notify` blocks. On the leader, also starts their tasks and deletes unused state. The
+    /// future is safe to cancel, because every write is a check-and-set.
     async fn reconcile(&mut self, deps: &Arc<Deps>, declared: &NotifierDeclarations) -> Result<(), ServerError> {
         if !deps.levels.reached(ALERTS) {
             if declared.is_empty() {
@@ -117,7 +118,8 @@ impl Term {
         }
         deps.server().barrier().await?;
         let names = || declared.keys().cloned().collect();
-        // The record comes first. Otherwise the next leader could delete the messages that this one queues.
+        // Record this server's blocks before starting their tasks. Otherwise the next leader could delete the messages
+        // that this leader queues.
         while let Some(op) =
             deps.store.read(|state| declarations::declare(state, &deps.node_id, &deps.node_name, names()))
         {
@@ -153,7 +155,7 @@ async fn wait_for_level(deps: &Deps) {
         if deps.notifiers.activity().blocked.replace(reason.clone()).as_ref() != Some(&reason) {
             tracing::warn!("{reason}");
         }
-        // After the timeout, the list of agents is updated.
+        // After the timeout, the loop refreshes the list of outdated agents.
         let _ = tokio::time::timeout(CLEANUP_INTERVAL, deps.levels.until(ALERTS)).await;
     }
     deps.notifiers.activity().blocked = None;

@@ -44,7 +44,7 @@ struct RemoteVersion {
 }
 
 enum CopyError {
-    /// A retry cannot succeed before the source changes.
+    /// The plugin was rejected. A retry cannot succeed before the source changes.
     Rejected(String),
     Failed(String),
 }
@@ -53,7 +53,8 @@ enum CopyError {
 pub(super) async fn copy(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(), String> {
     let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| DECODE_ERROR)?;
     plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.covers_plugin(&plugin.name));
-    // An agent without a compiler needs a component's release as soon as the component is selected.
+    // The reverse order copies a precompiled release before its component, because an agent without a compiler needs
+    // the release as soon as the component is selected.
     for plugin in plugins.iter().rev() {
         let component = plugins.iter().find(|other| release::store_name(&other.name) == plugin.name);
         let component = component.and_then(|component| Some(Digest::parse(&component.digest).ok()?.hex()));
@@ -86,7 +87,7 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
     let version = PluginVersion { digest, version, summary, size, signature, publish_index: 0 };
     let stored = deps.store.read(|state| state.plugins.get(name).cloned());
     let mut stored = stored.iter().flat_map(|plugin| &plugin.versions);
-    // The replicated key selects among the stored versions.
+    // A stored version needs no write, because the replicated key selects among the stored versions.
     if stored.any(|stored| PluginVersion { publish_index: 0, ..stored.clone() } == version) {
         return Ok(());
     }
@@ -101,7 +102,7 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
         write(deps, Command::PluginChunk { digest, size, offset, bytes: bytes[..].into() }).await?;
     }
     let document = Box::new(Document::new(Collection::Applied, &format!("{MARKER_PREFIX}{name}"), "{}".into()));
-    // Servers of 0.6 cannot store the marker. The plugin then stays after its removal at the source.
+    // Servers that run lictor 0.6 cannot store the marker. The plugin then stays after its removal at the source.
     if let Err(error @ CopyError::Failed(_)) =
         write(deps, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
     {
@@ -110,7 +111,8 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
     write(deps, Command::PluginSet { name: name.to_owned(), version: Box::new(version), cas: None }).await
 }
 
-/// The listing omits plugins that the token cannot read, so the source must confirm each removal.
+/// Removes the replicated plugins that the source no longer lists. The listing omits plugins that the token cannot
+/// read, so the source must confirm each removal.
 async fn remove_unlisted(deps: &Deps, rule: &Rule, listed: BTreeSet<&str>) -> Result<(), String> {
     let state = deps.store.snapshot();
     let marked = state.documents_below(Collection::Applied, MARKER_PREFIX).map(|(name, _)| name.to_owned());

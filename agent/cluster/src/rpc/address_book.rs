@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 
 use crate::gossip::{GossipHandle, Roster, roster};
 
-/// The addresses of the datacenter's servers. Empty until it is opened.
+/// The addresses of the datacenter's servers. The book is empty until `open` is called.
 #[derive(Default)]
 pub struct AddressBook {
     source: OnceLock<Source>,
@@ -45,9 +45,9 @@ impl CachedAddresses {
 }
 
 impl AddressBook {
-    /// Starts to use the gossip roster.
+    /// Sets the gossip pool whose roster supplies the addresses.
     pub fn open(&self, gossip: GossipHandle, datacenter: String) {
-        // This is called only once, at startup.
+        // `set` cannot fail, because `open` is called only once, at startup.
         let _ = self.source.set(Source { gossip, datacenter });
     }
 

@@ -176,7 +176,7 @@ impl State<Calls> {
         }
     }
 
-    /// Returns the error for each pending call, after the connection has ended.
+    /// Removes all pending calls after the connection has ended, and returns each call's error.
     fn end(&mut self, why: &str) -> Vec<(oneshot::Sender<Result<RpcResponse, CallError>>, CallError)> {
         self.side.is_closing = true;
         let waiting = std::mem::take(&mut self.side.waiting);
@@ -197,7 +197,7 @@ impl State<Calls> {
     }
 }
 
-/// An in-flight request. Dropping it before it completes cancels it at the peer.
+/// An in-flight request. If the value is dropped before the request completes, the request is canceled at the peer.
 struct InFlightRequest {
     calling: Arc<ClientConnection>,
     id: u64,
@@ -363,7 +363,8 @@ mod tests {
 
     use super::*;
 
-    /// A request that was never written to the socket was certainly not received. One that was written may have been.
+    /// A request that was never written to the socket was certainly not received. A request that was written may have
+    /// been received.
     #[tokio::test]
     async fn a_broken_connection_distinguishes_sent_from_unsent_requests() {
         let (here, mut there) = tokio::io::duplex(64);
@@ -373,7 +374,7 @@ mod tests {
             tokio::spawn(async move { calling.call(&Head::Raft(Rpc::Append), vec![7; bytes].into()).await })
         };
         let leaves = ask(1_000);
-        // It is being written when its first byte has come.
+        // Once the first bytes arrive, the first request is being written.
         there.read_exact(&mut [0; 9]).await.unwrap();
         let (short, long) = (ask(10), ask(100_000));
         while calling.shared.link.with(|state| state.side.waiting.len()) < 3 {

@@ -1,4 +1,4 @@
-//! Forwards HTTP requests and DNS questions to a server, which handles them like local ones.
+//! Forwards HTTP requests and DNS questions to a server, which handles them like local requests.
 //!
 //! Requests are sent whole, and responses are streamed back as they arrive.
 
@@ -40,7 +40,8 @@ impl<'a> HttpHead<'a> {
         .traced()
     }
 
-    /// Adds the ID of the current request, if it has one. URI parsers drop the fragment, so older agents ignore it.
+    /// Appends the ID of the current request, if there is one, to the URI as a fragment. URI parsers drop the fragment,
+    /// so older agents ignore the ID.
     pub fn traced(self) -> Self {
         match RequestId::current() {
             Some(id) => HttpHead { uri: format!("{}#{id}", self.uri).into(), ..self },
@@ -78,7 +79,7 @@ pub fn header_map(headers: &[(&str, &[u8])], message: &Bytes) -> HeaderMap {
     map
 }
 
-/// Parses a header name. The common ones need no allocation.
+/// Parses a header name. Common header names need no allocation.
 fn header_name(name: &str) -> Option<HeaderName> {
     let known = [&names::INDEX, &names::KNOWN_LEADER, &names::LAST_CONTACT, &names::CONSISTENCY];
     let found = known.into_iter().find(|known| known.as_str() == name).cloned();
@@ -113,7 +114,7 @@ impl Pool {
         Ok(Response { status, headers, body })
     }
 
-    /// Forwards a DNS question to a server, with a token unless it is empty.
+    /// Forwards a DNS question to a server. Includes the token unless the token is empty.
     ///
     /// # Errors
     /// [`CallError`]. After any error, the query may be retried on another server.

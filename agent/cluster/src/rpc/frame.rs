@@ -32,9 +32,9 @@ pub enum Head<'a> {
     Http(HttpHead<'a>),
     /// A DNS question; the payload is the packet.
     Dns(DnsHead),
-    /// An agent's own records in the catalog.
+    /// A request for an agent's own catalog records.
     Catalog(CatalogHead),
-    /// A certificate request; the payload contains its credential. It is the first request of its connection.
+    /// A certificate request; the payload contains the credential. This request must be the first on its connection.
     #[serde(rename = "Enrol")]
     Enroll,
     /// A DNS question with a token.
@@ -50,7 +50,7 @@ pub struct Hello {
     pub datacenter: String,
     /// The node name, for logs.
     pub node: String,
-    /// The cluster ID, which must match the server's if both have one.
+    /// The cluster ID, which must match the server's cluster ID if both agents have a cluster ID.
     pub cluster: Option<u128>,
 }
 
@@ -106,8 +106,8 @@ pub enum CatalogHead {
         /// The last known index; zero requests an immediate response.
         past: u64,
     },
-    /// Sends a node's status to the leader, for the site's report. The response arrives when the node should send it
-    /// again.
+    /// Sends a node's status to the leader, for the site's report. The response arrives when the node should send its
+    /// status again.
     Status {
         /// The node.
         node: String,
@@ -132,7 +132,7 @@ pub struct DnsHead {
 pub struct RecursorResponses {
     /// The seed that reproduces the order of instances.
     pub seed: u64,
-    /// Each name with its recursor's response packet, which is empty if there was none.
+    /// Each name with the recursor's response packet. The packet is empty if no recursor responded.
     pub replies: Vec<(String, Vec<u8>)>,
 }
 
@@ -143,12 +143,12 @@ pub enum DnsReply {
     Whole,
     /// The name is not in the catalog, so the client agent should query its recursors. There is no payload.
     Recurse,
-    /// The answer refers to names outside the domain, and the payload is the partial answer without them. The client
-    /// agent should query its recursors, and repeat the question with their responses.
+    /// The answer refers to names outside the domain, and the payload is the partial answer without those names. The
+    /// client agent should query its recursors, and repeat the question with the recursors' responses.
     Resolve {
-        /// The names.
+        /// The names for the client agent to resolve.
         names: Vec<String>,
-        /// For [`RecursorResponses::seed`].
+        /// The seed to send back in [`RecursorResponses::seed`].
         seed: u64,
     },
 }
@@ -177,7 +177,7 @@ pub enum ReplyHead<'a> {
 pub struct DnsQuestion {
     /// The question's transport and answer policy.
     pub head: DnsHead,
-    /// The packet. Its first 2 bytes, the ID, are not significant: equivalent packets may differ in them.
+    /// The DNS packet. The first 2 bytes are the ID, which may differ between equivalent packets.
     pub packet: Bytes,
 }
 
@@ -186,7 +186,7 @@ pub struct DnsQuestion {
 pub struct DnsAnswer {
     /// The type of the response.
     pub head: DnsReply,
-    /// The packet, as described by [`DnsReply`]. The client agent sets its ID to that of the question.
+    /// The packet, as described by [`DnsReply`]. The client agent sets the packet's ID to the ID of the question.
     pub packet: Bytes,
 }
 

@@ -32,10 +32,11 @@ const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size of the send queue above which reading the peer's requests pauses, in bytes.
 const PAUSE_BYTES: usize = 1 << 20;
 
-/// Payloads up to this size are copied into the send buffer. Larger ones are written from their own buffers.
+/// The maximum size of a payload that is copied into the send buffer. Larger payloads are written from their own
+/// buffers.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
-/// The number of frames of large messages per batch, so that they do not delay small messages.
+/// The maximum number of frames of large messages in one batch, so that large messages do not delay small messages.
 const LARGE_FRAMES_PER_BATCH: usize = 4;
 
 /// The capacity that an empty buffer retains, in bytes.
@@ -146,7 +147,7 @@ impl SendQueue {
         self.is_last = true;
     }
 
-    /// The number of batches taken for writing. Data queued since the last one has not been sent.
+    /// The number of batches taken for writing. Data queued after the last batch was taken has not been sent.
     pub fn batch_count(&self) -> u64 {
         self.taken
     }
@@ -245,7 +246,7 @@ impl<T: Send> Link<T> {
         self.state.lock()
     }
 
-    /// Updates the state, and wakes the writer if it has work.
+    /// Updates the state, and wakes the writer if the writer has work.
     pub fn with<R>(&self, change: impl FnOnce(&mut State<T>) -> R) -> R {
         let (result, writer) = {
             let mut state = self.lock();
@@ -261,7 +262,7 @@ impl<T: Send> Link<T> {
         result
     }
 
-    /// Records a read. The writer is polled after the input is handled, so it need not be woken.
+    /// Records the time of a read. The writer need not be woken, because it is polled after the input is handled.
     fn record_read(&self) {
         let mut state = self.lock();
         state.out.heard_at = Instant::now();

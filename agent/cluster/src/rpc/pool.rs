@@ -95,8 +95,8 @@ pub struct Pool {
 
 #[derive(Default)]
 struct Peer {
-    /// The urgent connection, the bulk connection, and two for requests, because one connection's task uses only one
-    /// core.
+    /// The peer's connections: one urgent, one bulk, and two for requests. Requests get two connections because a
+    /// connection's task uses only one core.
     lines: [ConnectionSlot; 4],
     /// The number of in-flight requests on each of the two request connections.
     waiting: [AtomicUsize; 2],
@@ -104,10 +104,11 @@ struct Peer {
     is_told: AtomicBool,
 }
 
-/// How many more requests the first connection may have than the second, so that light load needs only one.
+/// How many more requests the first request connection may have than the second, so that light load needs only one
+/// connection.
 const SECOND_CONNECTION_THRESHOLD: usize = 16;
 
-/// Counts an in-flight request on one of the two request connections until it is dropped.
+/// A guard that counts an in-flight request on one of the two request connections until the guard is dropped.
 struct InFlightGuard<'a>(&'a AtomicUsize);
 
 impl Peer {
@@ -199,7 +200,8 @@ impl Pool {
             && open.is_closed()
             && let Ok(next) = self.get_or_connect(&peer, to, line).await
         {
-            // The server closed the connection gracefully, for example after a certificate change.
+            // Retry on a new connection: the server closed the old connection gracefully, for example after a
+            // certificate change.
             answer = next.call(head, payload).await;
         }
         match &answer {
@@ -244,7 +246,7 @@ impl Pool {
         peers.entry(address).or_default().clone()
     }
 
-    /// Counts a failed call to a peer, and logs the first of consecutive failures.
+    /// Counts a failed call to a peer. Of consecutive failures, only the first is logged.
     fn failed(&self, peer: &Peer, to: SocketAddr, why: &dyn fmt::Display) {
         if let Some(metrics) = &self.metrics {
             metrics.count(Counter::RpcUnanswered);

@@ -46,22 +46,22 @@ const DRAIN_MAX: Duration = Duration::from_secs(5);
 pub(super) const NO_HANDSHAKE_ERROR: &str =
     "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
-/// The maximum number of distinct rejections that are logged. Further ones are only counted.
+/// The maximum number of distinct rejections that are logged. Further rejections are only counted.
 const LOGGED_MAX: usize = 1024;
 
-/// The maximum length of a logged and stored rejection reason, in bytes. It may contain arbitrarily long names from the
-/// peer.
+/// The maximum length of a logged and stored rejection reason, in bytes. A reason may contain arbitrarily long names
+/// from the peer.
 const LOGGED_BYTES_MAX: usize = 256;
 
 /// The handlers of a server's RPCs.
 pub trait RpcHandlers: Send + Sync + 'static {
-    /// Called for each dispatched request and each rejection, for metrics.
+    /// Increments a metrics counter. Called for each dispatched request and each rejection.
     fn counted(&self, _: Counter) {}
 
     /// Handles a Raft message.
     fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>>;
 
-    /// Handles a forwarded HTTP request like a local one. The future is dropped if the caller disconnects.
+    /// Handles a forwarded HTTP request like a local request. The future is dropped if the caller disconnects.
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response>;
 
     /// Handles an HTTP request from another datacenter, which has restricted access, or from the named peer, which sees
@@ -86,8 +86,8 @@ pub trait RpcHandlers: Send + Sync + 'static {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>>;
 
-    /// Issues a certificate to an agent that has none, or whose certificate expires soon. `request` contains its
-    /// credential.
+    /// Issues a certificate to an agent that has no certificate, or whose certificate expires soon. `request` contains
+    /// the agent's credential.
     fn enroll(&self, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         Box::pin(std::future::ready(Err("this server does not issue certificates".to_owned())))
     }
@@ -124,7 +124,7 @@ pub trait RpcHandlers: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("the service mesh is not enabled on this server".to_owned())))
     }
 
-    /// Accepts a peer whose certificate has authenticated its servers. Returns its name.
+    /// Accepts a cluster peer whose server has been authenticated by its certificate. Returns the peer's name.
     fn peer(&self, _who: PeerHandshake) -> BoxFuture<'static, Result<String, String>> {
         Box::pin(std::future::ready(Err("cluster peering is not enabled on this server".to_owned())))
     }
@@ -178,7 +178,7 @@ pub(super) struct Caller {
     is_enrolling: AtomicBool,
     /// The verified names in the caller's certificate.
     proof: VerifiedNames,
-    /// The identity from the certificate, if the settings require one.
+    /// The identity from the caller's certificate, if the TLS settings require an identity.
     who: OnceLock<Principal>,
 }
 
@@ -213,7 +213,7 @@ pub(super) enum Work {
     },
     /// A catalog request.
     Catalog {
-        /// Whether it is a write. A read may block until the data changes.
+        /// Whether the request is a write. A read may block until the data changes.
         writes: bool,
         /// The pending response.
         answer: BoxFuture<'static, Result<Vec<u8>, String>>,
@@ -376,7 +376,8 @@ impl RequestHandler {
         Work::Catalog { writes, answer: self.serve.catalog(caller.who.get(), token, head, payload) }
     }
 
-    /// Counts a rejection. Logs it only once per host and reason, because rejected callers retry.
+    /// Counts and logs a rejection. Each combination of host and reason is logged only once, because rejected callers
+    /// retry.
     pub(super) fn refuse(&self, peer: Option<SocketAddr>, why: &str) {
         self.counts.refused.fetch_add(1, Ordering::Relaxed);
         self.serve.counted(Counter::RpcRefused);
@@ -458,7 +459,8 @@ impl RequestHandler {
         }))
     }
 
-    /// Admits a caller that may at least send queries. Returns its identity, where the settings restrict it.
+    /// Validates a caller's handshake. The caller must be authorized at least to send queries. Returns the caller's
+    /// identity if the TLS settings restrict callers by identity.
     pub(super) fn check(&self, hello: &Hello, proof: &VerifiedNames) -> Result<Option<Principal>, String> {
         let Hello { datacenter, node, cluster } = hello;
         let who = self.identity.tls.principal(proof);

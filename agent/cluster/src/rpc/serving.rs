@@ -1,8 +1,8 @@
 //! The server side of an RPC connection: tracks requests in flight and sends their responses.
 //!
-//! A request that completes immediately needs no task. Any other gets a task, which is aborted if the caller cancels or
-//! disconnects; Raft messages always run to completion. This module enforces the per-connection limits, and `server.rs`
-//! dispatches the requests.
+//! A request that completes immediately needs no task. Any other request gets a task, which is aborted if the caller
+//! cancels or disconnects; Raft messages always run to completion. This module enforces the per-connection limits, and
+//! `server.rs` dispatches the requests.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -53,7 +53,7 @@ pub(super) struct SharedTasks {
 
 /// An in-flight request.
 struct RunningRequest {
-    /// Aborts the task; `None` if it must run to completion.
+    /// The handle that aborts the request's task; `None` if the request must run to completion.
     abort: Option<AbortHandle>,
     /// Whether the request may change state.
     writes: bool,
@@ -87,15 +87,15 @@ impl State<SharedTasks> {
         self.out.end();
     }
 
-    /// Stops accepting requests. The caller closes the connection once it has read the notice and has no pending calls.
-    /// Closing it here would silently lose requests in transit.
+    /// Stops accepting requests, and sends a closing notice. The caller closes the connection once it has read the
+    /// notice and has no pending calls. Closing the connection here would silently lose requests in transit.
     pub fn close(&mut self) {
         if !std::mem::replace(&mut self.side.is_closing, true) {
             self.out.frame(Kind::Closing, 0, &[]);
         }
     }
 
-    /// Removes a finished request. Returns the queue for its response, or `None` if it was canceled.
+    /// Removes a finished request. Returns the send queue for the response, or `None` if the request was canceled.
     fn done(&mut self, id: u64) -> Option<&mut SendQueue> {
         self.side.remove(id)?;
         Some(&mut self.out)

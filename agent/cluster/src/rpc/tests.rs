@@ -32,7 +32,8 @@ struct Echo {
     dropped: Mutex<Option<oneshot::Sender<()>>>,
     /// The source of a streamed response's chunks.
     pieces: Mutex<Option<mpsc::Receiver<Bytes>>>,
-    /// A sender that is notified when the handler's thread stalls, and the receiver that it blocks on.
+    /// The channels for stalling the handler's thread: a sender that reports the stall, and a receiver on which the
+    /// thread blocks.
     stall: Mutex<Option<(oneshot::Sender<()>, std::sync::mpsc::Receiver<()>)>>,
 }
 
@@ -229,7 +230,7 @@ async fn a_canceled_query_is_dropped_at_the_server() {
 }
 
 #[tokio::test]
-async fn a_thousand_blocking_queries_share_a_connection_with_others() {
+async fn a_thousand_blocking_queries_share_a_connection_with_other_requests() {
     let (address, counts) = start(Echo::default()).await;
     let pool = pool();
     let mut blocked = tokio::task::JoinSet::new();
@@ -418,7 +419,7 @@ async fn an_unread_stream_does_not_block_other_requests() {
 }
 
 #[tokio::test]
-async fn canceling_many_queries_does_not_affect_the_others() {
+async fn canceling_many_queries_does_not_affect_the_remaining_queries() {
     let (address, counts) = start(Echo::default()).await;
     let pool = pool();
     let ask = |uri: &'static str| {
@@ -457,7 +458,7 @@ fn start_that_stalls() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>, on
 }
 
 #[tokio::test]
-async fn queries_canceled_during_a_server_stall_do_not_affect_the_others() {
+async fn canceling_queries_during_a_server_stall_does_not_affect_the_remaining_queries() {
     let (address, go_on, stalls) = start_that_stalls();
     let pool = pool();
     let ask = |uri: &'static str| {

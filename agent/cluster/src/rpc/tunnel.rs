@@ -21,8 +21,8 @@ use super::pool::{CallError, Pool};
 use super::server::{DRAIN_TIMEOUT, RequestHandler};
 use super::wire::PREAMBLE;
 
-/// The preamble of a tunnel, sent instead of the RPC preamble. An agent without tunnels treats it as a newer protocol
-/// version.
+/// The preamble of a tunnel, sent instead of the RPC preamble. An agent without tunnel support takes this preamble for
+/// a newer protocol version.
 const TUNNEL_PREAMBLE: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', b't'];
 
 /// The maximum size of the tunnel request and response, in bytes.
@@ -101,7 +101,8 @@ impl Pool {
     }
 }
 
-/// Reads a connection's preamble. Returns an RPC connection to the caller, but serves a tunnel until it closes.
+/// Reads a connection's preamble. If the connection is a tunnel, serves the tunnel until it closes and returns `None`.
+/// Otherwise returns the connection, for RPC.
 pub(super) async fn serve_if_tunnel(
     handler: &Arc<RequestHandler>,
     (mut stream, slot): (Box<dyn Stream>, Slot),

@@ -108,7 +108,8 @@ pub fn check_preamble(bytes: &[u8]) -> Result<Option<()>, FrameError> {
     }
 }
 
-/// Parses the first frame of `bytes`. Returns it with its length including the header, or `None` if it is incomplete.
+/// Parses the first frame of `bytes`. Returns the frame and its length including the header, or `None` if the frame is
+/// incomplete.
 ///
 /// # Errors
 /// The body exceeds `body_max` bytes, or the frame type is unknown.

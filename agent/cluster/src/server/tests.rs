@@ -69,7 +69,7 @@ impl TestServer {
 }
 
 #[tokio::test]
-async fn a_lost_check_and_set_is_a_conflict() {
+async fn a_failed_check_and_set_returns_a_conflict_error() {
     let test = TestServer::start().await;
     let create = || vec![Entry::new("service-defaults", "web").put(Some(0))];
     assert_eq!(test.server().update_documents(create()).await, Ok(()));

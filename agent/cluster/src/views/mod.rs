@@ -36,10 +36,11 @@ use crate::client::CachedResponse;
 use poller::Poller;
 pub use upstream::Upstream;
 
-/// The number of views is limited to one per this many bytes of the size limit.
+/// The divisor that gives the maximum number of views from the size limit in bytes.
 const BYTES_PER_VIEW: usize = 64 << 10;
 
-/// The most subscriptions to one remote datacenter. Each occupies one of the streams of a site connection.
+/// The maximum number of subscriptions to one remote datacenter. Each subscription occupies one stream of a site
+/// connection.
 const REMOTE_SUBSCRIPTIONS_MAX: usize = 32;
 
 /// The data that a view copies.
@@ -60,7 +61,8 @@ pub struct ViewKey {
     pub source: Source,
     /// The secret of the ACL token.
     pub token: String,
-    /// The token's permissions on the subscribing server, and their index. A hub cannot see a site's token change.
+    /// The token's permissions on the subscribing server, and their index. They are part of the key because a hub
+    /// cannot detect changes to a site's token.
     pub local_permissions: Option<(Digest, Index)>,
 }
 
@@ -76,7 +78,7 @@ pub enum Data {
 pub struct Contents {
     /// The data.
     pub data: Data,
-    /// Its `X-Consul-Index`.
+    /// The `X-Consul-Index` of the data.
     pub index: Index,
     /// When the token expires.
     pub expires_ms: Option<UnixMs>,
@@ -111,7 +113,7 @@ impl Contents {
 pub struct Reading {
     /// The contents.
     pub contents: Arc<Contents>,
-    /// For how long they may have missed changes; `None` if they are current.
+    /// For how long the contents may have missed changes; `None` if the contents are current.
     pub outdated: Option<Duration>,
 }
 
@@ -119,7 +121,7 @@ struct Slot {
     status: Status,
     contents: Option<Arc<Contents>>,
     used: Instant,
-    /// Notifies the [`Subscription`]s, each of which holds one reference.
+    /// The notifier that wakes the view's [`Subscription`]s, each of which holds one reference to it.
     changed: Arc<Notify>,
     task: AbortHandle,
 }
@@ -166,8 +168,9 @@ impl Table {
         self.bytes = self.slots.values().map(Slot::bytes).sum();
     }
 
-    /// Evicts the least recently used of the selected views that no request is waiting on. Returns whether there was one.
-    /// Empty views go first, so that lookups of nonexistent names do not evict the views that an outage needs.
+    /// Evicts the least recently used view among the selected views that no request is waiting on. Returns whether a
+    /// view was evicted. Empty views are evicted first, so that lookups of nonexistent names do not evict the views
+    /// that are needed during an outage.
     fn evict_one(&mut self, selects: impl Fn(&ViewKey, &Slot) -> bool) -> bool {
         let unused = self.slots.iter().filter(|(key, slot)| !slot.has_users() && selects(key, slot));
         let oldest = unused.min_by_key(|(_, slot)| (slot.has_data(), slot.used)).map(|(key, _)| Arc::clone(key));
@@ -182,14 +185,14 @@ impl Table {
     }
 }
 
-/// Figures for metrics.
+/// Statistics about the views, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ViewStats {
-    /// The views that are current.
+    /// The number of views that are current.
     pub live: usize,
-    /// The views whose subscription is connecting or failing.
+    /// The number of views whose subscription is connecting or failing.
     pub disconnected: usize,
-    /// The views that are not updated.
+    /// The number of views that are not being updated.
     pub idle: usize,
     /// The approximate memory of all views.
     pub bytes: usize,
@@ -223,7 +226,8 @@ impl Views {
         self.bytes_max
     }
 
-    /// Uses a view, and starts its subscription if necessary. Returns `None` if there is no capacity for it.
+    /// Returns a handle to a view, and starts the view's subscription if necessary. Returns `None` if there is no
+    /// capacity for the view.
     pub fn subscribe(self: &Arc<Self>, key: ViewKey, upstream: &Upstream) -> Option<Subscription> {
         let (now, mut table) = (self.env.now(), self.table());
         let known = table.slots.get_key_value(&key).map(|(key, slot)| (Arc::clone(key), slot.status.link));
@@ -263,22 +267,22 @@ impl Views {
     /// Evicts the views of a token that is no longer valid. `datacenter` is as in [`ViewKey`].
     pub fn evict_token(&self, datacenter: &str, token: &str) {
         let is_affected = |key: &ViewKey| key.token == token && key.datacenter == datacenter;
-        // A rejected view is kept, because it delays the next attempt.
+        // A rejected view is kept, because its presence delays the next subscription attempt.
         self.table().retain(|key, slot| !is_affected(key) || slot.status.link == Link::Rejected);
     }
 
-    /// Evicts all views. Their blocking queries are forwarded.
+    /// Evicts all views. Blocking queries that were waiting on the views are forwarded instead.
     pub fn clear(&self) {
         self.table().retain(|_, _| false);
     }
 
-    /// Ends all subscriptions for good.
+    /// Ends all subscriptions permanently.
     pub fn close(&self) {
         self.table().is_closed = true;
         self.clear();
     }
 
-    /// The current figures.
+    /// The current statistics of the views.
     pub fn stats(&self) -> ViewStats {
         let table = self.table();
         let count = |links: &[Link]| table.slots.values().filter(|slot| links.contains(&slot.status.link)).count();
@@ -292,7 +296,7 @@ impl Views {
     }
 }
 
-/// One use of a view. The view is not evicted for another one while this exists.
+/// A handle to a view that is in use. The view is not evicted to make room for another view while the handle exists.
 pub struct Subscription {
     views: Arc<Views>,
     key: Arc<ViewKey>,
@@ -316,7 +320,7 @@ impl Subscription {
         self.slot(|slot| slot.contents.is_some()) == Some(true)
     }
 
-    /// Counts a response from this view.
+    /// Counts a response that was served from this view, for metrics.
     pub fn count_hit(&self) {
         self.views.metrics.count(Counter::ViewHit);
     }

@@ -24,19 +24,20 @@ use super::upstream::PollError;
 use super::{Contents, Data, Slot, Source, Table, Upstream, ViewKey, Views, wire};
 use crate::client::CachedResponse;
 
-/// How long a poll blocks. The server adds up to a sixteenth.
+/// How long a poll blocks. The server adds jitter of up to 6.25%.
 const WAIT: Duration = Duration::from_secs(5 * 60);
 
 /// The shortest time between two polls that bring no change.
 const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after the second failed poll in a row. It then doubles.
+/// The backoff after the second consecutive failed poll. The backoff doubles with each further failure.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-/// One view may use this fraction of the size limit for all views.
+/// The size limit for all views divided by this number is the size limit for one view.
 const VIEW_SHARE: usize = 2;
 
-/// One encoded update may have this fraction of the size limit. Decoded records are several times larger.
+/// The size limit for all views divided by this number is the size limit for one encoded update. Decoded records are
+/// several times larger.
 const UPDATE_SHARE: usize = 8;
 
 pub(super) struct Poller {
@@ -88,7 +89,7 @@ impl Poller {
         }
     }
 
-    /// Returns how long to wait before the next subscription.
+    /// Polls until a poll is rejected. Returns how long to wait before the next subscription.
     async fn poll_until_rejected(&self) -> Duration {
         let (timing, mut failures) = (self.upstream.timing(), 0_u32);
         let backoff = Backoff::new(BACKOFF, timing.backoff_max);
@@ -110,7 +111,8 @@ impl Poller {
                         slot.status.fail(now);
                         slot.changed.notify_waiters();
                     });
-                    // The first retry is immediate. The jitter spreads the subscribers of a server that returns.
+                    // The first retry is immediate. The jitter spreads out the subscribers' retries when a server
+                    // becomes available again.
                     let delay = failures.checked_sub(1).map_or(Duration::ZERO, |retries| backoff.doubled(retries));
                     sleep(jittered(delay, self.views.env.random.u64())).await;
                     failures = failures.saturating_add(1);
@@ -153,7 +155,7 @@ impl Poller {
         table.bytes -= bytes;
     }
 
-    /// Fetches the next contents. Without `blocks`, the server responds at once.
+    /// Fetches the next contents. If `blocks` is false, the server responds at once.
     async fn poll(&self, old: Option<Arc<Contents>>, blocks: bool) -> Result<Contents, PollError> {
         let index = old.as_ref().filter(|_| blocks).map(|old| old.index);
         let (data, headers) = match &self.key.source {

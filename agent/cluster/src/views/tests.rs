@@ -9,7 +9,7 @@ use crate::acl::AccessControl;
 use crate::client::Servers;
 use crate::rpc::{PeerIdentity, Pool};
 
-/// Views with room for this many, and a way to subscribe to a service.
+/// Returns a set of views with capacity for `count_max` views, and a function that subscribes to a service.
 fn views(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option<Subscription>) {
     let env = Env::real();
     let identity =

@@ -20,13 +20,13 @@ pub enum Upstream {
 
 /// The timers of a subscription.
 pub(super) struct Timing {
-    /// How long a request waits for the subscription to connect before it is forwarded.
+    /// How long a request waits for the subscription to connect before the request is forwarded.
     pub connect_grace: Duration,
     /// The time limit for a poll, in addition to the time for which it blocks.
     pub timeout: Duration,
-    /// The shortest time between two polls. Changes in between are merged.
+    /// The minimum time between two polls. Changes within that time are merged into one update.
     pub interval: Duration,
-    /// The longest pause after failed polls.
+    /// The maximum backoff after failed polls.
     pub backoff_max: Duration,
     /// How long the subscription continues after the last use of its view.
     pub linger: Duration,
@@ -40,7 +40,8 @@ const LAN: Timing = Timing {
     linger: Duration::from_secs(10 * 60),
 };
 
-/// Connections may be slow and metered, and a site has a request quota.
+/// The timers for subscriptions to a remote datacenter. WAN connections may be slow and metered, and a site has a
+/// request quota.
 const WAN: Timing = Timing {
     connect_grace: Duration::from_secs(3),
     timeout: Duration::from_secs(120),
@@ -59,12 +60,12 @@ pub(super) enum PollError {
 }
 
 impl PollError {
-    /// A rejection whose cause may be gone soon.
+    /// Creates a rejection whose cause may be temporary, so polling resumes after 5 seconds.
     pub fn rejected(cause: impl ToString) -> PollError {
         PollError::Rejected(cause.to_string(), Duration::from_secs(5))
     }
 
-    /// A rejection whose cause is likely to last.
+    /// Creates a rejection whose cause is likely to last, so polling resumes after 5 minutes.
     pub fn unsupported(cause: impl ToString) -> PollError {
         PollError::Rejected(cause.to_string(), Duration::from_secs(5 * 60))
     }

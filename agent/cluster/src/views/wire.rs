@@ -13,11 +13,12 @@ pub const PATH: &str = "/v1/internal/view";
 /// The query parameter that makes a blocking query fail when its server has lost the leader.
 pub const NEEDS_LEADER: &str = "needs-leader";
 
-/// The first byte of an update.
+/// The first byte of an uncompressed update. A compressed update starts with `DEFLATE`.
 const PLAIN: u8 = 0;
 const DEFLATE: u8 = 1;
 
-/// Shorter updates are not compressed, in bytes. On the LAN, CPU time matters more than a few hundred bytes.
+/// The size in bytes up to which an update is not compressed on the LAN, where CPU time matters more than a few hundred
+/// bytes.
 const LAN_PLAIN_BYTES_MAX: usize = 1024;
 const WAN_PLAIN_BYTES_MAX: usize = 256;
 
@@ -44,7 +45,7 @@ pub fn encode(update: &Update, is_remote: bool) -> Vec<u8> {
     encoder.write_all(&plain[1..]).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail")
 }
 
-/// Whether decoding takes only a moment.
+/// Whether an update is small and uncompressed, and therefore quick to decode.
 pub(super) fn is_small(message: &[u8]) -> bool {
     message.len() <= LAN_PLAIN_BYTES_MAX && message.first() == Some(&PLAIN)
 }
@@ -74,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_updates_are_compressed_and_bounded() {
+    fn large_updates_are_compressed_and_their_decoded_size_is_limited() {
         let cursor = Cursor { publisher: 1, version: 2, state_index: 3, permissions: None, is_filtered: false };
         let base = Base::Delta { removed: vec![("node".to_owned(), "web".to_owned()); 10_000] };
         let update = Update { cursor, index: 2, pretty: false, base, instances: Vec::new() };

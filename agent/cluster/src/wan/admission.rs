@@ -1,4 +1,5 @@
-//! Stores the CAs that a `-wan` invitation introduces: the invited datacenter's at the inviter, and the reverse.
+//! Stores the CAs that a `-wan` invitation introduces. The inviting datacenter and the invited datacenter each store
+//! the other's CA.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use super::trust::{VerifiedServer, identify_by_digest};
 /// The delay before the inviter's CA is written again.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Authenticates an inbound server. `trusted` is its identity according to the CAs that are already trusted.
+/// Authenticates an inbound server. `trusted` is the server's identity according to the CAs that are already trusted.
 pub(super) async fn admit(
     links: &Links,
     uplink: &Uplink,
@@ -34,7 +35,8 @@ pub(super) async fn admit(
     if !is_member {
         redeem(links, &verified.datacenter, &handshake.server.id, invitation, is_trusted).await?;
     } else if is_unused {
-        // A member needs no invitation, but an unused one in its configuration would undo its removal.
+        // A federated datacenter needs no invitation. The invitation is still marked as used, because an unused
+        // invitation in that datacenter's configuration would let it rejoin after its removal.
         let redeemed = redeem(links, &verified.datacenter, &handshake.server.id, invitation, true).await;
         redeemed.unwrap_or_else(|error| tracing::debug!(%error, "could not mark a WAN invitation as used"));
     }
@@ -81,7 +83,8 @@ async fn redeem(
     }
 }
 
-/// Stores the CA of the datacenter that invited this one. Retries for as long as the connection to it is open.
+/// Stores the CA of the datacenter that invited this datacenter. Retries for as long as the connection to the inviter
+/// is open.
 pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacenter: Arc<str>, ca: Digest) {
     let Some(ca) = uplink.chain.iter().find(|certificate| Digest::of(certificate) == ca) else { return };
     let (server, ca) = (links.deps.fleet.server(), STANDARD.encode(ca));

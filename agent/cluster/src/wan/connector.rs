@@ -28,13 +28,16 @@ use crate::gossip::{JoinError, roster};
 /// How often the pool state is compared with one neighbor, to make up for lost messages.
 const SYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often the dialing side sends a packet. That reveals a restarted server, and reopens a NAT with a new address.
+/// How often the dialing side sends a heartbeat packet. The packet reveals a restarted server, and opens a new NAT
+/// mapping after an address change.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The limit on connections to equal datacenters and peers. The registry limits the connections of sites.
+/// The maximum number of connections to federated datacenters and cluster peers. The site registry limits the
+/// connections of sites.
 const LINKS_MAX: usize = 2_048;
 
-/// Incoming connections that are not authenticated yet: in total, and from one address.
+/// The maximum number of incoming connections that are not authenticated yet. The next constant is the limit for one
+/// address.
 const HANDSHAKES_MAX: usize = 512;
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 
@@ -51,7 +54,7 @@ struct PendingJoin {
     reply: oneshot::Sender<Result<(), JoinError>>,
 }
 
-/// The address and the result of an attempt.
+/// The dialed address, and the result of the connection attempt.
 type DialResult = (String, Result<(OutboundPeer, Uplink), ConnectError>);
 
 /// The state of the loop.
@@ -73,7 +76,7 @@ struct Connector {
     sites: JoinSet<()>,
 }
 
-/// Opens the port and maintains the connections until it is dropped.
+/// Opens the WAN port and maintains the connections until the future is dropped.
 pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Join>) -> Result<(), String> {
     let mut certificates = deps.tls.changes();
     let mut connector = Connector::start(wan, deps).await?;
@@ -97,9 +100,9 @@ pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Jo
             },
             Some(incoming) = connector.quic.next() => connector.receive(incoming),
             Some(join) = joins.recv() => connector.join(join),
-            // This cannot fail, because `links` owns the sender.
+            // `changed` cannot fail, because `links` owns the sender.
             _ = changed.changed() => {}
-            // Siblings are members of the LAN.
+            // The other servers of this datacenter are found through LAN gossip.
             _ = connector.links.deps.gossip.roster_changed(roster_version) => {}
             () = certificates.next() => connector.renew().await,
             () = sleep_until(next) => if Instant::now() >= sync_at {
@@ -134,7 +137,7 @@ impl Connector {
         }
         links.peers.dial_with(quic.dialer(), Arc::clone(&tls));
         links.deps.fleet.dial_with(quic.dialer(), Arc::clone(&tls));
-        // Only this function sets it.
+        // `set` cannot fail, because only this function sets `links`.
         let _ = wan.links.set(Arc::downgrade(&links));
         wan.opened.send_replace(Some(settings.bind.port()));
         let mut tasks = JoinSet::new();
@@ -160,7 +163,7 @@ impl Connector {
         })
     }
 
-    /// Accepts sites whose uplinks block UDP. A port that is not available does not affect the others.
+    /// Listens on TCP, for sites whose uplinks block UDP. An unavailable port does not affect the other ports.
     async fn listen_on_tcp(&mut self, bind: SocketAddr) {
         let extra = self.links.deps.fleet.settings().extra_tcp_port.filter(|port| *port != bind.port());
         for address in [bind].into_iter().chain(extra.map(|port| SocketAddr::new(bind.ip(), port))) {
@@ -170,7 +173,7 @@ impl Connector {
         }
     }
 
-    /// Dials the targets that are due. Returns when the next one is due.
+    /// Dials the targets that are due. Returns the time at which the next target is due.
     fn dial_due(&mut self) -> Option<Instant> {
         self.schedule.set_members(&siblings(&self.links), &remote_servers(&self.links));
         let is_excluded = |datacenter: &str| self.links.exclusion(datacenter).is_some();

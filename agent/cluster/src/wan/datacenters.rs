@@ -26,7 +26,8 @@ impl Wan {
         *self.is_wanted.borrow() || !self.settings.sources.is_empty() || self.cache.has_datacenters()
     }
 
-    /// Whether a datacenter of this name may exist, so that DNS must not deny it. On a site, only the hub can tell.
+    /// Whether a datacenter of this name may exist, in which case DNS must not report the name as nonexistent. On a
+    /// site, only the hub knows whether a datacenter exists.
     pub fn knows(&self, datacenter: &str) -> bool {
         let is_inviter =
             |text: &String| Invitation::parse(text).is_ok_and(|found| !found.is_site && found.datacenter == datacenter);
@@ -39,7 +40,8 @@ impl Wan {
             || (is_configured() && self.exclusion(datacenter).is_none())
     }
 
-    /// Whether this is an equal datacenter, even if it has been unreachable since this server started.
+    /// Whether `datacenter` is a federated datacenter of the WAN pool, even if it has been unreachable since this
+    /// server started.
     pub(super) fn is_in_pool(&self, datacenter: &str) -> bool {
         let is_known = self.cache.relation(datacenter) == Some(Relation::Pool)
             || self.open_links().is_some_and(|links| links.has_members_in(datacenter))
@@ -59,7 +61,7 @@ impl Wan {
         self.store.get()?.read(query)
     }
 
-    /// The other equal datacenters, nearest first, each with its round-trip time if there is a route.
+    /// The other datacenters of the WAN pool, nearest first, each with its round-trip time if there is a route.
     pub fn datacenters(&self) -> Vec<(String, Option<Duration>)> {
         let stored = self.cache.datacenters(Relation::Pool);
         let mut nearest: BTreeMap<String, Option<Duration>> = stored.into_iter().map(|name| (name, None)).collect();
@@ -72,17 +74,17 @@ impl Wan {
         listed
     }
 
-    /// Marks a server as left, and with `prune` removes it from all lists. Returns whether it is known.
+    /// Marks a server as left, and with `prune` removes the server from all lists. Returns whether the server is known.
     pub fn force_leave(&self, name: &str, prune: bool) -> bool {
         match (self.open_links(), name.rsplit_once('.')) {
             (Some(links), Some((_, datacenter))) if links.has_members_in(datacenter) => links.force_leave(name, prune),
-            // After a restart, only the datacenter's name may be left.
+            // After a restart, this server may know only the datacenter's name and none of its servers.
             (_, Some((_, datacenter))) => prune && self.cache.remove_pool_datacenter(datacenter),
             (_, None) => false,
         }
     }
 
-    /// Evicts a datacenter that turned out not to exist, unless this server's state is too old to tell.
+    /// Evicts a datacenter that turned out not to exist, unless this server's state is too outdated to be sure of that.
     pub(super) fn evict_unknown(&self, datacenter: &str) {
         if self.store.get().is_some_and(|store| store.is_ready()) {
             self.cache.update(|cache, now| cache.remove_datacenter(now, datacenter));
@@ -103,7 +105,7 @@ impl Wan {
         let equal = self.cache.datacenters(Relation::Pool);
         links.close_excluded();
         links.step(Input::ExclusionsChanged);
-        // A converted datacenter also loses the members that it reached through its hub.
+        // A datacenter that was converted to a site also drops the pool members that it reached only through its hub.
         let is_converted = equal.iter().any(|name| links.exclusion(name) == Some(Exclusion::Hub));
         if is_converted {
             for (server, _) in links.remote_members().into_iter().filter(|(_, rtt)| rtt.is_none()) {

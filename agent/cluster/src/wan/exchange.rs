@@ -23,7 +23,8 @@ pub const ROUTE_HOPS_MAX: usize = agent_core::wan::directory::LINKS_MAX;
 /// The first message of a stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Envelope<'a> {
-    /// The remaining servers on the route, ending with the one that responds. If empty, the receiver responds.
+    /// The remaining servers on the route, ending with the server that responds. If the list is empty, the receiver
+    /// responds.
     pub through: Vec<Arc<str>>,
     /// The request.
     #[serde(borrow)]
@@ -36,7 +37,7 @@ pub enum WanRequest<'a> {
     /// The first request of a connection, which identifies the dialing server.
     #[serde(rename = "Greeting")]
     Handshake(Box<Handshake>),
-    /// The sender's full pool state. The response is the receiver's.
+    /// The sender's full pool state. The response is the receiver's full pool state.
     Exchange,
     /// A pool message, which has no response.
     Pool,
@@ -114,7 +115,7 @@ pub async fn write_stream_head<T: Serialize>(
     write_together(stream, framed(head, 0)?, follows).await
 }
 
-/// A message with its length, to which `payload_bytes` must be appended.
+/// Encodes the length prefix and the head of a message. The caller must append a payload of `payload_bytes` bytes.
 pub(super) fn framed<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result<Vec<u8>> {
     let mut message = postcard::to_extend(head, vec![0; 4]).map_err(io::Error::other)?;
     let length = u32::try_from(message.len() - 4 + payload_bytes).map_err(io::Error::other)?;
@@ -122,7 +123,8 @@ pub(super) fn framed<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result
     Ok(message)
 }
 
-/// Combines small data into one write, because each write takes its own packet, and each packet may be lost.
+/// Writes a message and its data. Small data is combined with the message into one write, because each write takes its
+/// own packet, and each packet may be lost.
 async fn write_together(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     mut message: Vec<u8>,

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::Wan;
 use crate::acl::is_delegated;
 
-/// The timeout for one datacenter, after which the next one is tried.
+/// The timeout for one datacenter, after which the next datacenter is tried.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of instances used from one remote response.
@@ -32,7 +32,8 @@ const INSTANCES_MAX: usize = 4_096;
 pub struct FailoverResult {
     /// The last datacenter that responded.
     pub datacenter: Option<String>,
-    /// Its instances, in the format of `/v1/health/service`; empty if no datacenter has any.
+    /// The instances of that datacenter, in the format of `/v1/health/service`; empty if no datacenter has any
+    /// instances.
     pub instances: Vec<Value>,
     /// The number of datacenters tried.
     pub failovers: usize,
@@ -61,12 +62,13 @@ impl Wan {
         found
     }
 
-    /// Executes a query in another datacenter, sending the definition because that datacenter does not have it.
+    /// Executes a prepared query in another datacenter. The request includes the query's definition, because that
+    /// datacenter does not store the definition.
     async fn execute_remotely(&self, query: &Query, token: &str, datacenter: &str) -> Result<Vec<Value>, ApiError> {
         let failed = |why: String| ApiError::internal(why);
         let (mut sent, mut token) = (query.clone(), token);
         if self.via_fleet(RemoteTarget::Datacenter(datacenter)).is_some() {
-            // The query's token and its ID, which is enough to execute it, must not cross a site connection.
+            // The query's token and ID must not cross a site connection. The ID alone is enough to execute the query.
             sent = Query { service: sent.service, ..Query::default() };
             token = if query.token.is_empty() || is_delegated(token) { token } else { &query.token };
         }
@@ -82,7 +84,8 @@ impl Wan {
         .await
     }
 
-    /// Returns a peer's instances for a DNS query. Uses the cached response while none of its servers is reachable.
+    /// Returns a peer's instances for a DNS query. Uses the cached response while none of the peer's servers is
+    /// reachable.
     pub(super) async fn peer_instances(&self, query: &Query) -> Vec<HealthInstance> {
         let wanted = &query.service;
         let family = if wanted.connect { "connect" } else { "service" };

@@ -11,7 +11,7 @@ pub enum Target {
     Unix(String),
 }
 
-/// A target and whether it uses TLS.
+/// The address of an agent: a host or socket, and whether to use TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// Whether to use TLS.

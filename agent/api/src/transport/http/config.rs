@@ -25,7 +25,7 @@ pub struct Config {
     pub tls: TlsConfig,
 }
 
-/// Omits the credentials.
+/// Formats the configuration without the credentials.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Config").field("address", &self.address).field("tls", &self.tls).finish_non_exhaustive()
@@ -89,7 +89,7 @@ fn read_token(file: &str) -> Result<String, String> {
 pub struct TlsConfig {
     /// A PEM file of CA certificates to trust instead of the system's.
     pub ca_file: String,
-    /// A directory of such files.
+    /// A directory of PEM files with CA certificates to trust.
     pub ca_path: String,
     /// The client certificate file, for mTLS.
     pub client_cert: String,
@@ -102,7 +102,7 @@ pub struct TlsConfig {
 }
 
 impl TlsConfig {
-    /// Reads the certificate files. Blocks.
+    /// Builds the TLS connector from the certificate files. Performs blocking I/O.
     pub(super) fn connector(&self) -> Result<TlsConnector, String> {
         let identity = match (self.client_cert.is_empty(), self.client_key.is_empty()) {
             (true, true) => None,

@@ -54,7 +54,7 @@ impl Transport for HttpTransport {
 }
 
 impl HttpTransport {
-    /// Loads the certificates. Opens no connection yet.
+    /// Creates the transport and loads the certificates. Opens no connection yet.
     ///
     /// # Errors
     /// [`Error::Config`] for an unusable certificate or key file, even without HTTPS.
@@ -69,7 +69,7 @@ impl HttpTransport {
         Ok(HttpTransport { config, tls, headers: HeaderMap::new() })
     }
 
-    /// Sets a header in every request. `name` is in lowercase. The value appears in no message.
+    /// Sets a header in every request. `name` must be lowercase. The value never appears in error messages.
     ///
     /// # Errors
     /// [`Error::Config`] if a header cannot contain the value.
@@ -89,7 +89,8 @@ impl HttpTransport {
         self.open(call).await?.ok().await
     }
 
-    /// Subscribes to a read as server-sent events. `None` if the agent does not support them, like Consul.
+    /// Subscribes to a read as server-sent events. Returns `None` if the agent does not support server-sent events, as
+    /// is the case with Consul.
     ///
     /// # Errors
     /// As [`HttpTransport::stream`].
@@ -121,7 +122,7 @@ impl HttpTransport {
         self.open_with(call, body, None).await
     }
 
-    /// Adds the configured datacenter and consistency mode, unless the call has its own.
+    /// Adds the configured datacenter and consistency mode, unless the call already sets them.
     pub(crate) fn with_defaults(&self, mut call: Call) -> Call {
         if !self.config.datacenter.is_empty() && !call.has("dc") {
             call = call.with("dc", &self.config.datacenter);

@@ -4,10 +4,10 @@ use agent_api::rollout::{Activity, Phase, RolloutStatus, RolloutView, StageView}
 
 use crate::table::{columns, pairs};
 
-/// The failed sites that are listed. `-format=json` has more.
+/// The maximum number of failed sites that are listed. `-format=json` lists more.
 const FAILED_SHOWN: usize = 10;
 
-/// One sentence about the rollout.
+/// Summarizes the rollout in one sentence.
 pub(super) fn headline(status: &RolloutStatus) -> String {
     let Some(rollout) = &status.rollout else { return "No revision has been rolled out".to_owned() };
     let RolloutView { from, to, .. } = rollout;
@@ -52,7 +52,7 @@ pub(super) fn stages(rollout: &RolloutView) -> String {
     columns(&[header.map(String::from).to_vec()].into_iter().chain(rows).collect::<Vec<Vec<String>>>())
 }
 
-/// The reason for a stop, and the failed sites. Empty if nothing has failed.
+/// Returns lines with the reason why the rollout stopped, and with the failed sites. Empty if nothing has failed.
 pub(super) fn failures(rollout: &RolloutView) -> Vec<String> {
     let sites = rollout.failed_sites.iter().take(FAILED_SHOWN).map(|site| format!("  {}: {}", site.site, site.reason));
     let failed: u32 = rollout.stages.iter().map(|stage| stage.counts.failed).sum();

@@ -16,7 +16,7 @@ use crate::fleet::site::{FORMAT, argument, print, request};
 
 const PATH: &str = "/v1/fleet/rollout";
 
-/// `-stages`.
+/// The `-stages` flag.
 pub const STAGES: FlagSpec = FlagSpec::value(
     "stages",
     "list",
@@ -25,28 +25,28 @@ pub const STAGES: FlagSpec = FlagSpec::value(
     flag, all sites get the revision at once, and their health is not checked.",
 );
 
-/// `-wait`.
+/// The `-wait` flag.
 pub const WAIT: FlagSpec = FlagSpec::value(
     "wait",
     "duration",
     "How long the sites of a stage must run the revision before the next stage starts. The default is 5m.",
 );
 
-/// `-timeout`.
+/// The `-timeout` flag.
 pub const TIMEOUT: FlagSpec = FlagSpec::value(
     "timeout",
     "duration",
     "How long a site may take to download and start the revision before it counts as failed. The default is 10m.",
 );
 
-/// `-failures`.
+/// The `-failures` flag.
 pub const FAILURES: FlagSpec = FlagSpec::value(
     "failures",
     "amount",
     "How many of the updated sites may fail, as a number or a percentage. The default is 0.",
 );
 
-/// `-on-failure`.
+/// The `-on-failure` flag.
 pub const ON_FAILURE: FlagSpec = FlagSpec::value(
     "on-failure",
     "action",
@@ -54,10 +54,10 @@ pub const ON_FAILURE: FlagSpec = FlagSpec::value(
     halt leaves them as they are.",
 );
 
-/// `-detach`.
+/// The `-detach` flag.
 pub const DETACH: FlagSpec = FlagSpec::bool("detach", "Return at once instead of showing the progress until the end.");
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "rollout",
@@ -155,7 +155,7 @@ pub fn options(run: &Invocation) -> Result<RolloutRequest, Failure> {
     Ok(options)
 }
 
-/// The stable revision and the latest rollout.
+/// Fetches the stable revision and the latest rollout.
 ///
 /// # Errors
 /// The request failed.

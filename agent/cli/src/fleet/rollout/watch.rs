@@ -16,14 +16,15 @@ const FAILED: u8 = 2;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Consecutive failed requests after which the command gives up. They outlast an election or a restart of the hub.
+/// The number of consecutive failed requests after which the command gives up. The retries last longer than a leader
+/// election or a restart of the hub.
 const RETRIES_MAX: u32 = 120;
 
-/// How long a blocking query waits, and after how long its agent counts as unresponsive.
+/// The wait time of a blocking query. After `QUERY_TIMEOUT`, the agent counts as unresponsive.
 const QUERY_WAIT: &str = "30s";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The output so far.
+/// The progress display, which remembers the text that it last printed.
 struct Screen {
     is_terminal: bool,
     shown: String,
@@ -35,7 +36,8 @@ impl Screen {
             return;
         }
         if self.is_terminal {
-            // Moves up to the previous text and erases it. Line wrapping is off, so that the count is right.
+            // Moves the cursor up to the previous text and erases that text. Line wrapping is off, so that the line
+            // count is right.
             let up = "\x1b[A".repeat(self.shown.lines().count());
             run.data(format!("{up}\r\x1b[J\x1b[?7l{}\x1b[?7h\n", crate::terminal::text(&text)).as_bytes());
         } else {

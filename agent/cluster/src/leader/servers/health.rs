@@ -34,7 +34,7 @@ impl ServerHealth {
         &self.initial
     }
 
-    /// The effective configuration: the replicated one, or else the initial one.
+    /// The effective configuration: the replicated configuration if there is one, or else the initial configuration.
     pub fn config<'a>(&'a self, state: &'a State) -> &'a AutopilotConfig {
         state.autopilot.as_deref().unwrap_or(&self.initial)
     }
@@ -55,7 +55,7 @@ impl ServerHealth {
         }
     }
 
-    /// The health report. It is meaningful only on the leader.
+    /// Builds the health report of the servers. The report is meaningful only on the leader.
     pub fn report(
         &self,
         now: Instant,

@@ -9,7 +9,8 @@ use super::Deps;
 use crate::gossip::{Roster, roster};
 use crate::leader::propose;
 
-/// Updates the view of the agents that block a requested level. On the leader, raises the level once none does.
+/// Updates the view of the agents that block a requested level. On the leader, also raises the level once no agent
+/// blocks it.
 pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bool) {
     let wish = deps.levels.pending_level();
     if wish == 0 && !roster::wants_level(roster) {

@@ -1,5 +1,5 @@
-//! Tests of TLS between agents: which callers are accepted, the errors for the others, and rotation without failed
-//! requests.
+//! Tests of TLS between agents: which callers are accepted, the errors for rejected callers, and certificate rotation
+//! without failed requests.
 
 use agent_tls::test_files::Files;
 use agent_tls::{AgentTls, AgentTlsSettings};
@@ -72,7 +72,8 @@ async fn clients_verify_server_certificates() {
     }
 }
 
-/// First all agents trust both CAs, then they present certificates from the new one, and then the old one is removed.
+/// The rotation has three steps: all agents trust both CAs, then they present certificates from the new CA, and then
+/// the old CA is removed.
 #[tokio::test]
 async fn the_ca_is_rotated_without_interrupting_requests() {
     let (old, new) = (Files::new(), Files::new());

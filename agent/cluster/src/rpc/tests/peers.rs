@@ -106,7 +106,7 @@ async fn no_request_is_sent_to_a_server_with_another_protocol_version() {
 }
 
 #[tokio::test]
-async fn garbage_ends_the_connection() {
+async fn bytes_of_another_protocol_close_the_connection() {
     let (address, counts) = start(Echo::default()).await;
     // A port probe does not count as a rejection.
     drop(tokio::net::TcpStream::connect(address).await.unwrap());

@@ -19,16 +19,17 @@ pub struct RemoteDnsQuery {
     pub question: DnsQuestion,
     /// The DNS token.
     pub token: String,
-    /// Identifies the question; `None` if the ACL down policy forbids cached answers.
+    /// The key that identifies the question in the cache; `None` if the ACL down policy forbids cached answers.
     pub cache_key: Option<Vec<u8>>,
-    /// Summarizes an answer packet, without the parts that differ each time.
+    /// The function that computes the digest of an answer packet, without the parts that differ in every answer.
     pub fingerprint: fn(&[u8]) -> Digest,
-    /// How long the caller waits for a fresh answer if there is a cached one; `None` waits for the query to fail.
+    /// How long the caller waits for a fresh answer if a cached answer exists; `None` to wait until the query succeeds
+    /// or fails.
     pub stale_after: Option<Duration>,
 }
 
 impl Wan {
-    /// The answer of another datacenter, or its last answer while it is unreachable.
+    /// Sends a DNS query to another datacenter. Returns the last cached answer while that datacenter is unreachable.
     ///
     /// # Errors
     /// [`RemoteError`].
@@ -47,7 +48,7 @@ impl Wan {
         let result = if let Some(result) = early {
             result
         } else if let Some(answer) = stale() {
-            // On a slow connection, the cache would otherwise never be updated.
+            // Let the query finish in the background. On a slow connection, the cache would otherwise never be updated.
             if let Ok(permit) = Arc::clone(&self.cache.refreshes).try_acquire_owned() {
                 tokio::spawn(async move { drop((refresh.await, permit)) });
             }

@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 const NAME: &str = "wan/cache";
 const VERSION: u8 = 1;
 
-/// Reads the file. A missing one is an empty cache.
+/// Reads the cache file. A missing file yields an empty cache.
 pub(super) async fn load(data_dir: &Path) -> io::Result<CacheImage> {
     let path = data_dir.join(NAME);
     spawn_blocking(move || match read_bounded(&path).and_then(|bytes| decode(&bytes)) {

@@ -11,7 +11,7 @@ use hyper::StatusCode;
 use crate::client::CachedResponse;
 use crate::wan::{RemoteError, Wan};
 
-/// The routes whose responses may be written to disk. Others may return tokens or private keys.
+/// The routes whose responses may be written to disk. Other routes may return tokens or private keys.
 const STORED_ROUTES: [&str; 9] = [
     "/v1/catalog/",
     "/v1/config/",

@@ -81,7 +81,8 @@ impl SharedRemoteCache {
             .collect()
     }
 
-    /// Evicts an equal datacenter, but not a site of the same name. Returns whether it was known.
+    /// Evicts a federated datacenter of the WAN pool, but not a site of the same name. Returns whether the datacenter
+    /// was known.
     pub fn remove_pool_datacenter(&self, name: &str) -> bool {
         self.relation(name) == Some(Relation::Pool) && self.update(|cache, now| cache.remove_datacenter(now, name))
     }
@@ -99,7 +100,7 @@ impl Wan {
         }
     }
 
-    /// Writes the cache whenever that is due, and a last time when `stop` resolves.
+    /// Writes the cache to disk whenever a write is due, and a last time when `stop` resolves.
     pub async fn persist_cache(self: Arc<Self>, stop: impl Future<Output = ()>) {
         let Some(data_dir) = &self.settings.data_dir else { return };
         let (mut stop, mut is_stopping) = (pin!(stop), false);

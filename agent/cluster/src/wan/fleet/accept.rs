@@ -27,7 +27,8 @@ use crate::wan::trust::verify_pinned;
 const HELLO_BYTES_MAX: usize = 4 << 10;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Covers a wait for a leader, a Raft write and the challenge of an older connection.
+/// The timeout for the hub's decision on a connection. It covers a wait for a leader, a Raft write and the challenge of
+/// an older connection.
 pub(super) const DECISION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a rejected site has to read the reason.
@@ -37,7 +38,7 @@ const LINGER: Duration = Duration::from_secs(3);
 pub(in crate::wan) struct AcceptedSite {
     name: String,
     ca: PinnedCa,
-    /// `None` while the device waits.
+    /// The details of the connection; `None` while the device waits for approval.
     presence: Option<Presence>,
 }
 
@@ -71,11 +72,12 @@ pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanT
     };
     let sending = async {
         if write(&mut stream, &verdict, &[]).await.is_ok() && admitted.is_err() {
-            // Closing would discard the verdict if it is still in flight. The site ends the stream once it has read it.
+            // Closing the connection would discard the hub's decision if that is still in flight. The site ends the
+            // stream once it has read the decision.
             let _ = stream.read(&mut [0]).await;
         }
     };
-    // A site that has not received the verdict closes the connection.
+    // A site that has not received the decision closes the connection.
     let _ = timeout(LINGER, sending).await;
     admitted.map_err(|error| format!("site {:.63}: {error}", hello.site.escape_debug().to_string()))
 }
@@ -120,7 +122,8 @@ fn welcome(links: &Links, tls: &WanTls, site: &AcceptedSite) -> Welcome {
 }
 
 impl Fleet {
-    /// The CA that authenticates a connection for the claimed name: the registered one, or else the one it presents.
+    /// Returns the CA that authenticates a connection for the claimed site name: the site's registered CA, or else the
+    /// CA that the connection presents.
     fn authenticate(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
         let registered = self.site(&hello.site).and_then(|site| site.device.clone());
         let presented = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca);
@@ -134,7 +137,7 @@ impl Fleet {
         (!is_external || validity.contains(&self.env.clock.wall_ms())).then_some(ca)
     }
 
-    /// Writes the applicant to the registry if necessary. Returns false if it must wait for approval.
+    /// Writes the applicant to the registry if necessary. Returns false if the applicant must wait for approval.
     async fn register(&self, applicant: Applicant<'_>) -> Result<bool, AdmitError> {
         let mut turn = None;
         loop {
@@ -171,7 +174,8 @@ impl AcceptedSite {
     }
 }
 
-/// An open connection costs a waiting device less than retries do, and lets it react to the decision at once.
+/// Keeps the connection of a device open while the device waits for approval. An open connection costs the device less
+/// than retries do, and lets the device react to the decision at once.
 async fn hold_pending(fleet: &Fleet, name: &str, ca: &PinnedCa, uplink: &Uplink) {
     let device = (name.to_owned(), ca.fingerprint());
     tracing::warn!(

@@ -31,21 +31,23 @@ pub(super) fn presence(fleet: &super::Fleet, uplink: &Uplink, server: ServerInfo
     }
 }
 
-/// One way to reach a site or a hub.
+/// A route to a site or a hub.
 #[derive(Clone)]
 pub(super) struct Route {
     /// Identifies the [`Registration`] that added the route.
     owner: u64,
-    /// The site connection itself if `is_local`, or else the connection to the local server that holds it.
+    /// The site connection itself if `is_local`, or else the connection to the server of this datacenter that holds the
+    /// site connection.
     pub uplink: Uplink,
     pub is_local: bool,
     pub since: Instant,
     pub presence: Arc<Presence>,
-    /// Limits the requests of other sites on this route.
+    /// The permits that limit the requests of other sites on this route.
     pub forwarding: Arc<Semaphore>,
 }
 
-/// The names whose local connections or reports have changed since another local server was last told.
+/// The queue of changes for another server of this datacenter: the names of the sites and hubs whose connections or
+/// reports on this server have changed since that server was last notified.
 #[derive(Default)]
 pub(super) struct Subscription {
     names: Mutex<BTreeSet<Name>>,
@@ -72,9 +74,9 @@ impl Subscription {
 
 #[derive(Default)]
 struct Table {
-    /// The newest route is first. There are several only while a site moves between servers.
+    /// The routes to each site or hub, newest first. A site has several routes only while it moves between servers.
     routes: BTreeMap<Name, Vec<Route>>,
-    /// When the last route to a name was lost.
+    /// When the last route to each site or hub was lost.
     lost_ms: BTreeMap<Name, UnixMs>,
     /// The connections of devices that wait for approval, by name and fingerprint.
     waiting: BTreeMap<(String, String), Uplink>,
@@ -92,7 +94,8 @@ pub(super) struct Connections {
     env: Env,
     started: Instant,
     table: Mutex<Table>,
-    /// Grows with each change of a connection or a report. It follows the clock, so it also grows across restarts.
+    /// A counter that grows with each change of a connection or a report. The counter follows the wall clock, so it
+    /// also grows across restarts.
     pub changes: watch::Sender<u64>,
 }
 
@@ -107,7 +110,8 @@ impl Connections {
         self.changes.send_modify(|count| *count = self.env.clock.wall_ms().max(*count + 1));
     }
 
-    /// Adds a connection of this server, and closes its predecessor. Dropping the result closes the new one.
+    /// Adds a connection of this server, and closes this server's older connections to the same site or hub. Dropping
+    /// the result closes the new connection.
     pub fn add_local(&self, name: &str, uplink: &Uplink, presence: Presence) -> Registration<'_> {
         let mut registration = self.register(uplink, true);
         registration.set(name.into(), Some(presence));
@@ -134,14 +138,14 @@ impl Connections {
         }
     }
 
-    /// Tracks the connection of a pending device, and closes its predecessor.
+    /// Tracks the connection of a pending device, and closes the device's previous connection.
     pub fn add_waiting(&self, device: (String, String), uplink: &Uplink) {
         if let Some(older) = self.table.lock().waiting.insert(device, uplink.clone()) {
             older.close("this connection was closed because the device opened a newer connection");
         }
     }
 
-    /// Stops tracking the connection of a pending device, if it is closed.
+    /// Stops tracking the connection of a pending device, if the connection is closed.
     pub fn remove_waiting(&self, device: &(String, String)) {
         let waiting = &mut self.table.lock().waiting;
         if waiting.get(device).is_some_and(Uplink::has_ended) {
@@ -149,12 +153,12 @@ impl Connections {
         }
     }
 
-    /// The routes to a name, the newest first.
+    /// The routes to the named site or hub, newest first.
     pub fn routes(&self, name: &str) -> Vec<Route> {
         self.table.lock().routes.get(name).cloned().unwrap_or_default()
     }
 
-    /// This server's own connection to a name.
+    /// This server's own connection to the named site or hub.
     pub fn local(&self, name: &str) -> Option<Route> {
         self.table.lock().routes.get(name)?.iter().find(|route| route.is_local).cloned()
     }
@@ -166,12 +170,13 @@ impl Connections {
         routes.filter(|(_, route)| route.is_local).map(|(name, route)| (Arc::clone(name), route.clone())).collect()
     }
 
-    /// The newest connection to a name on any local server.
+    /// The newest connection to the named site or hub, on any server of this datacenter.
     pub fn presence(&self, name: &str) -> Option<Arc<Presence>> {
         Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
     }
 
-    /// Since when a name has had no connection: as seen here, or else as `stored`, or else since this server started.
+    /// Returns the time since which the named site or hub has had no connection: the time that this server observed, or
+    /// else `stored`, or else this server's start time.
     pub fn offline_since(&self, name: &str, stored: Option<UnixMs>) -> UnixMs {
         let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let seen = self.table.lock().lost_ms.get(name).copied();
@@ -200,7 +205,7 @@ impl Connections {
     }
 }
 
-/// The routes over one uplink. They are removed when this is dropped.
+/// A guard for the routes over one uplink. The routes are removed when the guard is dropped.
 pub(super) struct Registration<'a> {
     connections: &'a Connections,
     owner: u64,
@@ -210,7 +215,7 @@ pub(super) struct Registration<'a> {
 }
 
 impl Registration<'_> {
-    /// Adds, updates or removes the route to a name.
+    /// Adds, updates or removes the route to the named site or hub.
     pub fn set(&mut self, name: Name, presence: Option<Presence>) {
         let (owner, is_local) = (self.owner, self.is_local);
         let mut table = self.connections.table.lock();

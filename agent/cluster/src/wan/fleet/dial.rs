@@ -39,10 +39,10 @@ const OTHER_PORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long `join -wan` waits for the connection.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The results of this server's attempts.
+/// The results of this server's attempts to connect to its hubs.
 #[derive(Default)]
 pub(super) struct Attempts {
-    /// Why a hub is not connected, by its name.
+    /// Why each disconnected hub is not connected, by hub name.
     pub failures: BTreeMap<String, FailureView>,
     /// The addresses at which a hub has authenticated itself.
     hub_addresses: BTreeSet<String>,
@@ -135,7 +135,7 @@ impl HubConnection {
         let (keep_alive, proxy) = (fleet.settings.keep_alive, fleet.settings.proxy.clone());
         let options = HubDialOptions { keep_alive, prefer: self.prefer, proxy };
         let mut uplink = dialer.dial_hub(address, &options).await.map_err(failed)?;
-        // The hub's `wan.extra_tcp_port` has no QUIC, but another port of the same host may.
+        // The hub's `wan.extra_tcp_port` does not accept QUIC, but another port of the same host may accept it.
         if (self.prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
             && let Some(other) = other_port(address, &fleet.hub_addresses(&self.name, hub))
             && let Ok(Ok(better)) = timeout(OTHER_PORT_TIMEOUT, dialer.dial_hub(other, &options)).await
@@ -200,8 +200,8 @@ impl HubConnection {
         let _registration = fleet.connections.add_local(name, uplink, presence);
         fleet.attempts.send_modify(|attempts| _ = attempts.failures.remove(name));
         tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
-        // Waiting for the idle timeout saves a handshake after a short outage. But another hub server may be up, and a
-        // TCP connection does not survive a change of address.
+        // Waiting for the idle timeout saves a handshake after a short outage. Reconnecting early is better if another
+        // hub server may be up, or if the connection uses TCP, which does not survive a change of address.
         let has_alternative = welcome.server_addresses.len() > 1 || uplink.transport() == Transport::Tcp;
         let reason = tokio::select! {
             biased;
@@ -214,7 +214,7 @@ impl HubConnection {
         Ok(())
     }
 
-    /// Records why there is no connection, and logs it if it is new.
+    /// Records why there is no connection, and logs the error if it differs from the previous error.
     fn report(&self, address: &str, last_error: String) {
         self.links.deps.fleet.attempts.send_modify(|attempts| {
             if attempts.failures.get(&self.name).is_none_or(|before| before.last_error != last_error) {
@@ -248,7 +248,7 @@ impl Fleet {
         Err(format!("could not verify the server's certificate for hub {name}: {cause}"))
     }
 
-    /// The stored addresses of a hub, and those in `retry_join_wan` that may be the hub's.
+    /// The stored addresses of a hub, and the addresses in `retry_join_wan` that may belong to that hub.
     fn hub_addresses(&self, name: &str, hub: &Hub) -> Vec<String> {
         let configured = self.configured.iter().flat_map(|text| match Invitation::parse(text) {
             Ok(invitation) if invitation.datacenter == name => invitation.wan_addresses(),

@@ -29,13 +29,15 @@ use crate::wan::exchange::{read_exactly, split_message, write};
 use crate::wan::links::Links;
 use crate::wan::serving::until_closed;
 
-/// The concurrent requests of a hub at one site.
+/// The maximum number of concurrent requests from a hub to one site.
 const HUB_STREAMS_MAX: u32 = 4_096;
 
-/// Streams beyond the limit, on which the sender receives an error instead of waiting for a timeout.
+/// The number of extra streams beyond the limit. On these streams the sender receives an error instead of waiting for a
+/// timeout.
 const SPARE_STREAMS: u32 = 64;
 
-/// A subscription may decode an old revision, so it counts against the request rate like a transfer of this size.
+/// The cost of a subscription against the request rate, as the size of an equivalent transfer. A subscription is costly
+/// because it may decode an old revision.
 const FOLLOW_COST_BYTES: usize = 512 << 10;
 
 /// The other end of a connection.
@@ -48,10 +50,10 @@ pub(super) enum Remote {
 
 #[derive(Debug, thiserror::Error)]
 enum ServeError {
-    /// Ends the connection.
+    /// The request was malformed, which ends the connection.
     #[error("received a malformed request: {0}")]
     Malformed(String),
-    /// Ends only the request.
+    /// An I/O error, which ends only the request.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -63,9 +65,9 @@ struct Connection {
     /// The bytes that have yet to be counted against the request rate.
     transferred: AtomicUsize,
     forwarding: Semaphore,
-    /// Limits the rate of a site's reports.
+    /// The token bucket that limits the rate of a site's reports.
     reports: Mutex<TokenBucket>,
-    /// A site has one subscription to its desired state.
+    /// The permit that limits a site to one subscription to its desired state.
     following: Semaphore,
 }
 
@@ -74,7 +76,8 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -
     let is_site = matches!(remote, Remote::Site(_));
     let (mut allowed, allowed_max) = if is_site { (STREAMS_FIRST, quota::STREAMS_MAX) } else { (64, HUB_STREAMS_MAX) };
     uplink.allow(allowed);
-    // Otherwise one tunnel with a slow reader would block the whole connection.
+    // Widen the connection's flow control window. Otherwise one tunnel with a slow reader would block the whole
+    // connection.
     uplink.widen();
     let connection = Arc::new(Connection {
         links: Arc::clone(links),
@@ -185,8 +188,8 @@ impl Connection {
         transfer(data.len(), write(&mut stream, &reply, &data)).await
     }
 
-    /// A read starts again if the site's permissions change while it blocks. A tunnel is closed if it is no longer
-    /// allowed.
+    /// Serves a call. A read starts again if the site's permissions change while the read blocks. A tunnel is closed if
+    /// it is no longer allowed.
     async fn serve_call(&self, call: &Call, body: &Bytes, mut stream: Box<dyn Stream>) -> io::Result<()> {
         let is_read = matches!(&call.operation, Operation::Http { method, .. } if method == "GET");
         let _slots = match self.forwarding_slots(&call.to) {
@@ -223,13 +226,15 @@ impl Connection {
         route.map(|route| Ok((self.forwarding.try_acquire()?, route.forwarding.try_acquire_owned()?))).transpose()
     }
 
-    /// Adds this connection's limit to a call. Returns `None` if the connection does not lead to the call's datacenter.
+    /// Adds this connection's permission limit to a call. Returns `None` if the connection does not lead to the call's
+    /// datacenter.
     async fn limit(&self, mut call: Call) -> Option<Call> {
         let fleet = &self.links.deps.fleet;
         let limit = match (&self.remote, &fleet.settings.hub_policy) {
             (Remote::Site(name), _) => {
                 call.caller.site = Some(name.clone());
-                // A site sends one set of rules. More could only narrow its own request, at the hub's expense.
+                // A site sends one set of rules. Further sets could only narrow the site's own request, and would cost
+                // the hub work.
                 call.caller.limits.truncate(1);
                 Some(fleet.grant(name, &call.to)?)
             }
@@ -265,7 +270,7 @@ impl Connection {
         }
     }
 
-    /// Runs a limited call here, or forwards it to another site.
+    /// Runs a call whose permissions have been limited, or forwards the call to another site.
     async fn execute(&self, call: Call, body: &Bytes) -> Reply {
         let (fleet, handlers) = (&self.links.deps.fleet, &self.links.deps.serve);
         if call.to != fleet.identity.datacenter {

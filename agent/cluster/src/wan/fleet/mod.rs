@@ -67,9 +67,9 @@ pub use siblings::SiblingRequest;
 /// The `wan` block of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FleetSettings {
-    /// On a site: the silence after which it sends a keepalive.
+    /// On a site: the idle time after which the site sends a keepalive.
     pub keep_alive: Duration,
-    /// On a site: the most that a hub may do here.
+    /// On a site: the ACL rules that limit what a hub may do here.
     pub hub_policy: Option<Vec<Rule>>,
     /// On a site: the proxy for TCP connections.
     pub proxy: ProxySettings,
@@ -77,7 +77,7 @@ pub struct FleetSettings {
     pub addresses: Vec<String>,
     /// On a hub: a TCP port to listen on, in addition to the WAN port.
     pub extra_tcp_port: Option<u16>,
-    /// On a hub: the CA that sites should trust in addition to the current one.
+    /// On a hub: the CA that sites should trust in addition to the current CA.
     pub next_ca: Option<PinnedCa>,
 }
 
@@ -109,9 +109,9 @@ pub struct FleetDeps {
     pub consensus: Consensus,
     /// The feature level.
     pub levels: Arc<FeatureLevels>,
-    /// Counts writes.
+    /// The metrics registry, which counts writes.
     pub metrics: Arc<Metrics>,
-    /// Resolves the tokens of local clients, and represents remote ones.
+    /// The ACL resolver, which resolves the tokens of local clients and creates temporary tokens for remote clients.
     pub access: Arc<AccessControl>,
 }
 
@@ -120,7 +120,7 @@ pub struct Fleet {
     env: Env,
     identity: Identity,
     settings: FleetSettings,
-    /// `retry_join_wan`.
+    /// The entries of `retry_join_wan`.
     configured: Vec<String>,
     deps: FleetDeps,
     /// See [`agent_core::fleet::wire::Hello::instance`].
@@ -132,12 +132,12 @@ pub struct Fleet {
     views: status::ViewCache,
     buffers: quota::Allowance,
     delivery: delivery::Delivery,
-    /// Serializes admissions, which would otherwise compete for their invitation's record.
+    /// The lock that serializes admissions, which would otherwise compete for their invitation's record.
     admissions: tokio::sync::Mutex<()>,
     /// The endpoint and the current certificate, once the WAN port is open.
     endpoint: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
     attempts: watch::Sender<dial::Attempts>,
-    /// Ends the backoff after `join -wan`.
+    /// The signal that ends the backoff after `join -wan`.
     redial: Notify,
 }
 
@@ -174,7 +174,7 @@ impl Fleet {
         self.endpoint.send_replace(Some((dialer, tls)));
     }
 
-    /// Runs the background work of both roles.
+    /// Runs the background work of this server as a hub and as a site.
     pub(super) async fn run(links: Arc<Links>) {
         let fleet = &links.deps.fleet;
         tokio::join!(fleet.store_configured_invitations(), dial::run(&links), fleet.upkeep(), rollout::run(&links));
@@ -188,8 +188,8 @@ impl Fleet {
         joined.chain(configured.filter(|name| state.hub(name).is_none())).collect()
     }
 
-    /// The sites or hubs whose connections may lead to `datacenter`. A site asks its hubs about any name that its own
-    /// WAN pool does not have.
+    /// The sites or hubs whose connections may lead to `datacenter`. A site sends requests to its hubs for any
+    /// datacenter that is not in the site's own WAN pool.
     pub(super) fn next_hops(&self, datacenter: &str, is_in_pool: impl FnOnce() -> bool) -> Vec<String> {
         let hubs = self.hubs();
         if self.site(datacenter).is_some() || hubs.iter().any(|hub| hub == datacenter) {
@@ -204,7 +204,7 @@ impl Fleet {
         Server { datacenter: &self.identity.datacenter, env: &self.env, store, consensus, levels, metrics }
     }
 
-    /// This server as the other end of a connection sees it.
+    /// The description of this server that is sent to the other end of a connection.
     pub fn server_info(&self) -> ServerInfo {
         let cluster = format!("{:x}", self.deps.consensus.cluster().unwrap_or(0));
         ServerInfo { cluster, node: self.identity.node.clone(), version: env!("CARGO_PKG_VERSION").to_owned() }

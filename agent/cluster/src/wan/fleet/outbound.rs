@@ -1,6 +1,7 @@
 //! Sends requests over site connections.
 //!
-//! No token leaves the datacenter this way. It is resolved here, and only its permissions are sent.
+//! No token leaves the datacenter over a site connection. The token is resolved here, and only its permissions are
+//! sent.
 
 use std::time::Duration;
 
@@ -25,11 +26,12 @@ use crate::rpc::{CallError, HttpHead};
 use crate::wan::RemoteError;
 use crate::wan::exchange::{read_up_to, write};
 
-/// How long a request waits for a connection that is being reopened, and how often it looks.
+/// How long a request waits for a connection that is being reopened. The request checks for the connection every
+/// `POLL_INTERVAL`.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Longer than any blocking query.
+/// The timeout for a response, which is longer than any blocking query.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
 
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,7 +49,7 @@ fn is_read(call: &Call) -> bool {
     !matches!(&call.operation, Operation::Http { method, .. } if method != "GET")
 }
 
-/// A datacenter, and the sites or hubs whose connections may lead to it.
+/// The destination of a request: a datacenter, and the sites or hubs whose connections may lead to that datacenter.
 pub(in crate::wan) struct Destination<'a> {
     pub fleet: &'a Fleet,
     pub datacenter: &'a str,
@@ -95,7 +97,8 @@ impl Destination<'_> {
         }
     }
 
-    /// Prepared queries and the ACL API also take tokens in their bodies and paths.
+    /// Whether a request would disclose the secret of a local token. Prepared queries and the ACL API take tokens in
+    /// their bodies and paths.
     fn discloses_token(&self, request: &Request) -> bool {
         let state = self.fleet.deps.store.snapshot();
         let is_secret =
@@ -152,7 +155,7 @@ impl Destination<'_> {
 }
 
 impl Fleet {
-    /// The routes to a site or a hub, as soon as there are any, or none after `wait`.
+    /// Returns the routes to a site or a hub as soon as a route exists, or an empty list after `wait`.
     pub(super) async fn routes_within(&self, name: &str, wait: Duration) -> Vec<Route> {
         let deadline = Instant::now() + wait;
         while self.connections.presence(name).is_none() && Instant::now() < deadline {
@@ -170,7 +173,7 @@ impl Fleet {
         limit: Option<Duration>,
     ) -> Result<Reply, RemoteError> {
         let request = SiteRequest::Call(call.clone());
-        // The other end would treat a larger one as malformed.
+        // The other end would treat a head larger than `HEAD_BYTES_MAX` as malformed.
         if postcard::to_allocvec(&request).is_ok_and(|head| head.len() > HEAD_BYTES_MAX) {
             return Err(unreachable(
                 "the request is too large to forward (the URL and the ACL token's rules together exceed 64 \

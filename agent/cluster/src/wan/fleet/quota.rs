@@ -9,34 +9,37 @@ use agent_runtime::env::Env;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// The concurrent requests and mesh connections of one site.
+/// The maximum number of concurrent requests and mesh connections of one site.
 pub(super) const STREAMS_MAX: u32 = 256;
 
-/// The largest request of a site.
+/// The maximum size of a site's request, in bytes.
 pub(super) const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 const RATE: Rate = Rate { per_second: 50.0, burst: 250.0 };
 
-/// This many bytes of a request or a response count as another request.
+/// The number of request or response bytes that count as one additional request against the rate limit.
 const BYTES_PER_REQUEST: usize = 32 << 10;
 
-/// The concurrent requests that a hub server forwards from one site, and to one site. The second is far below the
-/// destination's stream limit, so that the hub's own requests always pass.
+/// The maximum number of concurrent requests that a hub server forwards from one site. `FORWARDED_TO_MAX` limits the
+/// requests forwarded to one site. That limit is far below the destination's stream limit, so that the hub's own
+/// requests always pass.
 pub(super) const FORWARDED_FROM_MAX: usize = 64;
 pub(super) const FORWARDED_TO_MAX: usize = 512;
 
-/// The requests and responses in flight for one site, and for all sites.
+/// The maximum total size of the requests and responses in flight for one site. `SHARED_BYTES` is the limit for all
+/// sites together.
 const SITE_BYTES: usize = 4 << 20;
 const SHARED_BYTES: usize = 128 << 20;
 
-/// Messages up to this size are not counted, so that they pass even if other sites have used up the shared allowance.
+/// The size up to which a message is not counted, so that small messages pass even if other sites have used up the
+/// shared allowance.
 const SMALL_BYTES: usize = 8 << 10;
 
-/// The slowest transfer that is allowed to finish, in bytes per second, after [`TRANSFER_GRACE`].
+/// The minimum rate of a transfer in bytes per second, which applies after [`TRANSFER_GRACE`].
 const TRANSFER_RATE_MIN: u64 = 2 << 10;
 const TRANSFER_GRACE: Duration = Duration::from_secs(30);
 
-/// A number of bytes that may be buffered.
+/// A budget of bytes that may be buffered at the same time.
 pub(super) struct Allowance(Arc<Semaphore>, usize);
 
 impl Allowance {
@@ -49,7 +52,7 @@ impl Allowance {
     }
 
     /// Reserves capacity for a message until the result is dropped. A message that exceeds the whole allowance passes
-    /// if it is the only one.
+    /// only if no other message holds a reservation.
     pub fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let counted = if bytes <= SMALL_BYTES { 0 } else { bytes.min(self.1) };
         Arc::clone(&self.0).try_acquire_many_owned(u32::try_from(counted).ok()?).ok()
@@ -66,7 +69,7 @@ pub(super) async fn throttle(bucket: &mut TokenBucket, bytes: usize, env: &Env) 
     }
 }
 
-/// Limits the time that a transfer of this size may take.
+/// Runs `work`, a transfer of `bytes` bytes, with a timeout that depends on that size.
 pub(super) async fn transfer<T>(bytes: usize, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(TRANSFER_GRACE + Duration::from_secs(bytes as u64 / TRANSFER_RATE_MIN), work).await?
 }
@@ -77,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    /// The time that these requests take, each given by its bytes.
+    /// Returns how long throttling delays a sequence of requests, each given by its size in bytes.
     async fn throttled(requests: impl IntoIterator<Item = usize>) -> Duration {
         let (env, started, mut bucket) = (Env::real(), Instant::now(), TokenBucket::default());
         for bytes in requests {
@@ -118,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_above_the_whole_allowance_passes_only_alone() {
+    fn a_message_larger_than_the_allowance_passes_only_if_nothing_else_is_reserved() {
         let allowance = Allowance::of_site();
         let other = allowance.reserve(9 << 10).unwrap();
         assert!(allowance.reserve(16 << 20).is_none());
@@ -128,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_gets_30_seconds_and_one_more_for_each_2_kib() {
+    async fn a_transfer_times_out_after_30_seconds_plus_one_second_per_2_kib() {
         let taking = async |ms| {
             sleep(Duration::from_millis(ms)).await;
             Ok(())

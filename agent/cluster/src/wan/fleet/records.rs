@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::Fleet;
 
-/// Each entry has the index of the document that it was decoded from.
+/// A cache of decoded site records and policies. Each entry stores the index of the document that it was decoded from.
 #[derive(Default)]
 pub(super) struct RecordCache {
     sites: Mutex<BTreeMap<String, (Index, Arc<Site>)>>,
@@ -40,7 +40,7 @@ impl RecordCache {
 }
 
 impl Fleet {
-    /// The record of a name, which may be pending or removed.
+    /// The registry record for a site name. The site may be pending or removed.
     pub(super) fn record(&self, name: &str) -> Option<Arc<Site>> {
         self.records.site(name, &*self.deps.store.read(|state| state.site_document(name))?)
     }
@@ -58,7 +58,7 @@ impl Fleet {
         state.site_documents().filter_map(decoded).collect()
     }
 
-    /// What the site `from` may do in the datacenter `to`. `None` if it may not learn that `to` exists.
+    /// The permissions of the site `from` in the datacenter `to`. `None` if the site may not learn that `to` exists.
     pub(super) fn grant(&self, from: &str, to: &str) -> Option<RuleSet> {
         let (policies, site) = (self.records.policies(&self.deps.store.snapshot()), self.site(from)?);
         match to == self.identity.datacenter {
@@ -81,7 +81,7 @@ impl Fleet {
         }
     }
 
-    /// Resolves when `condition` no longer holds for the record of a name.
+    /// Resolves when the named site has no record, or its record no longer satisfies `condition`.
     pub(super) async fn while_record(&self, name: &str, condition: impl Fn(&Site) -> bool) {
         let mut changed = self.deps.store.watch(&[registry::topic(name)]);
         while self.record(name).is_some_and(|site| condition(&site)) {

@@ -24,13 +24,15 @@ use crate::wan::serving::until_closed;
 /// The status for a datacenter that does not exist, or that the site may not know about.
 pub(super) const NO_PATH: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 
-/// The largest response.
+/// The maximum size of a response body, in bytes.
 pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
 
-/// The largest response of a site that the hub forwards or may parse: everything except its own KV reads.
+/// The maximum size of a site's response that the hub forwards or may parse. The limit applies to all responses except
+/// those to the hub's own KV reads.
 const SITE_BYTES_MAX: usize = 2 << 20;
 
-/// A site's log ends after this much data or time, because a forgotten client would use up a metered uplink.
+/// The maximum size of a streamed site log, in bytes. The size and duration are limited because a forgotten client
+/// would use up a metered uplink.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const LOG_DURATION_MAX: Duration = Duration::from_secs(3600);
 
@@ -58,7 +60,8 @@ pub(super) enum Reply {
 /// The message that starts a reply. Variants are only appended.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ReplyStart<'a> {
-    /// The body follows. Only a log and a snapshot, which has its own checksum, have no length.
+    /// An HTTP response, whose body follows. `length` is `None` only for a log and for a snapshot, which has its own
+    /// checksum.
     Http {
         status: u16,
         #[serde(borrow)]
@@ -120,7 +123,7 @@ impl Reply {
     }
 }
 
-/// Passes a log on as it arrives, until the client leaves or a limit is reached.
+/// Forwards a log stream as it arrives, until the client disconnects or a limit is reached.
 fn log_body(stream: Box<dyn Stream>) -> Content {
     let (tx, rx) = mpsc::channel(1);
     tokio::spawn(timeout(LOG_DURATION_MAX, async move {

@@ -32,7 +32,8 @@ use crate::wan::links::Links;
 /// How long the leader holds a node's request. The node then sends its status again.
 const HOLD: Duration = Duration::from_secs(600);
 
-/// Changes within this time share one report. It also bounds the CPU time that a busy catalog costs.
+/// The time during which changes are collected into one report. The delay also bounds the CPU time that a busy catalog
+/// costs.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 /// How often the report is rebuilt while the status of a node is overdue.
@@ -49,7 +50,7 @@ pub(super) struct ReceivedStatuses {
 }
 
 impl ReceivedStatuses {
-    /// Returns `None` if a later term has begun.
+    /// Runs `work` on the node statuses of the Raft term `term`. Returns `None` if a later term has begun.
     fn in_term<T>(&self, term: u64, work: impl FnOnce(&mut NodeStatuses) -> T) -> Option<T> {
         let mut table = self.table.lock();
         if table.0 < term {
@@ -59,7 +60,7 @@ impl ReceivedStatuses {
     }
 }
 
-/// Records the end of a node's request, even if the node disconnects.
+/// A guard that records the end of a node's request when dropped, even if the node disconnects.
 struct OpenRequest<'a> {
     fleet: &'a Fleet,
     node: &'a str,
@@ -88,18 +89,18 @@ fn unheard_agents(state: &State, roster: &Roster) -> Vec<String> {
     unheard.map(|(_, node)| node.name.clone()).collect()
 }
 
-/// A report, and what else the sender needs to know.
+/// A report, with the flags that determine when the report is sent and rebuilt.
 struct Snapshot {
     report: Report,
-    /// Whether a node's status may still be on its way.
+    /// Whether a node's status may still be in flight.
     is_incomplete: bool,
-    /// Whether the report may change with time alone.
+    /// Whether the mere passage of time may change the report.
     has_timers: bool,
 }
 
 impl Fleet {
-    /// Stores a node's status, and returns when the node should send it again. Returns false at once unless this server
-    /// is the leader.
+    /// Stores a node's status, and waits until the node should send its status again. Returns false at once unless this
+    /// server is the leader.
     pub async fn hold_node_status(&self, node: &str, message: NodeMessage) -> bool {
         let leadership = self.deps.consensus.leadership();
         if !leadership.is_self {
@@ -113,7 +114,8 @@ impl Fleet {
         true
     }
 
-    /// The members that have not left, and whether their states may change with time alone.
+    /// Returns the state of each member that has not left, and whether the mere passage of time may change those
+    /// states.
     fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
         let (now, unheard) = (self.env.now(), self.deps.store.read(|state| unheard_agents(state, roster)));
         self.statuses.in_term(self.deps.consensus.leadership().term, |table| {

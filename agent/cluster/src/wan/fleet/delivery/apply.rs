@@ -29,7 +29,8 @@ use crate::wan::fleet::Fleet;
 /// The delay after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
-/// How long a local change to a managed item lasts. It limits the writes that a local writer can provoke.
+/// The delay before a local change to a managed item is reverted. The delay limits the writes that a local writer can
+/// provoke.
 const REVERT_DELAY: Duration = Duration::from_secs(1);
 
 /// The longest reason for a rejection, in characters.
@@ -37,10 +38,10 @@ const REASON_CHARS_MAX: usize = 500;
 
 #[derive(Debug, thiserror::Error)]
 enum ApplyError {
-    /// Lasts until the bundle or the site's configuration changes.
+    /// The site rejected the bundle. The error lasts until the bundle or the site's configuration changes.
     #[error("{0}")]
     Rejected(String),
-    /// Lasts until the site's agents are upgraded.
+    /// Some of the site's agents are too old. The error lasts until those agents are upgraded.
     #[error(transparent)]
     Outdated(#[from] OutdatedAgents),
     #[error("the hub's target has changed")]
@@ -51,7 +52,7 @@ enum ApplyError {
     Server(#[from] ServerError),
 }
 
-/// The amount of data that a validation or a plan reads.
+/// The approximate number of bytes that validating or planning a bundle reads.
 fn weight(bundle: &Bundle) -> u64 {
     let read = bundle.items.iter().filter(|((kind, _), _)| *kind != ItemKind::PluginFile);
     read.map(|(_, content)| content.size + 256).sum()
@@ -101,7 +102,8 @@ impl Fleet {
         }
     }
 
-    /// `is_rejected` remembers that the offer has been rejected with these limits.
+    /// Makes one attempt to bring the site to its desired state. `is_rejected` records that the offer has already been
+    /// rejected with these limits.
     async fn reconcile(
         &self,
         offer: Option<Arc<Offer>>,
@@ -159,7 +161,8 @@ impl Fleet {
         });
     }
 
-    /// Validates the bundle before its large blobs cross the uplink.
+    /// Transfers, validates and applies an offered bundle. The bundle is validated before its large blobs cross the
+    /// uplink.
     async fn accept(&self, offer: &Arc<Offer>, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
         let bundle = &offer.bundle;
         check_bundle(&bundle.items).map_err(ApplyError::Rejected)?;
@@ -200,8 +203,8 @@ impl Fleet {
         self.delivery.offer.borrow().as_ref().is_some_and(|current| Arc::ptr_eq(current, offer))
     }
 
-    /// Stores the missing chunks, from the offer itself if `is_inline`. A new offer interrupts only the wait for the
-    /// hub, so no write is in flight afterward.
+    /// Stores the missing chunks of blobs. If `is_inline` is set, the chunks come from the offer itself. A new offer
+    /// interrupts only the wait for the hub, so no write is in flight when this method returns.
     async fn store_blobs(
         &self,
         offer: &Arc<Offer>,
@@ -249,7 +252,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Restores the items of the applied bundle. It needs no connection.
+    /// Restores the items of the applied bundle. Needs no connection to the hub.
     async fn revert_local_changes(&self, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
         let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
         let Some(applied) = state.applied() else { return Ok(()) };
@@ -266,7 +269,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// A former leader must not forward a command that is based on an old offer.
+    /// Writes a command only if this server is the leader. A former leader must not forward a command that is based on
+    /// an old offer.
     async fn write_as_leader(&self, command: Command) -> Result<(), ApplyError> {
         if !self.deps.consensus.leadership().is_self {
             return Err(ApplyError::Superseded);

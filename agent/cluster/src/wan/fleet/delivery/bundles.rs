@@ -1,4 +1,5 @@
-//! The hub's cache of decoded targets, revisions, bundles and updates. Sites with equal bundles share all of them.
+//! The hub's cache of decoded targets, revisions, bundles and updates. Sites with equal bundles share the cached
+//! values.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -17,17 +18,19 @@ use parking_lot::Mutex;
 use super::compute;
 use crate::wan::exchange::framed;
 
-/// The stable revision, the candidate, and a few older ones that returning sites have.
+/// The maximum number of cached revisions: enough for the stable revision, the candidate, and a few older revisions
+/// that reconnecting sites still run.
 const REVISIONS_MAX: usize = 6;
 
-/// The cached bundles of one revision, and the cached updates. A full cache is emptied.
+/// The maximum number of cached bundles of one revision, and the maximum number of cached updates. A full cache is
+/// emptied.
 const ENTRIES_MAX: usize = 32;
 
 struct DecodedRevision {
-    /// The index of its document. A restore can change a revision.
+    /// The modify index of the revision's document. The index is compared because a restore can change a revision.
     index: Index,
     revision: Revision,
-    /// By the assignments that they consist of.
+    /// The cached bundles, keyed by the assignments that each bundle consists of.
     bundles: Mutex<BTreeMap<Vec<usize>, Arc<SiteBundle>>>,
 }
 
@@ -38,7 +41,7 @@ pub(super) struct SiteBundle {
     pub blobs: BTreeSet<Digest>,
 }
 
-/// What a site's bundle is computed from. A connection holds this instead of the bundle.
+/// The inputs from which a site's bundle is computed. A connection stores these inputs instead of the bundle.
 pub(super) struct BundleSource {
     decoded: Arc<DecodedRevision>,
     site: Arc<Site>,
@@ -69,7 +72,7 @@ impl BundleSource {
 #[derive(Default)]
 pub(super) struct BundleCache {
     targets: Mutex<(Index, Option<Arc<Targets>>)>,
-    /// The most recently used one is last. The lock is held while a revision is decoded.
+    /// The decoded revisions, with the most recently used revision last. The lock is held while a revision is decoded.
     revisions: tokio::sync::Mutex<VecDeque<Arc<DecodedRevision>>>,
     updates: Mutex<BTreeMap<(Option<Digest>, Position), Bytes>>,
 }
@@ -84,7 +87,7 @@ impl BundleCache {
         cached.1.as_ref().map(|targets| targets.revision(name))
     }
 
-    /// `None` if the revision is not stored.
+    /// Returns the inputs for a site's bundle at revision `id`, or `None` if the revision is not stored.
     pub async fn source(&self, state: &Arc<State>, id: RevisionId, site: Arc<Site>) -> Option<BundleSource> {
         let document = state.document(Collection::Revision, &Revision::document_id(id)).value;
         let index = document.map_or(0, |document| document.modify_index);

@@ -25,18 +25,19 @@ use tokio::sync::{Mutex, watch};
 
 use super::Fleet;
 
-/// Work on less data than this runs on the runtime.
+/// The maximum amount of data, in bytes, that `compute` processes directly on the async runtime.
 const INLINE_WORK_BYTES_MAX: u64 = 128 << 10;
 
-/// The state of both roles on one server.
+/// One server's delivery state, as a hub and as a site.
 #[derive(Default)]
 pub(super) struct Delivery {
     bundles: bundles::BundleCache,
     /// The number of the last read barrier that was started.
     barriers_started: AtomicU64,
-    /// The number of the last one that succeeded. The lock is held during a barrier.
+    /// The number of the last read barrier that succeeded. The lock is held during a barrier.
     barriers_done: Mutex<u64>,
-    /// `None` until the agent has set them. No bundle is accepted meanwhile.
+    /// The limits on what this site accepts from its hub; `None` until the agent has set the limits. No bundle is
+    /// accepted until then.
     limits: watch::Sender<Option<Arc<SiteLimits>>>,
     offer: watch::Sender<Option<Arc<receive::Offer>>>,
     rejected: watch::Sender<Option<RejectedRevision>>,
@@ -53,7 +54,7 @@ impl Fleet {
         self.delivery.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))
     }
 
-    /// On a site's leader: the hub's current target, if the site has rejected it.
+    /// On a site's leader: watches the hub's current target revision, if the site has rejected that revision.
     pub fn rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
         self.delivery.rejected.subscribe()
     }

@@ -24,7 +24,8 @@ use crate::wan::fleet::quota::transfer;
 /// The delay before a failed subscription is opened again on the same connection.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 
-/// A subscription that has lasted this long counts as a success. One that fails at once costs traffic each time.
+/// How long a subscription must last to count as a success and reset the backoff. A subscription that fails at once
+/// costs traffic at each attempt.
 const STABLE: Duration = Duration::from_secs(60);
 
 /// The bundle that a connected hub wants this site to have.
@@ -51,7 +52,8 @@ impl Offer {
     }
 }
 
-/// Withdraws a hub's offer when its subscription ends, because the hub may have changed its target since.
+/// A guard that withdraws a hub's offer when the subscription to that hub ends, because the hub may change its target
+/// afterward.
 struct OfferGuard<'a>(&'a watch::Sender<Option<Arc<Offer>>>, &'a str);
 
 impl Drop for OfferGuard<'_> {
@@ -61,7 +63,7 @@ impl Drop for OfferGuard<'_> {
 }
 
 impl Fleet {
-    /// Receives the desired state on a connection whenever `hub` is the one that provides it.
+    /// Receives the desired state on a connection, whenever `hub` is the hub that provides this site's desired state.
     pub(in crate::wan::fleet) async fn follow_hub(&self, hub: &str, uplink: &Uplink) -> Infallible {
         resubscribe(|| async {
             loop {

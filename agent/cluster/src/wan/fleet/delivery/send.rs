@@ -19,11 +19,12 @@ use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::transfer;
 use crate::wan::serving::until_closed;
 
-/// The wait for a leader, or for buffer space.
+/// The delay before a retry while there is no leader or no buffer space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Fleet {
-    /// Sends an update now and after each change, until the site ends the stream. `from` is the site's bundle.
+    /// Sends an update now and after each change, until the site ends the stream. `from` identifies the bundle that the
+    /// site already has.
     pub(in crate::wan::fleet) async fn send_updates(
         &self,
         site: &str,
@@ -112,7 +113,8 @@ impl Fleet {
         }
     }
 
-    /// The concatenated chunks. `None` unless all belong to the site's current bundle.
+    /// Returns the requested chunks, concatenated. Returns `None` unless all of the chunks belong to the site's current
+    /// bundle.
     pub(in crate::wan::fleet) async fn chunks_for(&self, site: &str, chunks: &[ChunkId]) -> Option<Vec<u8>> {
         let state = self.deps.store.snapshot();
         let bundle = self.target(&state, site).await.filter(|_| chunks.len() <= FETCH_CHUNKS_MAX)?.bundle(site);
